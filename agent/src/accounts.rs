@@ -22,7 +22,7 @@ pub(crate) fn primary_group(uid: u32) -> Option<u32> {
 fn read(path: &str) -> String {
     let path = Path::new(path);
     fs::read_to_string(path)
-        .inspect_err(|error| tracing::warn!(path = %path.display(), "cannot read: {why}"))
+        .inspect_err(|error| tracing::warn!(path = %path.display(), "cannot read: {error}"))
         .unwrap_or_default()
 }
 

@@ -58,7 +58,7 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
                     connections.spawn(serve_connection(stream, admin.clone()));
                 }
                 Err(error) => {
-                    tracing::warn!("cannot accept on the admin listener: {why}");
+                    tracing::warn!("cannot accept on the admin listener: {error}");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
@@ -74,7 +74,7 @@ async fn serve_connection(stream: TcpStream, admin: Arc<Admin>) {
         // also serves DNS.
         let response = tokio::task::spawn_blocking(move || admin.respond(&request));
         async move {
-            let failed = |reason| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n"));
+            let failed = |reason| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n"));
             Ok::<_, Infallible>(response.await.unwrap_or_else(failed))
         }
     });
@@ -84,7 +84,7 @@ async fn serve_connection(stream: TcpStream, admin: Arc<Admin>) {
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
     if let Ok(Err(reason)) = timeout(CONNECTION, connection).await {
-        tracing::debug!("admin connection: {why}");
+        tracing::debug!("admin connection: {reason}");
     }
 }
 
@@ -102,7 +102,7 @@ impl Admin {
         match request.uri().path() {
             "/ready" => match self.status_registry.status().ready() {
                 Ok(()) => text(StatusCode::OK, "ready\n".to_owned()),
-                Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+                Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
             },
             "/metrics" => self.metrics(request.headers()),
             "/status" => json(&self.status_registry.status()),
@@ -118,7 +118,7 @@ impl Admin {
         let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         match self.render_metrics(accept.unwrap_or_default()) {
             Ok(page) => with_type(StatusCode::OK, page.kind, page.body),
-            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
+            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 
@@ -165,7 +165,7 @@ fn is_local(headers: &HeaderMap) -> bool {
 fn json(value: &impl serde::Serialize) -> Response<Full<Bytes>> {
     match serde_json::to_string_pretty(value) {
         Ok(body) => with_type(StatusCode::OK, "application/json", body + "\n"),
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
+        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
 
@@ -199,7 +199,11 @@ mod tests {
         let mut registry = Registry::default();
         Admin {
             config_store: ConfigStore::new(empty()),
-            status_registry: Arc::new(StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(1))),
+            status_registry: Arc::new(StatusRegistry::new(
+                "web-7".parse().unwrap(),
+                1,
+                UnixMillis(1),
+            )),
             metrics: ControlMetrics::register(&mut registry),
             registry: registry.into(),
             exemplars: Arc::default(),
@@ -220,7 +224,7 @@ mod tests {
         let admin = admin();
         let (status, reason) = get(&admin, "/ready").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(reason.starts_with("no active config"), "{why}");
+        assert!(reason.starts_with("no active config"), "{reason}");
         admin.status_registry.update(|status| {
             status.revision = Revision::new(1, 1);
             status.listening = true;

@@ -24,7 +24,8 @@ pub(crate) struct ApiClients {
 impl ApiClients {
     /// Creates a client for the `configured` servers plus the previously discovered ones in `discovered`.
     pub(crate) fn new(
-        identity: Arc<SvidSource>, trust: Arc<TrustStore>, configured: Vec<String>, discovered: &[String],
+        identity: Arc<SvidSource>, trust: Arc<TrustStore>, configured: Vec<String>,
+        discovered: &[String],
     ) -> Result<Self, ClientError> {
         let addresses = merged(&configured, discovered);
         let client = build(&addresses, &identity, &trust)?;
@@ -56,7 +57,7 @@ impl ApiClients {
                 self.renewed.send_modify(|count| *count += 1);
             }
             Err(error) => {
-                tracing::error!("cannot rebuild the API client after certificate renewal: {why}")
+                tracing::error!("cannot rebuild the API client after certificate renewal: {error}")
             }
         }
     }
@@ -81,7 +82,7 @@ impl ApiClients {
             Ok(()) => {
                 *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = next;
             }
-            Err(error) => tracing::warn!("ignoring the advertised server list: {why}"),
+            Err(error) => tracing::warn!("ignoring the advertised server list: {error}"),
         }
     }
 }

@@ -77,7 +77,12 @@ impl AppMetrics {
     pub(crate) fn new(node: String) -> Arc<Self> {
         let mut process = Registry::default();
         register_process(&mut process);
-        Arc::new(Self { node, results: ArcSwap::default(), agent_scrapes: watch::Sender::new(0), process })
+        Arc::new(Self {
+            node,
+            results: ArcSwap::default(),
+            agent_scrapes: watch::Sender::new(0),
+            process,
+        })
     }
 
     /// Appends the metrics of the applications and of this process to `body`, an exposition in
@@ -109,7 +114,8 @@ impl AppMetrics {
     /// Returns the results that are recent enough to expose.
     fn fresh(&self) -> Vec<(InstanceId, Arc<ScrapeResult>)> {
         let results = self.results.load();
-        let fresh = results.iter().filter(|(_, results)| results.scraped_at.elapsed() < SCRAPE_AGE_MAX);
+        let fresh =
+            results.iter().filter(|(_, results)| results.scraped_at.elapsed() < SCRAPE_AGE_MAX);
         fresh.map(|(instance, results)| (instance.clone(), Arc::clone(results))).collect()
     }
 
@@ -117,18 +123,22 @@ impl AppMetrics {
         let before = self.results.load().get(&target.instance).cloned();
         let duplicates =
             |page: &Result<Exposition, _>| page.as_ref().map_or(0, |page| page.duplicates);
-        if duplicates(&page) > 0 && before.as_ref().is_none_or(|previous| duplicates(&previous.page) == 0) {
+        if duplicates(&page) > 0
+            && before.as_ref().is_none_or(|previous| duplicates(&previous.page) == 0)
+        {
             tracing::warn!(
                 instance = %target.instance,
                 duplicates = duplicates(&page),
                 "the application's metrics repeat a series; only its first value is exposed"
             );
         }
-        let is_new = |error: &String| before.is_none_or(|previous| previous.page.as_ref().err() != Some(error));
+        let is_new = |error: &String| {
+            before.is_none_or(|previous| previous.page.as_ref().err() != Some(error))
+        };
         if let Err(error) = page.as_ref()
             && is_new(error)
         {
-            tracing::warn!(instance = %target.instance, "omitting the application's metrics: {why}");
+            tracing::warn!(instance = %target.instance, "omitting the application's metrics: {error}");
         }
         let service = target.service.clone();
         let previous = Arc::new(ScrapeResult { service, scraped_at: Instant::now(), page });
@@ -234,7 +244,8 @@ impl Collector for AppMetrics {
             return Ok(());
         }
         let help = "Whether the last scrape of an application's metrics succeeded";
-        let mut metric_encoder = encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
+        let mut metric_encoder =
+            encoder.encode_descriptor("mesh_app_up", help, None, MetricType::Gauge)?;
         for (instance, result) in &fresh {
             let labels = self.owner_labels(instance.as_str(), result);
             metric_encoder.encode_family(&labels)?.encode_gauge(&i64::from(result.page.is_ok()))?;

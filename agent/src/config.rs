@@ -330,7 +330,8 @@ impl ConfigReader<'_> {
         config.dns = self.0.value("dns", bind, loopback).unwrap_or(config.dns);
         config.dns_consul = self.0.value("dns_consul", bind, loopback).unwrap_or_default();
         let expected_ports = "ports from 1 to 65535 such as";
-        config.dns_left_ports = self.0.value("dns_left_ports", expected_ports, ports).unwrap_or_default();
+        config.dns_left_ports =
+            self.0.value("dns_left_ports", expected_ports, ports).unwrap_or_default();
         config.zone = self.0.parsed("zone", "the name of a zone such as");
         config.ca_bundle = self.0.path("ca_bundle").unwrap_or(config.ca_bundle);
         config.cgroup_root = self.0.path("cgroup_root");
@@ -373,7 +374,8 @@ impl ConfigReader<'_> {
         let expected = "a duration from \"100ms\" to \"60s\" such as";
         let range = Duration::from_millis(100)..=Duration::from_secs(60);
         let parse_timeout = |text: &str| settings::duration(text, range.clone());
-        let timeout = self.0.value("otlp.timeout", expected, parse_timeout).unwrap_or(COLLECTOR_WITHIN);
+        let timeout =
+            self.0.value("otlp.timeout", expected, parse_timeout).unwrap_or(COLLECTOR_WITHIN);
         Some(Collector { url: url?, headers, ca_bundle: ca_bundle.to_owned(), timeout })
     }
 
@@ -394,8 +396,9 @@ impl ConfigReader<'_> {
     fn limits(&mut self) -> Limits {
         let defaults = Limits::default();
         let expected_count = "a number from 16 to 1000000 such as";
-        let connections =
-            self.0.value("limits.connections", expected_count, |t| settings::within(t, 16..=1_000_000));
+        let connections = self
+            .0
+            .value("limits.connections", expected_count, |t| settings::within(t, 16..=1_000_000));
         let expected_duration = "a duration from \"0s\" to \"300s\" such as";
         let drain = self.0.value("limits.drain", expected_duration, seconds);
         let expected_duration = "a duration from \"0s\" to \"6h\" such as";

@@ -64,13 +64,32 @@ pub(crate) struct Dns {
 
 /// Serves DNS until `shutdown`.
 pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
-    let Dns { config_store, names, states, host, status_registry, metrics, zone, mesh, consul, sockets } = dns;
+    let Dns {
+        config_store,
+        names,
+        states,
+        host,
+        status_registry,
+        metrics,
+        zone,
+        mesh,
+        consul,
+        sockets,
+    } = dns;
     let (shuffle_counter, first_use_timeout) = (AtomicU64::new(0), FIRST_USE_TIMEOUT);
     let first_use_permits = Semaphore::new(FIRST_USES_MAX);
     let tracker = names.clone();
     let forwarder = Forwarder::default();
-    let handler =
-        QueryHandler { config_store, names: tracker, states, metrics, shuffle_counter, first_use_timeout, first_use_permits, forwarder };
+    let handler = QueryHandler {
+        config_store,
+        names: tracker,
+        states,
+        metrics,
+        shuffle_counter,
+        first_use_timeout,
+        first_use_permits,
+        forwarder,
+    };
     let handler = Arc::new(handler);
     let mut watcher = mesh.and_then(UpstreamWatcher::new);
     // Load the upstream servers first, because early queries would otherwise be refused.
@@ -88,7 +107,7 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
         let status_registry = status_registry.clone();
         move |reason: Option<String>| {
             if let Some(reason) = &reason {
-                tracing::warn!("{why}; is another process on it? change {key} in agent.toml");
+                tracing::warn!("{reason}; is another process on it? change {key} in agent.toml");
             }
             status_registry.update(|status| match reason {
                 Some(reason) => drop(status.dns_errors.insert(key.to_owned(), reason)),
@@ -97,13 +116,22 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
         }
     };
     let zone = Zone::Mesh(zone.split('.').map(str::to_owned).collect());
-    let mesh_server = mesh.map(|address| server::serve(handler.clone(), zone, (address, &sockets), error_reporter("dns")));
-    let consul_server = consul
-        .map(|address| server::serve(handler.clone(), Zone::Consul, (address, &sockets), error_reporter("dns_consul")));
+    let mesh_server = mesh.map(|address| {
+        server::serve(handler.clone(), zone, (address, &sockets), error_reporter("dns"))
+    });
+    let consul_server = consul.map(|address| {
+        server::serve(
+            handler.clone(),
+            Zone::Consul,
+            (address, &sockets),
+            error_reporter("dns_consul"),
+        )
+    });
     let stopped = CancellationToken::new();
     let serving = async {
         let all = async {
-            let (mesh, consul) = (OptionFuture::from(mesh_server), OptionFuture::from(consul_server));
+            let (mesh, consul) =
+                (OptionFuture::from(mesh_server), OptionFuture::from(consul_server));
             tokio::join!(mesh, consul, reloading);
             // Reached only if neither listener is configured.
             std::future::pending::<()>().await;

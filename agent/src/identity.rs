@@ -49,7 +49,8 @@ pub(crate) fn export_identity(
         format!("{service} has no certificate here, expected a service that a host file declares")
     };
     let svid = identities.service(service).ok_or_else(missing)?.current();
-    let stored = store.svid(service).map_err(|error| Chain(&error).to_string())?.ok_or_else(missing)?;
+    let stored =
+        store.svid(service).map_err(|error| Chain(&error).to_string())?.ok_or_else(missing)?;
     Ok(ExportedIdentity {
         identity_pem: stored.chain_pem + &pem::encode("PRIVATE KEY", &stored.key_der),
         roots_pem: pem::certificates(&identities.trust().bundle().roots),

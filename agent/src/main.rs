@@ -22,7 +22,7 @@ fn main() -> ExitCode {
             Ok(predecessor) => (Listeners::of_successor(), Some(predecessor)),
             Err(error) => {
                 eprintln!(
-                    "mesh-agent: hot restart failed: cannot connect to the previous process: {why}"
+                    "mesh-agent: hot restart failed: cannot connect to the previous process: {error}"
                 );
                 return ExitCode::FAILURE;
             }
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!("cannot start the runtime: {why}");
+            tracing::error!("cannot start the runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
@@ -118,7 +118,7 @@ async fn wait_for_signal(kind: SignalKind) {
     match signal(kind) {
         Ok(mut signal) => drop(signal.recv().await),
         Err(error) => {
-            tracing::error!("cannot listen for signals: {why}");
+            tracing::error!("cannot listen for signals: {error}");
             std::future::pending::<()>().await;
         }
     }

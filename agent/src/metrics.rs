@@ -109,10 +109,14 @@ impl ControlMetrics {
         self.stale_since.set(status.stale_since.map_or(0.0, |at| seconds(at.0)));
         self.epoch.set(i64::try_from(status.revision.epoch).unwrap_or(i64::MAX));
         self.index.set(i64::try_from(status.revision.index).unwrap_or(i64::MAX));
-        let first = status.leaves.values().map(|validity| validity.ends.0).min().unwrap_or_default();
+        let first =
+            status.leaves.values().map(|validity| validity.ends.0).min().unwrap_or_default();
         self.leaf_expiry.set(seconds(first));
-        let overdue_at = |validity: &Validity| validity.ends.0 - validity.ends.since(validity.begins) / LEAF_LATE_PART;
-        self.leaf_late.set(seconds(status.leaves.values().map(overdue_at).min().unwrap_or_default()));
+        let overdue_at = |validity: &Validity| {
+            validity.ends.0 - validity.ends.since(validity.begins) / LEAF_LATE_PART
+        };
+        self.leaf_late
+            .set(seconds(status.leaves.values().map(overdue_at).min().unwrap_or_default()));
         self.refused.set(count(status.refused.len()));
         self.problems.set(count(status.problems.len()));
         self.exposed.set(count(status.exposed.len()));

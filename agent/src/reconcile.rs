@@ -72,9 +72,14 @@ impl AttestationState {
     /// Returns the delay until users are resolved again. A user that has been missing for a long
     /// time no longer causes fast retries.
     fn next_lookup_delay(&self) -> Duration {
-        let is_recently_missing =
-            |user: &ResolvedUser| user.missing_since.is_some_and(|since| since.elapsed() < MISSING_MAX);
-        if self.users.values().any(is_recently_missing) { USER_RETRY_INTERVAL } else { USER_LOOKUP_INTERVAL }
+        let is_recently_missing = |user: &ResolvedUser| {
+            user.missing_since.is_some_and(|since| since.elapsed() < MISSING_MAX)
+        };
+        if self.users.values().any(is_recently_missing) {
+            USER_RETRY_INTERVAL
+        } else {
+            USER_LOOKUP_INTERVAL
+        }
     }
 }
 
@@ -241,7 +246,7 @@ fn merge_lookup(
         }
         None => String::new(),
     };
-    ResolvedUser { uid, error: Some(format!("{}{meanwhile}", Chain(&error))), missing_since }
+    ResolvedUser { uid, error: Some(format!("{}{suffix}", Chain(&error))), missing_since }
 }
 
 /// Returns the rules that identify the processes of the host's services, and any problems. Pure.
@@ -253,7 +258,7 @@ fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<HostProblem>)
     for declared in host.instances.values() {
         let (rule, error) = rule(declared, users);
         if let Some(reason) = error {
-            let message = format!("instance.{}: {why}", declared.file.id);
+            let message = format!("instance.{}: {reason}", declared.file.id);
             problems.push(HostProblem { file: declared.source.display().to_string(), message });
         }
         match rule {
@@ -340,7 +345,8 @@ mod tests {
         let since = Instant::now();
         for (case, found, after, uid, want) in cases {
             let is_found = found.is_ok();
-            let before = ResolvedUser { uid, missing_since: Some(since), ..ResolvedUser::default() };
+            let before =
+                ResolvedUser { uid, missing_since: Some(since), ..ResolvedUser::default() };
             let user = merge_lookup(found, &before, since + after);
             assert_eq!(user.missing_since, (!is_found).then_some(since), "{case}");
             let users = Users::from([(name(), user)]);

@@ -181,7 +181,8 @@ fn publish(state: &watch::Sender<Arc<HostState>>, scanned: HostState) {
         if **current == scanned {
             return false;
         }
-        for problem in scanned.problems.iter().filter(|problem| !current.problems.contains(problem)) {
+        for problem in scanned.problems.iter().filter(|problem| !current.problems.contains(problem))
+        {
             tracing::error!(file = %problem.file, "host file: {}", problem.message);
         }
         *current = Arc::new(scanned);

@@ -150,8 +150,9 @@ impl Status {
         };
         let (mut instances, certified) = (self.instances.iter(), self.certified());
         self.ready().is_ok()
-            && instances
-                .all(|(id, instance)| certified.contains(instance.service.as_str()) || is_blocked(id, &instance.service))
+            && instances.all(|(id, instance)| {
+                certified.contains(instance.service.as_str()) || is_blocked(id, &instance.service)
+            })
     }
 
     /// Returns the local services that have no certificate.
@@ -172,7 +173,7 @@ impl Status {
     pub fn ready(&self) -> Result<(), String> {
         if self.revision == Revision::ZERO {
             let reason = self.stream_error.as_deref().unwrap_or("no server has responded yet");
-            return Err(format!("no active config: {why}"));
+            return Err(format!("no active config: {reason}"));
         }
         if !self.listening {
             return Err("listeners are not open".to_owned());

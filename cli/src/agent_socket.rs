@@ -164,7 +164,7 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
     };
     let invalid_response = |reason| {
         let socket = socket.display();
-        CliError::Unavailable(format!("invalid response from the agent at {socket}: {why}"))
+        CliError::Unavailable(format!("invalid response from the agent at {socket}: {reason}"))
     };
     let response: AgentResponse = serde_json::from_slice(&line).map_err(invalid_response)?;
     if !response.ok {
@@ -202,10 +202,10 @@ fn connect_error(socket: &Path, error: &io::Error) -> CliError {
     let path = socket.display();
     match error.kind() {
         io::ErrorKind::PermissionDenied => CliError::Refused(format!(
-            "permission denied for {at}: run this as root or as a member of the group mesh"
+            "permission denied for {path}: run this as root or as a member of the group mesh"
         )),
         _ => CliError::Unavailable(format!(
-            "cannot reach the agent at {at}: {why}\n  hint: check `systemctl status mesh-agent`, or set another socket with --socket or MESH_AGENT_SOCKET"
+            "cannot reach the agent at {path}: {error}\n  hint: check `systemctl status mesh-agent`, or set another socket with --socket or MESH_AGENT_SOCKET"
         )),
     }
 }

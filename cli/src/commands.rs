@@ -58,5 +58,5 @@ use crate::error::CliError;
 fn print_committed(
     context: &Context, response: mesh_core::api::WriteResponse, message: &str,
 ) -> Result<(), CliError> {
-    context.output.show(&response, || format!("{what} (revision {})", response.revision))
+    context.output.show(&response, || format!("{message} (revision {})", response.revision))
 }

@@ -99,7 +99,7 @@ impl Context {
             // The default file may be missing or unreadable for this user. Then only flags apply.
             Err(_) if !explicit => Settings::default(),
             Err(error) => {
-                return Err(CliError::Usage(format!("cannot read {}: {why}", path.display())));
+                return Err(CliError::Usage(format!("cannot read {}: {error}", path.display())));
             }
         };
         let output = Output::new(args.output);
@@ -203,7 +203,7 @@ impl Context {
     pub fn join_token(&self, kind: TokenKind) -> Result<JoinToken, CliError> {
         let command = create_command(kind);
         let hint = format!(
-            "pass one with --token-file FILE (- for standard input); an admin can create it with `{how}`"
+            "pass one with --token-file FILE (- for standard input); an admin can create it with `{command}`"
         );
         let secret = self.given_token(&hint)?;
         let secret =
@@ -239,7 +239,7 @@ impl Context {
 }
 
 fn parse_settings(path: &Path, text: &str) -> Result<Settings, CliError> {
-    toml::from_str(text).map_err(|error| CliError::Usage(format!("{}: {why}", path.display())))
+    toml::from_str(text).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
 }
 
 fn parse_token(secret: &Secret) -> Result<JoinToken, CliError> {
@@ -247,7 +247,7 @@ fn parse_token(secret: &Secret) -> Result<JoinToken, CliError> {
     if text.is_empty() {
         return Err(CliError::Usage("the token given is empty".to_owned()));
     }
-    text.parse().map_err(|error| CliError::Usage(format!("the token given is invalid: {why}")))
+    text.parse().map_err(|error| CliError::Usage(format!("the token given is invalid: {error}")))
 }
 
 fn wrong_kind(found: TokenKind, expected: TokenKind) -> CliError {
@@ -258,7 +258,7 @@ fn wrong_kind(found: TokenKind, expected: TokenKind) -> CliError {
     };
     let (found, wanted, command) = (name(found), name(expected), create_command(expected));
     CliError::Usage(format!(
-        "the token given is {found}, expected {wanted}\n  hint: an admin can create one with `{how}`"
+        "the token given is {found}, expected {wanted}\n  hint: an admin can create one with `{command}`"
     ))
 }
 
@@ -281,7 +281,7 @@ fn read_token(path: &Path, hint: &str) -> Result<Secret, CliError> {
     }
     Secret::from_file(path).map_err(|error| {
         let error = mesh_net::telemetry::Chain(&error).to_string();
-        CliError::Usage(format!("no token: {why}\n  hint: {hint}"))
+        CliError::Usage(format!("no token: {error}\n  hint: {hint}"))
     })
 }
 

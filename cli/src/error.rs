@@ -143,7 +143,7 @@ fn summary(diagnostics: &[Diagnostic]) -> String {
 
 /// Formats a count with a noun, such as `1 file` or `2 files`.
 pub(crate) fn count(number: usize, noun: &str) -> String {
-    if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
+    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
 #[cfg(test)]

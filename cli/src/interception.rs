@@ -83,7 +83,7 @@ async fn table(
         (Some(name), _) => uid_of(name).await?,
         (None, true) => uid_of(AGENT_USER).await.map_err(|error| {
             let hint = "set the agent's user in intercept.toml: agent = \"root\"";
-            CliError::Refused(format!("{why}, and the agent's own connections must be exempt from redirection\n  hint: {hint}"))
+            CliError::Refused(format!("{error}, and the agent's own connections must be exempt from redirection\n  hint: {hint}"))
         })?,
         // Nothing is redirected, so no user needs an exemption.
         (None, false) => 0,
@@ -145,7 +145,8 @@ impl HostFiles {
         }
         let Some(mode) = instance.plaintext else { return };
         let service_port = ServicePort { service: instance.service, mode };
-        let existing = self.service_ports.entry(instance.port).or_insert_with(|| service_port.clone());
+        let existing =
+            self.service_ports.entry(instance.port).or_insert_with(|| service_port.clone());
         if existing.mode < service_port.mode {
             *existing = service_port;
         }

@@ -14,7 +14,7 @@ fn main() -> ExitCode {
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(cause) => {
-            note(&format!("error: cannot start: {why}"));
+            note(&format!("error: cannot start: {cause}"));
             return ExitCode::FAILURE;
         }
     };

@@ -60,9 +60,9 @@ impl Output {
     ) -> Result<(), CliError> {
         match self.format {
             Format::Table => text().map_or(Ok(()), |text| line(&text)),
-            Format::Json => {
-                line(&serde_json::to_string(value).map_err(|error| CliError::Output(error.into()))?)
-            }
+            Format::Json => line(
+                &serde_json::to_string(value).map_err(|error| CliError::Output(error.into()))?,
+            ),
         }
     }
 }

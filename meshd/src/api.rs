@@ -168,7 +168,8 @@ async fn serve_route(
         }
         return Err(denial);
     }
-    let (mut api_request, stream) = ApiRequest::read(server, spec, principal, id.clone(), &head, body).await?;
+    let (mut api_request, stream) =
+        ApiRequest::read(server, spec, principal, id.clone(), &head, body).await?;
     // Reading the body may take minutes. A caller that was revoked meanwhile must not be able to
     // create a new token with this request.
     api_request.principal = auth::reauthenticate(&api_request)?;

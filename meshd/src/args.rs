@@ -174,7 +174,9 @@ fn settings(matches: &ArgMatches, host: &str) -> Result<Config, ArgsError> {
     let path = PathBuf::from(explicit_path.map_or(CONFIG_FILE, String::as_str));
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && explicit_path.is_none() => String::new(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && explicit_path.is_none() => {
+            String::new()
+        }
         Err(source) => return Err(ArgsError::File { path, source }),
     };
     let mut settings = Config::settings(&path.display().to_string(), &text)?;

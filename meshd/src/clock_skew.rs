@@ -48,7 +48,9 @@ impl ClockSkew {
 
 /// Returns how far ahead a clock is that read `at` at some point between `sent_at` and `received_at`.
 /// Only the part that is certain counts, however long the response took.
-pub(crate) fn certain_offset_ms(at: UnixMillis, sent_at: UnixMillis, received_at: UnixMillis) -> i64 {
+pub(crate) fn certain_offset_ms(
+    at: UnixMillis, sent_at: UnixMillis, received_at: UnixMillis,
+) -> i64 {
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     signed(at.since(received_at)) - signed(sent_at.since(at))
 }

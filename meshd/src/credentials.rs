@@ -58,7 +58,8 @@ impl CaVersion {
         fn same<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
             one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
         }
-        same(self.mesh.as_ref(), state.mesh.as_ref()) && same(self.history.as_ref(), state.ca.as_ref())
+        same(self.mesh.as_ref(), state.mesh.as_ref())
+            && same(self.history.as_ref(), state.ca.as_ref())
     }
 }
 
@@ -180,7 +181,8 @@ pub(crate) async fn renew_own_certificate(
 /// cross-certificates that hosts which were offline need to verify it.
 fn has_current_chain(svid: &Svid, state: &MeshState) -> bool {
     let Some(mesh) = &state.mesh else { return true };
-    let is_in_chain = |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
+    let is_in_chain =
+        |want: &CertDer| svid.chain.iter().any(|cert| cert.as_ref() == want.0.as_slice());
     is_in_chain(&mesh.ca.root) && state.crosses_of_servers().iter().all(is_in_chain)
 }
 

@@ -94,7 +94,12 @@ impl Events {
     pub(crate) fn record_denial(&self, principal: &Principal, reason: &str) {
         let (now, mut buffer) = (clock::now(), self.lock());
         if *principal != Principal::Anonymous && allow_event(&mut buffer.access_denials, now) {
-            buffer.push(self.local_event(now, "access_denied", principal.to_string(), reason.to_owned()));
+            buffer.push(self.local_event(
+                now,
+                "access_denied",
+                principal.to_string(),
+                reason.to_owned(),
+            ));
         }
     }
 

@@ -279,7 +279,8 @@ impl Metrics {
 
     /// Sets the expiry time of the last admin token.
     pub(crate) fn set_admin_token_expiry(&self, expires_at: Option<UnixMillis>) {
-        let seconds = expires_at.map_or(0, |expires_at| i64::try_from(expires_at.0 / 1000).unwrap_or(i64::MAX));
+        let seconds = expires_at
+            .map_or(0, |expires_at| i64::try_from(expires_at.0 / 1000).unwrap_or(i64::MAX));
         self.admin_token_expiry.set(seconds);
     }
 

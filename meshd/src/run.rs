@@ -216,7 +216,7 @@ fn check_addresses(node: &Node, config: &Config) {
     let state = node.state();
     let record = state.servers.get(node.name()).filter(|record| record.id == node.id());
     if let Some(reason) = record.and_then(|record| address_mismatch(record, config)) {
-        tracing::error!("{why}");
+        tracing::error!("{reason}");
     }
 }
 
@@ -228,8 +228,9 @@ fn address_mismatch(record: &ServerRecord, config: &Config) -> Option<String> {
         ("api_address", &config.api_address, &record.api_address),
     ];
     let mismatches = pairs.into_iter().filter(|(_, configured, recorded)| configured != recorded);
-    let mismatches =
-        mismatches.map(|(key, configured, recorded)| format!("{key} is {set}, but the mesh has {known}"));
+    let mismatches = mismatches.map(|(key, configured, recorded)| {
+        format!("{key} is {configured}, but the mesh has {recorded}")
+    });
     let mismatches: Vec<String> = mismatches.collect();
     let name = &record.name;
     (!mismatches.is_empty()).then(|| {
@@ -360,7 +361,10 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     let on_lead = move || quota::record_leadership(&quota);
     let (flows, credentials) = (Arc::clone(&server.flows), Arc::clone(&server.credentials));
     let mut tasks = Tasks::new();
-    tasks.spawn("flows", flows::run(flows, node(), metrics(), data_dir.flows(), tasks.stop_signal()));
+    tasks.spawn(
+        "flows",
+        flows::run(flows, node(), metrics(), data_dir.flows(), tasks.stop_signal()),
+    );
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), data_dir.clone(), tasks.stop_signal()));
     tasks

@@ -275,7 +275,8 @@ impl Mesh {
     /// If it prints none.
     pub fn json(&self, args: &[&str]) -> Value {
         let ran = self.cli(&[args, &["-o", "json"]].concat());
-        serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{args:?}: {why}: {ran:?}"))
+        serde_json::from_str(&ran.stdout)
+            .unwrap_or_else(|error| panic!("{args:?}: {error}: {ran:?}"))
     }
 
     /// Applies `text` as the policy file `name`.

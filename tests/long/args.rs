@@ -39,7 +39,7 @@ impl Args {
         T::Err: Display,
     {
         let Some(text) = self.0.remove(name) else { return Ok(unset) };
-        text.parse().map_err(|error| format!("--{name} {text:?}: {why}"))
+        text.parse().map_err(|error| format!("--{name} {text:?}: {error}"))
     }
 
     /// Checks that all options have been consumed.

@@ -171,7 +171,7 @@ impl Chaos {
             }
             Err(error) => {
                 self.world.say(&error);
-                self.failures.push(format!("at {at:.1} s, after {after}: {why}"));
+                self.failures.push(format!("at {at:.1} s, after {after}: {error}"));
                 None
             }
         }
@@ -187,7 +187,7 @@ impl Chaos {
                 last = ledgers.iter().flat_map(|ledger| ledger.differs(&found)).collect();
                 last.is_empty().then_some(())
             });
-            self.failures.extend(last.iter().take(20).map(|reason| format!("{when}: {why}")));
+            self.failures.extend(last.iter().take(20).map(|reason| format!("{when}: {reason}")));
         };
         differs(policy, &|| policy_ids(&operator.json(&["get", "--consistent"])));
         differs(services, &|| {

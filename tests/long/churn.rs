@@ -89,7 +89,7 @@ pub fn run(options: &Options) -> Outcome {
         let after = files(&series);
         let reason =
             format!("files: {before:?} before, {after:?} after; {counted:?} open TCP connections");
-        failures.push(format!("connections were leaked: {why}"));
+        failures.push(format!("connections were leaked: {reason}"));
     }
     failures.extend(Windows::default().unexplained(&seen.failed));
     failures.extend(world.wrong_lines().iter().take(20).map(|line| format!("logged: {line}")));

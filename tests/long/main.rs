@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     match form {
         Ok(form) => form.run(),
         Err(error) => {
-            eprintln!("{why}\n{USAGE}");
+            eprintln!("{error}\n{USAGE}");
             ExitCode::from(2)
         }
     }
@@ -89,7 +89,7 @@ impl LongTest {
         let (name, out, at) = (self.name.clone(), self.out.clone(), began.clone());
         // Even after a panic, write the result and leave no process or namespace behind.
         cleanup::on_panic(move |reason| {
-            let failures = vec![format!("aborted: {why}")];
+            let failures = vec![format!("aborted: {reason}")];
             let outcome = Outcome { failures, ..Outcome::default() };
             drop(report::write(&out, &name, &at, &outcome));
         });

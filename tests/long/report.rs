@@ -59,7 +59,7 @@ pub fn write(out: &Path, name: &str, began: &Began, outcome: &Outcome) -> io::Re
     std::fs::write(out, format!("{result:#}\n"))?;
     println!("{name}: {}, see {}", if good { "good" } else { "BAD" }, out.display());
     for reason in &outcome.failures {
-        println!("  {why}");
+        println!("  {reason}");
     }
     Ok(())
 }

@@ -136,12 +136,12 @@ impl Options {
 }
 
 fn rate(text: &str) -> Result<usize, String> {
-    let found = text.parse::<usize>().map_err(|error| format!("--rates {text:?}: {why}"))?;
+    let found = text.parse::<usize>().map_err(|error| format!("--rates {text:?}: {error}"))?;
     within("rates", found, 1, 10_000)
 }
 
 fn phase(name: &str) -> Result<Phase, String> {
-    serde_json::from_value(json!(name)).map_err(|error| format!("--phases: {why}"))
+    serde_json::from_value(json!(name)).map_err(|error| format!("--phases: {error}"))
 }
 
 fn within(name: &str, found: usize, least: usize, most: usize) -> Result<usize, String> {

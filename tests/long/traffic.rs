@@ -188,9 +188,9 @@ impl LoadThread {
     fn send_one(&self, kept: &mut Option<(LoadConnection, u32)>) -> Result<(), String> {
         let (mut open, used) = match kept.take() {
             Some(kept) => kept,
-            None => ((self.open)().map_err(|error| format!("connect: {why}"))?, 0),
+            None => ((self.open)().map_err(|error| format!("connect: {error}"))?, 0),
         };
-        open.round_trip().map_err(|error| format!("{}, request {used}: {why}", open.name()))?;
+        open.round_trip().map_err(|error| format!("{}, request {used}: {error}", open.name()))?;
         if used + 1 < self.reused {
             *kept = Some((open, used + 1));
         }

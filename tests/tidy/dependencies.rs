@@ -39,7 +39,7 @@ fn banned_crates_and_versions_are_not_in_the_graph() {
     for ban in deny["bans"]["deny"].as_array().unwrap() {
         let (spec, reason) = (ban["crate"].as_str().unwrap(), ban["reason"].as_str().unwrap());
         let found = locked.iter().find(|(name, version)| means(spec, name, *version));
-        assert_eq!(found, None, "deny.toml bans {spec}: {why}");
+        assert_eq!(found, None, "deny.toml bans {spec}: {reason}");
     }
     for single in ["rustls", "hyper", "http", "tokio"] {
         let count = locked.iter().filter(|(name, _)| name == single).count();

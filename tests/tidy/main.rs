@@ -132,7 +132,10 @@ fn only_in(directory: &str, word: &str, allowed: &[&str]) {
         .filter(|(_, text)| code_lines(text).any(|line| line.contains(word)))
         .map(|(name, _)| name)
         .collect();
-    assert!(offenders.is_empty(), "{word:?} is allowed only in {allowed:?}, found in {offenders:?}");
+    assert!(
+        offenders.is_empty(),
+        "{word:?} is allowed only in {allowed:?}, found in {offenders:?}"
+    );
 }
 
 #[test]
@@ -255,7 +258,8 @@ fn unsafe_code_is_forbidden() {
         concat!("allow(unsafe", "_code"),
         concat!("expect(unsafe", "_code"),
     ];
-    let directories = ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
+    let directories =
+        ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
     // Taking ownership of a file descriptor by number, which has no safe API, and two libc calls.
     let allowed = ["crates/mesh-sys/src/inherited.rs", "crates/mesh-sys/src/process.rs"];
     let found: Vec<_> = directories

@@ -180,7 +180,7 @@ fn create_listener(path: &Path) -> io::Result<StdListener> {
     if let Some(gid) = accounts::group_id(GROUP) {
         // Only root may change the group. Otherwise the socket keeps the agent's own group.
         if let Err(error) = std::os::unix::fs::chown(path, None, Some(gid)) {
-            tracing::warn!(path = %path.display(), "cannot change the socket's group to {GROUP}: {why}");
+            tracing::warn!(path = %path.display(), "cannot change the socket's group to {GROUP}: {error}");
         }
     }
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o660))?;
@@ -224,7 +224,7 @@ pub(crate) async fn serve(
                     connections.spawn(serve_connection(stream, service.clone(), owner));
                 }
                 Err(error) => {
-                    tracing::warn!("cannot accept on the agent's socket: {why}");
+                    tracing::warn!("cannot accept on the agent's socket: {error}");
                     tokio::time::sleep(SOCKET_ACCEPT_PAUSE).await;
                 }
             },
@@ -236,7 +236,7 @@ pub(crate) async fn serve(
 async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, owner: SocketOwner) {
     let allowed = stream
         .peer_cred()
-        .map_err(|cause| format!("cannot get the peer's credentials: {why}"))
+        .map_err(|cause| format!("cannot get the peer's credentials: {cause}"))
         .map(|cred| PeerCredentials { uid: cred.uid(), gid: cred.gid() })
         .and_then(|peer| peer::authorize(peer, owner, accounts::is_member).map(|()| peer));
     let peer = match allowed {
@@ -265,7 +265,7 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
             Ok(request) => timeout(SOCKET_RESPONSE_TIMEOUT, service.handle_request(request))
                 .await
                 .unwrap_or_else(|_| Err(format!("timed out after {SOCKET_RESPONSE_TIMEOUT:?}"))),
-            Err(cause) => Err(format!("invalid request: {why}")),
+            Err(cause) => Err(format!("invalid request: {cause}")),
         };
         if send(&mut write, &SocketResponse::of(result)).await.is_err() {
             return;
@@ -278,7 +278,7 @@ async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec
     let mut line = Vec::new();
     let mut bounded = (&mut *lines).take(LINE_BYTES_MAX + 1);
     let read = bounded.read_until(b'\n', &mut line).await;
-    match read.map_err(|error| format!("cannot read the request: {why}"))? {
+    match read.map_err(|error| format!("cannot read the request: {error}"))? {
         0 => Ok(None),
         n if n as u64 > LINE_BYTES_MAX => {
             Err(format!("request is longer than {LINE_BYTES_MAX} bytes"))
@@ -305,7 +305,9 @@ impl SocketService {
                 Ok(serde_json::Value::Null)
             }
             Request::Services => self.services(),
-            Request::Status => serde_json::to_value(self.status_registry.status()).map_err(|e| e.to_string()),
+            Request::Status => {
+                serde_json::to_value(self.status_registry.status()).map_err(|e| e.to_string())
+            }
             Request::Proxy => serde_json::to_value((self.proxy)()).map_err(|e| e.to_string()),
             Request::Reload => {
                 if self.handover.launch.is_none() {

@@ -17,7 +17,7 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 ///
 /// Cancel safe: the connection closes when the future is dropped.
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, String> {
-    let failed = |error: &dyn std::fmt::Display| format!("cannot scrape {address}{path}: {why}");
+    let failed = |error: &dyn std::fmt::Display| format!("cannot scrape {address}{path}: {error}");
     let stream = TcpStream::connect(address).await.map_err(|error| failed(&error))?;
     let client = http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).handshake(TokioIo::new(stream));
     let (mut sender, connection) = client.await.map_err(|error| failed(&error))?;

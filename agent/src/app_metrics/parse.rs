@@ -83,7 +83,7 @@ pub(super) fn page(text: &str) -> Result<Exposition, String> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let line_error = |reason: &str| format!("line {} of the metrics {why}", index + 1);
+        let line_error = |reason: &str| format!("line {} of the metrics {reason}", index + 1);
         let (name, labels, value) = sample(line).map_err(line_error)?;
         if is_reserved(name) {
             continue;
@@ -344,7 +344,7 @@ mod tests {
         ];
         for (text, want) in cases {
             let reason = page(text).unwrap_err();
-            assert!(reason.contains(want), "{why}");
+            assert!(reason.contains(want), "{reason}");
         }
     }
 

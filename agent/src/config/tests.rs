@@ -77,7 +77,7 @@ fn the_host_name_is_the_default_node() {
     assert_eq!(read("servers = [\"a:1\"]").unwrap().node.as_str(), "host-1");
     let settings = Config::settings("agent.toml", "servers = [\"a:1\"]").unwrap();
     let error = Config::resolve(&settings, "my_host").unwrap_err().to_string();
-    assert!(error.contains("\"my_host\" is no node name"), "{error}");
+    assert!(error.contains("\"my_host\" is not a valid node name"), "{error}");
 }
 
 #[test]

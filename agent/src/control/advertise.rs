@@ -104,9 +104,9 @@ impl AddressDetector {
                     resolved = true;
                     let error =
                         "only reachable over loopback, or only over IPv6 while inbound is IPv4";
-                    tried.push(format!("{server}: {why}"));
+                    tried.push(format!("{server}: {error}"));
                 }
-                Err(error) => tried.push(format!("{server}: {why}")),
+                Err(error) => tried.push(format!("{server}: {error}")),
             }
         }
         // The server names resolve to this host, so fall back to the default route's source

@@ -103,7 +103,7 @@ impl Cache {
     /// Returns a human-readable reason.
     pub fn write(&mut self, snapshot: &ProxySnapshot) -> Result<(), String> {
         std::fs::create_dir_all(&self.dir)
-            .map_err(|error| format!("cannot create {}: {why}", self.dir.display()))?;
+            .map_err(|error| format!("cannot create {}: {error}", self.dir.display()))?;
         let mut buffer = Vec::with_capacity(MAPPED_BYTES);
         let record = CacheRecordRef { sequence: self.next, snapshot, options: &self.options };
         let bytes =
@@ -128,7 +128,9 @@ pub async fn run(
         let active = config_store.load_active();
         let (current, options) = (Arc::clone(&active.snapshot), Arc::clone(&active.options));
         drop(active);
-        if !config_store.hopes() && (!same_resources(&persisted, &current) || cache.options != options) {
+        if !config_store.hopes()
+            && (!same_resources(&persisted, &current) || cache.options != options)
+        {
             if std::mem::replace(&mut cache.options, options) != cache.options {
                 // Both files: an older agent that rejects one must not fall back to the other.
                 cache = write(cache, current.clone()).await;
@@ -159,7 +161,7 @@ async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
     match written.await.map_err(|error| error.to_string()) {
         Ok(Ok(writer)) => writer,
         Ok(Err(error)) | Err(error) => {
-            tracing::error!("cannot save the config to disk: {why}");
+            tracing::error!("cannot save the config to disk: {error}");
             cache
         }
     }
@@ -310,7 +312,8 @@ mod tests {
         let (cache, _) = Cache::open(dir.path(), &empty().host);
         let config_store = ConfigStore::new(empty());
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(run(cache, config_store.clone(), config_store.load(), shutdown.clone()));
+        let task =
+            tokio::spawn(run(cache, config_store.clone(), config_store.load(), shutdown.clone()));
         let revision = Revision::new(1, 7);
         let resources = vec![endpoints("db", revision)];
         let wanted = BTreeSet::from([ResourceKey::Endpoints("db".parse().unwrap())]);

@@ -67,7 +67,8 @@ impl ActiveQueries {
                 "the agent is already handling {QUESTIONS_PER_NODE_MAX} queries; try again later"
             );
             // If the channel is full too, the requester gets no response.
-            let _ = self.parts_tx.try_send(QueryResponseV1 { id, part: ResponsePart::Failed(reason) });
+            let _ =
+                self.parts_tx.try_send(QueryResponseV1 { id, part: ResponsePart::Failed(reason) });
             return;
         }
         let responder = QueryResponder { id, parts_tx: self.parts_tx.clone() };
@@ -102,7 +103,9 @@ impl ActiveQueries {
 }
 
 impl QueryContext {
-    async fn handle_query(&self, question: AgentQuery, limit: Duration, responder: &QueryResponder) {
+    async fn handle_query(
+        &self, question: AgentQuery, limit: Duration, responder: &QueryResponder,
+    ) {
         match question {
             AgentQuery::Proxy => responder.send_json(&self.viewer.view()).await,
             AgentQuery::Sockets => match tokio::task::spawn_blocking(sockets).await {

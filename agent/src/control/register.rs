@@ -283,7 +283,7 @@ fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, reason: &Cl
     let by_policy = reason.has_code("node_policy");
     let reason = Chain(reason).to_string();
     if progress.rejected.get(&spec.id).is_none_or(|known| known.reason != reason) {
-        tracing::error!(instance = %spec.id, service = %spec.service, "registration refused: {why}");
+        tracing::error!(instance = %spec.id, service = %spec.service, "registration refused: {reason}");
     }
     let retry_at = Instant::now() + RETRY_REFUSED;
     let rejection = RejectedInstance { spec: spec.clone(), retry_at, reason, by_policy };
@@ -297,10 +297,12 @@ fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, reason: &Cl
 fn forbidden_services(
     rejected: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState,
 ) -> BTreeSet<ServiceName> {
-    let is_forbidden = |id: &InstanceId| rejected.get(id).is_some_and(|rejection| rejection.by_policy);
+    let is_forbidden =
+        |id: &InstanceId| rejected.get(id).is_some_and(|rejection| rejection.by_policy);
     // Use the service name that was rejected, because the host file may have changed since.
     let by_policy = rejected.values().filter(|rejection| rejection.by_policy);
-    let mut services: BTreeSet<_> = by_policy.map(|rejection| rejection.spec.service.clone()).collect();
+    let mut services: BTreeSet<_> =
+        by_policy.map(|rejection| rejection.spec.service.clone()).collect();
     for (_, declared) in host.instances.iter().filter(|(id, _)| !is_forbidden(id)) {
         services.remove(&declared.file.service);
     }

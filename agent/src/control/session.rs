@@ -88,11 +88,15 @@ impl Session {
             // A server that is shutting down may send this at any time.
             ToAgent::Goodbye(goodbye) => Ok(Some(SessionEvent::Goodbye(goodbye.reason))),
             ToAgent::Batch(_) if !self.hello_received => Err(ProtocolError::BeforeHello("a batch")),
-            ToAgent::Servers(_) if !self.hello_received => Err(ProtocolError::BeforeHello("its servers")),
+            ToAgent::Servers(_) if !self.hello_received => {
+                Err(ProtocolError::BeforeHello("its servers"))
+            }
             ToAgent::Servers(update) => Ok(Some(SessionEvent::Servers(update.servers))),
             ToAgent::Shares(_) if !self.hello_received => Err(ProtocolError::BeforeHello("shares")),
             ToAgent::Shares(shares) => Ok(Some(SessionEvent::Shares(shares))),
-            ToAgent::FlowsTaken(_) if !self.hello_received => Err(ProtocolError::BeforeHello("flows")),
+            ToAgent::FlowsTaken(_) if !self.hello_received => {
+                Err(ProtocolError::BeforeHello("flows"))
+            }
             ToAgent::FlowsTaken(ack) => Ok(Some(SessionEvent::FlowsTaken(ack))),
             ToAgent::Redirect(redirect) => Ok(Some(SessionEvent::Redirect(redirect))),
             ToAgent::Left(_) if !self.hello_received => {

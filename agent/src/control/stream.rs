@@ -137,7 +137,9 @@ pub(crate) async fn run(mut control: ControlStream, shutdown: CancellationToken)
             };
             control.on_disconnected(&reason);
             let hello_received = *control.connected.borrow() > streams;
-            let Some(wait) = control.wait_after(&reason, hello_received, &mut attempt) else { continue };
+            let Some(wait) = control.wait_after(&reason, hello_received, &mut attempt) else {
+                continue;
+            };
             // Cancel safe: neither branch consumes anything.
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -269,8 +271,8 @@ impl ControlStream {
             Ok::<_, DisconnectReason>(session.take(message)?)
         };
         let event = timeout(STREAM_GREETING, greeting).await;
-        let event =
-            event.map_err(|_| DisconnectReason::Timeout("the server's hello", STREAM_GREETING))??;
+        let event = event
+            .map_err(|_| DisconnectReason::Timeout("the server's hello", STREAM_GREETING))??;
         let hello = match event {
             Some(SessionEvent::Hello(hello)) => hello,
             Some(SessionEvent::Goodbye(reason)) => return Err(DisconnectReason::Goodbye(reason)),
@@ -293,8 +295,17 @@ impl ControlStream {
         let heartbeat = heartbeat(&hello);
         self.on_connected(receiver.server().to_owned(), &hello);
         self.needs_full_sync = false;
-        let (subscriptions, queries) = (wanted, ActiveQueries::new(Arc::clone(&self.query_context)));
-        Ok(OpenStream { sender, receiver, session, subscriptions, leaving: false, heartbeat, queries })
+        let (subscriptions, queries) =
+            (wanted, ActiveQueries::new(Arc::clone(&self.query_context)));
+        Ok(OpenStream {
+            sender,
+            receiver,
+            session,
+            subscriptions,
+            leaving: false,
+            heartbeat,
+            queries,
+        })
     }
 
     fn hello(&self, wanted: &BTreeSet<ResourceKey>) -> AgentHello1 {
@@ -394,7 +405,8 @@ impl ControlStream {
         };
         tracing::error!(%revision, "cannot apply config batch: {error}");
         stream.send(ToServer::Nack(Nack1 { revision, error: error.to_string() })).await?;
-        self.needs_full_sync |= matches!(error, ApplyError::Rejected(BatchRejected::OtherBase { .. }));
+        self.needs_full_sync |=
+            matches!(error, ApplyError::Rejected(BatchRejected::OtherBase { .. }));
         if error.needs_reconnect() { Err(DisconnectReason::Rejected(error)) } else { Ok(()) }
     }
 
@@ -438,9 +450,9 @@ impl ControlStream {
         let cause = Chain(reason).to_string();
         let first = self.status_registry.status().stream_error.as_ref() != Some(&cause);
         match reason {
-            DisconnectReason::Renewed | DisconnectReason::Redirect(_) => tracing::debug!("{why}"),
-            _ if first => tracing::warn!("stream is not open: {why}"),
-            _ => tracing::debug!("stream is not open: {why}"),
+            DisconnectReason::Renewed | DisconnectReason::Redirect(_) => tracing::debug!("{cause}"),
+            _ if first => tracing::warn!("stream is not open: {cause}"),
+            _ => tracing::debug!("stream is not open: {cause}"),
         }
         self.status_registry.update(|status| {
             status.server = None;
@@ -465,7 +477,9 @@ impl ApplyError {
     fn needs_reconnect(&self) -> bool {
         match self {
             Self::Rejected(BatchRejected::Older { .. }) => false,
-            Self::Rejected(BatchRejected::EpochNotFull { .. } | BatchRejected::OtherBase { .. })
+            Self::Rejected(
+                BatchRejected::EpochNotFull { .. } | BatchRejected::OtherBase { .. },
+            )
             | Self::Trust(_) => true,
         }
     }

@@ -57,7 +57,9 @@ pub fn wanted(
 
 /// Returns the message that changes the subscriptions from `current` to `wanted`, or `None` if they
 /// are equal.
-pub fn change(current: &BTreeSet<ResourceKey>, wanted: &BTreeSet<ResourceKey>) -> Option<Subscribe1> {
+pub fn change(
+    current: &BTreeSet<ResourceKey>, wanted: &BTreeSet<ResourceKey>,
+) -> Option<Subscribe1> {
     let add: Vec<ResourceKey> = wanted.difference(current).cloned().collect();
     let remove: Vec<ResourceKey> = current.difference(wanted).cloned().collect();
     (!add.is_empty() || !remove.is_empty()).then_some(Subscribe1 { add, remove })

@@ -134,7 +134,8 @@ fn healthy<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, subset: Option<&SubsetName>, seed: u64,
 ) -> Vec<&'a Endpoint> {
     let all = snapshot.endpoints.get(service).map_or(&[][..], |entry| &entry.endpoints);
-    let in_subset = |endpoint: &&Endpoint| subset.is_none_or(|subset| endpoint.subsets.contains(subset));
+    let in_subset =
+        |endpoint: &&Endpoint| subset.is_none_or(|subset| endpoint.subsets.contains(subset));
     let is_available = |endpoint: &&Endpoint| match endpoint.state {
         EndpointState::Healthy | EndpointState::Suspect => true,
         EndpointState::Critical | EndpointState::Draining | EndpointState::Gone => false,

@@ -95,7 +95,7 @@ impl QueryHandler {
     fn encode(&self, query: &Query<'_>, reply: &Reply, transport: Transport) -> Vec<u8> {
         if let Some(reason) = &reply.extended_error {
             let (name, kind) = (query.name(), query.kind);
-            tracing::debug!(name, kind, code = reply.code.as_str(), "not resolved: {why}");
+            tracing::debug!(name, kind, code = reply.code.as_str(), "not resolved: {reason}");
         }
         self.count(reply.code.as_str());
         query.answer(reply, transport)
@@ -127,8 +127,10 @@ impl QueryHandler {
                 mesh::reply(query, &name, found, (zone, serial))
             }
             Zone::Consul => {
-                let name =
-                    consul::parse_name(&query.labels, self.config_store.load().host.datacenter.as_str());
+                let name = consul::parse_name(
+                    &query.labels,
+                    self.config_store.load().host.datacenter.as_str(),
+                );
                 if let consul::ConsulName::Service(service, _) = &name
                     && let Err(error) = self.wait_for_service(service).await
                 {

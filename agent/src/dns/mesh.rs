@@ -67,13 +67,14 @@ pub(super) fn is_refused(query: &Query<'_>) -> bool {
 
 /// Builds the reply to a query for `zone`. `serial` is the SOA serial number.
 pub(super) fn reply(
-    query: &Query<'_>, mesh_name: &MeshName, lookup: ServiceLookup, (zone, serial): (&[String], u32),
+    query: &Query<'_>, mesh_name: &MeshName, lookup: ServiceLookup,
+    (zone, serial): (&[String], u32),
 ) -> Reply {
     let soa = || soa(&zone.join("."), serial);
     let no_data = || Reply { authority: Some(soa()), ..Reply::default() };
     let nx_domain = |reason: &str| Reply {
         authority: Some(soa()),
-        ..Reply::without(ResponseCode::NxDomain, format!("{}: {why}", query.name()))
+        ..Reply::without(ResponseCode::NxDomain, format!("{}: {reason}", query.name()))
     };
     let service = match mesh_name {
         MeshName::OutOfZone => {
@@ -92,7 +93,9 @@ pub(super) fn reply(
     let (address, ports) = match lookup {
         ServiceLookup::Found(address, ports) => (address, ports),
         ServiceLookup::NotFound => return nx_domain("the mesh has no such service"),
-        ServiceLookup::Unavailable(reason) => return Reply::without(ResponseCode::ServFail, reason),
+        ServiceLookup::Unavailable(reason) => {
+            return Reply::without(ResponseCode::ServFail, reason);
+        }
     };
     let target = format!("{service}.{}", zone.join("."));
     let record = |name: String, data| Record { name, ttl: RECORD_TTL_SECONDS, data };
@@ -116,9 +119,5 @@ pub(super) fn reply(
 
 /// The SOA record of `zone`.
 pub(super) fn soa(zone: &str, serial: u32) -> Record {
-    Record {
-        name: zone.to_owned(),
-        ttl: NEGATIVE_TTL_SECONDS,
-        data: RecordData::Soa { serial },
-    }
+    Record { name: zone.to_owned(), ttl: NEGATIVE_TTL_SECONDS, data: RecordData::Soa { serial } }
 }

@@ -220,7 +220,9 @@ impl<'a> QueryCursor<'a> {
             }
         }
         let (edns, version) = opt.map_or((None, 0), |(size, version)| (Some(size), version));
-        self.0.is_empty().then_some((Query { header, question, labels, kind, class, edns }, version))
+        self.0
+            .is_empty()
+            .then_some((Query { header, question, labels, kind, class, edns }, version))
     }
 
     /// Parses an uncompressed name of at most 255 bytes on the wire.

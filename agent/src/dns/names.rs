@@ -132,7 +132,7 @@ impl NameTracker {
             files::write_checked(&self.path, &bytes).map_err(|error| Chain(&error).to_string())
         });
         if let Err(error) = saved {
-            tracing::warn!("cannot save the looked-up DNS names: {why}");
+            tracing::warn!("cannot save the looked-up DNS names: {error}");
         }
     }
 }
@@ -145,7 +145,7 @@ fn read(path: &Path) -> StoredNames {
         Err(error) => Err(Chain(&error).to_string()),
     };
     stored.unwrap_or_else(|error| {
-        tracing::warn!("cannot load the looked-up DNS names, starting without them: {why}");
+        tracing::warn!("cannot load the looked-up DNS names, starting without them: {error}");
         StoredNames::default()
     })
 }

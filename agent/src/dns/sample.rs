@@ -71,7 +71,9 @@ fn snapshot() -> ProxySnapshot {
         endpoint("orders-3", 3, 8080, "v2", EndpointState::Critical),
     ];
     let db = vec![endpoint("pg-1", 1, 5432, "v1", EndpointState::Suspect)];
-    for (name, last_octet, endpoints) in [("orders", 1, orders), ("db", 2, db), ("ghost", 0, vec![])] {
+    for (name, last_octet, endpoints) in
+        [("orders", 1, orders), ("db", 2, db), ("ghost", 0, vec![])]
+    {
         let service: ServiceName = name.parse().unwrap();
         let address = (last_octet > 0).then(|| [127, 64, 0, last_octet].into());
         let entry = ServiceEndpoints {

@@ -27,7 +27,7 @@ pub(super) async fn serve(
     let (_held, udp, tcp) = loop {
         let error = match bind(address, sockets) {
             Ok(all) => break all,
-            Err(error) => Some(format!("cannot listen on {address} for DNS: {why}")),
+            Err(error) => Some(format!("cannot listen on {address} for DNS: {error}")),
         };
         if error != last_error {
             report_error(error.clone());
@@ -89,7 +89,9 @@ async fn serve_udp(handler: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocke
     }
 }
 
-async fn serve_tcp(handler: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListener) -> Infallible {
+async fn serve_tcp(
+    handler: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListener,
+) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: each branch takes one connection, one task, or nothing.

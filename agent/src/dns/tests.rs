@@ -120,7 +120,7 @@ async fn edns_clients_get_extended_error() {
         let query = question(name, kind::A, Some(1232));
         let message = ask(&desk, &zone, &query, Transport::Udp).await.unwrap();
         assert_eq!(message.code(), code, "{name}");
-        assert_eq!(message.records[2], [format!("OPT code 0 size 8192 {why}")]);
+        assert_eq!(message.records[2], [format!("OPT code 0 size 8192 {reason}")]);
     }
 }
 
@@ -208,7 +208,11 @@ async fn consul_records_are_shuffled() {
 async fn first_lookup_waits_for_listener() {
     let (states, watched) = watch::channel(VirtualIpStates::default());
     let first_use = Duration::from_secs(5);
-    let desk = Arc::new(QueryHandler { states: watched, first_use_timeout: first_use, ..sample::handler() });
+    let desk = Arc::new(QueryHandler {
+        states: watched,
+        first_use_timeout: first_use,
+        ..sample::handler()
+    });
     let orders: ServiceName = "orders".parse().unwrap();
     let mut names = desk.names.all();
     let asking = {

@@ -38,7 +38,13 @@ impl ResponseWriter {
         let flags = IS_RESPONSE | header.flags | authoritative;
         let mut bytes = vec![id0, id1, flags, low & 0x0f, 0, questions, 0, 0, 0, 0, 0, 0];
         bytes.extend_from_slice(question);
-        Self { bytes, name_offsets: BTreeMap::new(), counts: [0; 3], opt: Vec::new(), is_truncated: false }
+        Self {
+            bytes,
+            name_offsets: BTreeMap::new(),
+            counts: [0; 3],
+            opt: Vec::new(),
+            is_truncated: false,
+        }
     }
 
     /// Registers the suffixes of the question's name as compression targets.
@@ -164,7 +170,9 @@ impl ResponseWriter {
                 Some(offset) if compress => return self.words(&[POINTER | *offset]),
                 Some(_) => {}
                 None => match u16::try_from(self.bytes.len()) {
-                    Ok(offset) if offset < POINTERS_END => drop(self.name_offsets.insert(rest.to_owned(), offset)),
+                    Ok(offset) if offset < POINTERS_END => {
+                        drop(self.name_offsets.insert(rest.to_owned(), offset))
+                    }
                     Ok(_) | Err(_) => {}
                 },
             }

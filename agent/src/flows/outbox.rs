@@ -80,7 +80,8 @@ impl Outbox {
             tracing::warn!(%error, dir = %dir.display(), "cannot write flow reports to disk; keeping them in memory only");
         });
         let state = Mutex::new(OutboxState { process, other_processes, ..OutboxState::default() });
-        let outbox = Self { dir: dir.to_owned(), watermark: watermark.ok(), state, notify: Notify::new() };
+        let outbox =
+            Self { dir: dir.to_owned(), watermark: watermark.ok(), state, notify: Notify::new() };
         outbox.take_over(now);
         Arc::new(outbox)
     }
@@ -95,8 +96,9 @@ impl Outbox {
             (added, std::mem::take(&mut state.to_delete))
         };
         let written = added.map_or(Ok(()), |report| self.write(&report));
-        let marked =
-            written.and_then(|()| self.watermark.as_ref().map_or(Ok(()), |watermark| watermark.advance_to(now)));
+        let marked = written.and_then(|()| {
+            self.watermark.as_ref().map_or(Ok(()), |watermark| watermark.advance_to(now))
+        });
         if let Err(error) = marked {
             tracing::debug!(%error, "cannot write the flow report to disk; keeping it in memory only");
         }

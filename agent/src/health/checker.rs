@@ -69,7 +69,16 @@ impl Checker {
         let permits = Arc::new(Semaphore::new(PROBES_MAX));
         let (instances, tasks) = (BTreeMap::new(), JoinSet::new());
         let restored_ttl_times = TtlUpdateTimes::new();
-        Self { instances, tasks, results, restored, restored_ttl_times, permits, cgroup_root, next_run: 0 }
+        Self {
+            instances,
+            tasks,
+            results,
+            restored,
+            restored_ttl_times,
+            permits,
+            cgroup_root,
+            next_run: 0,
+        }
     }
 
     /// Starts and stops checks so that exactly those in `host` run.
@@ -109,7 +118,9 @@ impl Checker {
         };
         entry.checks.iter().for_each(|tracked| tracked.task.abort());
         let decided = entry.checks.into_iter().filter(|w| w.state != CheckState::Unknown);
-        decided.map(|tracked| (tracked.name, (tracked.state.status(), tracked.updated_at))).collect()
+        decided
+            .map(|tracked| (tracked.name, (tracked.state.status(), tracked.updated_at)))
+            .collect()
     }
 
     fn start(
@@ -122,8 +133,9 @@ impl Checker {
                 Some((status, updated_at)) => (CheckState::Restored(status.clone()), *updated_at),
                 None => (CheckState::Unknown, None),
             };
-            let start = updated_at
-                .map_or(ScheduleStart::Now, |updated_at| ScheduleStart::TtlAge(age(updated_at, clock::now())));
+            let start = updated_at.map_or(ScheduleStart::Now, |updated_at| {
+                ScheduleStart::TtlAge(age(updated_at, clock::now()))
+            });
             let (run, task) = self.schedule(id, declared, check, start);
             checks.push(TrackedCheck { name, check: check.clone(), state, updated_at, run, task });
         }
@@ -156,7 +168,8 @@ impl Checker {
 
     /// Applies a TTL update and sends the reply. The requester may be gone.
     pub(super) fn handle_update(&mut self, update: HealthUpdate) {
-        let result = update.instances.iter().try_for_each(|id| self.apply_ttl_update(id, &update.tried));
+        let result =
+            update.instances.iter().try_for_each(|id| self.apply_ttl_update(id, &update.tried));
         drop(update.reply.send(result));
     }
 
@@ -169,7 +182,8 @@ impl Checker {
         let is_ttl =
             |(_, tracked): &(usize, &TrackedCheck)| matches!(tracked.check.kind, CheckKind::Ttl(_));
         let checks = entry.checks.iter().enumerate().filter(is_ttl);
-        let checks: Vec<_> = checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
+        let checks: Vec<_> =
+            checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
         if checks.is_empty() {
             return Err(format!(
                 "{id} has no TTL check, expected [[instance.{id}.check]] with ttl = \"30s\""
@@ -190,7 +204,8 @@ impl Checker {
 
     pub(super) fn record_outcome(&mut self, outcome: ProbeOutcome) {
         let Some(entry) = self.instances.get_mut(&outcome.instance) else { return };
-        let Some(tracked) = entry.checks.iter_mut().find(|tracked| tracked.run == outcome.run) else {
+        let Some(tracked) = entry.checks.iter_mut().find(|tracked| tracked.run == outcome.run)
+        else {
             return;
         };
         let before = tracked.state.status().passing;
@@ -233,7 +248,8 @@ impl Checker {
             CheckKind::Ttl(_) | CheckKind::Unit | CheckKind::Alias(_) => false,
         };
         let checks = entry.checks.iter().enumerate().filter(|(_, tracked)| is_probed(tracked));
-        let checks: Vec<_> = checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
+        let checks: Vec<_> =
+            checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
         for (index, check) in checks {
             let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Started);
             let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
@@ -246,8 +262,11 @@ impl Checker {
     }
 
     pub(super) fn publish(&self, report: &watch::Sender<Arc<Report>>) {
-        let current: Report =
-            self.instances.iter().map(|(id, published)| (id.clone(), self.report(published))).collect();
+        let current: Report = self
+            .instances
+            .iter()
+            .map(|(id, published)| (id.clone(), self.report(published)))
+            .collect();
         report.send_if_modified(|published| {
             let changed = **published != current;
             if changed {
@@ -260,8 +279,10 @@ impl Checker {
     /// Returns the time of each TTL check's last update.
     pub(super) fn ttl_update_times(&self) -> TtlUpdateTimes {
         let times = |entry: &InstanceChecks| -> BTreeMap<String, UnixMillis> {
-            let entries =
-                entry.checks.iter().filter_map(|tracked| Some((tracked.name.clone(), tracked.updated_at?)));
+            let entries = entry
+                .checks
+                .iter()
+                .filter_map(|tracked| Some((tracked.name.clone(), tracked.updated_at?)));
             entries.collect()
         };
         let all = self.instances.iter().map(|(id, entry)| (id.clone(), times(entry)));
@@ -285,7 +306,7 @@ impl Checker {
     /// Returns the status of `other` by its own checks, ignoring maintenance and drain.
     fn alias_status(&self, other: &InstanceId) -> CheckStatus {
         let fails = |reason: &str| {
-            let output = clip(&format!("{other} {why}"));
+            let output = clip(&format!("{other} {reason}"));
             CheckStatus { passing: false, output }
         };
         let Some(entry) = self.instances.get(other) else {
@@ -295,7 +316,12 @@ impl Checker {
         if entry.checks.iter().any(|tracked| matches!(tracked.check.kind, CheckKind::Alias(_))) {
             return fails("is an alias itself: name the instance that it follows");
         }
-        match entry.checks.iter().map(|tracked| tracked.state.status()).find(|status| !status.passing) {
+        match entry
+            .checks
+            .iter()
+            .map(|tracked| tracked.state.status())
+            .find(|status| !status.passing)
+        {
             Some(status) => fails(&format!("fails: {}", status.output)),
             None => CheckStatus { passing: true, output: format!("{other} passes") },
         }

@@ -76,7 +76,7 @@ async fn with_timeout(
 async fn connect(address: SocketAddr) -> Result<String, String> {
     match TcpStream::connect(address).await {
         Ok(_) => Ok(format!("{address} accepts connections")),
-        Err(error) => Err(format!("cannot connect to {address}: {why}")),
+        Err(error) => Err(format!("cannot connect to {address}: {error}")),
     }
 }
 

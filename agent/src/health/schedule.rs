@@ -141,8 +141,11 @@ impl CheckSchedule {
         }
     }
 
-    async fn send_outcome(&self, result: ProbeResult, unit_started: bool) -> Result<(), CheckerGone> {
-        let outcome = ProbeOutcome { instance: self.instance.clone(), run: self.run, result, unit_started };
+    async fn send_outcome(
+        &self, result: ProbeResult, unit_started: bool,
+    ) -> Result<(), CheckerGone> {
+        let outcome =
+            ProbeOutcome { instance: self.instance.clone(), run: self.run, result, unit_started };
         self.results.send(outcome).await.map_err(|_| CheckerGone)
     }
 }

@@ -78,11 +78,12 @@ fn read<T: DeserializeOwned + Default>(path: &Path) -> T {
 }
 
 fn write(path: &Path, value: &impl Serialize) {
-    let saved = msgpack::to_vec(value).map_err(|error| Chain(&error).to_string()).and_then(|bytes| {
-        files::write_checked(path, &bytes).map_err(|error| Chain(&error).to_string())
-    });
+    let saved =
+        msgpack::to_vec(value).map_err(|error| Chain(&error).to_string()).and_then(|bytes| {
+            files::write_checked(path, &bytes).map_err(|error| Chain(&error).to_string())
+        });
     if let Err(error) = saved {
-        tracing::warn!("cannot save the health state: {why}");
+        tracing::warn!("cannot save the health state: {error}");
     }
 }
 

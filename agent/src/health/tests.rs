@@ -127,7 +127,12 @@ async fn restored_results_last_until_first_probe() {
         unit_started: false,
     });
     assert_eq!(health(&checker), Health::Passing, "an outcome of another run is ignored");
-    checker.record_outcome(ProbeOutcome { instance: id("a"), run, result: tried, unit_started: false });
+    checker.record_outcome(ProbeOutcome {
+        instance: id("a"),
+        run,
+        result: tried,
+        unit_started: false,
+    });
     assert_eq!(health(&checker), Health::Critical);
 }
 

@@ -50,7 +50,7 @@ pub fn launch() -> Option<Launch> {
         }
         Box::pin(async move {
             let status = command.status().await?;
-            let failed = || std::io::Error::other(format!("the launcher failed with {ended}"));
+            let failed = || std::io::Error::other(format!("the launcher failed with {status}"));
             if status.success() { Ok(()) } else { Err(failed()) }
         })
     }))
@@ -65,7 +65,7 @@ pub fn spawn_successor() -> ExitCode {
     match command.args(args).env(ROLE, SUCCESSOR).stdin(Stdio::inherit()).spawn() {
         Ok(_child) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("mesh-agent: cannot start the new process: {why}");
+            eprintln!("mesh-agent: cannot start the new process: {error}");
             ExitCode::FAILURE
         }
     }

@@ -78,7 +78,9 @@ impl Predecessor {
             }
             loop {
                 match self.socket.recv().await {
-                    Ok((RestartMessage::Carries { number: response_number, calls }, _)) if response_number == number => {
+                    Ok((RestartMessage::Carries { number: response_number, calls }, _))
+                        if response_number == number =>
+                    {
                         return calls;
                     }
                     // A late response, or a message from a later release.

@@ -101,7 +101,7 @@ impl Successor {
     pub(crate) fn promote(&self) {
         notify::main_pid(self.pid);
         if let Err(error) = self.socket.send(&RestartMessage::Lead, &[]) {
-            tracing::warn!("the new process has already exited: {why}");
+            tracing::warn!("the new process has already exited: {error}");
         }
     }
 
@@ -140,7 +140,7 @@ impl Successor {
         if let Some(pid) = pid.filter(|_| self.pid != std::process::id())
             && let Err(error) = kill_process(pid, Signal::KILL)
         {
-            tracing::warn!("cannot kill the new process: {why}");
+            tracing::warn!("cannot kill the new process: {error}");
         }
         if timeout(KILL_TIMEOUT, self.socket.wait_for_peer_exit()).await.is_err() {
             tracing::error!(pid = self.pid, "the new process did not exit after SIGKILL");

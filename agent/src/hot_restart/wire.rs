@@ -78,7 +78,9 @@ impl RestartSocket {
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         let receive = || match recv_fds(&end, &mut buffer) {
             // The peer exited with unread input. Its earlier messages can still be read.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => recv_fds(&end, &mut buffer),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {
+                recv_fds(&end, &mut buffer)
+            }
             received => received,
         };
         let Received { len, fds } = end.async_io(Interest::READABLE, receive).await?;

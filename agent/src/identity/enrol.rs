@@ -217,7 +217,7 @@ fn node_key(store: &IdentityStore) -> Result<Vec<u8>, EnrolError> {
 fn delete_token(path: Option<&Path>) {
     let Some(path) = path else { return };
     if let Err(error) = std::fs::remove_file(path) {
-        tracing::debug!(path = %path.display(), "cannot delete the used join token: {why}");
+        tracing::debug!(path = %path.display(), "cannot delete the used join token: {error}");
     }
 }
 
@@ -241,7 +241,10 @@ mod tests {
         std::fs::write(dir.path().join("join-token"), "no token").unwrap();
         let path = given().unwrap();
         let reason = read_token(&path).unwrap_err();
-        assert!(reason.wants_token(), "{why}");
-        assert!(reason.to_string().ends_with("join-token does not contain a join token"), "{why}");
+        assert!(reason.wants_token(), "{reason}");
+        assert!(
+            reason.to_string().ends_with("join-token does not contain a join token"),
+            "{reason}"
+        );
     }
 }

@@ -77,9 +77,10 @@ pub(crate) async fn run(mut manager: CertManager, shutdown: CancellationToken) {
     slots.insert(CertOwner::Node, RenewalSlot::after(&node));
     for service in manager.identities.services() {
         let source = manager.identities.service(&service);
-        slots.extend(
-            source.map(|source| (CertOwner::Service(service), RenewalSlot::after(&source.current()))),
-        );
+        slots
+            .extend(source.map(|source| {
+                (CertOwner::Service(service), RenewalSlot::after(&source.current()))
+            }));
     }
     manager.publish_status();
     let stopped = shutdown.clone();
@@ -194,7 +195,8 @@ impl CertManager {
     ) {
         slots.retain(|owner, slot| {
             let CertOwner::Service(service) = owner else { return true };
-            let is_recent = slot.unused_since.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
+            let is_recent =
+                slot.unused_since.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
             let keep = is_recent && !forbidden.contains(service);
             if !keep {
                 self.identities.remove(service);
@@ -207,8 +209,8 @@ impl CertManager {
     /// Schedules the replacement of certificates that are no longer valid, whenever the trust
     /// bundle has changed.
     fn revalidate(
-        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, checked_bundle: &mut Option<Arc<Bundle>>,
-        now: UnixMillis,
+        &mut self, slots: &mut BTreeMap<CertOwner, RenewalSlot>,
+        checked_bundle: &mut Option<Arc<Bundle>>, now: UnixMillis,
     ) {
         self.config_changes.mark_unchanged();
         let (trust, bundle) = (self.identities.trust(), self.identities.trust().bundle());
@@ -227,7 +229,8 @@ impl CertManager {
                 CertAction::Keep => continue,
                 CertAction::Unrenewable => {
                     let (name, reason) = (owner.name(), NODE_CERT_REVOKED.to_owned());
-                    self.status_registry.update(|status| drop(status.identity_errors.insert(name, reason)));
+                    self.status_registry
+                        .update(|status| drop(status.identity_errors.insert(name, reason)));
                     continue;
                 }
                 CertAction::ReplaceNow => 0,
@@ -281,9 +284,10 @@ impl CertManager {
                 slot.pause_until((self.clock)().plus(wait));
                 let reason = failure.reason.clone();
                 if slot.attempt == 1 {
-                    tracing::warn!(of = %name, "cannot obtain or renew certificate: {why}");
+                    tracing::warn!(of = %name, "cannot obtain or renew certificate: {reason}");
                 }
-                self.status_registry.update(|status| drop(status.identity_errors.insert(name, reason)));
+                self.status_registry
+                    .update(|status| drop(status.identity_errors.insert(name, reason)));
                 Err(failure)
             }
         }
@@ -331,7 +335,8 @@ impl CertManager {
         // Wake up periodically, because the wall clock may jump.
         let next = Duration::from_millis(next).clamp(WAKE_INTERVAL_MIN, WAKE_INTERVAL_MAX);
         let mut status_changes = self.status_registry.changed();
-        let policy = async { drop(status_changes.wait_for(|status| status.barred != *forbidden).await) };
+        let policy =
+            async { drop(status_changes.wait_for(|status| status.barred != *forbidden).await) };
         // Cancel safe: no branch consumes anything. A closed channel means that the agent is
         // stopping.
         tokio::select! {
@@ -411,7 +416,7 @@ async fn save_to_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 's
         Ok(Err(error)) => Chain(&error).to_string(),
         Err(error) => Chain(&error).to_string(),
     };
-    tracing::warn!("certificate is active but could not be saved to disk: {why}");
+    tracing::warn!("certificate is active but could not be saved to disk: {error}");
 }
 
 impl CertOwner {

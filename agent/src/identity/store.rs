@@ -116,7 +116,7 @@ impl IdentityStore {
         let path = self.svid_path(service);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(path = %path.display(), "cannot remove a key no longer used: {why}");
+                tracing::warn!(path = %path.display(), "cannot remove a key no longer used: {error}");
             }
             Ok(()) | Err(_) => {}
         }

@@ -97,9 +97,10 @@ impl Loader {
                     paths.extend(found);
                 }
                 // Nothing has been added over the socket yet.
-                Err(error) if error.kind() == io::ErrorKind::NotFound && dir == self.socket_dir => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound && dir == self.socket_dir => {
+                }
                 Err(error) => {
-                    problems.push(problem(&dir, format!("cannot list: {why}")));
+                    problems.push(problem(&dir, format!("cannot list: {error}")));
                     if error.kind() != io::ErrorKind::NotFound {
                         paths.extend(self.last_known_files(&dir));
                     }
@@ -122,7 +123,11 @@ impl Loader {
     fn last_known_files(&self, dir: &Path) -> Vec<PathBuf> {
         let loaded: Vec<PathBuf> =
             self.loaded.keys().filter(|path| path.starts_with(dir)).cloned().collect();
-        if loaded.is_empty() && dir == self.services_dir { self.last_good.paths(dir) } else { loaded }
+        if loaded.is_empty() && dir == self.services_dir {
+            self.last_good.paths(dir)
+        } else {
+            loaded
+        }
     }
 
     fn load(&mut self, path: &Path) {
@@ -151,7 +156,7 @@ impl Loader {
                 }
             },
             Err(error) => {
-                let problems = vec![problem(path, format!("cannot read: {why}"))];
+                let problems = vec![problem(path, format!("cannot read: {error}"))];
                 let exec = old.map_or(Exec::Refused, |loaded| loaded.exec);
                 LoadedFile { stamp: None, instances: last_valid(), exec, problems }
             }
@@ -178,7 +183,8 @@ impl Loader {
                     state.problems.push(problem(path, message));
                 }
                 let (source, out_of_service) = (path.clone(), self.out_of_service.of(&file));
-                let declared = DeclaredInstance { source, exec: loaded.exec, out: out_of_service, file };
+                let declared =
+                    DeclaredInstance { source, exec: loaded.exec, out: out_of_service, file };
                 state.instances.insert(declared.file.id.clone(), Arc::new(declared));
             }
         }
@@ -259,7 +265,7 @@ impl Loader {
     }
 
     fn cannot_write(&self, error: &io::Error) -> String {
-        format!("cannot write {}: {why}", self.socket_dir.display())
+        format!("cannot write {}: {error}", self.socket_dir.display())
     }
 }
 

@@ -54,7 +54,9 @@ impl LastGoodFiles {
         let entries = match fs::read_dir(&self.0) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return,
-            Err(error) => return tracing::warn!(dir = %self.0.display(), why = %error, "cannot list"),
+            Err(error) => {
+                return tracing::warn!(dir = %self.0.display(), why = %error, "cannot list");
+            }
         };
         for copy in entries.flatten().map(|entry| entry.path()) {
             let exists = paths.iter().any(|path| path.file_name() == copy.file_name());

@@ -59,7 +59,7 @@ impl OutOfServiceStore {
         let read = files::read_checked(&path, OUT_BYTES_MAX);
         let unusable = |error: String| {
             tracing::error!(
-                "cannot load the maintenance and drain state, so all instances return to service: {why}"
+                "cannot load the maintenance and drain state, so all instances return to service: {error}"
             )
         };
         let records = match read {
@@ -115,11 +115,15 @@ impl OutOfServiceStore {
         for id in &matched {
             let record = next.entry(id.clone()).or_default();
             match change {
-                OutOfServiceChange::Maintenance(reason) => record.out.maintenance.clone_from(reason),
+                OutOfServiceChange::Maintenance(reason) => {
+                    record.out.maintenance.clone_from(reason)
+                }
                 OutOfServiceChange::Drain(reason) => {
                     record.out.drained.clone_from(reason);
-                    record.run =
-                        state.instances.get(id).and_then(|declared| self.invocation_id(&declared.file));
+                    record.run = state
+                        .instances
+                        .get(id)
+                        .and_then(|declared| self.invocation_id(&declared.file));
                     record.boot.clone_from(&self.boot_id);
                 }
             }
@@ -145,7 +149,8 @@ impl HostState {
         }
         let of_service =
             self.instances.values().filter(|one| one.file.service.as_str() == name.as_str());
-        let matched: Vec<InstanceId> = of_service.map(|declared| declared.file.id.clone()).collect();
+        let matched: Vec<InstanceId> =
+            of_service.map(|declared| declared.file.id.clone()).collect();
         if !matched.is_empty() {
             return Ok(matched);
         }

@@ -20,14 +20,15 @@ impl DirWatcher {
         let (dirty_tx, dirty) = mpsc::channel(1);
         let inner = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
             // Ignore access events, which the agent's own scans cause.
-            let is_access = matches!(&event, Ok(event) if matches!(event.kind, EventKind::Access(_)));
+            let is_access =
+                matches!(&event, Ok(event) if matches!(event.kind, EventKind::Access(_)));
             if !is_access {
                 // A full channel means that a change is already pending.
                 let _ = dirty_tx.try_send(());
             }
         });
         let inner = inner
-            .inspect_err(|error| tracing::warn!("cannot watch files, will only rescan: {why}"))
+            .inspect_err(|error| tracing::warn!("cannot watch files, will only rescan: {error}"))
             .ok();
         let mut watcher = Self { dirs, inner, watched: Vec::new(), dirty };
         watcher.rewatch();
@@ -45,7 +46,7 @@ impl DirWatcher {
             }
             match inner.watch(dir, RecursiveMode::NonRecursive) {
                 Ok(()) => self.watched.push(dir.clone()),
-                Err(error) => tracing::debug!(dir = %dir.display(), "cannot watch: {why}"),
+                Err(error) => tracing::debug!(dir = %dir.display(), "cannot watch: {error}"),
             }
         }
     }

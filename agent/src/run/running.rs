@@ -142,7 +142,13 @@ impl RunningAgent {
                 query_context,
                 (writers, spans),
             ),
-            admin_state: Some(AdminState { aux_listeners, viewer: proxy.viewer(), dns_server: dns, admin, apps }),
+            admin_state: Some(AdminState {
+                aux_listeners,
+                viewer: proxy.viewer(),
+                dns_server: dns,
+                admin,
+                apps,
+            }),
             admin_tasks: TaskGroup::default(),
             writer_tasks: parts.spawn_writers(&channels, &files, &advertise),
             parts,
@@ -183,8 +189,12 @@ impl RunningAgent {
         }
         if let Some(admin_state) = self.admin_state.take() {
             let in_flight = in_flight_counts(&self.proxy, *predecessor);
-            self.admin_tasks =
-                self.parts.spawn_admin(&self.channels, &self.files, admin_state, (handover, in_flight))?;
+            self.admin_tasks = self.parts.spawn_admin(
+                &self.channels,
+                &self.files,
+                admin_state,
+                (handover, in_flight),
+            )?;
         }
         Ok(())
     }
@@ -210,7 +220,7 @@ impl RunningAgent {
                     Ok(successor) => return StopReason::Replaced(successor),
                     Err(error) => {
                         let error = Chain(&error).to_string();
-                        tracing::error!("hot restart failed, this process keeps serving: {why}");
+                        tracing::error!("hot restart failed, this process keeps serving: {error}");
                         self.parts.status_registry.update(|status| status.reload_error = Some(error));
                     }
                 }
@@ -233,7 +243,8 @@ impl RunningAgent {
         }
         let transferred = successor.transfer_lock(lock).await;
         if transferred.is_err() {
-            self.writer_tasks = self.parts.spawn_writers(&self.channels, &self.files, &self.advertise);
+            self.writer_tasks =
+                self.parts.spawn_writers(&self.channels, &self.files, &self.advertise);
             // The new process may have reported something else to the servers.
             self.channels.registered.send_modify(|count| *count += 1);
         }

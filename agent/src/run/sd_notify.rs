@@ -24,7 +24,9 @@ pub(super) async fn notify_systemd(status_registry: Arc<StatusRegistry>, stop: C
     match stop.run_until_cancelled(timeout_at(deadline, ready)).await {
         None => return,
         Some(Ok(_)) => {}
-        Some(Err(_)) => tracing::warn!("{}", status_registry.status().ready().err().unwrap_or_default()),
+        Some(Err(_)) => {
+            tracing::warn!("{}", status_registry.status().ready().err().unwrap_or_default())
+        }
     }
     // Services that start after the agent must be able to send and receive requests.
     if stop.run_until_cancelled(wait_for_certificates(&status_registry, deadline)).await.is_none() {
@@ -39,8 +41,11 @@ pub(super) async fn notify_systemd(status_registry: Arc<StatusRegistry>, stop: C
             (None, Ok(())) => format!("revision {}, stale: no server responds", status.revision),
         };
         let uncertified = status.uncertified().join(", ");
-        let uncertified =
-            if uncertified.is_empty() { uncertified } else { format!("; no certificate for {lacking}") };
+        let uncertified = if uncertified.is_empty() {
+            uncertified
+        } else {
+            format!("; no certificate for {uncertified}")
+        };
         mesh_net::notify::status(&(line + &uncertified));
         // Update no more often than an operator could read it.
         let next = async {
@@ -58,7 +63,9 @@ pub(super) async fn notify_systemd(status_registry: Arc<StatusRegistry>, stop: C
 async fn wait_for_certificates(status_registry: &StatusRegistry, deadline: Instant) {
     status_registry.wait_until_settled(SETTLED_WITHIN).await;
     if status_registry.status().server.is_some() {
-        status_registry.wait_until_settled(deadline.saturating_duration_since(Instant::now())).await;
+        status_registry
+            .wait_until_settled(deadline.saturating_duration_since(Instant::now()))
+            .await;
     }
 }
 

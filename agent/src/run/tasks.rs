@@ -125,9 +125,16 @@ impl HostFileHandles {
     pub(super) fn new(loader: Loader) -> Self {
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
         let (health_updates, health_updates_rx) = mpsc::channel(TTL_UPDATES_MAX);
-        let (commands_rx, health_updates_rx) = (tokio::sync::Mutex::new(commands_rx), tokio::sync::Mutex::new(health_updates_rx));
+        let (commands_rx, health_updates_rx) =
+            (tokio::sync::Mutex::new(commands_rx), tokio::sync::Mutex::new(health_updates_rx));
         let loader = Arc::new(Mutex::new(Some(loader)));
-        Self { commands, commands_rx: Arc::new(commands_rx), loader, health_updates, health_updates_rx: Arc::new(health_updates_rx) }
+        Self {
+            commands,
+            commands_rx: Arc::new(commands_rx),
+            loader,
+            health_updates,
+            health_updates_rx: Arc::new(health_updates_rx),
+        }
     }
 
     /// Discards pending commands, because another process now writes to the data directory.
@@ -218,7 +225,11 @@ impl AgentParts {
         let report = channels.health.clone();
         let mut group = self.spawn_file_watcher(channels, files);
         let cgroup_root = self.callers.cgroup_root().map(Path::to_owned);
-        let sources = Sources { host: host.clone(), words: files.health_updates_rx.clone(), cgroups: cgroup_root };
+        let sources = Sources {
+            host: host.clone(),
+            words: files.health_updates_rx.clone(),
+            cgroups: cgroup_root,
+        };
         group.spawn("health", |stop| health::run(sources, report, store, stop));
         group.spawn("exposed", |stop| exposed::run(host, address, exposed_tx, stop));
         group.spawn("cache", |stop| cache::run(cache, self.config_store.clone(), persisted, stop));
@@ -291,8 +302,13 @@ impl AgentParts {
         &self, channels: &TaskChannels, files: &HostFileHandles, admin_state: AdminState,
         (handover, in_flight): (&Handover, InFlightCounts),
     ) -> Result<TaskGroup, RunError> {
-        let AdminState { aux_listeners: AuxListeners { socket, admin: admin_listener }, viewer, dns_server, admin, apps } =
-            admin_state;
+        let AdminState {
+            aux_listeners: AuxListeners { socket, admin: admin_listener },
+            viewer,
+            dns_server,
+            admin,
+            apps,
+        } = admin_state;
         let (mut group, workers) = (TaskGroup::default(), viewer.clone());
         if let Some(listening) = socket {
             let listener = listening.try_clone().and_then(UnixListener::from_std);

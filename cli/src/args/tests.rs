@@ -284,9 +284,10 @@ fn commands_in_the_manual_parse() {
         for words in shell_lines(&text).flat_map(commands).filter(|words| words[0] == "mesh") {
             count += 1;
             // `--help` and `--version` are errors with exit code 0.
-            if let Some(reason) = Cli::try_parse_from(&words).err().filter(|reason| reason.exit_code() != 0)
+            if let Some(reason) =
+                Cli::try_parse_from(&words).err().filter(|reason| reason.exit_code() != 0)
             {
-                failures.push(format!("{}: {words:?}: {why}", page.display()));
+                failures.push(format!("{}: {words:?}: {reason}", page.display()));
             }
         }
     }

@@ -87,7 +87,7 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
     let value = serde_json::json!({ "folder": out, "expires_at": identity.expires_at });
     context.output.show(&value, || {
         let expires = relative(identity.expires_at, now());
-        format!("wrote the certificate of {service} to {}; it expires {ends}", out.display())
+        format!("wrote the certificate of {service} to {}; it expires {expires}", out.display())
     })
 }
 
@@ -108,7 +108,7 @@ async fn reload(context: &Context, args: AgentReloadArgs) -> Result<(), CliError
             }
             Ok(AgentProcess { reload_error: Some(error), .. }) => {
                 return Err(CliError::Refused(format!(
-                    "{why}\n  the old agent process keeps running; see `journalctl -u mesh-agent` for details"
+                    "{error}\n  the old agent process keeps running; see `journalctl -u mesh-agent` for details"
                 )));
             }
             // The old process may close the connection while responding.

@@ -67,7 +67,8 @@ pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliErr
         message: args.message,
         confirm_seconds: args.confirm.map(|time| time.as_secs()),
     };
-    let response = client.apply_policy(&request).await.map_err(|error| apply_error(error, &files))?;
+    let response =
+        client.apply_policy(&request).await.map_err(|error| apply_error(error, &files))?;
     show(context, &response, args.dry_run)
 }
 
@@ -76,7 +77,7 @@ fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
     match cause.api().filter(|error| error.code == "policy_invalid") {
         Some(error) => {
             let diagnostics = with_local_paths(&error.message, files);
-            CliError::Refused(format!("the policy has errors; nothing was changed\n{found}"))
+            CliError::Refused(format!("the policy has errors; nothing was changed\n{diagnostics}"))
         }
         None => cause.into(),
     }

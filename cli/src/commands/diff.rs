@@ -84,7 +84,8 @@ fn file_diff(change: &ChangedFile, from: u64, to: u64) -> String {
     let changed = |index: usize| !matches!(all[index], DiffLine::Same(_));
     let mut skipped = false;
     for (index, line) in all.iter().enumerate() {
-        let around = index.saturating_sub(CONTEXT_LINES)..(index + CONTEXT_LINES + 1).min(all.len());
+        let around =
+            index.saturating_sub(CONTEXT_LINES)..(index + CONTEXT_LINES + 1).min(all.len());
         if !around.into_iter().any(changed) {
             skipped = true;
             continue;

@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: GetArgs) -> Result<(), CliError
 }
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(name: &str) -> Result<T, CliError> {
-    name.parse().map_err(|error| CliError::Usage(format!("{why}")))
+    name.parse().map_err(|error| CliError::Usage(format!("{error}")))
 }
 
 async fn list_objects(context: &Context) -> Result<(), CliError> {

@@ -69,7 +69,8 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
         level: FEATURE_LEVEL,
     };
     make_parents(&setup.config, &[&args.token_out, &args.server.config])?;
-    let created = meshd::bootstrap::init::init(options).await.map_err(|error| refused_error(&error))?;
+    let created =
+        meshd::bootstrap::init::init(options).await.map_err(|error| refused_error(&error))?;
     setup.write()?;
     let settings = write_cli_settings(&args.token_out, &api_address)?;
     let value = serde_json::json!({

@@ -55,7 +55,7 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
     context.output.show(&value, || {
         let (id, expires, path) = (&login.id, relative(login.expires_at, now()), path.display());
         format!(
-            "logged in as {id}; expires {ends}\nthe key is stored in {path}; no token is needed until then"
+            "logged in as {id}; expires {expires}\nthe key is stored in {path}; no token is needed until then"
         )
     })
 }
@@ -63,7 +63,8 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
 /// Returns `$USER` as an operator name, if it is a valid one.
 fn default_operator_name() -> Result<OperatorName, CliError> {
     let user = std::env::var("USER").unwrap_or_default().to_lowercase();
-    user.parse().map_err(|error| CliError::Usage(format!("{why}\n  hint: choose a name with --name")))
+    user.parse()
+        .map_err(|error| CliError::Usage(format!("{error}\n  hint: choose a name with --name")))
 }
 
 /// Returns the path of the saved login if it was obtained with `token`, because revoking the token

@@ -76,7 +76,7 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
         Revoked::Identity(_) | Revoked::Key(_) => "",
     };
     let response = client.revoke(&RevokeRequest { what, reason }).await?;
-    print_committed(context, response, &format!("{name} is revoked{more}"))
+    print_committed(context, response, &format!("{name} is revoked{caveat}"))
 }
 
 /// Normalizes a serial number to lower-case hex without separators or leading zero bytes.

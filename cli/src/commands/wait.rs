@@ -73,7 +73,7 @@ impl WaitState {
     fn text(&self, wanted: Revision) -> String {
         let (connected, names) = match self {
             Self::Server { name, revision } => {
-                return format!("server {name} is at revision {at}, not yet at {wanted}");
+                return format!("server {name} is at revision {revision}, not yet at {wanted}");
             }
             Self::Agents { connected: 0, .. } => {
                 return format!("the servers have revision {wanted}; no agent is connected");
@@ -86,7 +86,7 @@ impl WaitState {
         let shown: Vec<&str> = names.iter().map(String::as_str).take(NAMES_SHOWN).collect();
         let more = if names.len() > NAMES_SHOWN { ", ..." } else { "" };
         let (behind, shown) = (names.len(), shown.join(", "));
-        format!("{still} of {connected} not at revision {wanted}: {shown}{more}")
+        format!("{behind} of {connected} not at revision {wanted}: {shown}{more}")
     }
 }
 

@@ -48,7 +48,7 @@ impl Login {
     /// expired at `now`.
     pub(crate) fn read(path: &Path, now: UnixMillis) -> Result<Option<Self>, CliError> {
         let invalid =
-            |error: String| CliError::Usage(format!("{}: {why}\n  hint: {HINT}", path.display()));
+            |error: String| CliError::Usage(format!("{}: {error}\n  hint: {HINT}", path.display()));
         let mode = match path.metadata() {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             found => found.map_err(|error| invalid(error.to_string()))?.permissions().mode(),
@@ -66,7 +66,7 @@ impl Login {
             .map_err(|_| invalid("it was not written by `mesh login`".to_owned()))?;
         if login.expires_at <= now {
             let expired = relative(login.expires_at, now);
-            return Err(invalid(format!("the certificate of {} expired {ended}", login.id)));
+            return Err(invalid(format!("the certificate of {} expired {expired}", login.id)));
         }
         Ok(Some(login))
     }
@@ -80,9 +80,10 @@ impl Login {
             let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
             created.map_err(|error| CliError::file("create", dir, error))?;
         }
-        let text =
-            serde_json::to_vec_pretty(self).map_err(|error| CliError::file("write", path, error))?;
-        files::write_atomic(path, &text).map_err(|error| CliError::file("write", path, Chain(&error)))
+        let text = serde_json::to_vec_pretty(self)
+            .map_err(|error| CliError::file("write", path, error))?;
+        files::write_atomic(path, &text)
+            .map_err(|error| CliError::file("write", path, Chain(&error)))
     }
 
     /// Returns the client identity to present to servers.
@@ -90,7 +91,8 @@ impl Login {
     /// # Errors
     /// `CliError::Usage` if the certificate and key are invalid or do not match.
     pub(crate) fn identity(&self) -> Result<Arc<SvidSource>, CliError> {
-        let invalid = |error: String| CliError::Usage(format!("invalid login: {why}\n  hint: {HINT}"));
+        let invalid =
+            |error: String| CliError::Usage(format!("invalid login: {error}\n  hint: {HINT}"));
         let key =
             hex::decode(&self.key).map_err(|_| invalid("its key is not valid hex".to_owned()))?;
         let svid = Svid::from_pem(&self.chain_pem, &key);
@@ -135,7 +137,11 @@ mod tests {
         let found = Login::read(&path, UnixMillis(9_999)).unwrap().unwrap();
         assert_eq!((found.id.to_string(), found.key), (login().id.to_string(), login().key));
         let reason = |now| Login::read(&path, UnixMillis(now)).err().unwrap().to_string();
-        assert!(reason(10_000).contains("spiffe://td/operator/alice expired"), "{}", reason(10_000));
+        assert!(
+            reason(10_000).contains("spiffe://td/operator/alice expired"),
+            "{}",
+            reason(10_000)
+        );
         assert!(reason(10_000).contains("mesh logout"));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         assert!(reason(0).contains("its mode is 640, expected 600"), "{}", reason(0));
@@ -147,6 +153,9 @@ mod tests {
         let path = dir.path().join("login.json");
         files::write_atomic(&path, b"{\"key\": \"hunter2\", \"x\": 1}").unwrap();
         let reason = Login::read(&path, UnixMillis(0)).err().unwrap().to_string();
-        assert!(reason.contains("not written by `mesh login`") && !reason.contains("hunter2"), "{why}");
+        assert!(
+            reason.contains("not written by `mesh login`") && !reason.contains("hunter2"),
+            "{reason}"
+        );
     }
 }

@@ -67,7 +67,8 @@ impl AgentSettings {
         Self {
             ports: local_ports.iter().copied().chain(server_ports).collect(),
             local_ports,
-            intercept_ports: address("intercept", PORT).and_then(|at| intercept::ports_from(at.port())),
+            intercept_ports: address("intercept", PORT)
+                .and_then(|at| intercept::ports_from(at.port())),
             services_dir: text("services_dir").map_or_else(|| etc.join("services.d"), Into::into),
             dns: address("dns", 5354),
             dns_zone: text("dns_zone").unwrap_or("mesh").to_owned(),
@@ -94,7 +95,11 @@ mod tests {
         let server = "api = \"0.0.0.0:9300\"\nraft_address = \"ctl-1:9301\"\n".parse().unwrap();
         let both = AgentSettings::from_tables(&text, &server, Path::new("/etc/mesh"));
         assert!(!facts.local_ports.contains(&9300), "the port belongs to another host");
-        assert!(both.local_ports.contains(&9300) && both.local_ports.contains(&9301), "{:?}", both.local_ports);
+        assert!(
+            both.local_ports.contains(&9300) && both.local_ports.contains(&9301),
+            "{:?}",
+            both.local_ports
+        );
         assert_eq!(facts.services_dir, Path::new("/srv/mesh"));
         let default_port = AgentSettings::from_tables(&none, &none, Path::new("/etc/mesh"));
         assert_eq!(default_port.intercept_ports, intercept::ports_from(PORT));

@@ -28,7 +28,7 @@ pub(crate) async fn count(socket: &Path) {
             Ok(current) => (reported, last_error) = (Some(current), String::new()),
             // Unreported connections are included in the next report.
             Err(error) => {
-                let error = format!("cannot report connections that bypass the agent: {why}");
+                let error = format!("cannot report connections that bypass the agent: {error}");
                 if error != last_error {
                     note(&error);
                     last_error = error;

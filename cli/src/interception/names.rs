@@ -83,5 +83,5 @@ async fn run_checked(program: &str, args: &[&str]) -> Result<(), CliError> {
         return Ok(());
     }
     let (args, reason) = (args.join(" "), output.stderr.trim());
-    Err(CliError::Refused(format!("{program} {words}: {why}")))
+    Err(CliError::Refused(format!("{program} {args}: {reason}")))
 }

@@ -53,8 +53,9 @@ async fn load_with(
     run_script: impl AsyncFn(String) -> Result<CommandOutput, CliError>, script: &str,
     running: impl Fn(&str) -> Vec<(UnitPath, String)>,
 ) -> Result<(), CliError> {
-    let registrations: String = running(script).into_iter().map(|(_, registration)| registration).collect();
-    let combined = run_script(format!("{script}{joins}")).await?;
+    let registrations: String =
+        running(script).into_iter().map(|(_, registration)| registration).collect();
+    let combined = run_script(format!("{script}{registrations}")).await?;
     if combined.success {
         return Ok(());
     }
@@ -73,7 +74,7 @@ async fn load_with(
             Ok(output) => output.stderr.trim().to_owned(),
             Err(error) => error.to_string(),
         };
-        note(&format!("connections of {unit} will not be redirected until it restarts: {why}"));
+        note(&format!("connections of {unit} will not be redirected until it restarts: {error}"));
     }
     Ok(())
 }
@@ -234,7 +235,11 @@ mod tests {
             if good {
                 in_force.borrow_mut().push(text);
             }
-            Ok::<_, CliError>(CommandOutput { success: good, stdout: String::new(), stderr: String::new() })
+            Ok::<_, CliError>(CommandOutput {
+                success: good,
+                stdout: String::new(),
+                stderr: String::new(),
+            })
         };
         load_with(&run_script, "rules\n", running).await.unwrap();
         assert_eq!(in_force.take(), ["rules\n", "join web\n"]);
@@ -253,7 +258,8 @@ mod tests {
             let run_script = async |_| {
                 Ok(CommandOutput { success: false, stdout: String::new(), stderr: err.to_owned() })
             };
-            let error = load_with(run_script, script, |_| Vec::new()).await.unwrap_err().to_string();
+            let error =
+                load_with(run_script, script, |_| Vec::new()).await.unwrap_err().to_string();
             assert!(error.contains(err), "{error}");
             assert_eq!(error.contains("Linux 5.13"), has_hint, "{error}");
         }
@@ -267,7 +273,8 @@ mod tests {
                 "counter": {"packets": 3, "bytes": 180}}},
             {"elem": {"val": {"concat": ["127.0.0.1", 8080]}, "expires": 86399,
                 "counter": {"packets": 9, "bytes": 540}}}]}}]}"#;
-        let service_port = ServicePort { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
+        let service_port =
+            ServicePort { service: "orders".parse().unwrap(), mode: Plaintext::Audit };
         let table = Table { doors: [(8080, service_port)].into(), ..table() };
         let want = PlaintextCaller {
             from: "10.0.0.9".to_owned(),

@@ -36,14 +36,18 @@ pub(crate) struct ProbeResult {
 /// Returns the unreachable targets in `after` that were reachable `before` or were requested by the
 /// user.
 pub(crate) fn lost_targets(before: &[ProbeResult], after: &[ProbeResult]) -> Vec<String> {
-    let was_reachable = |one: &ProbeResult| before.iter().any(|earlier| earlier.target == one.target && earlier.reachable);
+    let was_reachable = |one: &ProbeResult| {
+        before.iter().any(|earlier| earlier.target == one.target && earlier.reachable)
+    };
     let lost = after.iter().filter(|one| !one.reachable && (one.requested || was_reachable(one)));
     lost.map(|one| one.target.clone()).collect()
 }
 
 /// Concurrently probes the servers, the default gateway and this host's SSH server. The requested
 /// addresses in `extra_probes` are probed as the users whose connections are redirected.
-pub(crate) async fn probe_all(desired: &DesiredRules, extra_probes: &[SocketAddr]) -> Vec<ProbeResult> {
+pub(crate) async fn probe_all(
+    desired: &DesiredRules, extra_probes: &[SocketAddr],
+) -> Vec<ProbeResult> {
     let DesiredRules { table, agent, upstream_addresses: _ } = desired;
     let servers = agent.servers.iter().map(|server| async move {
         ProbeResult {
@@ -66,7 +70,8 @@ pub(crate) async fn probe_all(desired: &DesiredRules, extra_probes: &[SocketAddr
         ProbeResult { target: format!("SSH server on {address}"), reachable, requested: false }
     };
     let users = table.users.iter().take(PROBED_USERS_MAX);
-    let requested = users.flat_map(|uid| extra_probes.iter().map(|address| probe_as_user(*uid, *address)));
+    let requested =
+        users.flat_map(|uid| extra_probes.iter().map(|address| probe_as_user(*uid, *address)));
     let (mut results, gateway, ssh, requested) =
         tokio::join!(join_all(servers), gateway, ssh, join_all(requested));
     results.extend(gateway);
@@ -143,10 +148,16 @@ mod tests {
 
     #[test]
     fn previously_unreachable_target_is_lost_only_if_requested() {
-        let results = |target: &str, reachable, requested| ProbeResult { target: target.to_owned(), reachable, requested };
-        let before = [results("a", true, false), results("b", false, false), results("c", false, true)];
+        let results = |target: &str, reachable, requested| ProbeResult {
+            target: target.to_owned(),
+            reachable,
+            requested,
+        };
+        let before =
+            [results("a", true, false), results("b", false, false), results("c", false, true)];
         assert_eq!(lost_targets(&before, &before), ["c"]);
-        let after = [results("a", false, false), results("b", false, false), results("c", true, true)];
+        let after =
+            [results("a", false, false), results("b", false, false), results("c", true, true)];
         assert_eq!(lost_targets(&before, &after), ["a"]);
     }
 

@@ -52,7 +52,9 @@ impl RulesStore {
             }
         };
         if tokio::time::timeout(LOCK_TIMEOUT, acquire).await.is_err() {
-            return Err(write_error(std::io::Error::other("another mesh intercept command is running")));
+            return Err(write_error(std::io::Error::other(
+                "another mesh intercept command is running",
+            )));
         }
         Ok(Self { dir: dir.to_owned(), _lock: Some(lock) })
     }
@@ -149,10 +151,13 @@ impl RulesStore {
         } else {
             // Inherited output pipes would block the reader of this process's output.
             let detach = "exec setsid --fork \"$@\" </dev/null >/dev/null 2>&1";
-            subprocess::run("sh", &[&["-c", detach, "sh"][..], &watchdog[..]].concat(), None).await?
+            subprocess::run("sh", &[&["-c", detach, "sh"][..], &watchdog[..]].concat(), None)
+                .await?
         };
         let started = async {
-            while !read(&self.dir.join(GUARD)).is_ok_and(|current| current.as_deref() == Some(trial)) {
+            while !read(&self.dir.join(GUARD))
+                .is_ok_and(|current| current.as_deref() == Some(trial))
+            {
                 tokio::time::sleep(POLL).await;
             }
         };
@@ -161,7 +166,7 @@ impl RulesStore {
         }
         let error = output.stderr.trim();
         Err(CliError::Refused(format!(
-            "nothing was changed because the rollback watchdog did not start: {why}"
+            "nothing was changed because the rollback watchdog did not start: {error}"
         )))
     }
 }
@@ -232,7 +237,8 @@ fn read(path: &Path) -> Result<Option<String>, CliError> {
 }
 
 fn write(path: &Path, text: &str) -> Result<(), CliError> {
-    write_atomic(path, text.as_bytes()).map_err(|error| CliError::Refused(Chain(&error).to_string()))
+    write_atomic(path, text.as_bytes())
+        .map_err(|error| CliError::Refused(Chain(&error).to_string()))
 }
 
 fn remove(path: &Path) -> Result<(), CliError> {

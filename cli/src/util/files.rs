@@ -112,7 +112,8 @@ fn split(bytes: Vec<u8>) -> Vec<InputFile> {
     };
     let mut files: Vec<InputFile> = Vec::new();
     for line in text.split_inclusive('\n') {
-        let separator_name = line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
+        let separator_name =
+            line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
         if let Some(name) = separator_name {
             let (name, path) = (name.to_owned(), path(name));
             files.push(InputFile { name, path, bytes: Vec::new() });
@@ -140,7 +141,7 @@ fn walk(
         }
         let relative_name = format!("{prefix}{name}");
         if kind.is_dir() {
-            walk(found, &path, &format!("{whole}/"), depth + 1)?;
+            walk(found, &path, &format!("{relative_name}/"), depth + 1)?;
         } else if name.ends_with(".toml") && path.is_file() {
             add(found, read(&path, relative_name)?)?;
         }
@@ -201,7 +202,7 @@ pub(crate) fn with_local_paths(text: &str, files: &[InputFile]) -> String {
     let localize = |line: &str, file: &InputFile| {
         let location = line.strip_prefix(file.name.as_str())?.strip_prefix(':')?;
         let is_location = location.starts_with(|c: char| c.is_ascii_digit());
-        is_location.then(|| format!("{}:{place}", file.path.display()))
+        is_location.then(|| format!("{}:{location}", file.path.display()))
     };
     let lines = text.lines().map(|line| {
         let found = files.iter().find_map(|file| localize(line, file));
@@ -235,7 +236,9 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
 fn parse_policy(file: &InputFile, checked: &mut CheckedFiles) {
     match text::parse_bytes(&file.name, &file.bytes) {
         Ok(parsed) => checked.policy.push(parsed),
-        Err(errors) => checked.errors.extend(errors.into_iter().map(|diagnostic| at_path(diagnostic, file))),
+        Err(errors) => {
+            checked.errors.extend(errors.into_iter().map(|diagnostic| at_path(diagnostic, file)))
+        }
     }
 }
 

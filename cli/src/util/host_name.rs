@@ -16,7 +16,7 @@ pub(crate) fn host_name<T: std::str::FromStr<Err: std::fmt::Display>>(
     let short = whole.split('.').next().unwrap_or_default().to_lowercase();
     short.parse().map_err(|error| {
         CliError::Usage(format!(
-            "the host name is not a valid name: {why}\n  hint: choose one with {flag}"
+            "the host name is not a valid name: {error}\n  hint: choose one with {flag}"
         ))
     })
 }

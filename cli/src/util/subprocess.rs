@@ -62,7 +62,7 @@ pub(crate) async fn run_as(
             }
             _ => String::new(),
         };
-        CliError::Refused(format!("cannot run {program}: {why}{hint}"))
+        CliError::Refused(format!("cannot run {program}: {error}{hint}"))
     };
     let mut command = Command::new(program);
     if let Some(uid) = uid {
@@ -93,8 +93,11 @@ async fn capture(
         Ok(())
     };
     let finished = async {
-        let ((), stdout, stderr) =
-            tokio::try_join!(write_input, read_text(stdout, bytes_max), read_text(stderr, bytes_max))?;
+        let ((), stdout, stderr) = tokio::try_join!(
+            write_input,
+            read_text(stdout, bytes_max),
+            read_text(stderr, bytes_max)
+        )?;
         Ok(CommandOutput { success: child.wait().await?.success(), stdout, stderr })
     };
     timeout(TIMEOUT, finished).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
@@ -135,7 +138,10 @@ mod tests {
     #[tokio::test]
     async fn outputs_and_exit_status_are_captured() {
         let said = query("sh", &["-c", "echo a; echo b >&2; exit 3"]).await.unwrap();
-        assert_eq!(said, CommandOutput { success: false, stdout: "a\n".into(), stderr: "b\n".into() });
+        assert_eq!(
+            said,
+            CommandOutput { success: false, stdout: "a\n".into(), stderr: "b\n".into() }
+        );
         let long = query("sh", &["-c", "head -c 9000000 /dev/zero"]).await.unwrap();
         assert_eq!(long.stdout.len() as u64, QUERY_BYTES_MAX);
         let missing = query("no-such-program-here", &[]).await.unwrap_err();

@@ -161,7 +161,8 @@ fn http_matches(rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCo
 /// connections.
 pub fn counts(limit: &CompiledLimit, request: Option<&HttpRequest<'_>>) -> bool {
     let cover = PathCover::default();
-    let is_match = |http| limit.http.iter().any(|matcher| request_matches(matcher, http, Some(&cover)));
+    let is_match =
+        |http| limit.http.iter().any(|matcher| request_matches(matcher, http, Some(&cover)));
     limit.http.is_empty() || request.is_none_or(is_match)
 }
 
@@ -226,10 +227,12 @@ fn header_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) 
     if !deny {
         return !lines.is_empty() && lines.iter().all(|line| is_match(line));
     }
-    let is_match = |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
+    let is_match =
+        |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
     let joined = lines.join(&b","[..]);
     lines.iter().any(|line| is_match(line))
-        || !lines.is_empty() && (items(&joined).any(is_match) || list_matches(&matcher.value, &joined))
+        || !lines.is_empty()
+            && (items(&joined).any(is_match) || list_matches(&matcher.value, &joined))
 }
 
 /// Returns whether the joined header lines match `matcher` as a list, ignoring whitespace around the
@@ -243,7 +246,8 @@ fn list_matches(matcher: &ValueMatch, joined: &[u8]) -> bool {
             if *ignore_case { found.eq_ignore_ascii_case(&text) } else { found == text }
         }
         ValueMatch::Prefix { .. } | ValueMatch::Regex(_) => {
-            let is_match = |separator: &[u8]| matcher.decides(&rejoin(joined, separator)).unwrap_or(true);
+            let is_match =
+                |separator: &[u8]| matcher.decides(&rejoin(joined, separator)).unwrap_or(true);
             is_match(b",") || is_match(b", ")
         }
     }
@@ -271,7 +275,8 @@ fn without_port<'a>(name: &str, value: &'a [u8]) -> Option<&'a [u8]> {
 /// with or without its port, because routing is not a security boundary.
 pub(crate) fn any_header_value_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>) -> bool {
     let is_match = |value: &[u8]| matcher.value.decides(value).unwrap_or(false);
-    let is_match = |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
+    let is_match =
+        |value: &[u8]| is_match(value) || without_port(&matcher.name, value).is_some_and(is_match);
     request.headers.iter().any(|(name, value)| *name == matcher.name && is_match(value))
 }
 

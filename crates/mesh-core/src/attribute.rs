@@ -221,7 +221,7 @@ impl Attribute {
         let closest = names.into_iter().min_by_key(distance);
         let closest = closest.filter(|closest| distance(closest) <= (closest.len() / 2).max(1));
         let expected = match closest {
-            Some(closest) => format!("{near:?}"),
+            Some(closest) => format!("{closest:?}"),
             None => format!("one of {}", names.join(", ")),
         };
         Err(UnknownAttribute { found, expected })

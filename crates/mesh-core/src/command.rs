@@ -184,7 +184,9 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         }
         CommandKind::StepCa1(step) => match step.step {
             // An admin can force these steps instead of waiting.
-            CaStep::Acknowledge { .. } | CaStep::Retire => is_server || trust::permits(principal, Admin),
+            CaStep::Acknowledge { .. } | CaStep::Retire => {
+                is_server || trust::permits(principal, Admin)
+            }
             CaStep::Activate | CaStep::Forget => is_server,
             CaStep::Abort => trust::permits(principal, Admin),
         },
@@ -196,7 +198,8 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         }
         CommandKind::EndTrial1(_) => is_server || trust::permits(principal, WritePolicy),
         CommandKind::Tap1(tap) => {
-            trust::permits(principal, trust::Permission::Tap) && trust::may_write(principal, &tap.filter.service)
+            trust::permits(principal, trust::Permission::Tap)
+                && trust::may_write(principal, &tap.filter.service)
         }
         CommandKind::TapDenied1(_) => principal.role().is_some(),
         CommandKind::Asked1(wrapper) => match &wrapper.kind {
@@ -208,7 +211,8 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         CommandKind::SetHealth1(set) => is_own_node(&set.node) || is_server,
         CommandKind::ApplyPolicy1(apply) => {
             let services = || apply.files.iter().flat_map(|f| &f.objects);
-            trust::permits(principal, WritePolicy) && services().all(|o| trust::may_write(principal, o.service()))
+            trust::permits(principal, WritePolicy)
+                && services().all(|o| trust::may_write(principal, o.service()))
         }
     }
 }

@@ -90,9 +90,13 @@ impl Expr {
     /// Returns the attributes that the expression uses.
     fn attributes(&self) -> Vec<Attribute> {
         match self {
-            Self::Has(attribute) | Self::Text { attribute, .. } | Self::Number { attribute, .. } => vec![*attribute],
+            Self::Has(attribute)
+            | Self::Text { attribute, .. }
+            | Self::Number { attribute, .. } => vec![*attribute],
             Self::Not(expr) => expr.attributes(),
-            Self::And(operands) | Self::Or(operands) => operands.iter().flat_map(Self::attributes).collect(),
+            Self::And(operands) | Self::Or(operands) => {
+                operands.iter().flat_map(Self::attributes).collect()
+            }
         }
     }
 
@@ -137,8 +141,7 @@ impl Pattern {
 }
 
 impl Comparison {
-    const ALL: [Self; 6] =
-        [Self::Eq, Self::Ne, Self::Lt, Self::Le, Self::Gt, Self::Ge];
+    const ALL: [Self; 6] = [Self::Eq, Self::Ne, Self::Lt, Self::Le, Self::Gt, Self::Ge];
 
     fn as_str(self) -> &'static str {
         match self {
@@ -224,7 +227,9 @@ impl fmt::Display for Pattern {
     }
 }
 
-fn write_joined(f: &mut fmt::Formatter<'_>, operands: &[Expr], separator: &str, min_precedence: u8) -> fmt::Result {
+fn write_joined(
+    f: &mut fmt::Formatter<'_>, operands: &[Expr], separator: &str, min_precedence: u8,
+) -> fmt::Result {
     for (at, expr) in operands.iter().enumerate() {
         f.write_str(if at > 0 { separator } else { "" })?;
         write_operand(f, expr, min_precedence)?;
@@ -232,9 +237,9 @@ fn write_joined(f: &mut fmt::Formatter<'_>, operands: &[Expr], separator: &str, 
     Ok(())
 }
 
-/// Writes `test`, in parentheses if its precedence is lower than `min_precedence`.
+/// Writes `expr`, in parentheses if its precedence is lower than `min_precedence`.
 fn write_operand(f: &mut fmt::Formatter<'_>, expr: &Expr, min_precedence: u8) -> fmt::Result {
-    if expr.precedence() < min_precedence { write!(f, "({test})") } else { write!(f, "{test}") }
+    if expr.precedence() < min_precedence { write!(f, "({expr})") } else { write!(f, "{expr}") }
 }
 
 /// The gRPC statuses that indicate an error in the service rather than in the caller.

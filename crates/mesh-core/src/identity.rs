@@ -314,9 +314,10 @@ impl FromStr for SpiffeId {
                 dc: dc.parse().map_err(invalid_name)?,
                 service: service.parse().map_err(invalid_name)?,
             },
-            ["dc", dc, "node", node] => {
-                Subject::Node { dc: dc.parse().map_err(invalid_name)?, node: node.parse().map_err(invalid_name)? }
-            }
+            ["dc", dc, "node", node] => Subject::Node {
+                dc: dc.parse().map_err(invalid_name)?,
+                node: node.parse().map_err(invalid_name)?,
+            },
             ["dc", dc, "server", server] => Subject::Server {
                 dc: dc.parse().map_err(invalid_name)?,
                 server: server.parse().map_err(invalid_name)?,

@@ -187,14 +187,19 @@ impl<'a> Inspector<'a> {
         let other = RouteRequest { http: HttpRequest { path, ..request.http }, ..*request };
         let same_access = |access: &ServiceAccess| {
             let decision = |candidate: &RouteRequest<'_>| {
-                decide(access, &AccessRequest { caller: candidate.caller, http: Some(candidate.http) })
+                decide(
+                    access,
+                    &AccessRequest { caller: candidate.caller, http: Some(candidate.http) },
+                )
             };
             let counted =
                 |limit| counts(limit, Some(&request.http)) == counts(limit, Some(&other.http));
             decision(request) == decision(&other) && access.limits.iter().all(counted)
         };
         self.access.is_none_or(same_access)
-            && self.routes.is_none_or(|routes| find(routes, Some(request)) == find(routes, Some(&other)))
+            && self
+                .routes
+                .is_none_or(|routes| find(routes, Some(request)) == find(routes, Some(&other)))
     }
 
     fn matches(&self) -> impl Iterator<Item = &'a HttpMatch> + use<'a> {

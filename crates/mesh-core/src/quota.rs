@@ -79,7 +79,10 @@ impl QuotaAllocator {
         // An established leader knows all valid shares, so an unknown one expired in transit.
         let max_held = previous.map_or(if grow { 0 } else { WHOLE }, |previous| previous.share);
         let (held, expires_at) = (demand.share.min(max_held), now + SHARE_LEASE_MS);
-        self.insert_holder(node, Holder { report_number: number, share: held, underserved: false, calls, expires_at });
+        self.insert_holder(
+            node,
+            Holder { report_number: number, share: held, underserved: false, calls, expires_at },
+        );
         let fair_share = self.fair_share(calls);
         // Keep a slight excess if no other host is short, because shares that keep moving are never
         // fully used.
@@ -91,7 +94,16 @@ impl QuotaAllocator {
         let free = u64::from(WHOLE).saturating_sub(self.allocated - u64::from(held));
         let share = retained.max(fair_share.min(u32::try_from(free).unwrap_or(WHOLE)));
         let underserved = share < fair_share - fair_share / 8;
-        self.insert_holder(node, Holder { report_number: number, share: share.max(held), underserved, calls, expires_at });
+        self.insert_holder(
+            node,
+            Holder {
+                report_number: number,
+                share: share.max(held),
+                underserved,
+                calls,
+                expires_at,
+            },
+        );
         Some(share)
     }
 
@@ -124,7 +136,8 @@ impl QuotaAllocator {
         let hosts = self.holders.len().max(1) as u64;
         let (proportional_part, equal_part) =
             if self.total_demand == 0 { (0, WHOLE) } else { (WHOLE - EQUAL_PART, EQUAL_PART) };
-        let part = u64::from(equal_part) / hosts + u64::from(proportional_part) * calls / self.total_demand.max(1);
+        let part = u64::from(equal_part) / hosts
+            + u64::from(proportional_part) * calls / self.total_demand.max(1);
         u32::try_from(part).unwrap_or(WHOLE).min(WHOLE)
     }
 }

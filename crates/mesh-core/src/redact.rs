@@ -64,7 +64,8 @@ fn apply_redactions<'a>(text: &'a str, patterns: &[Redaction]) -> Cow<'a, str> {
 /// Compiles the patterns. One that failed to compile would leak secrets, so the tests check all of
 /// them.
 fn compile_patterns(patterns: &[(String, &'static str)]) -> Vec<Redaction> {
-    let compile = |(pattern, replacement): &(String, _)| Some((Regex::new(pattern).ok()?, *replacement));
+    let compile =
+        |(pattern, replacement): &(String, _)| Some((Regex::new(pattern).ok()?, *replacement));
     patterns.iter().filter_map(compile).collect()
 }
 
@@ -159,7 +160,9 @@ impl TomlScanner {
             "," if !is_list => self.expect_key(),
             "=" if !in_value => self.expect_value(),
             "{" | "[" if in_value => self.enter(token == "["),
-            "}" | "]" if !self.enclosing.is_empty() => self.current = self.enclosing.pop().unwrap_or_default(),
+            "}" | "]" if !self.enclosing.is_empty() => {
+                self.current = self.enclosing.pop().unwrap_or_default()
+            }
             // This starts a table header.
             "[" => self.current.in_headers = false,
             "]" => {
@@ -179,7 +182,8 @@ impl TomlScanner {
     }
 
     fn expect_key(&mut self) {
-        (self.current.in_value, self.current.redact_value, self.key) = (false, false, DottedKey::default());
+        (self.current.in_value, self.current.redact_value, self.key) =
+            (false, false, DottedKey::default());
     }
 
     fn expect_value(&mut self) {
@@ -194,8 +198,13 @@ impl TomlScanner {
     fn enter(&mut self, is_list: bool) {
         let headers_follow = self.current.headers_follow;
         let in_headers = headers_follow;
-        let inner =
-            NestingLevel { is_list, in_value: is_list, in_headers, redact_value: false, headers_follow };
+        let inner = NestingLevel {
+            is_list,
+            in_value: is_list,
+            in_headers,
+            redact_value: false,
+            headers_follow,
+        };
         self.enclosing.push(std::mem::replace(&mut self.current, inner));
         self.key = DottedKey::default();
     }

@@ -113,7 +113,8 @@ pub fn waiting(
             Liveness::Gone => waiting.away.push(name.clone()),
             // A suspect node may still be serving traffic, so it must not be left behind.
             Liveness::Alive | Liveness::Suspect => {
-                let reason = wait_reason(rotation, agents.get(name).copied(), rotates_root, timings);
+                let reason =
+                    wait_reason(rotation, agents.get(name).copied(), rotates_root, timings);
                 waiting.on.extend(reason.map(|reason| (name.clone(), reason)));
             }
         }
@@ -145,7 +146,8 @@ fn wait_reason(
             // proves that it has expired, because that leaf was issued no earlier than `leaf`
             // before its own expiry.
             let newest = leaves.values().max().copied().unwrap_or_default();
-            let may_be_valid = |end: &&UnixMillis| newest < end.plus(timings.leaf).plus(timings.skew);
+            let may_be_valid =
+                |end: &&UnixMillis| newest < end.plus(timings.leaf).plus(timings.skew);
             old.filter(may_be_valid).min().map(|end| WaitReason::OldLeaf(*end))
         }
     }

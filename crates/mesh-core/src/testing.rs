@@ -98,8 +98,8 @@ pub fn enrol_server(token: &str, server: &str, key_byte: u8) -> EnrolServer1 {
         token: name(token),
         secret: key(9),
         name: name(server),
-        api_address: format!("10.0.1.{with}:7300"),
-        raft_address: format!("10.0.1.{with}:7301"),
+        api_address: format!("10.0.1.{key_byte}:7300"),
+        raft_address: format!("10.0.1.{key_byte}:7301"),
         key: key(key_byte),
         feature_level: 1,
     }
@@ -164,7 +164,7 @@ pub fn login(token: &str, operator: &str, key_byte: u8) -> Login {
         token: name(token),
         role: Role::Admin,
         key: key(key_byte),
-        serial: format!("{with:02x}"),
+        serial: format!("{key_byte:02x}"),
         at: START,
         expires_at: START.plus(3_600_000),
     }
@@ -347,7 +347,7 @@ fn policy_invariant_violation(state: &MeshState) -> Option<String> {
         indexed.sort();
         expected.sort();
         if indexed != expected || entry.modified > state.revision {
-            return Some(format!("policy of {service} is {held:?}, files say {want:?}"));
+            return Some(format!("policy of {service} is {indexed:?}, files say {expected:?}"));
         }
     }
     in_files.keys().next().map(|service| format!("policy of {service} is not indexed"))

@@ -168,7 +168,8 @@ fn escape(prefix: &str) -> String {
 /// Returns a unit's directory name. It gets a `_` prefix if it could be confused with one of the
 /// kernel's files.
 fn cgroup_name(unit: &str) -> Cow<'_, str> {
-    let is_controller_name = unit.split_once('.').is_some_and(|(first, _)| CONTROLLERS.contains(&first));
+    let is_controller_name =
+        unit.split_once('.').is_some_and(|(first, _)| CONTROLLERS.contains(&first));
     if is_controller_name || unit.starts_with(['_', '.']) {
         Cow::Owned(format!("_{unit}"))
     } else {

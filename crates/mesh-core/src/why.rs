@@ -228,8 +228,10 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     let normalized = query.http.as_ref().filter(|_| is_http);
     let caller_inspector = Inspector::new(None, Some(&routes), options(state, &query.to));
     let is_trusted_proxy = caller_inspector.trusts_proxy(&caller);
-    let normalized = normalized.map(|http| NormalizedRequest::of(http, &query.to, is_trusted_proxy));
-    let headers = normalized.as_ref().map(|normalized| pairs(&normalized.headers)).unwrap_or_default();
+    let normalized =
+        normalized.map(|http| NormalizedRequest::of(http, &query.to, is_trusted_proxy));
+    let headers =
+        normalized.as_ref().map(|normalized| pairs(&normalized.headers)).unwrap_or_default();
     let request = normalized.as_ref().map(|normalized| RouteRequest {
         caller: &caller,
         http: HttpRequest { method: normalized.method, path: &normalized.path, headers: &headers },
@@ -263,7 +265,8 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     let forwarding = match (&query.http, &request) {
         (Some(sent), Some(request)) => {
             let rewritten = routed.as_ref().filter(|routed| routed.path != request.http.path);
-            let callee_request = RouteRequest { http: access_request.http.unwrap_or(request.http), ..*request };
+            let callee_request =
+                RouteRequest { http: access_request.http.unwrap_or(request.http), ..*request };
             let target = match caller_inspector.forward(&sent.path, request)? {
                 Forward::Original if rewritten.is_none() => &sent.path,
                 Forward::Original | Forward::Canonical => callee_request.http.path,
@@ -285,8 +288,9 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     };
     let forwarded_actions = selection.steering().filter(|_| !backends.is_empty());
     let mirror = forwarded_actions.and_then(|actions| actions.mirror.as_ref());
-    let mirror_step =
-        mirror.and_then(|mirror| route_actions::describe_mirror(state, &query.to, mirror, &access_request));
+    let mirror_step = mirror.and_then(|mirror| {
+        route_actions::describe_mirror(state, &query.to, mirror, &access_request)
+    });
     let fault = || {
         selection
             .fault(&routes, &caller)
@@ -298,7 +302,11 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     };
     steps.extend(mirror_step);
     let mut notes = notes(state, query, &caller, &routes);
-    notes.extend(normalized.as_ref().and_then(|normalized| normalized.note(state, &routes, &selection, &backends)));
+    notes.extend(
+        normalized
+            .as_ref()
+            .and_then(|normalized| normalized.note(state, &routes, &selection, &backends)),
+    );
     notes.extend(forwarding.map(str::to_owned));
     let is_reachable = |b: &WhyBackend| b.decision.allowed && b.is_there();
     Ok(WhyResponse {
@@ -362,7 +370,8 @@ fn backend(
         .map(|endpoint| explain_endpoint(endpoint, subset.as_ref()))
         .collect();
     let losers = non_deciding_rules(&rules, access_request, &decision);
-    let applicable = rules.limits.iter().filter(|limit| counts(limit, access_request.http.as_ref()));
+    let applicable =
+        rules.limits.iter().filter(|limit| counts(limit, access_request.http.as_ref()));
     let limits = applicable.map(WhyLimit::from).collect();
     let Resilience { outlier, circuit, adaptive, .. } = routes.resilience;
     Some(WhyBackend {
@@ -463,7 +472,7 @@ fn notes(
         notes.push(format!("no instance of {name} is registered"));
     }
     if let Some(percent) = routes.trace {
-        notes.push(format!("{share}% of the traces that start with such requests are sampled"));
+        notes.push(format!("{percent}% of the traces that start with such requests are sampled"));
     }
     if is_denied(state, caller) {
         notes.push(format!("{caller} is on the deny list: its connections are refused"));
@@ -473,7 +482,10 @@ fn notes(
 
 /// Returns whether the deny list revokes the identity `caller`.
 fn is_denied(state: &MeshState, caller: &SpiffeId) -> bool {
-    state.revoked.iter().any(|revocation| matches!(&revocation.what, Revoked::Identity(id) if id == caller))
+    state
+        .revoked
+        .iter()
+        .any(|revocation| matches!(&revocation.what, Revoked::Identity(id) if id == caller))
 }
 
 #[cfg(test)]

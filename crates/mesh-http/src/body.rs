@@ -24,7 +24,9 @@ pub struct RecvBody {
 /// A connection that bodies are read from.
 pub trait RecvSource: Send + Sync {
     /// Polls for the next part of the body of exchange `exchange_id`.
-    fn poll_part(&self, exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>>;
+    fn poll_part(
+        &self, exchange_id: u64, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>>;
 
     /// Returns the framing error found in the body of exchange `turn`, if any.
     fn malformed(&self, _exchange_id: u64) -> Option<&'static str> {
@@ -119,12 +121,15 @@ impl Body for RecvBody {
         let Some(source) = &self.source else {
             self.remaining = Some(0);
             let buffered = std::mem::take(&mut self.buffered);
-            return Poll::Ready(Some(buffered).filter(|all| !all.is_empty()).map(Part::Data).map(Ok));
+            return Poll::Ready(
+                Some(buffered).filter(|all| !all.is_empty()).map(Part::Data).map(Ok),
+            );
         };
         let part = std::task::ready!(source.poll_part(self.exchange_id, cx));
         match &part {
             Some(Ok(Part::Data(data))) => {
-                self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
+                self.remaining =
+                    self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                 if self.remaining == Some(0) {
                     self.source = None;
                 }
@@ -159,6 +164,9 @@ impl fmt::Debug for BodyOutcome {
 
 impl fmt::Debug for RecvBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RecvBody").field("turn", &self.exchange_id).field("left", &self.remaining).finish()
+        f.debug_struct("RecvBody")
+            .field("turn", &self.exchange_id)
+            .field("left", &self.remaining)
+            .finish()
     }
 }

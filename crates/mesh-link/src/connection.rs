@@ -398,7 +398,8 @@ impl Connection {
     fn update_stream(&mut self, id: u32) {
         let Some(stream) = self.streams.get(&id) else { return };
         let response_sent = stream.send.tail == SendTail::Sent && stream.error.is_none();
-        if self.role == Role::Server && response_sent && stream.recv.released && !stream.recv.ended {
+        if self.role == Role::Server && response_sent && stream.recv.released && !stream.recv.ended
+        {
             self.reset(id, Code::DONE);
         }
         let Some(stream) = self.streams.get_mut(&id) else { return };

@@ -406,7 +406,8 @@ impl LinkTimers {
             next = next.min(check_deadline(now, self.started_at + config.hello_timeout, "hello")?);
         }
         if let Some(write_blocked_since) = self.write_blocked_since {
-            next = next.min(check_deadline(now, write_blocked_since + config.write_timeout, "write")?);
+            next =
+                next.min(check_deadline(now, write_blocked_since + config.write_timeout, "write")?);
         }
         if let Some(keepalive) = config.keepalive.filter(|_| connection.greeted()) {
             if now >= self.last_read_at + keepalive && !connection.awaits_pong() {
@@ -431,7 +432,9 @@ impl LinkTimers {
     }
 }
 
-fn check_deadline(now: Instant, deadline: Instant, what: &'static str) -> Result<Instant, LinkError> {
+fn check_deadline(
+    now: Instant, deadline: Instant, what: &'static str,
+) -> Result<Instant, LinkError> {
     if now >= deadline { Err(LinkError::TooSlow(what)) } else { Ok(deadline) }
 }
 

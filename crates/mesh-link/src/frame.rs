@@ -68,9 +68,12 @@ pub(crate) fn put_header(out: &mut BytesMut, kind: u8, end: bool, stream: u32, l
 
 /// Appends a frame with `block`, after as many PREFIX frames as a peer with settings `peer_settings` needs.
 pub(crate) fn put_block(
-    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), mut block: &[u8], peer_settings: &Settings,
+    out: &mut BytesMut, (kind, end, stream): (u8, bool, u32), mut block: &[u8],
+    peer_settings: &Settings,
 ) {
-    while let Some((prefix, rest @ [_, ..])) = block.split_at_checked(peer_settings.head_max as usize) {
+    while let Some((prefix, rest @ [_, ..])) =
+        block.split_at_checked(peer_settings.head_max as usize)
+    {
         put(out, PREFIX, false, stream, prefix);
         block = rest;
     }
@@ -112,10 +115,14 @@ impl Frame {
                 settings.encode(out);
             }
             Self::Open { stream, end, open } => {
-                put_with(out, (OPEN, *end, *stream), peer_settings, |out| Opening::from(open).put(out, peer_settings))?;
+                put_with(out, (OPEN, *end, *stream), peer_settings, |out| {
+                    Opening::from(open).put(out, peer_settings)
+                })?;
             }
             Self::Head { stream, end, head } => {
-                put_with(out, (HEAD, *end, *stream), peer_settings, |out| head.put(out, peer_settings))?;
+                put_with(out, (HEAD, *end, *stream), peer_settings, |out| {
+                    head.put(out, peer_settings)
+                })?;
             }
             Self::Data { stream, end, data } => {
                 let (found, max) = (data.len(), peer_settings.data_max as usize);
@@ -125,7 +132,12 @@ impl Frame {
                 put(out, DATA, *end, *stream, data);
             }
             Self::Trailers { stream, trailers } => {
-                put_block(out, (TRAILERS, true, *stream), &encode_trailers(trailers, peer_settings)?, peer_settings);
+                put_block(
+                    out,
+                    (TRAILERS, true, *stream),
+                    &encode_trailers(trailers, peer_settings)?,
+                    peer_settings,
+                );
             }
             Self::Reset { stream, code } => {
                 put(out, RESET, false, *stream, &code.0.to_be_bytes());
@@ -146,14 +158,20 @@ impl Frame {
     }
 
     /// Reads a payload of the length and kind that `header` announced.
-    fn decode(header: Header, payload: &[u8], local_settings: &Settings) -> Result<Self, LinkError> {
+    fn decode(
+        header: Header, payload: &[u8], local_settings: &Settings,
+    ) -> Result<Self, LinkError> {
         let (stream, end) = (header.stream, header.flags & END != 0);
         Ok(match header.kind {
             SETTINGS => Self::Settings(Settings::decode(payload)?),
             OPEN => Self::Open { stream, end, open: Open::decode(payload, local_settings)? },
-            HEAD => Self::Head { stream, end, head: ResponseHead::decode(payload, local_settings)? },
+            HEAD => {
+                Self::Head { stream, end, head: ResponseHead::decode(payload, local_settings)? }
+            }
             DATA => Self::Data { stream, end, data: Bytes::copy_from_slice(payload) },
-            TRAILERS => Self::Trailers { stream, trailers: decode_trailers(payload, local_settings)? },
+            TRAILERS => {
+                Self::Trailers { stream, trailers: decode_trailers(payload, local_settings)? }
+            }
             RESET => Self::Reset { stream, code: Code(read_u32(payload)) },
             WINDOW => Self::Window { stream, credit: read_u32(payload) },
             PING => Self::Ping(read_u64(payload)),
@@ -211,7 +229,9 @@ impl Header {
         match kind {
             SETTINGS => at_most(ENTRIES_MAX * ENTRY),
             OPEN | HEAD | TRAILERS => at_most(local_settings.head_max as usize),
-            PREFIX if local_settings.is_extended() => exactly(local_settings.head_max as usize, "head_max"),
+            PREFIX if local_settings.is_extended() => {
+                exactly(local_settings.head_max as usize, "head_max")
+            }
             DATA => at_most(local_settings.data_max as usize),
             RESET | WINDOW => exactly(4, "4"),
             PING | PONG | GOAWAY => exactly(8, "8"),
@@ -258,7 +278,9 @@ impl Decoder {
     ///
     /// # Errors
     /// Fails as soon as a frame is known to be invalid. The decoder must not be used after that.
-    pub fn next(&mut self, input: &mut &[u8], local_settings: &Settings) -> Result<Option<Frame>, LinkError> {
+    pub fn next(
+        &mut self, input: &mut &[u8], local_settings: &Settings,
+    ) -> Result<Option<Frame>, LinkError> {
         loop {
             match self.step(input, local_settings)? {
                 None if !input.is_empty() => {}
@@ -268,7 +290,9 @@ impl Decoder {
     }
 
     /// Like `next`, but also returns `None` after a PREFIX frame.
-    fn step(&mut self, input: &mut &[u8], local_settings: &Settings) -> Result<Option<Frame>, LinkError> {
+    fn step(
+        &mut self, input: &mut &[u8], local_settings: &Settings,
+    ) -> Result<Option<Frame>, LinkError> {
         if !self.partial.is_empty() {
             return self.resume(input, local_settings);
         }
@@ -325,7 +349,9 @@ impl Decoder {
         self.partial.capacity()
     }
 
-    fn resume(&mut self, input: &mut &[u8], local_settings: &Settings) -> Result<Option<Frame>, LinkError> {
+    fn resume(
+        &mut self, input: &mut &[u8], local_settings: &Settings,
+    ) -> Result<Option<Frame>, LinkError> {
         if !self.fill(input, HEADER) {
             return Ok(None);
         }
@@ -339,7 +365,11 @@ impl Decoder {
         let frame_bytes = std::mem::take(&mut self.partial); // Taking the buffer releases its memory.
         if header.kind == DATA && self.prefix.is_none() {
             let (stream, end) = (header.stream, header.flags & END != 0);
-            return Ok(Some(Frame::Data { stream, end, data: frame_bytes.freeze().split_off(HEADER) }));
+            return Ok(Some(Frame::Data {
+                stream,
+                end,
+                data: frame_bytes.freeze().split_off(HEADER),
+            }));
         }
         self.decode(header, &frame_bytes[HEADER..], local_settings)
     }

@@ -196,7 +196,9 @@ impl ResponseHead {
 }
 
 /// Encodes the payload of a TRAILERS frame.
-pub(crate) fn encode_trailers(trailers: &Fields, peer_settings: &Settings) -> Result<Bytes, LinkError> {
+pub(crate) fn encode_trailers(
+    trailers: &Fields, peer_settings: &Settings,
+) -> Result<Bytes, LinkError> {
     let mut out = BytesMut::with_capacity(128);
     put_fields(&mut out, trailers, Section::Trailers, peer_settings)?;
     check_block_size(&out, 0, peer_settings)?;
@@ -204,7 +206,9 @@ pub(crate) fn encode_trailers(trailers: &Fields, peer_settings: &Settings) -> Re
 }
 
 /// Reads the payload of a TRAILERS frame.
-pub(crate) fn decode_trailers(payload: &[u8], local_settings: &Settings) -> Result<Fields, LinkError> {
+pub(crate) fn decode_trailers(
+    payload: &[u8], local_settings: &Settings,
+) -> Result<Fields, LinkError> {
     let mut reader = PayloadReader(payload);
     let trailers = get_fields(&mut reader, Section::Trailers, local_settings)?;
     reader.end().map(|()| trailers)
@@ -397,7 +401,9 @@ fn check_length(fields: &Fields) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn check_block_size(out: &BytesMut, begin: usize, peer_settings: &Settings) -> Result<(), LinkError> {
+fn check_block_size(
+    out: &BytesMut, begin: usize, peer_settings: &Settings,
+) -> Result<(), LinkError> {
     let (found, max) = (out.len() - begin, peer_settings.block_max());
     if found > max {
         return Err(LinkError::HeadTooLarge { found, max });

@@ -54,7 +54,18 @@ impl<IO> Session<IO> {
     pub fn new(io: IO, handshake: HandshakeOutput) -> Self {
         let HandshakeOutput { records, buffered: input, .. } = handshake;
         let (plaintext, output, batch_size, ended) = (0..0, Vec::new(), BATCH_SIZE, None);
-        Self { io, records, input, next: 0, plaintext, output, written: 0, batch_size, ended, write_closed: false }
+        Self {
+            io,
+            records,
+            input,
+            next: 0,
+            plaintext,
+            output,
+            written: 0,
+            batch_size,
+            ended,
+            write_closed: false,
+        }
     }
 }
 
@@ -165,9 +176,11 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Session<IO> {
         }
         ready!(this.poll_output(cx))?;
         let batch_size = this.batch_size;
-        let consumed = this.fill_output(|records, output| records.seal(bufs, batch_size, output))?;
+        let consumed =
+            this.fill_output(|records, output| records.seal(bufs, batch_size, output))?;
         // Output that the transport cannot accept yet stays buffered until the next write or flush.
-        this.batch_size = if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
+        this.batch_size =
+            if this.poll_output(cx)?.is_ready() { BATCH_SIZE } else { SLOW_BATCH_SIZE };
         Poll::Ready(Ok(consumed))
     }
 

@@ -54,7 +54,8 @@ fn request(pair: &EcdsaKeyPair) -> Result<String, CsrError> {
 /// 2986 §4.1).
 fn request_info(point: &[u8]) -> Vec<u8> {
     let spki = tagged(SEQUENCE, &[EC_P256, &bit_string(point)]);
-    let (version, empty_subject, no_attributes) = ([0x02, 0x01, 0x00], [SEQUENCE, 0x00], [0xa0, 0x00]);
+    let (version, empty_subject, no_attributes) =
+        ([0x02, 0x01, 0x00], [SEQUENCE, 0x00], [0xa0, 0x00]);
     tagged(SEQUENCE, &[&version, &empty_subject, &spki, &no_attributes])
 }
 

@@ -212,7 +212,7 @@ mod tests {
             let reason = read_checked_key(&path, 10).unwrap_err();
             assert!(
                 matches!(reason, FileError::Exposed { mode: found, .. } if found == mode),
-                "{why}"
+                "{reason}"
             );
             assert!(matches!(read_key(&path, 99), Err(FileError::Exposed { .. })));
         }

@@ -296,16 +296,19 @@ impl ListenersState {
         if self.fd_store != FdStore::Systemd {
             return (Vec::new(), Vec::new());
         }
-        let new = self.open.iter().filter(|(listen_address, _)| !self.stored.contains(listen_address));
-        let copy =
-            |(listen_address, fd): (&ListenAddress, &OwnedFd)| Some((listen_address.clone(), fd.try_clone().ok()?));
+        let new =
+            self.open.iter().filter(|(listen_address, _)| !self.stored.contains(listen_address));
+        let copy = |(listen_address, fd): (&ListenAddress, &OwnedFd)| {
+            Some((listen_address.clone(), fd.try_clone().ok()?))
+        };
         (new.filter_map(copy).collect(), self.gone().cloned().collect())
     }
 
     /// Returns the stored sockets that are no longer open.
     fn gone(&self) -> impl Iterator<Item = &ListenAddress> {
-        let is_open =
-            |listen_address: &ListenAddress| self.open.contains_key(listen_address) || self.inherited.contains_key(listen_address);
+        let is_open = |listen_address: &ListenAddress| {
+            self.open.contains_key(listen_address) || self.inherited.contains_key(listen_address)
+        };
         self.stored.iter().filter(move |listen_address| !is_open(listen_address))
     }
 
@@ -322,7 +325,10 @@ impl ListenersState {
     /// keep listening.
     fn close_inherited(&mut self, listen_address: &ListenAddress) {
         let was_inherited = self.inherited.remove(listen_address).is_some();
-        if was_inherited && self.fd_store == FdStore::Systemd && notify::remove_fd(&listen_address.name()).is_ok() {
+        if was_inherited
+            && self.fd_store == FdStore::Systemd
+            && notify::remove_fd(&listen_address.name()).is_ok()
+        {
             self.stored.remove(listen_address);
         }
     }

@@ -220,7 +220,8 @@ fn gauge<T: EncodeGaugeValue + Copy>(
     encoder: &mut DescriptorEncoder<'_>, name: &str, help: &str, value: T,
 ) -> fmt::Result {
     let gauge = ConstGauge::new(value);
-    let metric_encoder = encoder.encode_descriptor(name, help, None, EncodeMetric::metric_type(&gauge))?;
+    let metric_encoder =
+        encoder.encode_descriptor(name, help, None, EncodeMetric::metric_type(&gauge))?;
     gauge.encode(metric_encoder)
 }
 

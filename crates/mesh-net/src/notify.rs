@@ -62,7 +62,8 @@ pub fn remove_fd(name: &str) -> io::Result<()> {
 
 fn send_checked(lines: &str, sockets: &[BorrowedFd<'_>]) -> io::Result<()> {
     let socket_path = std::env::var_os("NOTIFY_SOCKET");
-    socket_path.map_or(Ok(()), |socket_path| send_datagram(&socket_path, lines, sockets, ONE_SHOT_TIMEOUT))
+    socket_path
+        .map_or(Ok(()), |socket_path| send_datagram(&socket_path, lines, sockets, ONE_SHOT_TIMEOUT))
 }
 
 /// Shows `text` in `systemctl status`, as one line.
@@ -147,8 +148,12 @@ mod tests {
             };
             let told =
                 (0..).find_map(|number| status(number).err().map(|error| (number, error.kind())));
-            let once =
-                send_datagram(socket_path.as_os_str(), "STOPPING=1\n", &[], Duration::from_millis(50));
+            let once = send_datagram(
+                socket_path.as_os_str(),
+                "STOPPING=1\n",
+                &[],
+                Duration::from_millis(50),
+            );
             say.send((told, once.map_err(|error| error.kind())))
         });
         let (told, once) =

@@ -169,7 +169,11 @@ impl Exporter {
 
     async fn export_loop<T>(
         &self, path: &str,
-        (items, batch, in_flight): (&mut mpsc::Receiver<T>, &mut Vec<T>, &mut Option<(usize, Bytes)>),
+        (items, batch, in_flight): (
+            &mut mpsc::Receiver<T>,
+            &mut Vec<T>,
+            &mut Option<(usize, Bytes)>,
+        ),
         encode: &impl Fn(Vec<T>) -> Vec<u8>, on_dropped: &impl Fn(usize),
     ) {
         let mut is_healthy = true;
@@ -215,7 +219,8 @@ impl Exporter {
         for _ in 1..TRIES {
             match self.send(path, body.clone()).await {
                 Err(error) if error.may_pass() => {
-                    let retry_after = if let OtlpError::Refused { wait, .. } = error { wait } else { None };
+                    let retry_after =
+                        if let OtlpError::Refused { wait, .. } = error { wait } else { None };
                     sleep(retry_delay(backoff, retry_after, random_fraction())).await;
                     backoff *= 2;
                 }

@@ -34,7 +34,7 @@ impl Files {
     pub fn json(&mut self, name: &str, value: &impl Serialize) {
         match json(value) {
             Ok(text) => self.put(name, &text),
-            Err(error) => self.put(name, &format!("cannot serialize this file: {why}")),
+            Err(error) => self.put(name, &format!("cannot serialize this file: {error}")),
         }
     }
 
@@ -67,7 +67,8 @@ pub fn json(value: &impl Serialize) -> Result<String, serde_json::Error> {
 
 /// Redacts the strings in `value` whose names suggest a secret, or all of them if `all` is set.
 fn redact_strings(value: &mut Value, all: bool) {
-    let has_secret_name = |name: Option<&Value>| name.and_then(Value::as_str).is_some_and(is_secret);
+    let has_secret_name =
+        |name: Option<&Value>| name.and_then(Value::as_str).is_some_and(is_secret);
     match value {
         Value::String(text) if all => REDACTED.clone_into(text),
         Value::Array(items) => {
@@ -84,7 +85,10 @@ fn redact_strings(value: &mut Value, all: bool) {
                     redact_header_values(field);
                 }
                 let is_secret_field = field.is_string() && is_secret(name);
-                redact_strings(field, all || is_secret_field || (is_secret_header && name == "value"));
+                redact_strings(
+                    field,
+                    all || is_secret_field || (is_secret_header && name == "value"),
+                );
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}

@@ -197,7 +197,9 @@ impl Settings {
         }
     }
 
-    fn read_table(&mut self, prefix: &str, table: &DeTable<'_>, problems: &mut Vec<SettingProblem>) {
+    fn read_table(
+        &mut self, prefix: &str, table: &DeTable<'_>, problems: &mut Vec<SettingProblem>,
+    ) {
         for (key, value) in table {
             let name = format!("{prefix}{}", key.get_ref());
             if let (DeValue::Table(inner), true) = (value.get_ref(), self.table.is_section(&name)) {
@@ -209,8 +211,9 @@ impl Settings {
                 continue;
             };
             if let (Kind::TextOrTables(keys), DeValue::Table(all)) = (known.kind, value.get_ref()) {
-                let tables =
-                    all.iter().map(|(key, value)| self.read_named_table(keys, key, value, problems));
+                let tables = all
+                    .iter()
+                    .map(|(key, value)| self.read_named_table(keys, key, value, problems));
                 let tables = tables.collect();
                 self.tables.insert(known.name, tables);
             } else if let Some(raw) = self.raw_value(known, value, problems) {

@@ -95,7 +95,8 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
                 .with_writer(MakeBufferWriter)
                 .with_ansi(false)
                 .without_time();
-            let subscriber = tracing_subscriber::registry().with(filter).with(journal).with(buffer_layer);
+            let subscriber =
+                tracing_subscriber::registry().with(filter).with(journal).with(buffer_layer);
             return subscriber.try_init().map_err(TelemetryError::Init);
         }
     }

@@ -108,7 +108,9 @@ impl Callers {
     }
 
     /// Like `identify_inline`, for a redirected connection whose original destination is `original_dst`.
-    pub fn identify_redirected_inline(&self, accepted: impl AsFd, original_dst: SocketAddr) -> Caller {
+    pub fn identify_redirected_inline(
+        &self, accepted: impl AsFd, original_dst: SocketAddr,
+    ) -> Caller {
         self.identify(accepted.as_fd(), Some(original_dst))
     }
 

@@ -126,7 +126,8 @@ impl ProxyBody {
     /// Like `from_link`, for a request. Avoids the allocation when there is no body, which is the
     /// common case.
     pub(crate) fn from_link_request(body: LinkBody, fields: &Fields) -> Self {
-        let source = BodySource::Link(LengthCheckedBody { body, remaining: declared_length(fields) });
+        let source =
+            BodySource::Link(LengthCheckedBody { body, remaining: declared_length(fields) });
         if source.is_end() { Self::empty() } else { Self::new(source) }
     }
 
@@ -263,7 +264,9 @@ impl ProxyBody {
     }
 
     /// Aborts the body when the exchange times out. `activity` counts the activity in both directions.
-    pub(crate) fn with_timeouts(mut self, activity: ActivityCounter, timeouts: StreamTimeouts) -> Self {
+    pub(crate) fn with_timeouts(
+        mut self, activity: ActivityCounter, timeouts: StreamTimeouts,
+    ) -> Self {
         let counter = activity.clone();
         let timer = Some(Box::pin(async move { counter.timed_out(timeouts).await }) as _);
         self.filters_mut().timeouts = Some(BodyTimeouts { activity, timer });
@@ -325,7 +328,10 @@ impl BodyState {
         let part = self.poll_allowed(cx);
         match (&part, &mut self.in_flight) {
             (Poll::Ready(Some(Ok(part))), Some(in_flight)) => in_flight.observe_part(part),
-            (Poll::Ready(Some(Err(BodyError::IdleTimeout | BodyError::MaxDuration))), Some(in_flight)) => {
+            (
+                Poll::Ready(Some(Err(BodyError::IdleTimeout | BodyError::MaxDuration))),
+                Some(in_flight),
+            ) => {
                 in_flight.record_timeout();
             }
             (Poll::Ready(Some(Err(error))), Some(in_flight)) if !ProxyBody::is_withdrawn(error) => {

@@ -131,40 +131,42 @@ pub(crate) struct RateLimitExceeded {
     pub(crate) status: RateLimitStatus,
 }
 
-/// Logs that a response from `who` was rejected. This is a warning, because only the operator can
+/// Logs that a response from `upstream` was rejected. This is a warning, because only the operator can
 /// fix the cause.
 pub(crate) fn log_rejected_response(upstream: &str, reason: &str) {
     static THROTTLE: Throttle = Throttle::new();
     if THROTTLE.allows() {
-        tracing::warn!("rejected a response of {who}: {why}");
+        tracing::warn!("rejected a response of {upstream}: {reason}");
     }
 }
 
 impl RequestError {
-    /// Returns the error for `who` closing the connection instead of responding.
+    /// Returns the error for `upstream` closing the connection instead of responding.
     pub(crate) fn closed_before_response(upstream: &str) -> Self {
-        Self::ExchangeFailed(format!("{who} closed the connection before sending response headers"))
+        Self::ExchangeFailed(format!(
+            "{upstream} closed the connection before sending response headers"
+        ))
     }
 
-    /// Logs and returns the error for a response from `who` that the proxy does not forward.
+    /// Logs and returns the error for a response from `upstream` that the proxy does not forward.
     pub(crate) fn rejected_response(upstream: &str, reason: &str) -> Self {
         log_rejected_response(upstream, reason);
-        Self::ExchangeFailed(format!("rejected the response of {who}: {why}"))
+        Self::ExchangeFailed(format!("rejected the response of {upstream}: {reason}"))
     }
 
-    /// Converts the `error` of an exchange with `who`, an application or an external service.
+    /// Converts the `error` of an exchange with `upstream`, an application or an external service.
     pub(crate) fn from_send_error(upstream: &str, error: &SendError) -> Self {
-        tracing::debug!(%error, "exchange with {who} failed");
+        tracing::debug!(%error, "exchange with {upstream} failed");
         match error {
             SendError::Connect { address, source } => {
-                Self::Connect(format!("{who} on {address}: {source}"))
+                Self::Connect(format!("{upstream} on {address}: {source}"))
             }
             SendError::Closed => Self::closed_before_response(upstream),
             SendError::Request(reason) => {
-                Self::ExchangeFailed(format!("the request to {who} was cut short: {why}"))
+                Self::ExchangeFailed(format!("the request to {upstream} was cut short: {reason}"))
             }
             SendError::Answer(reason) => Self::rejected_response(upstream, reason),
-            other => Self::ExchangeFailed(format!("the request to {who} failed: {other}")),
+            other => Self::ExchangeFailed(format!("the request to {upstream} failed: {other}")),
         }
     }
 
@@ -225,7 +227,9 @@ impl RequestError {
             | Self::Shed
             | Self::NoIdentity(_)
             | Self::NotHosted(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Protocol { .. } | Self::Connect(_) | Self::ExchangeFailed(_) => StatusCode::BAD_GATEWAY,
+            Self::Protocol { .. } | Self::Connect(_) | Self::ExchangeFailed(_) => {
+                StatusCode::BAD_GATEWAY
+            }
             Self::Timeout { .. } => StatusCode::GATEWAY_TIMEOUT,
             // 499 is not registered, but nginx and later proxies use it for this case.
             Self::CallerGone => StatusCode::from_u16(499).unwrap_or(StatusCode::BAD_REQUEST),

@@ -149,10 +149,15 @@ impl Worker {
         let declared = || declared_length(&policy_view.fields);
         let size = if request.body.is_end() { Some(0) } else { declared() };
         if size != Some(0) {
-            request.body = request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&policy_view)));
+            request.body =
+                request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&policy_view)));
         }
         let (service_name, tracked_view) = (service.clone(), Arc::clone(&policy_view));
-        let check = AuthzCheck::Http { peer: Arc::clone(peer), service: service_name, request: tracked_view };
+        let check = AuthzCheck::Http {
+            peer: Arc::clone(peer),
+            service: service_name,
+            request: tracked_view,
+        };
         let (registration, config) = self.register_and_load(check);
         let snapshot = &*config.snapshot;
         let access = snapshot.rules(service);
@@ -160,7 +165,10 @@ impl Worker {
             .and_then(|()| self.authorize(access, peer, service, Some(&policy_view)));
         let admission = authz_result.as_ref().map_err(Clone::clone).and_then(|_| {
             let destination = resolve_target(snapshot, service, target)?;
-            Ok((destination, self.charge_rate_limits((snapshot, access), peer, Some(&policy_view))?))
+            Ok((
+                destination,
+                self.charge_rate_limits((snapshot, access), peer, Some(&policy_view))?,
+            ))
         });
         let mut recorder = InboundRecorder {
             worker: self,
@@ -186,7 +194,8 @@ impl Worker {
                 // sets `Authorization`.
                 let single_use =
                     annotations.connection.is_none() && authenticates_connection(&request.fields);
-                let connection_id = annotations.connection.or_else(|| single_use.then(|| self.ids.unique()));
+                let connection_id =
+                    annotations.connection.or_else(|| single_use.then(|| self.ids.unique()));
                 let params = AppSendParams {
                     context,
                     options: config.options.of(service),
@@ -194,19 +203,22 @@ impl Worker {
                     single_use,
                 };
                 (
-                    self.forward_to_app(destination, &params, declared, request, &registration).await,
+                    self.forward_to_app(destination, &params, declared, request, &registration)
+                        .await,
                     rate_limit,
                 )
             }
         };
-        let ResponseTelemetry { flow_counters, tracker, grpc_status, app_time } = recorder.record(&outcome);
+        let ResponseTelemetry { flow_counters, tracker, grpc_status, app_time } =
+            recorder.record(&outcome);
         drop(recorder);
         match outcome {
             Ok(Sent::Answered(response)) => {
                 if let Some(upload) = response.body.uploading() {
                     self.finish_upload(upload, registration.duplicate());
                 }
-                let mut response = wrap_app_response(response, registration, flow_counters.zip(Some(policy_view)));
+                let mut response =
+                    wrap_app_response(response, registration, flow_counters.zip(Some(policy_view)));
                 if peer.transport != PeerTransport::Native {
                     headers::set_app_time(&mut response.fields, app_time);
                 }
@@ -221,7 +233,12 @@ impl Worker {
                 let rule = authz_result.map(|decision| decision.reason.id()).unwrap_or_default();
                 let accounting = (rule, flow_counters);
                 let into_stream = |app_time| {
-                    self.new_app_stream((app_time, Instant::now()), registration, (peer, service), accounting)
+                    self.new_app_stream(
+                        (app_time, Instant::now()),
+                        registration,
+                        (peer, service),
+                        accounting,
+                    )
                 };
                 let mut response = response.map(into_stream);
                 headers::switching_from_app(&mut response.fields);
@@ -283,8 +300,8 @@ impl Worker {
 
     /// Forwards an authorized request to `destination`, and aborts it if it loses its authorization.
     async fn forward_to_app(
-        self: &Arc<Self>, destination: LocalTarget<'_>, params: &AppSendParams<'_>, declared: Protocol,
-        mut request: Request<ProxyBody>, registration: &Registration,
+        self: &Arc<Self>, destination: LocalTarget<'_>, params: &AppSendParams<'_>,
+        declared: Protocol, mut request: Request<ProxyBody>, registration: &Registration,
     ) -> Result<Sent<AppConnection>, RequestError> {
         let service = params.context.service;
         let is_http2 = matches!(declared, Protocol::Http2 | Protocol::Grpc);
@@ -297,8 +314,12 @@ impl Worker {
             LocalTarget::Instance(instance) => instance.address,
             LocalTarget::External(external, address_name) => {
                 // Boxed, so that other requests do not carry this future's state.
-                let mut future =
-                    Box::pin(self.forward_to_external(service, (external, address_name), params, request));
+                let mut future = Box::pin(self.forward_to_external(
+                    service,
+                    (external, address_name),
+                    params,
+                    request,
+                ));
                 return while_allowed(registration, service, future.as_mut()).await;
             }
         };
@@ -311,8 +332,11 @@ impl Worker {
                     .await
                     .map(Sent::Answered)
             } else {
-                let apps =
-                    if params.connection_id.is_some() { &self.shared.bound_apps } else { &self.apps };
+                let apps = if params.connection_id.is_some() {
+                    &self.shared.bound_apps
+                } else {
+                    &self.apps
+                };
                 apps.send_to(params.upstream_for(address), request, async move || {
                     http1::connect(address).await
                 })
@@ -320,7 +344,9 @@ impl Worker {
             };
             sent.map_err(|error| RequestError::from_send_error(APPLICATION, &error))
         });
-        while_allowed(registration, service, future).await.map(|sent| sent.over(AppConnection::Plain))
+        while_allowed(registration, service, future)
+            .await
+            .map(|sent| sent.over(AppConnection::Plain))
     }
 
     /// Allows or denies a request or connection according to `access`, the rules of `service`. This
@@ -343,8 +369,10 @@ impl Worker {
             let (rule, caller) = ("revoked".to_owned(), peer.uri.to_string());
             return Err(RequestError::Denied { rule, caller, service: service.to_string() });
         }
-        let headers = policy_view.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
-        let http = policy_view.map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
+        let headers =
+            policy_view.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
+        let http = policy_view
+            .map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
         let decision = decide(access, &AccessRequest { caller: peer.id(), http });
         self.recorder.metrics.record_decision(&peer.name, service.as_str(), &decision);
         if decision.allowed {
@@ -433,7 +461,8 @@ fn wrap_app_response(
         if response.body.is_end() && grpc::has_failed(&response.fields) {
             flow_counters.fail();
         }
-        response = response.map(|body| body.with_byte_counter(ByteCounter::Response(flow_counters, policy_view)));
+        response = response
+            .map(|body| body.with_byte_counter(ByteCounter::Response(flow_counters, policy_view)));
     }
     headers::from_app(&mut response.fields);
     response
@@ -451,9 +480,12 @@ pub(crate) fn drop_policy_aliases(
         return;
     }
     let hyphenated = |name: &[u8]| alias_of(name).unwrap_or_else(|| name.to_vec());
-    let hyphenated_names: Vec<Vec<u8>> = policy_headers.iter().map(|name| hyphenated(name)).collect();
+    let hyphenated_names: Vec<Vec<u8>> =
+        policy_headers.iter().map(|name| hyphenated(name)).collect();
     if !is_grpc {
-        fields.retain(|name, _| policy_headers.contains(&name) || !headers::is_any_of(&hyphenated_names, name));
+        fields.retain(|name, _| {
+            policy_headers.contains(&name) || !headers::is_any_of(&hyphenated_names, name)
+        });
     }
     if !body.is_end() {
         body.drop_trailers(hyphenated_names);
@@ -465,6 +497,7 @@ pub(crate) fn drop_policy_aliases(
 pub(crate) fn max_connection_age(
     worker: &Worker, peer: &PeerIdentity, service: &ServiceName,
 ) -> Duration {
-    let own_expiry = worker.shared.identities.service(service).map(|source| source.current().not_after);
+    let own_expiry =
+        worker.shared.identities.service(service).map(|source| source.current().not_after);
     pool::remaining(own_expiry.map_or(peer.not_after, |end| end.min(peer.not_after)))
 }

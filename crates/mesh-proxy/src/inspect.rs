@@ -104,7 +104,8 @@ impl Viewer {
         let wanted = |call: &SlowCall| filter.matches(call);
         // Read the current window first. In the other order, a request that moves to the past
         // window in between would be missed; this way it is at worst found twice.
-        let current = self.0.iter().flat_map(|worker| worker.recorder.slow_requests.matching(wanted));
+        let current =
+            self.0.iter().flat_map(|worker| worker.recorder.slow_requests.matching(wanted));
         let mut calls: Vec<SlowCall> = current.collect();
         calls.extend(self.0[0].recorder.slow_requests.past().matching(wanted));
         slowest(calls, SLOW_CALLS_MAX)

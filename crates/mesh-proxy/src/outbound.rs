@@ -120,7 +120,13 @@ pub(crate) async fn serve_target(
         routes.as_ref().is_ok_and(|(_, routes)| routes.protocol.is_some_and(|p| p.is_http()));
     if is_http {
         let target_mode = TargetMode::Fixed(target);
-        return ServeFuture(Box::pin(serve_http(worker, stream, source, target_mode, registration)));
+        return ServeFuture(Box::pin(serve_http(
+            worker,
+            stream,
+            source,
+            target_mode,
+            registration,
+        )));
     }
     registration.set_check(local_caller_check(&source));
     ServeFuture(Box::pin(async move {
@@ -153,14 +159,20 @@ pub(crate) fn serve_http(
         let serving = async {
             let Worker { shared, future_cache: places, .. } = &*service.worker;
             let (close_idle, limits) = (&shared.close_idle, &shared.limits);
-            let config = http1::Config { idle_timeout: limits.rest, head_timeout: limits.head, future_cache: places };
+            let config = http1::Config {
+                idle_timeout: limits.rest,
+                head_timeout: limits.head,
+                future_cache: places,
+            };
             // Boxed, so that an idle connection does not keep this state.
             let (protocol, stream) = Box::pin(detect_protocol(stream, &config, close_idle)).await?;
             // During shutdown, requests in flight finish and the client reconnects elsewhere.
             // HTTP/1.1 can only signal this in a response, so the proxy waits for a client that has
             // not had one yet.
             Some(match protocol {
-                DetectedProtocol::Http1 => http1::serve(stream, &service, &config, close_idle).await,
+                DetectedProtocol::Http1 => {
+                    http1::serve(stream, &service, &config, close_idle).await
+                }
                 // Boxed, so that HTTP/1.1 connections do not carry this future's state.
                 DetectedProtocol::Http2 => {
                     let served = Box::pin(http2::serve(
@@ -181,8 +193,10 @@ pub(crate) fn serve_http(
         match outcome {
             Some(http1::Outcome::Switched(caller, body)) => match body.into_switched() {
                 Some(upgraded) => {
-                    let (src, close) = (caller_name(&service.source).to_owned(), &registration.close);
-                    Box::pin(stream::relay_upgraded(&service.worker, caller, upgraded, src, close)).await;
+                    let (src, close) =
+                        (caller_name(&service.source).to_owned(), &registration.close);
+                    Box::pin(stream::relay_upgraded(&service.worker, caller, upgraded, src, close))
+                        .await;
                 }
                 None => debug_assert!(false, "only an upgrade response switches protocols"),
             },
@@ -325,7 +339,9 @@ impl Worker {
             Caller::Other { uid } => match (owner, self.shared.local_callers) {
                 (None, LocalCallers::Node) => None,
                 (None, LocalCallers::Deny) => return Err(RequestError::CallerNoService(uid)),
-                (Some(owner), _) => return Err(RequestError::PortOfOtherService(owner.to_string())),
+                (Some(owner), _) => {
+                    return Err(RequestError::PortOfOtherService(owner.to_string()));
+                }
             },
             Caller::Unknown { reason } => return Err(RequestError::CallerUnknown(reason.as_str())),
         };

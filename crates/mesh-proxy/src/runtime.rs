@@ -111,7 +111,9 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     };
     let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
     let http = deps.http.map(|address| open(address, "local HTTP requests", "http")).transpose()?;
-    let open_transparent = |transparent_listener| transparent::TransparentListener::open(transparent_listener, &deps.listeners);
+    let open_transparent = |transparent_listener| {
+        transparent::TransparentListener::open(transparent_listener, &deps.listeners)
+    };
     let transparent_listener = deps.redirected.map(open_transparent).transpose()?;
     let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
@@ -144,7 +146,15 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     first.spawn(resilience::run_evaluator(Arc::clone(&first.shared.resilience), deps.live));
     first.spawn(overload::monitor_overload(Arc::clone(&workers)));
     let (inbound, http) = (inbound_address, http_address);
-    Ok(ProxyHandle { workers, threads, listener_states, names: virtual_ip_states, fixed_listeners, inbound, http })
+    Ok(ProxyHandle {
+        workers,
+        threads,
+        listener_states,
+        names: virtual_ip_states,
+        fixed_listeners,
+        inbound,
+        http,
+    })
 }
 
 impl ProxyHandle {

@@ -100,8 +100,8 @@ impl StreamEnd {
 /// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
 /// Bytes are added to `flow_counters` as they pass.
 pub(crate) fn copy<A, B>(
-    mut caller: A, mut callee: B, (timeouts, flow_counters): (StreamTimeouts, Option<Arc<FlowCounters>>),
-    close: &CloseSignal,
+    mut caller: A, mut callee: B,
+    (timeouts, flow_counters): (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
 ) -> impl Future<Output = (RelayedBytes, StreamEnd)>
 where
     A: RelayEnd,
@@ -316,7 +316,9 @@ async fn wait_for_timeout(
     match max_duration {
         None => stalled.await,
         Some(max_duration) => {
-            return timeout(max_duration, stalled).await.map_or(StreamEnd::MaxDuration, |()| StreamEnd::Idle);
+            return timeout(max_duration, stalled)
+                .await
+                .map_or(StreamEnd::MaxDuration, |()| StreamEnd::Idle);
         }
     }
     StreamEnd::Idle

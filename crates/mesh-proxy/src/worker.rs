@@ -112,11 +112,7 @@ impl Worker {
         };
         let ejected: IsEjected<'_> = &ejected;
         // Skip the ejection lookups while no endpoint is ejected.
-        self.balancer.pick(
-            params,
-            tried,
-            self.shared.resilience.has_ejections().then_some(ejected),
-        )
+        self.balancer.pick(params, tried, self.shared.resilience.has_ejections().then_some(ejected))
     }
 
     /// Returns whether no endpoint in `params` can be expected to accept a request.

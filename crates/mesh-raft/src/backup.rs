@@ -207,14 +207,20 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
 fn split_header(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     let length_error = |expected: u64| BackupError::Length { found: bytes.len() as u64, expected };
     let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| {
-        if MAGIC.starts_with(bytes) { length_error(FRAMING_BYTES as u64) } else { BackupError::Magic }
+        if MAGIC.starts_with(bytes) {
+            length_error(FRAMING_BYTES as u64)
+        } else {
+            BackupError::Magic
+        }
     })?;
-    let (version, rest) = rest.split_first_chunk::<2>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
+    let (version, rest) =
+        rest.split_first_chunk::<2>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
     let version = u16::from_be_bytes(*version);
     if version != VERSION {
         return Err(BackupError::Version { found: version, expected: VERSION });
     }
-    let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
+    let (len, rest) =
+        rest.split_first_chunk::<4>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
     let header_len = u64::from(u32::from_be_bytes(*len));
     split_at(rest, header_len).ok_or_else(|| length_error(FRAMING_BYTES as u64 + header_len))
 }

@@ -133,7 +133,8 @@ impl Cluster {
     pub(crate) async fn propose_here(
         &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> ProposeReply {
-        self.write(&mut Arc::new(Command { at: UnixMillis::default(), by: principal, kind }), limit).await
+        self.write(&mut Arc::new(Command { at: UnixMillis::default(), by: principal, kind }), limit)
+            .await
     }
 
     /// Timestamps `command` and appends it to the log.
@@ -190,7 +191,8 @@ impl Cluster {
             self.pause(deadline).await;
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let applied = self.raft.wait(Some(remaining)).applied_index_at_least(Some(index), "read").await;
+        let applied =
+            self.raft.wait(Some(remaining)).applied_index_at_least(Some(index), "read").await;
         applied.map(drop).map_err(|_| ReadError::Behind(limit))
     }
 
@@ -219,14 +221,16 @@ impl Cluster {
                 Leader::Me => timeout(remaining, self.change_here(change.clone()))
                     .await
                     .unwrap_or_else(|_| ChangeReply::Failed(format!("not done in {limit:?}"))),
-                Leader::Other(peer) => match call_peer(&peer, wire::MEMBERS, &change, remaining).await {
-                    Ok(reply) => reply,
-                    Err(error) if error.was_not_done() => {
-                        last_error = error.to_string();
-                        ChangeReply::NotLeader
+                Leader::Other(peer) => {
+                    match call_peer(&peer, wire::MEMBERS, &change, remaining).await {
+                        Ok(reply) => reply,
+                        Err(error) if error.was_not_done() => {
+                            last_error = error.to_string();
+                            ChangeReply::NotLeader
+                        }
+                        Err(error) => ChangeReply::Failed(error.to_string()),
                     }
-                    Err(error) => ChangeReply::Failed(error.to_string()),
-                },
+                }
                 Leader::Unknown => ChangeReply::NotLeader,
             };
             match reply {

@@ -40,7 +40,8 @@ pub(crate) fn coalesce<T: Message>(
     stream::unfold(start, |(mut messages, streak, commit_due)| async move {
         let wait_started = Instant::now();
         let mut message = messages.next().await?;
-        let mut streak = if wait_started.elapsed() < BUSY_GAP { streak.saturating_add(1) } else { 0 };
+        let mut streak =
+            if wait_started.elapsed() < BUSY_GAP { streak.saturating_add(1) } else { 0 };
         if streak >= BUSY_MESSAGES {
             // Wait from now at the earliest, because the last round trip may have used up the
             // interval.

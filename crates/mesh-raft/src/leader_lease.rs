@@ -59,7 +59,8 @@ impl Quorum {
     pub(crate) fn record_report(&self, leader: u64, at: Instant, age: Duration) {
         let Some(acked_at) = at.checked_sub(age) else { return };
         let mut report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
-        let newer = report.is_none_or(|report| report.leader != leader || report.acked_at < acked_at);
+        let newer =
+            report.is_none_or(|report| report.leader != leader || report.acked_at < acked_at);
         if newer {
             *report = Some(QuorumReport { leader, acked_at });
         }

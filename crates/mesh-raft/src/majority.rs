@@ -58,10 +58,15 @@ mod tests {
             (&[true, true, true, true, false], Some(1), true),
         ];
         for (is_responsive, without, enough) in cases {
-            let statuses =
-                (1..).zip(*is_responsive).map(|(id, is_responsive)| VoterStatus { id, is_responsive: *is_responsive });
+            let statuses = (1..)
+                .zip(*is_responsive)
+                .map(|(id, is_responsive)| VoterStatus { id, is_responsive: *is_responsive });
             let count = QuorumCount::of(&statuses.collect::<Vec<_>>(), *without);
-            assert_eq!(count.has_quorum(), *enough, "{answers:?} without {without:?}: {count:?}");
+            assert_eq!(
+                count.has_quorum(),
+                *enough,
+                "{is_responsive:?} without {without:?}: {count:?}"
+            );
         }
     }
 }

@@ -111,7 +111,8 @@ async fn expel(cluster: &Cluster, id: u64, transfer_max: Duration) -> Result<(),
         return settle(cluster).await;
     }
     let statuses = votes(&current, cluster.quorum.lease() * 2);
-    check_removal(&statuses, id, &node.name, |id| name_of(&current, id)).map_err(ChangeError::Failed)?;
+    check_removal(&statuses, id, &node.name, |id| name_of(&current, id))
+        .map_err(ChangeError::Failed)?;
     if id == current.id {
         transfer(cluster, None, transfer_max).await?;
         return Err(ChangeError::NotLeader);
@@ -139,7 +140,9 @@ async fn remove(
         ProposeReply::Done(Outcome::Rejected(
             Rejected::NotFound { .. } | Rejected::NotInitialised,
         )) if found.is_some() => Ok(()),
-        ProposeReply::Done(Outcome::Rejected(reason)) => Err(ChangeError::Failed(reason.to_string())),
+        ProposeReply::Done(Outcome::Rejected(reason)) => {
+            Err(ChangeError::Failed(reason.to_string()))
+        }
         ProposeReply::Done(_) => Ok(()),
         ProposeReply::NotLeader => Err(ChangeError::NotLeader),
         ProposeReply::Unavailable(reason) | ProposeReply::Unknown(reason) => {
@@ -151,8 +154,10 @@ async fn remove(
 /// Returns the voters, each with whether it responded within `within`.
 fn votes(current: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<VoterStatus> {
     let voter = |id| {
-        let last_heartbeat = current.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
-        let is_responsive = id == current.id || last_heartbeat.is_some_and(|last_heartbeat| last_heartbeat.elapsed() < within);
+        let last_heartbeat =
+            current.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
+        let is_responsive = id == current.id
+            || last_heartbeat.is_some_and(|last_heartbeat| last_heartbeat.elapsed() < within);
         VoterStatus { id, is_responsive }
     };
     current.membership_config.voter_ids().map(voter).collect()
@@ -172,9 +177,10 @@ fn check_removal(
     }
     let unresponsive = statuses.iter().filter(|voter| !voter.is_responsive && voter.id != id);
     let unresponsive: Vec<String> = unresponsive.map(|voter| name_of(voter.id)).collect();
-    let (verb, unresponsive) = (if unresponsive.len() == 1 { "does" } else { "do" }, unresponsive.join(", "));
+    let (verb, unresponsive) =
+        (if unresponsive.len() == 1 { "does" } else { "do" }, unresponsive.join(", "));
     Err(format!(
-        "without server {name} there would be {voters} voters, of which {answer} would respond but a quorum needs {needed}: {silent} {verb} not respond; start the unreachable servers, remove them first, or add a server (`mesh server add`)"
+        "without server {name} there would be {voters} voters, of which {responsive} would respond but a quorum needs {needed}: {unresponsive} {verb} not respond; start the unreachable servers, remove them first, or add a server (`mesh server add`)"
     ))
 }
 
@@ -192,8 +198,9 @@ pub(crate) async fn hand_over(
     let target = match to {
         Some(name) => successor_named(&current, name, cluster.quorum.lease() * 2)?,
         None => {
-            let matched =
-                |id: u64| current.replication.as_ref().and_then(|all| all.get(&id).copied().flatten());
+            let matched = |id: u64| {
+                current.replication.as_ref().and_then(|all| all.get(&id).copied().flatten())
+            };
             let statuses = votes(&current, cluster.quorum.lease() * 2);
             successor(&statuses, current.id, matched).ok_or("no other voter responds")?
         }
@@ -276,10 +283,14 @@ mod tests {
     #[test]
     fn successor_is_the_most_up_to_date_responsive_voter() {
         let votes = |is_responsive: [bool; 3]| {
-            (1..).zip(is_responsive).map(|(id, is_responsive)| VoterStatus { id, is_responsive }).collect::<Vec<_>>()
+            (1..)
+                .zip(is_responsive)
+                .map(|(id, is_responsive)| VoterStatus { id, is_responsive })
+                .collect::<Vec<_>>()
         };
-        let to =
-            |is_responsive, logs: [u64; 3]| successor(&votes(is_responsive), 1, |id| logs[id as usize - 1]);
+        let to = |is_responsive, logs: [u64; 3]| {
+            successor(&votes(is_responsive), 1, |id| logs[id as usize - 1])
+        };
         assert_eq!(to([true, true, true], [9, 7, 9]), Some(3));
         assert_eq!(to([true, true, false], [9, 7, 9]), Some(2), "the other one is dead");
         assert_eq!(to([true, false, false], [9, 9, 9]), None);
@@ -289,10 +300,14 @@ mod tests {
     fn removal_that_loses_quorum_is_rejected_with_advice() {
         let name: ServerName = "ctl-1".parse().unwrap();
         let votes = |is_responsive: &[bool]| -> Vec<VoterStatus> {
-            (1..).zip(is_responsive).map(|(id, is_responsive)| VoterStatus { id, is_responsive: *is_responsive }).collect()
+            (1..)
+                .zip(is_responsive)
+                .map(|(id, is_responsive)| VoterStatus { id, is_responsive: *is_responsive })
+                .collect()
         };
-        let check =
-            |is_responsive: &[bool]| check_removal(&votes(is_responsive), 1, &name, |id| format!("ctl-{id}"));
+        let check = |is_responsive: &[bool]| {
+            check_removal(&votes(is_responsive), 1, &name, |id| format!("ctl-{id}"))
+        };
         assert_eq!(check(&[true, true, true]), Ok(()));
         assert_eq!(check(&[false, true, true]), Ok(()));
         assert_eq!(check(&[true, true]), Ok(()));

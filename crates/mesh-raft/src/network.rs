@@ -175,7 +175,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
             .map_err(|e| Unreachable::new(&e))?;
         let deadline = Instant::now() + limit;
         if let Some(stream) = &mut self.stream
-            && let Some(response) = stream.append(&body, deadline).await.map_err(|e| Unreachable::new(&e))?
+            && let Some(response) =
+                stream.append(&body, deadline).await.map_err(|e| Unreachable::new(&e))?
         {
             return Ok(response);
         }
@@ -298,7 +299,7 @@ mod tests {
         let (name, raft_address) = ("s1".parse().unwrap(), address.to_string());
         let mut network = factory.new_client(1, &ServerNode { name, raft_address, ..down() }).await;
         let response = network.append_entries(stale_append(), RPCOption::new(Duration::ZERO)).await;
-        assert!(matches!(response, Ok(AppendEntriesResponse::HigherVote(_))), "{answer:?}");
+        assert!(matches!(response, Ok(AppendEntriesResponse::HigherVote(_))), "{response:?}");
         network.stream.is_some_and(|stream| stream.is_open())
     }
 

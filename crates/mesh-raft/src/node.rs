@@ -105,7 +105,12 @@ impl Node {
             stop: CancellationToken::new(),
             options: parts.options,
         };
-        node.spawn_tasks(parts.listener, acceptor, change_requests, parts.dir.join(checkpoint::DIR));
+        node.spawn_tasks(
+            parts.listener,
+            acceptor,
+            change_requests,
+            parts.dir.join(checkpoint::DIR),
+        );
         if start == Start::Init {
             let (raft_address, api_address) = (parts.raft_address, parts.api_address);
             let first = ServerNode { name, raft_address, api_address };
@@ -215,7 +220,9 @@ impl Node {
     ///
     /// # Errors
     /// The errors of `Node::propose_within`.
-    pub async fn propose(&self, principal: Principal, kind: CommandKind) -> Result<Outcome, ProposeError> {
+    pub async fn propose(
+        &self, principal: Principal, kind: CommandKind,
+    ) -> Result<Outcome, ProposeError> {
         self.propose_within(principal, kind, PROPOSE_MAX).await
     }
 

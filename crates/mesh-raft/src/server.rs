@@ -73,7 +73,15 @@ pub(crate) async fn serve(
         let (acceptor, service) = (acceptor.clone(), Arc::clone(&service));
         let connection_permits = Arc::clone(&connection_permits);
         connections.spawn(async move {
-            if let Err(cause) = serve_raft_connection(stream, &acceptor, handshake_permit, &connection_permits, service).await {
+            if let Err(cause) = serve_raft_connection(
+                stream,
+                &acceptor,
+                handshake_permit,
+                &connection_permits,
+                service,
+            )
+            .await
+            {
                 tracing::debug!(%address, why = cause, "a connection on the Raft port ended");
             }
         });
@@ -93,7 +101,10 @@ type HandshakePermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 impl HandshakeLimiter {
     fn new() -> Self {
-        Self { total: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)), per_address: BTreeMap::new() }
+        Self {
+            total: Arc::new(Semaphore::new(SERVER_HANDSHAKES_MAX)),
+            per_address: BTreeMap::new(),
+        }
     }
 
     /// Returns a permit for `from`, unless the per-address or the total limit is reached.
@@ -108,8 +119,8 @@ impl HandshakeLimiter {
 }
 
 async fn serve_raft_connection(
-    stream: TcpStream, acceptor: &TlsAcceptor, handshake_permit: HandshakePermit, connection_permits: &Semaphore,
-    service: Arc<Service>,
+    stream: TcpStream, acceptor: &TlsAcceptor, handshake_permit: HandshakePermit,
+    connection_permits: &Semaphore, service: Arc<Service>,
 ) -> Result<(), String> {
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
     let stream = timeout(SERVER_HANDSHAKE_MAX, acceptor.accept(stream))
@@ -158,7 +169,8 @@ mod tests {
     fn one_address_gets_few_handshake_slots() {
         let (idle, member) = (IpAddr::from([10, 0, 0, 9]), IpAddr::from([10, 0, 0, 2]));
         let mut handshakes = HandshakeLimiter::new();
-        let held: Vec<HandshakePermit> = std::iter::from_fn(|| handshakes.try_acquire(idle)).collect();
+        let held: Vec<HandshakePermit> =
+            std::iter::from_fn(|| handshakes.try_acquire(idle)).collect();
         assert_eq!(held.len(), SERVER_HANDSHAKES_EACH_MAX);
         assert!(handshakes.try_acquire(member).is_some());
         drop(held);

@@ -124,7 +124,9 @@ impl Service {
             }
             path => match path.strip_prefix(wire::CALL) {
                 Some(name) => self.call(from, name, body).await,
-                None => Err(RpcFailure::Rejected(StatusCode::NOT_FOUND, format!("no route {path:?}"))),
+                None => {
+                    Err(RpcFailure::Rejected(StatusCode::NOT_FOUND, format!("no route {path:?}")))
+                }
             },
         }
     }
@@ -140,7 +142,8 @@ impl Service {
         for entry in &append.rpc.entries {
             if let EntryPayload::Normal(Entry(command)) = &entry.payload {
                 let what = format_args!("entry {} of the leader", entry.log_id.index);
-                let supported = LevelUnknown::check(self.cluster.level, command.kind.level(), &what);
+                let supported =
+                    LevelUnknown::check(self.cluster.level, command.kind.level(), &what);
                 supported.map_err(|error| {
                     self.cluster.published.halt(&error);
                     bad_request(describe(&error))
@@ -171,7 +174,10 @@ impl Service {
 
     async fn call(&self, from: ServerName, name: &str, body: Body) -> Result<Bytes, RpcFailure> {
         let app = self.app.get().ok_or_else(|| {
-            RpcFailure::Rejected(StatusCode::SERVICE_UNAVAILABLE, "the server is starting".to_owned())
+            RpcFailure::Rejected(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the server is starting".to_owned(),
+            )
         })?;
         let body = read_body(body, wire::CALL_BYTES_MAX).await?;
         let response = timeout(wire::FORWARD_MAX, app.call(from, name, body)).await;
@@ -181,7 +187,8 @@ impl Service {
 
     async fn snapshot(&self, mut body: Bytes) -> Result<Bytes, RpcFailure> {
         let truncated = || bad_request("the snapshot is truncated");
-        let len = usize::try_from(body.try_get_u32().map_err(|_| truncated())?).map_err(|_| truncated())?;
+        let len = usize::try_from(body.try_get_u32().map_err(|_| truncated())?)
+            .map_err(|_| truncated())?;
         if len > body.len() {
             return Err(truncated());
         }

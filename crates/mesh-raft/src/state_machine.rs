@@ -168,7 +168,8 @@ impl Machine {
             None => (SnapshotMeta::default(), Arc::default()),
         };
         let state_hash = StateHash::of(&state);
-        let (index, hash) = (meta.last_log_id.map_or(0, |last| last.index), state_hash.hash(&state));
+        let (index, hash) =
+            (meta.last_log_id.map_or(0, |last| last.index), state_hash.hash(&state));
         let mut hashes = HashHistory::default();
         hashes.push(index, hash);
         let applied = AppliedState { state: Arc::clone(&state), index, hash };
@@ -320,7 +321,9 @@ impl CheckpointStore {
     /// Writes `checkpoint` unless a newer one exists, and returns the hash of its whole state. If
     /// that differs from the incremental hash `incremental`, nothing is written, because the log that the
     /// checkpoint replaces would then be purged.
-    async fn save(self, checkpoint: Checkpoint, incremental: Option<StateHash>) -> io::Result<StateHash> {
+    async fn save(
+        self, checkpoint: Checkpoint, incremental: Option<StateHash>,
+    ) -> io::Result<StateHash> {
         // Entries wait for a checkpoint that is being installed, and the log grows while one is
         // being built.
         let is_urgent = incremental.is_none() || self.published.is_log_long.load(Ordering::Relaxed);

@@ -90,7 +90,8 @@ impl FlowTable {
     /// Counts a request with the duration `duration`, and returns the counters for the rest of it. If
     /// the raw path is not a known flow, `template` is called to append the path's template.
     pub fn count(
-        &mut self, sample: &FlowSample<'_>, duration: Duration, template: impl FnOnce(&str, &mut String),
+        &mut self, sample: &FlowSample<'_>, duration: Duration,
+        template: impl FnOnce(&str, &mut String),
     ) -> Arc<FlowCounters> {
         let bucket = Latency::bucket(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
         let path_at = self.write_key_prefix(sample);
@@ -149,7 +150,8 @@ impl FlowTable {
         }
         let counters = Arc::<FlowCounters>::default();
         let (key, latency_buckets) = (self.key.as_str().into(), [0; Latency::BUCKETS]);
-        let mut entry = FlowEntry { key, calls: 0, latency_buckets, counters: Arc::clone(&counters) };
+        let mut entry =
+            FlowEntry { key, calls: 0, latency_buckets, counters: Arc::clone(&counters) };
         entry.count(bucket);
         let hash = self.hasher.hash_one(self.key.as_str());
         let rehash = |entry: &FlowEntry| self.hasher.hash_one(&*entry.key);

@@ -80,7 +80,11 @@ impl Breaker {
                 let total = next.calls.all();
                 let over_threshold =
                     u64::from(failed) * 100 >= u64::from(policy.open_percent) * u64::from(total);
-                if total >= policy.open_calls && over_threshold { begin(State::Open { until_ms }) } else { next }
+                if total >= policy.open_calls && over_threshold {
+                    begin(State::Open { until_ms })
+                } else {
+                    next
+                }
             }
             State::Open { until_ms: deadline_ms } if now_ms >= deadline_ms => {
                 let calls = Calls { lasting: probes.lasting, ..Calls::default() };
@@ -96,7 +100,8 @@ impl Breaker {
                 let in_progress = probes.lasting.saturating_sub(totals.lasting);
                 // A long-running probe counts as a success, but only once it finishes or the round
                 // is over.
-                let successes = totals.good.saturating_add(if now_ms >= deadline_ms { in_progress } else { 0 });
+                let successes =
+                    totals.good.saturating_add(if now_ms >= deadline_ms { in_progress } else { 0 });
                 if totals.failed > 0 {
                     begin(State::Open { until_ms })
                 } else if successes >= policy.probes {
@@ -165,8 +170,12 @@ mod tests {
         assert_eq!(waits.step(&policy(), 2_000, NONE, in_progress).state(), State::Closed);
         // Probes left over from an earlier outage say nothing about this one.
         let half = open.step(&policy(), 1_000, NONE, in_progress);
-        let again =
-            half.step(&policy(), 2_000, NONE, in_progress).step(&policy(), 3_000, NONE, in_progress);
+        let again = half.step(&policy(), 2_000, NONE, in_progress).step(
+            &policy(),
+            3_000,
+            NONE,
+            in_progress,
+        );
         assert_eq!(again.state(), State::HalfOpen { until_ms: 4_000 });
         let more = Calls { lasting: 4, ..NONE };
         assert_eq!(again.step(&policy(), 4_000, NONE, more).state(), State::Closed);

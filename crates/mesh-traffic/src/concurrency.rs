@@ -26,7 +26,13 @@ pub struct AdaptiveLimit {
 
 impl Default for AdaptiveLimit {
     fn default() -> Self {
-        Self { limit: INITIAL_LIMIT, baseline_us: 0.0, steps: 0, accumulated: Sample::default(), accumulated_steps: 0 }
+        Self {
+            limit: INITIAL_LIMIT,
+            baseline_us: 0.0,
+            steps: 0,
+            accumulated: Sample::default(),
+            accumulated_steps: 0,
+        }
     }
 }
 
@@ -64,7 +70,8 @@ impl Sample {
 impl AdaptiveLimit {
     /// Returns the maximum number of concurrent requests.
     pub fn get(&self) -> u32 {
-        let effective = if self.steps >= REMEASURE_AFTER_STEPS { self.limit / 2.0 } else { self.limit };
+        let effective =
+            if self.steps >= REMEASURE_AFTER_STEPS { self.limit / 2.0 } else { self.limit };
         // The value is clamped, so the cast cannot overflow.
         clamp_limit(effective) as u32
     }
@@ -84,7 +91,8 @@ impl AdaptiveLimit {
             return next;
         }
         let mean_us = sample.mean_us();
-        let baseline_us = if next.baseline_us == 0.0 { next.accumulated.mean_us() } else { next.baseline_us };
+        let baseline_us =
+            if next.baseline_us == 0.0 { next.accumulated.mean_us() } else { next.baseline_us };
         let gradient = (baseline_us * TOLERANCE / mean_us).clamp(0.5, 1.0);
         // An underused limit is no evidence that the service can sustain more.
         let unused = f64::from(sample.in_flight) * 2.0 < self.limit && gradient == 1.0;
@@ -102,7 +110,8 @@ impl AdaptiveLimit {
             // Let the existing queue drain first.
             return next;
         }
-        let (accumulated, accumulated_steps) = (self.accumulated.and(sample), self.accumulated_steps + 1);
+        let (accumulated, accumulated_steps) =
+            (self.accumulated.and(sample), self.accumulated_steps + 1);
         if accumulated.answers < BASELINE_RESPONSES && accumulated_steps < BASELINE_STEPS {
             return Self { accumulated, accumulated_steps, ..next };
         }
@@ -111,7 +120,8 @@ impl AdaptiveLimit {
             return Self { baseline_us: mean_us, steps: 0, ..next };
         }
         // A lower latency becomes the baseline immediately.
-        let baseline_us = if self.baseline_us == 0.0 { mean_us } else { mean_us.min(self.baseline_us) };
+        let baseline_us =
+            if self.baseline_us == 0.0 { mean_us } else { mean_us.min(self.baseline_us) };
         Self { baseline_us, ..next }
     }
 }

@@ -42,7 +42,8 @@ impl IdleTrim {
 
     /// Returns whether memory should be trimmed now.
     pub fn is_due(&self) -> bool {
-        self.last_busy.is_some_and(|last_busy| self.last.wall >= self.not_before.max(last_busy + IDLE_AFTER))
+        self.last_busy
+            .is_some_and(|last_busy| self.last.wall >= self.not_before.max(last_busy + IDLE_AFTER))
     }
 
     /// Records a trim that ran from the last reading until `now`. Trimming stalls requests, so the

@@ -44,8 +44,10 @@ mod tests {
 
     fn count_selected(percent: &str, kind: Draw, turns: impl Iterator<Item = u64>) -> i64 {
         let percent: Percent = percent.parse().unwrap();
-        i64::try_from(turns.filter(|sequence| percent.takes(low_discrepancy_draw(*sequence, kind))).count())
-            .unwrap()
+        i64::try_from(
+            turns.filter(|sequence| percent.takes(low_discrepancy_draw(*sequence, kind))).count(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -59,7 +61,10 @@ mod tests {
                     let got = count_selected(percent, kind, turns());
                     // The tolerance is 1% of the share, but at least 10.
                     let off = (got - want).abs();
-                    assert!(off <= (want / 100).max(10), "{percent} % of {of:?}: {got}, by {step}");
+                    assert!(
+                        off <= (want / 100).max(10),
+                        "{percent} % of {kind:?}: {got}, by {step}"
+                    );
                 }
             }
         }

@@ -161,7 +161,8 @@ impl OutlierRecord {
     fn ejection_reason(&self, policy: &Outlier, stats: &IntervalStats) -> Option<EjectionReason> {
         let reached = |found: u32, limit: u32| limit > 0 && found >= limit;
         let Self { good, calls, .. } = *self;
-        let low_success_rate = u64::from(good) * 100 < u64::from(policy.success_percent) * u64::from(calls);
+        let low_success_rate =
+            u64::from(good) * 100 < u64::from(policy.success_percent) * u64::from(calls);
         if reached(stats.server_errors, policy.consecutive_5xx) {
             Some(EjectionReason::ServerErrors(stats.server_errors))
         } else if reached(stats.gateway_errors, policy.consecutive_gateway) {
@@ -177,7 +178,8 @@ impl OutlierRecord {
     /// Ejects the endpoint, for longer with each ejection.
     fn ejected(self, policy: &Outlier, now_ms: u64) -> Self {
         let ejections = self.ejections.saturating_add(1);
-        let ejection_ms = policy.eject_ms.saturating_mul(u64::from(ejections)).min(policy.max_eject_ms);
+        let ejection_ms =
+            policy.eject_ms.saturating_mul(u64::from(ejections)).min(policy.max_eject_ms);
         let state = EjectionState::Out { until_ms: now_ms.saturating_add(ejection_ms) };
         Self { state, ejections, since_ms: now_ms, calls: 0, good: 0, ..self }
     }

@@ -62,7 +62,12 @@ impl LoadShedder {
     pub fn step(self, usages: impl IntoIterator<Item = ResourceUsage>, open: usize) -> Self {
         let usage_permille = usages.into_iter().map(permille).max().unwrap_or(0);
         if usage_permille < SHED_ACCEPT_PERMILLE {
-            return Self { cap: usize::MAX, usage_permille, sustained: self.sustained.max(open), steps: 0 };
+            return Self {
+                cap: usize::MAX,
+                usage_permille,
+                sustained: self.sustained.max(open),
+                steps: 0,
+            };
         }
         if self.cap != usize::MAX && usage_permille <= self.usage_permille {
             return self.relax_cap(usage_permille, open);
@@ -70,7 +75,8 @@ impl LoadShedder {
         // At the limit, the existing connections keep using more, so the cap must drop below their
         // number.
         let current = open.min(self.cap);
-        let cap = if usage_permille < SHED_CALLS_PERMILLE { current } else { current - current / 8 };
+        let cap =
+            if usage_permille < SHED_CALLS_PERMILLE { current } else { current - current / 8 };
         let cap = cap.max(SHED_CONNECTIONS_LEAST);
         // A low connection count in a quiet period says nothing about peak capacity.
         let sustained = if current >= self.sustained / 2 { cap } else { self.sustained };
@@ -105,7 +111,8 @@ impl LoadShedder {
     /// in time far from it.
     pub fn is_due(&self, steps: u64, new_connections: usize) -> bool {
         let headroom = 1_000_u64.saturating_sub(self.usage_permille);
-        new_connections >= SHED_CONNECTIONS_LEAST || steps >= headroom / (1_000 - SHED_ACCEPT_PERMILLE)
+        new_connections >= SHED_CONNECTIONS_LEAST
+            || steps >= headroom / (1_000 - SHED_ACCEPT_PERMILLE)
     }
 
     /// Returns what is accepted while `open` connections are open.
@@ -169,7 +176,11 @@ mod tests {
             ("a minimum is always served", 999, 16, AdmissionLevel::Calls),
         ];
         for (name, usage_permille, open, want) in cases {
-            assert_eq!(LoadShedder::default().step(usage(usage_permille), open).takes(open), want, "{name}");
+            assert_eq!(
+                LoadShedder::default().step(usage(usage_permille), open).takes(open),
+                want,
+                "{name}"
+            );
         }
         assert_eq!(LoadShedder::default().step([], 100).takes(100), AdmissionLevel::All);
     }

@@ -76,11 +76,18 @@ pub enum BudgetCost {
 /// Returns the cost of retrying after `attempt`, or `None` if it must not be retried. Without a
 /// `policy`, only requests that never reached the application are retried.
 pub fn retry_cost(policy: Option<&Retry>, attempt: RetryCandidate) -> Option<BudgetCost> {
-    let RetryCandidate { number, outcome, is_whole: is_replayable, may_repeat: is_repeatable, all_refuse: all_refusing } = attempt;
+    let RetryCandidate {
+        number,
+        outcome,
+        is_whole: is_replayable,
+        may_repeat: is_repeatable,
+        all_refuse: all_refusing,
+    } = attempt;
     let is_not_sent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
     let max_retries = policy.map_or(NOT_SENT_ATTEMPTS_MAX - 1, |policy| policy.attempts);
     let is_wanted = policy.map_or(is_not_sent, |policy| is_retryable(policy, outcome));
-    let allowed = number < max_retries && is_replayable && is_wanted && (is_not_sent || is_repeatable);
+    let allowed =
+        number < max_retries && is_replayable && is_wanted && (is_not_sent || is_repeatable);
     let is_free = outcome == Outcome::Unseen && number == 0 && !all_refusing;
     allowed.then_some(if is_free { BudgetCost::Nothing } else { BudgetCost::One })
 }

@@ -24,8 +24,9 @@ impl Default for RetryBudget {
 impl RetryBudget {
     /// Deposits `percent` hundredths of a retry. Called once per original request, not for retries.
     pub fn earn(&self, percent: u32) {
-        let deposit =
-            |balance: u32| Some(balance.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST));
+        let deposit = |balance: u32| {
+            Some(balance.saturating_add(percent).min(SAVED_RETRIES_MAX * RETRY_COST))
+        };
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, deposit);
     }
 

@@ -89,7 +89,9 @@ impl Buckets {
     ///
     /// # Errors
     /// Returns `BucketEmpty`, with the time to wait, if no token is available.
-    pub fn take(&mut self, key: u64, config: BucketConfig, now_ns: u64) -> Result<f64, BucketEmpty> {
+    pub fn take(
+        &mut self, key: u64, config: BucketConfig, now_ns: u64,
+    ) -> Result<f64, BucketEmpty> {
         self.bucket(key, config, now_ns).take(config, now_ns)
     }
 

@@ -75,7 +75,7 @@ impl Budgets {
         }
     }
 
-    /// Counts a certificate issued to `who` (such as `node web-7`), which hosts `hosted` instances.
+    /// Counts a certificate issued to `subject` (such as `node web-7`), which hosts `hosted` instances.
     ///
     /// # Errors
     /// 429 above sixty per minute plus one per instance, because a starting host needs all of its
@@ -85,7 +85,7 @@ impl Budgets {
         issues.roll(now);
         if !issues.is_below_limit(subject, hosted) {
             let max = ISSUES_MAX + hosted;
-            let text = format!("{who} asked for over {max} certificates in a minute");
+            let text = format!("{subject} asked for over {max} certificates in a minute");
             return Err(self.retry_next_minute(Failure::new(
                 FailureKind::TooManyRequests,
                 "too_many_certificates",

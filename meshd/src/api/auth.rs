@@ -57,7 +57,8 @@ pub(super) fn authenticate(
 /// # Errors
 /// The errors of `authenticate` and `access_denied`.
 pub(super) fn reauthenticate(request: &ApiRequest) -> Result<Principal, Failure> {
-    let principal = authenticate(&request.server, request.authorization.as_ref(), request.peer.as_ref())?;
+    let principal =
+        authenticate(&request.server, request.authorization.as_ref(), request.peer.as_ref())?;
     match permits(&principal, request.spec.permission) {
         true => Ok(principal),
         false => Err(access_denied(&principal, request.spec.permission)),
@@ -154,7 +155,7 @@ pub(super) fn access_denied(principal: &Principal, permission: Permission) -> Fa
         | Principal::Service(_)
         | Principal::Token { .. }
         | Principal::Operator { .. } => {
-            let text = format!("{by} lacks the permission {permission:?}");
+            let text = format!("{principal} lacks the permission {permission:?}");
             Failure::new(FailureKind::Forbidden, "forbidden", text)
         }
     }

@@ -39,7 +39,8 @@ pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Fai
     };
     let mut backup = tokio::task::spawn_blocking(read).await??;
     let agents = liveness::all_agents(&request.server.liveness).await;
-    let agents = agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    let agents =
+        agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
     let known_epoch = request.server.node.state().revision.epoch.max(backup.revision.epoch);
     // Ignore implausibly high epochs, so that a report from one agent cannot exhaust the epoch
     // range.
@@ -63,7 +64,9 @@ pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Fai
 fn check_restorable(server: &Server, backup: &MeshState) -> Result<(), String> {
     let (current_epoch, backup_epoch) = (server.node.state().revision.epoch, backup.revision.epoch);
     if backup_epoch.saturating_sub(current_epoch) > EPOCHS_AHEAD_MAX {
-        return Err(format!("its epoch {found} is too far ahead of this mesh's epoch {now}"));
+        return Err(format!(
+            "its epoch {backup_epoch} is too far ahead of this mesh's epoch {current_epoch}"
+        ));
     }
     restore::validate_backup(backup, &server.credentials.kek)
 }

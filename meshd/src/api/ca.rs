@@ -139,7 +139,9 @@ pub(super) async fn step(request: &ApiRequest) -> Result<HandlerResponse, Failur
     HandlerResponse::json(&CaWriteResponse { number, revision }, revision)
 }
 
-async fn propose_step(request: &ApiRequest, number: u64, step: CaStep) -> Result<Revision, Failure> {
+async fn propose_step(
+    request: &ApiRequest, number: u64, step: CaStep,
+) -> Result<Revision, Failure> {
     let kind = CommandKind::StepCa1(StepCa1 { number, step: step.clone() });
     let revision = request.propose(kind).await?.revision()?;
     tracing::warn!(number, %step, by = %request.principal, "an operator changed a CA rotation");

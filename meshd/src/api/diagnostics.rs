@@ -60,9 +60,11 @@ pub(super) async fn report(request: &ApiRequest) -> Result<HandlerResponse, Fail
 pub(super) async fn tap(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let TapRequest { filter, nodes, seconds } = request.json()?;
     if !may_write(&request.principal, &filter.service) {
-        let text = format!("{} may not inspect requests to service {}", request.principal, filter.service);
+        let text =
+            format!("{} may not inspect requests to service {}", request.principal, filter.service);
         request.server.events.record_denial(&request.principal, &text);
-        audit_tap_denial(&request.server, request.principal.clone(), &request.id, text.clone()).await;
+        audit_tap_denial(&request.server, request.principal.clone(), &request.id, text.clone())
+            .await;
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     check_filter(&filter)?;
@@ -73,15 +75,17 @@ pub(super) async fn tap(request: &ApiRequest) -> Result<HandlerResponse, Failure
     let state = request.server.node.state();
     let nodes = nodes_to_tap(&state, &filter, nodes)?;
     let permit = request.server.queries.dispatcher.acquire_permit(&request.principal);
-    let permit =
-        permit.map_err(|error| Failure::new(FailureKind::TooManyRequests, TOO_MANY_QUERIES, error.to_string()))?;
+    let permit = permit.map_err(|error| {
+        Failure::new(FailureKind::TooManyRequests, TOO_MANY_QUERIES, error.to_string())
+    })?;
     // The audit entry has no field for the `when` condition. Omitting it can only overstate what
     // was tapped.
     let audited = TapFilter { when: None, ..filter.clone() };
     let audited = Tap1 { filter: audited, nodes: nodes.clone(), seconds };
     let revision = request.propose(CommandKind::Tap1(Box::new(audited))).await?.revision()?;
     let time = Duration::from_secs(seconds);
-    let lines = query::start_tap(&request.server.queries, Tap { filter, nodes, duration: time, permit });
+    let lines =
+        query::start_tap(&request.server.queries, Tap { filter, nodes, duration: time, permit });
     Ok(HandlerResponse::of(Body::new(lines), LINES, Some(revision)))
 }
 
@@ -89,15 +93,17 @@ pub(super) async fn tap(request: &ApiRequest) -> Result<HandlerResponse, Failure
 pub(super) async fn slow(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = request.server.node.state();
     let permit = request.server.queries.dispatcher.acquire_permit(&request.principal);
-    let _permit =
-        permit.map_err(|error| Failure::new(FailureKind::TooManyRequests, TOO_MANY_QUERIES, error.to_string()))?;
+    let _permit = permit.map_err(|error| {
+        Failure::new(FailureKind::TooManyRequests, TOO_MANY_QUERIES, error.to_string())
+    })?;
     let since = request.query.since.unwrap_or(SLOW_SINCE);
     let since = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(clock::now().0.saturating_sub(since));
     let filter = SlowFilter { service: request.query.service.clone(), since };
     let present = state.nodes.iter().filter(|(_, node)| node.liveness != Liveness::Gone);
     let nodes = present.map(|(name, _)| name.clone()).take(SLOW_NODES_MAX).collect();
-    let is_visible = |slow_call: &SlowCall| flows::may_see(&request.principal, [&slow_call.src, &slow_call.dst]);
+    let is_visible =
+        |slow_call: &SlowCall| flows::may_see(&request.principal, [&slow_call.src, &slow_call.dst]);
     let response = query::slow(&request.server.queries, nodes, filter, is_visible).await;
     HandlerResponse::json(&response, state.revision)
 }
@@ -106,7 +112,8 @@ pub(super) async fn slow(request: &ApiRequest) -> Result<HandlerResponse, Failur
 pub(super) async fn audit_tap_denial(
     server: &Arc<Server>, principal: Principal, id: &RequestId, reason: String,
 ) {
-    let is_auditable = principal.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
+    let is_auditable =
+        principal.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
     if !is_auditable || !server.events.should_audit_tap_denial(&principal) {
         return;
     }
@@ -186,8 +193,9 @@ fn query_failure(state: &MeshState, node: &NodeName, error: &QueryError) -> Fail
         let (at, ago) = (known.last_seen, clock::now().since(known.last_seen) / 1000);
         format!("; it was last seen at {at}, {ago} s ago")
     });
-    let last_seen_note = last_seen_note.filter(|_| matches!(error, QueryError::Unreachable(_))).unwrap_or_default();
-    Failure::new(kind, code, format!("node {node}: {why}{heard}"))
+    let last_seen_note =
+        last_seen_note.filter(|_| matches!(error, QueryError::Unreachable(_))).unwrap_or_default();
+    Failure::new(kind, code, format!("node {node}: {error}{last_seen_note}"))
 }
 
 /// The error code for a caller with too many concurrent queries.

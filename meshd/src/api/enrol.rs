@@ -78,7 +78,8 @@ pub(super) fn renew(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
         let text = format!("the key differs from the one that node {node} enrolled with");
         return Err(Failure::field("csr_pem", text));
     }
-    request.server
+    request
+        .server
         .attempt_limits
         .take_issue(&format!("node {node}"), renewal_allowance(request, &state, node))?;
     let id = state.node_id(node).ok_or_else(Failure::not_initialised)?;
@@ -99,7 +100,8 @@ pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failu
         let text = format!("node {node} is not enrolled with the key of this certificate");
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
-    let hosts_service = state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
+    let hosts_service =
+        state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
     if !hosts_service {
         let text = format!("node {node} has registered no instance of service {service}");
         return Err(Failure::new(FailureKind::Forbidden, "not_registered", text));
@@ -109,7 +111,8 @@ pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failu
         return Err(Failure::new(FailureKind::Forbidden, "node_policy", text));
     }
     let key = CsrKey::from_pem(&csr_pem)?;
-    request.server
+    request
+        .server
         .attempt_limits
         .take_issue(&format!("node {node}"), renewal_allowance(request, &state, &node))?;
     let id = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
@@ -123,7 +126,8 @@ pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failu
 pub(super) async fn check_token(
     request: &ApiRequest, id: &TokenId, secret: &str,
 ) -> Result<(), Failure> {
-    let (node, limits, address) = (&request.server.node, &request.server.attempt_limits, request.address());
+    let (node, limits, address) =
+        (&request.server.node, &request.server.attempt_limits, request.address());
     let secret = tokens::secret_hash(secret);
     let is_valid = || secret.is_some_and(|s| tokens::is_secret_of(&node.state(), id, &s));
     if is_valid() {
@@ -209,7 +213,7 @@ pub(super) fn check_clock(request: &ApiRequest) -> Result<(), Failure> {
     let (seconds, direction) =
         (skew_ms.unsigned_abs() / 1000, if skew_ms > 0 { "ahead" } else { "behind" });
     let text = format!(
-        "the clock of server {} is {seconds} s {how}, so it issues no certificates: correct the clock, and use another server in the meantime",
+        "the clock of server {} is {seconds} s {direction}, so it issues no certificates: correct the clock, and use another server in the meantime",
         request.server.node.name()
     );
     Err(Failure::new(FailureKind::Unavailable, "clock_off", text))
@@ -225,13 +229,15 @@ pub(super) fn sign(
 
 /// Signs a leaf certificate for an identity on the node that enrolled with the key `holder`.
 fn sign_for_holder(
-    request: &ApiRequest, state: &MeshState, holder: Option<&KeyHash>, (id, key): (&SpiffeId, &CsrKey),
+    request: &ApiRequest, state: &MeshState, holder: Option<&KeyHash>,
+    (id, key): (&SpiffeId, &CsrKey),
 ) -> Result<Leaf, Failure> {
     check_clock(request)?;
     let issuer = request.server.credentials.issuer(state)?;
     let role = id.issuer_role();
     // A joining server may be started much later, and checks its own certificate only occasionally.
-    let lifetime = if role == Some(CaRole::Server) { LEAF_LIFETIME } else { request.server.leaf_ttl };
+    let lifetime =
+        if role == Some(CaRole::Server) { LEAF_LIFETIME } else { request.server.leaf_ttl };
     let leaf = issuer.issue_on(holder, id, key, (lifetime, clock::now()))?;
     if let Some(role) = role {
         request.server.metrics.issued(role);

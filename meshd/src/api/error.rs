@@ -88,9 +88,9 @@ impl Failure {
     }
 
     pub(super) fn not_found(resource: &str, name: impl std::fmt::Display) -> Self {
-        let mut text = format!("{what} \"{name}\" does not exist");
+        let mut text = format!("{resource} \"{name}\" does not exist");
         if matches!(resource, "node" | "server" | "service") {
-            text.push_str(&format!(": `mesh {what}s` lists all"));
+            text.push_str(&format!(": `mesh {resource}s` lists all"));
         }
         Self::new(FailureKind::NotFound, "not_found", text)
     }

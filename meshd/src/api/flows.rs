@@ -53,7 +53,8 @@ fn build_flow_query<F: Fn(&FlowKey) -> bool>(request: &ApiRequest, filter: F) ->
 fn is_visible(request: &ApiRequest, key: &FlowKey) -> bool {
     let ends = [&key.src, &key.dst];
     let requested = request.query.service.as_ref();
-    requested.is_none_or(|service| ends.contains(&&service.to_string())) && may_see(&request.principal, ends)
+    requested.is_none_or(|service| ends.contains(&&service.to_string()))
+        && may_see(&request.principal, ends)
 }
 
 /// Returns whether `principal` may see traffic between the two `ends`.

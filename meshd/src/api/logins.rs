@@ -31,7 +31,8 @@ pub(super) async fn login(request: &ApiRequest) -> Result<HandlerResponse, Failu
     let LoginRequest { operator, ttl_seconds, csr_pem } = request.json()?;
     let max_seconds = LOGIN_MS_MAX / 1000;
     if !(LOGIN_SECONDS_MIN..=max_seconds).contains(&ttl_seconds) {
-        let text = format!("ttl_seconds is {ttl_seconds}, expected {LOGIN_SECONDS_MIN} to {most}");
+        let text =
+            format!("ttl_seconds is {ttl_seconds}, expected {LOGIN_SECONDS_MIN} to {max_seconds}");
         return Err(Failure::field("ttl_seconds", text));
     }
     let Principal::Token { id: token, role } = &request.principal else {
@@ -54,7 +55,9 @@ pub(super) async fn login(request: &ApiRequest) -> Result<HandlerResponse, Failu
 }
 
 /// Returns the requested lifetime, capped at the remaining lifetime of the token.
-fn login_lifetime(state: &MeshState, token: &TokenId, requested_ms: u64, now: UnixMillis) -> Duration {
+fn login_lifetime(
+    state: &MeshState, token: &TokenId, requested_ms: u64, now: UnixMillis,
+) -> Duration {
     let end = state.tokens.get(token).map(|token| token.expires_at);
     let lifetime_ms = end.map_or(requested_ms, |end| end.since(now).min(requested_ms));
     // A token that is about to expire yields a certificate and a login record with the same short

@@ -30,8 +30,10 @@ pub(super) async fn accept_loss(request: &ApiRequest) -> Result<HandlerResponse,
     request.server.node.linearizable(NODES_FRESH_MAX).await?;
     let state = request.server.node.state();
     let nodes = nodes_matching(&state, |node| node.liveness == Liveness::Suspect);
-    propose_in_batches(request, &state, nodes, |nodes| CommandKind::AcceptLoss1(AcceptLoss1 { nodes }))
-        .await
+    propose_in_batches(request, &state, nodes, |nodes| {
+        CommandKind::AcceptLoss1(AcceptLoss1 { nodes })
+    })
+    .await
 }
 
 pub(super) async fn prune(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -39,7 +41,7 @@ pub(super) async fn prune(request: &ApiRequest) -> Result<HandlerResponse, Failu
     let min_seconds = FORGET_LEAST_MS / 1000;
     if silent_seconds < min_seconds {
         let text = format!(
-            "silent_seconds is {silent_seconds}, expected at least {least}: until then a node still holds valid certificates; `mesh node remove` revokes them"
+            "silent_seconds is {silent_seconds}, expected at least {min_seconds}: until then a node still holds valid certificates; `mesh node remove` revokes them"
         );
         return Err(Failure::field("silent_seconds", text));
     }

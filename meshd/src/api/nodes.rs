@@ -103,12 +103,14 @@ fn check_node_size(state: &MeshState, sync: &SyncInstances1) -> Result<(), Failu
     {
         return Ok(());
     }
-    let total_bytes = encoded_size(state.instances_on(node).map(|instance| &instance.spec))? - replaced_bytes + upsert_bytes;
+    let total_bytes = encoded_size(state.instances_on(node).map(|instance| &instance.spec))?
+        - replaced_bytes
+        + upsert_bytes;
     if total_bytes <= NODE_BYTES_MAX {
         return Ok(());
     }
     let text = format!(
-        "the instances of node {node} have {found} bytes, expected at most {NODE_BYTES_MAX}: give \
+        "the instances of node {node} have {total_bytes} bytes, expected at most {NODE_BYTES_MAX}: give \
          them less `meta`, or host fewer there"
     );
     Err(Failure::new(FailureKind::TooLarge, "too_large", text))
@@ -124,7 +126,8 @@ pub(super) async fn set_address(request: &ApiRequest) -> Result<HandlerResponse,
     let node = calling_node(request)?;
     let AddressRequest { address, port, zone } = request.json()?;
     check_address(address, port)?;
-    write(request, CommandKind::SetNodeAddress1(SetNodeAddress1 { node, address, port, zone })).await
+    write(request, CommandKind::SetNodeAddress1(SetNodeAddress1 { node, address, port, zone }))
+        .await
 }
 
 pub(super) async fn set_policy(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

@@ -84,7 +84,7 @@ async fn apply_change(
 ) -> Result<HandlerResponse, Failure> {
     let max_seconds = CONFIRM_MS_MAX / 1000;
     if let Some(found) = confirm_seconds.filter(|seconds| !(1..=max_seconds).contains(seconds)) {
-        let text = format!("confirm_seconds is {found}, expected 1 to {most}");
+        let text = format!("confirm_seconds is {found}, expected 1 to {max_seconds}");
         return Err(Failure::field("confirm_seconds", text));
     }
     let (principal, task_state) = (request.principal.clone(), Arc::clone(&state));
@@ -121,7 +121,9 @@ async fn write_change(
 }
 
 /// Proposes `kind`, which creates a policy version. Returns the version and its state revision.
-async fn propose_version(request: &ApiRequest, kind: CommandKind) -> Result<(u64, Revision), Failure> {
+async fn propose_version(
+    request: &ApiRequest, kind: CommandKind,
+) -> Result<(u64, Revision), Failure> {
     match request.propose(kind).await? {
         Outcome::Policy { revision, version } => {
             tracing::info!(version, by = %request.principal, "policy was applied");
@@ -256,7 +258,9 @@ fn validate_change(
 ) -> Result<Diff, Failure> {
     let current_version = state.policy.version;
     if let Some(expected) = change.expected.filter(|expected| *expected != current_version) {
-        return Err(mesh_core::command::Rejected::Conflict { now: current_version, expected }.into());
+        return Err(
+            mesh_core::command::Rejected::Conflict { now: current_version, expected }.into()
+        );
     }
     check_level(state, &change.files)?;
     let before: BTreeMap<&str, &PolicyFile> =
@@ -277,9 +281,10 @@ fn validate_change(
     let touched = change.files.iter().chain(
         change.remove.iter().chain(names).filter_map(|name| before.get(name.as_str()).copied()),
     );
-    let foreign = touched.flat_map(|file| &file.objects).find(|o| !may_write(principal, o.service()));
+    let foreign =
+        touched.flat_map(|file| &file.objects).find(|o| !may_write(principal, o.service()));
     if let Some(object) = foreign {
-        let text = format!("{by} may not write policy about service {}", object.service());
+        let text = format!("{principal} may not write policy about service {}", object.service());
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     Ok(diff(before.values().copied(), after.values().copied()))
@@ -292,7 +297,7 @@ fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
         if let PolicyObject::Options(one) = object {
             let (origin, keys) = (&one.origin, text::option_keys(&one.options).join(", "));
             let text = format!(
-                "{origin}: {keys} needs feature level {needed}, but the mesh is at level {now}: \
+                "{origin}: {keys} needs feature level {needed}, but the mesh is at level {current_level}: \
                  upgrade all servers first (`mesh server list`)"
             );
             return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
@@ -321,7 +326,8 @@ fn removal_change(
             ids.contains(&object.id())
                 || (is_options && ids.contains(&format!("service.{}", object.service())))
         };
-        let remaining: Vec<_> = objects.iter().filter(|object| !is_removed(object)).cloned().collect();
+        let remaining: Vec<_> =
+            objects.iter().filter(|object| !is_removed(object)).cloned().collect();
         if remaining.len() == objects.len() {
             continue;
         }
@@ -335,7 +341,7 @@ fn removal_change(
             Failure::new(
                 FailureKind::Internal,
                 "internal",
-                format!("{name} cannot be rewritten: {why}"),
+                format!("{name} cannot be rewritten: {reason}"),
             )
         })?;
         warnings.push(format!("{name} was rewritten without its comments: apply your own copy"));
@@ -414,8 +420,9 @@ mod tests {
         let mut state = MeshState::default();
         let request = apply_request("a", &declared("a"), true);
         let initial_files = OnceLock::new();
-        let removed =
-            |state: &MeshState| change_from_request(&request, state, &initial_files).ok().unwrap().remove;
+        let removed = |state: &MeshState| {
+            change_from_request(&request, state, &initial_files).ok().unwrap().remove
+        };
         for name in ["a", "b", "d"] {
             add_file(&mut state, name, &declared(name));
         }

@@ -79,16 +79,20 @@ impl CallerRateLimits {
         Self { started_at: Instant::now(), requests, names, watches }
     }
 
-    /// Counts a request from `by` at `address`.
+    /// Counts a request from `principal` at `address`.
     ///
     /// # Errors
     /// 429 with a retry delay, above a burst of `REQUESTS_AT_ONCE` and then one per
     /// `REQUEST_EVERY`.
-    pub(super) fn take_request(&self, principal: &Principal, address: IpAddr) -> Result<(), Failure> {
+    pub(super) fn take_request(
+        &self, principal: &Principal, address: IpAddr,
+    ) -> Result<(), Failure> {
         let now = self.started_at.elapsed();
         lock(&self.requests).take(CallerKey::of(principal, address), now).map_err(|wait| {
-            let text = format!("{by} is sending too many requests: wait {} s", seconds(wait));
-            Failure::new(FailureKind::TooManyRequests, "too_many_requests", text).retry_after(seconds(wait))
+            let text =
+                format!("{principal} is sending too many requests: wait {} s", seconds(wait));
+            Failure::new(FailureKind::TooManyRequests, "too_many_requests", text)
+                .retry_after(seconds(wait))
         })
     }
 
@@ -130,7 +134,8 @@ impl CallerRateLimits {
         let mut watches = lock(&self.watches);
         let count = watches.entry(caller.clone()).or_default();
         if *count >= WATCHES_EACH_MAX {
-            let text = format!("{by} has {WATCHES_EACH_MAX} blocking queries waiting already");
+            let text =
+                format!("{principal} has {WATCHES_EACH_MAX} blocking queries waiting already");
             let failure = Failure::new(FailureKind::TooManyRequests, "too_many_watches", text);
             return Err(failure.retry_after(WATCH_RETRY_SECONDS));
         }
@@ -274,10 +279,14 @@ mod tests {
     fn blocking_queries_are_counted_by_caller() {
         let limits = CallerRateLimits::new();
         let (principal, home) = (Principal::Node("web-7".parse().unwrap()), [10, 0, 0, 1].into());
-        let mut all: Vec<_> =
-            (0..WATCHES_EACH_MAX).map(|_| limits.acquire_watch(&principal, home).unwrap()).collect();
+        let mut all: Vec<_> = (0..WATCHES_EACH_MAX)
+            .map(|_| limits.acquire_watch(&principal, home).unwrap())
+            .collect();
         let refused = limits.acquire_watch(&principal, home).unwrap_err();
-        assert_eq!((refused.kind, refused.code), (FailureKind::TooManyRequests, "too_many_watches"));
+        assert_eq!(
+            (refused.kind, refused.code),
+            (FailureKind::TooManyRequests, "too_many_watches")
+        );
         assert!(refused.retry_after.is_some());
         assert!(limits.acquire_watch(&Principal::Anonymous, home).is_ok());
         all.pop();
@@ -297,7 +306,8 @@ mod tests {
 
     #[test]
     fn anonymous_callers_are_keyed_by_network() {
-        let of = |principal: &Principal, text: &str| CallerKey::of(principal, text.parse().unwrap());
+        let of =
+            |principal: &Principal, text: &str| CallerKey::of(principal, text.parse().unwrap());
         let stranger = Principal::Anonymous;
         assert_eq!(of(&stranger, "2001:db8::1"), of(&stranger, "2001:db8::2"));
         assert_ne!(of(&stranger, "10.0.0.1"), of(&stranger, "10.0.0.2"));

@@ -75,7 +75,8 @@ fn check_leader(request: &ApiRequest) -> Result<(), Failure> {
 /// revisions.
 async fn wait_for_change(request: &ApiRequest, index: Revision) -> Result<(), Failure> {
     let node = &request.server.node;
-    let _caller_permit = request.server.rate_limits.acquire_watch(&request.principal, request.address())?;
+    let _caller_permit =
+        request.server.rate_limits.acquire_watch(&request.principal, request.address())?;
     let text = "too many blocking queries wait on this server";
     let permits = match &request.principal {
         Principal::Anonymous | Principal::Service(_) | Principal::ExpiredNode(_) => {
@@ -134,7 +135,9 @@ fn modified(request: &ApiRequest, state: &MeshState) -> Revision {
     match request.spec.id {
         RouteId::Bundle => state.trust_modified,
         RouteId::Audit => audit::modified(state, &request.query),
-        RouteId::Service | RouteId::Health => request.name().map_or(state.revision, service_modified),
+        RouteId::Service | RouteId::Health => {
+            request.name().map_or(state.revision, service_modified)
+        }
         RouteId::Policy | RouteId::PolicyObject | RouteId::PolicyVersion => policy_modified(),
         // The version list shows whether the last version is pending confirmation, which can end
         // without a new version.
@@ -148,8 +151,12 @@ fn render(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Fa
         RouteId::Bundle => HandlerResponse::json(&bundle(state)?, revision),
         RouteId::Tokens => HandlerResponse::json(&tokens::list(state), revision),
         RouteId::Logins => HandlerResponse::json(&logins::list(state), revision),
-        RouteId::PolicyVersions => HandlerResponse::json(&policies::page(state, &request.query), revision),
-        RouteId::PolicyVersion => HandlerResponse::json(&policies::texts(state, request.name()?)?, revision),
+        RouteId::PolicyVersions => {
+            HandlerResponse::json(&policies::page(state, &request.query), revision)
+        }
+        RouteId::PolicyVersion => {
+            HandlerResponse::json(&policies::texts(state, request.name()?)?, revision)
+        }
         RouteId::Audit => HandlerResponse::json(&audit::page(state, &request.query), revision),
         RouteId::OwnInstances => {
             HandlerResponse::json(&instances_on(state, &nodes::calling_node(request)?), revision)
@@ -267,7 +274,8 @@ pub(super) async fn agents(request: &ApiRequest) -> Result<HandlerResponse, Fail
     } else {
         liveness::all_agents(&request.server.liveness).await
     };
-    let agents = agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    let agents =
+        agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
     HandlerResponse::json(&agents, request.server.node.state().revision)
 }
 
@@ -331,7 +339,9 @@ fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
     ServiceSummary {
         service: name.clone(),
         protocol: service_policy.and_then(|service_policy| service_policy.protocol),
-        access: service_policy.and_then(|service_policy| service_policy.access).unwrap_or(mesh_access),
+        access: service_policy
+            .and_then(|service_policy| service_policy.access)
+            .unwrap_or(mesh_access),
         healthy: endpoints.iter().filter(|endpoint| endpoint.state.usable()).count() as u64,
         instances: endpoints.len() as u64,
         rules: policy.map_or(0, |entry| entry.rules.len() as u64),
@@ -426,7 +436,7 @@ fn summarize_object(object: &PolicyObject) -> String {
                 LimitScope::Host => "each host",
                 LimitScope::Mesh(_) => "the mesh",
             };
-            format!("{} over {over}", limit.rate)
+            format!("{} over {scope}", limit.rate)
         }
     }
 }

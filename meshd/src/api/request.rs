@@ -89,8 +89,8 @@ pub(super) struct Query {
 impl ApiRequest {
     /// Reads the whole request. The body of a streaming route is returned unread.
     pub(super) async fn read(
-        server: &Arc<Server>, spec: &'static RouteSpec, principal: Principal, id: RequestId, head: &Parts,
-        body: Body,
+        server: &Arc<Server>, spec: &'static RouteSpec, principal: Principal, id: RequestId,
+        head: &Parts, body: Body,
     ) -> Result<(Self, Option<Body>), Failure> {
         let query = Query::read(spec, &head.uri)?;
         let (body, stream) = match spec.request {
@@ -190,7 +190,7 @@ impl Query {
         for (name, value) in pairs {
             if !allowed_parameters(spec).contains(&name.as_str()) {
                 let allowed = allowed_parameters(spec).join(", ");
-                let text = format!("unknown parameter {name:?}, expected one of: {known}");
+                let text = format!("unknown parameter {name:?}, expected one of: {allowed}");
                 return Err(Failure::field(&name, text));
             }
             let invalid = |expected: &str| {
@@ -225,7 +225,8 @@ impl Query {
                     query.after = Some(after);
                 }
                 "of" => {
-                    query.scope = value.parse().map_err(|_| invalid("admins, operators or nodes"))?;
+                    query.scope =
+                        value.parse().map_err(|_| invalid("admins, operators or nodes"))?;
                 }
                 "limit" => {
                     let limit = value.parse().ok().filter(|n| (1..=AUDIT_PAGE_MAX).contains(n));

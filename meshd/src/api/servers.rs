@@ -144,7 +144,12 @@ pub(super) async fn remove(api_request: &ApiRequest) -> Result<HandlerResponse, 
         return Err(Failure::not_found("server", &name));
     }
     let (by, request) = (api_request.principal.clone(), api_request.id());
-    api_request.server.node.remove_server(name.clone(), by, request).await.map_err(not_done_error)?;
+    api_request
+        .server
+        .node
+        .remove_server(name.clone(), by, request)
+        .await
+        .map_err(not_done_error)?;
     tracing::info!(server = %name, by = %api_request.principal, "a server was removed");
     write_response(api_request)
 }

@@ -38,7 +38,8 @@ pub(crate) fn warnings(state: &MeshState, now: UnixMillis) -> Vec<String> {
 }
 
 fn expires_soon(token: &Token, now: UnixMillis) -> bool {
-    let (lifetime_ms, remaining_ms) = (token.expires_at.since(token.made_at), token.expires_at.since(now));
+    let (lifetime_ms, remaining_ms) =
+        (token.expires_at.since(token.made_at), token.expires_at.since(now));
     role(token).is_some()
         && lifetime_ms >= LONG_LIVED_MS
         && remaining_ms > 0
@@ -70,7 +71,7 @@ fn warning(state: &MeshState, token: &Token, now: UnixMillis) -> Option<String> 
         Some(Role::Admin) => "its holder can replace it with `mesh token renew`",
         _ => "create another with `mesh token create`",
     };
-    Some(format!("the token {id}{note} {what}: {todo}"))
+    Some(format!("the token {id}{note} {problem}: {remedy}"))
 }
 
 fn role(token: &Token) -> Option<&Role> {
@@ -126,7 +127,11 @@ mod tests {
         let soon = "the token admin (for pay) expires on 2027-04-15T08:00:00Z: its holder can replace it with `mesh token renew`";
         assert_eq!(messages(81), soon);
         assert_eq!(messages(90), "", "an expired token gets an error instead of a warning");
-        assert!(messages(330).starts_with("the token view (for pay) expires on"), "{}", messages(330));
+        assert!(
+            messages(330).starts_with("the token view (for pay) expires on"),
+            "{}",
+            messages(330)
+        );
         assert_eq!(last_admin_expiry(&state, MADE), Some(MADE.plus(90 * DAY)));
         assert_eq!(last_admin_expiry(&state, MADE.plus(90 * DAY)), None);
     }

@@ -145,7 +145,7 @@ mod tests {
         let token = new(TokenGrant::Api { role: Role::Admin });
         let secret = token.bearer.secret_hex();
         let presented = format!("{token:?} {:?}", token.record);
-        assert!(!presented.contains(secret.as_str()), "{shown}");
+        assert!(!presented.contains(secret.as_str()), "{presented}");
         assert!(!serde_json::to_string(&token.record).unwrap().contains(secret.as_str()));
     }
 

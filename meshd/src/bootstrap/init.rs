@@ -226,7 +226,9 @@ async fn commit(
     let config = &options.config;
     let (svid, trust) = {
         let (data_dir, identity) = (data_dir.clone(), identity.clone());
-        let read = move || Ok::<_, DiskError>((data_dir.svid(&data_dir.key()?)?, data_dir.trust(&identity)?));
+        let read = move || {
+            Ok::<_, DiskError>((data_dir.svid(&data_dir.key()?)?, data_dir.trust(&identity)?))
+        };
         tokio::task::spawn_blocking(read).await??
     };
     let listener = bind("raft", config.raft).await.map_err(Box::new)?;

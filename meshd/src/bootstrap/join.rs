@@ -120,7 +120,8 @@ pub async fn join(options: JoinOptions) -> Result<JoinAnswer, JoinError> {
     let response = client.join_server(&request).await.map_err(Box::new)?;
     check_roots(&response, &token)?;
     let kek = wrap_key.unwrap(&response.wrapped_kek)?;
-    tokio::task::spawn_blocking(move || store_identity(&data_dir, &config, &key, &kek, response)).await?
+    tokio::task::spawn_blocking(move || store_identity(&data_dir, &config, &key, &kek, response))
+        .await?
 }
 
 /// Creates the data directory and reads the token.

@@ -184,7 +184,11 @@ mod tests {
         let first = first_unused_epoch(&state(1), created_at.plus(86_400_000));
         let second = first_unused_epoch(&state(1), created_at.plus(86_460_000));
         assert!(first > 1 && second > first, "{first}, {second}");
-        assert_eq!(first_unused_epoch(&state(9), created_at.plus(3_000)), 10, "always above its own");
+        assert_eq!(
+            first_unused_epoch(&state(9), created_at.plus(3_000)),
+            10,
+            "always above its own"
+        );
         assert_eq!(first_unused_epoch(&state(9), UnixMillis(0)), 10, "a clock that is wrong");
     }
 }

@@ -74,13 +74,15 @@ pub(crate) fn validate_backup(backup: &MeshState, kek: &Kek) -> Result<(), Strin
     let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
         return Err("it holds no initialised mesh".to_owned());
     };
-    backup.verify_audit().map_err(|cause| format!("its audit log's hash chain is broken: {why}"))?;
+    backup
+        .verify_audit()
+        .map_err(|cause| format!("its audit log's hash chain is broken: {cause}"))?;
     // If the backup was made during a rotation, check the second CA too.
     let other = backup.rotation().map(|rotation| rotation.other());
     for ca in other.into_iter().chain([&mesh.ca]) {
         Issuer::open(&mesh.trust_domain, ca, kek).map_err(|error| {
             let cause = describe(&error);
-            format!("its CA cannot be decrypted with this server's key-encryption key: {why}")
+            format!("its CA cannot be decrypted with this server's key-encryption key: {cause}")
         })?;
     }
     TrustStore::new(&bundle).map(drop).map_err(|error| describe(&error))
@@ -170,7 +172,8 @@ impl RestorePlan {
             api_address: config.api_address,
         };
         let epoch = epoch.unwrap_or(0).max(first_unused_epoch(&state, clock::now()));
-        let recovery = Recovery::anew(&data_dir.raft(), identity.clone(), state).map_err(Box::new)?;
+        let recovery =
+            Recovery::anew(&data_dir.raft(), identity.clone(), state).map_err(Box::new)?;
         let revision = recovery.carry_out(epoch, node).map_err(Box::new)?;
         // Write this last, because it allows the server to start.
         data_dir.write_membership(&identity)?;
@@ -186,7 +189,8 @@ fn create_identity(
     let (Some(mesh), Some(bundle)) = (&backup.mesh, backup.bundle()) else {
         return Err(leaf_error(&"the backup has no CA"));
     };
-    let issuer = Issuer::open(&mesh.trust_domain, &mesh.ca, kek).map_err(|error| leaf_error(&error))?;
+    let issuer =
+        Issuer::open(&mesh.trust_domain, &mesh.ca, kek).map_err(|error| leaf_error(&error))?;
     let (key, request) = csr::generate().map_err(|error| leaf_error(&error))?;
     let request = CsrKey::from_pem(&request).map_err(|error| leaf_error(&error))?;
     let id = SpiffeId::server(&mesh.trust_domain, &mesh.datacenter, &config.name);

@@ -167,7 +167,8 @@ impl<'a> Stage<'a> {
     /// verify.
     pub fn import(self, pem: &str) -> Result<StageCa1, StageError> {
         let history = self.state.ca.as_deref();
-        let request = history.and_then(|history| history.request.as_ref()).ok_or(StageError::NoRequest)?;
+        let request =
+            history.and_then(|history| history.request.as_ref()).ok_or(StageError::NoRequest)?;
         let AnchorRequest { key: root_key, .. } = request.clone();
         let key = CaKey::open(self.params.kek, &self.params.name(None), &root_key)?;
         let root = import::anchor(pem, &key, self.params.now)?;

@@ -79,9 +79,9 @@ pub(crate) fn warnings(mesh: &Mesh, now: UnixMillis) -> Vec<String> {
         let name = if role == "root" {
             "the root certificate".to_owned()
         } else {
-            format!("the intermediate for {what}s")
+            format!("the intermediate for {role}s")
         };
-        Some(format!("{name} of the CA {verb} on {}: {todo}", validity.not_after))
+        Some(format!("{name} of the CA {verb} on {}: {remedy}", validity.not_after))
     };
     periods.into_iter().filter_map(warning).collect()
 }
@@ -128,8 +128,9 @@ pub(crate) fn status(
 ) -> Result<CaStatus, String> {
     let rules = rules();
     let roles = mesh.ca.intermediates.iter();
-    let intermediates =
-        roles.map(|(role, intermediate)| info(role.as_str(), &intermediate.cert)).collect::<Result<_, _>>()?;
+    let intermediates = roles
+        .map(|(role, intermediate)| info(role.as_str(), &intermediate.cert))
+        .collect::<Result<_, _>>()?;
     let former = state.former_anchors().iter().map(|former| {
         let (anchor, until) = (info("root", &former.root)?, former.retired_at.plus(rules.grace));
         Ok(RetiredRootInfo { anchor, number: former.number, retired_at: former.retired_at, until })
@@ -142,7 +143,8 @@ pub(crate) fn status(
         .filter(|node| node.liveness == Liveness::Gone)
         .map(|node| node.name.clone())
         .collect();
-    let rotation = state.rotation().map(|current| rotation(state, current, agents, rules)).transpose()?;
+    let rotation =
+        state.rotation().map(|current| rotation(state, current, agents, rules)).transpose()?;
     Ok(CaStatus {
         anchor: info("root", &mesh.ca.root)?,
         intermediates,
@@ -190,7 +192,10 @@ fn waiting_for(rotation: &Rotation, node: &NodeName, reason: WaitReason) -> Wait
     let reason = match reason {
         WaitReason::NotHeard => "it is alive, but has not reported to the leader yet".to_owned(),
         WaitReason::Behind(applied) => {
-            format!("it has applied revision {has}, but the new root was added in {}", rotation.staged_in)
+            format!(
+                "it has applied revision {applied}, but the new root was added in {}",
+                rotation.staged_in
+            )
         }
         WaitReason::OldLeaf(end) => {
             format!("it holds a certificate from the previous CA until {end}")

@@ -126,16 +126,21 @@ impl Reader<'_> {
         let expected_keep = "a number from 1 to 10000 such as";
         let keep = self.0.value("backup.keep", expected_keep, |t| within(t, 1, 10_000));
         let interval = interval.unwrap_or(Duration::from_secs(24 * 3600));
-        directory.map(|directory| Backups { folder: directory, every: interval, keep: keep.unwrap_or(7) })
+        directory.map(|directory| Backups {
+            folder: directory,
+            every: interval,
+            keep: keep.unwrap_or(7),
+        })
     }
 
     fn autopilot(&mut self) -> Autopilot {
         let defaults = Autopilot::default();
         let expected_dead_after = "a time from \"10s\" to \"90d\", or \"off\", such as";
-        let dead_after = self.0.value("autopilot.dead_after", expected_dead_after, |text| match text {
-            "off" => Some(None),
-            text => settings::duration(text, DAYS).map(Some),
-        });
+        let dead_after =
+            self.0.value("autopilot.dead_after", expected_dead_after, |text| match text {
+                "off" => Some(None),
+                text => settings::duration(text, DAYS).map(Some),
+            });
         let expected_stable_after = "a time from \"0s\" to \"10m\" such as";
         let stable_after = self.0.value("autopilot.stable_after", expected_stable_after, |text| {
             settings::duration(text, Duration::ZERO..=Duration::from_secs(600))
@@ -152,7 +157,8 @@ impl Reader<'_> {
     fn limits(&mut self) -> Limits {
         let defaults = Limits::default();
         let expected_connections = "a number from 16 to 1000000 such as";
-        let connections = self.0.value("limits.connections", expected_connections, |t| within(t, 16, 1_000_000));
+        let connections =
+            self.0.value("limits.connections", expected_connections, |t| within(t, 16, 1_000_000));
         let expected_watches = "a number from 1 to 1000000 such as";
         let watches = self.0.value("limits.watches", expected_watches, |t| within(t, 1, 1_000_000));
         Limits {

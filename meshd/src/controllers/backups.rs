@@ -217,7 +217,8 @@ fn store_backup(
         fs::remove_file(&path).map_err(failed("remove", &path))?;
         return Err(ScheduledBackupError::ReadBackMismatch(path));
     }
-    let mut others = list(directory, server, state.mesh.as_deref()).map_err(failed("read", directory))?;
+    let mut others =
+        list(directory, server, state.mesh.as_deref()).map_err(failed("read", directory))?;
     others.retain(|other| *other != path);
     let excess = (others.len() + 1).saturating_sub(settings.keep);
     for old in others.iter().take(excess) {
@@ -266,7 +267,9 @@ fn remove_temp_files(directory: &Path, server: &ServerName) -> io::Result<()> {
         let (name, rest) = name.strip_prefix('.')?.split_once(SUFFIX)?;
         rest.ends_with(".tmp").then(|| revision_of(&format!("{name}{SUFFIX}"), server))?
     };
-    files_by_revision(directory, temp_file_revision)?.iter().try_for_each(|(_, path)| fs::remove_file(path))
+    files_by_revision(directory, temp_file_revision)?
+        .iter()
+        .try_for_each(|(_, path)| fs::remove_file(path))
 }
 
 /// Parses the revision from the file name of a backup of `server`. Backups of `ctl-1-b` do not
@@ -337,7 +340,7 @@ mod tests {
         let temp_file_revision = RESTORE_BYTES_MAX as u64 / 2;
         assert_eq!(warning(temp_file_revision), None);
         let status = warning(temp_file_revision + 1).unwrap();
-        assert!(status.starts_with("the last checkpoint has 128 MiB: beyond 256 MiB"), "{said}");
+        assert!(status.starts_with("the last checkpoint has 128 MiB: beyond 256 MiB"), "{status}");
     }
 
     #[test]
@@ -378,7 +381,11 @@ mod tests {
         assert_eq!(decode_backup(&fs::read(newest).unwrap()).unwrap(), state(5));
         assert!(directory.join("mesh-ctl-1-notes.snap").exists(), "it is no backup of ours");
         assert!(others.exists(), "it is another server's");
-        assert_eq!(fs::read_dir(&directory).unwrap().count(), 8, "a temporary file was left behind");
+        assert_eq!(
+            fs::read_dir(&directory).unwrap().count(),
+            8,
+            "a temporary file was left behind"
+        );
     }
 
     /// A recreated mesh starts with low revisions and may have the same name as the previous one.
@@ -424,7 +431,8 @@ mod tests {
             .unwrap();
         let written = std::time::SystemTime::now() + years;
         fs::File::open(&ahead.file).unwrap().set_modified(written).unwrap();
-        let wait = |now| due(now, newest(&directory, &server, None, now).map(|done| done.at), interval);
+        let wait =
+            |now| due(now, newest(&directory, &server, None, now).map(|done| done.at), interval);
         assert_eq!(wait(now), Duration::ZERO, "the next is due");
         let made = store_backup(&settings, &server, now, &bytes(2)).unwrap();
         assert_eq!(list(&directory, &server, None).unwrap(), [PathBuf::from(made.file)]);

@@ -83,8 +83,12 @@ async fn run_once(controller: &Arc<CaController>, throttle: &mut RotationThrottl
     }
     if throttle.checked_at.is_none_or(|at| at.elapsed() >= CERT_CHECK_EVERY) {
         throttle.checked_at = Some(Instant::now());
-        let overdue = status::overdue_certificates(&controller.agents.all(), controller.leaf_ttl, now);
-        controller.metrics.overdue_certificates.set(i64::try_from(overdue.count).unwrap_or(i64::MAX));
+        let overdue =
+            status::overdue_certificates(&controller.agents.all(), controller.leaf_ttl, now);
+        controller
+            .metrics
+            .overdue_certificates
+            .set(i64::try_from(overdue.count).unwrap_or(i64::MAX));
         let all =
             status::warnings(mesh, now).into_iter().chain(token_expiry::warnings(&state, now));
         throttle.warn(all.chain(overdue.text()).collect());
@@ -127,7 +131,8 @@ async fn renew(
     }
     let (task_controller, state) = (Arc::clone(controller), Arc::clone(state));
     let staged = tokio::task::spawn_blocking(move || {
-        Stage::new(&state, &task_controller.credentials.kek, task_controller.node.now())?.intermediates()
+        Stage::new(&state, &task_controller.credentials.kek, task_controller.node.now())?
+            .intermediates()
     });
     let staged: Result<_, StageError> = match staged.await {
         Ok(staged) => staged,
@@ -167,7 +172,8 @@ impl RotationThrottle {
     /// Logs `warnings` when they change, and periodically while they persist.
     fn warn(&mut self, warnings: Vec<String>) {
         let previous = self.last_warnings.as_ref();
-        if previous.is_some_and(|(at, previous)| *previous == warnings && at.elapsed() < WARN_EVERY) {
+        if previous.is_some_and(|(at, previous)| *previous == warnings && at.elapsed() < WARN_EVERY)
+        {
             return;
         }
         for warning in &warnings {

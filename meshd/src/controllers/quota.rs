@@ -178,7 +178,7 @@ mod tests {
             table.enter_term(term, Tick(at));
             let demands = Demands1 { number, limits };
             let response = table.allocate(&world.state, &node, Tick(at), &demands);
-            assert!(response.shares.keys().all(|id| *id == all), "{answer:?}");
+            assert!(response.shares.keys().all(|id| *id == all), "{response:?}");
             assert!(table.limits.len() <= 1);
             response.shares.get(&all).copied()
         };

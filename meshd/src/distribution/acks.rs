@@ -33,10 +33,11 @@ pub(super) async fn wait_for_all_acks(distributor: &Distributor, revision: Revis
         join_all(others),
         autopilot::view(&distributor.autopilot)
     );
-    local_acked && others.into_iter().all(|(id, response)| {
-        let silent_ms = healths.get(&id).map(|health| health.silent_ms);
-        counts_as_acked(response, silent_ms, distributor.liveness.rules)
-    })
+    local_acked
+        && others.into_iter().all(|(id, response)| {
+            let silent_ms = healths.get(&id).map(|health| health.silent_ms);
+            counts_as_acked(response, silent_ms, distributor.liveness.rules)
+        })
 }
 
 /// Asks another server whether its agents have applied `revision`. Returns `None` if it does not

@@ -108,7 +108,9 @@ fn build_frame(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
     let frame = msgpack::to_vec(&resource)
         .map_err(|error| error.to_string())
         .and_then(|body| stream::encode_resource_frame(&body).map_err(|error| error.to_string()));
-    frame.map_err(|cause| tracing::error!(?key, why = cause, "a resource cannot be sent to agents")).ok()
+    frame
+        .map_err(|cause| tracing::error!(?key, why = cause, "a resource cannot be sent to agents"))
+        .ok()
 }
 
 /// Builds a delta frame. Only endpoints have deltas, because only they are numerous and change

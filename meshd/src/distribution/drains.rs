@@ -33,7 +33,8 @@ impl AgentStream<'_> {
     pub(super) async fn serve_drains(&self) -> Result<(), String> {
         loop {
             let Drain1 { number, instances } = self.drains.take().await;
-            let all_acked = match timeout(OUT_MAX, self.wait_until_out_of_service(&instances)).await {
+            let all_acked = match timeout(OUT_MAX, self.wait_until_out_of_service(&instances)).await
+            {
                 Ok(revision) => acks::wait_for_all_acks(self.distributor, revision?).await,
                 Err(_) => false,
             };

@@ -130,7 +130,9 @@ fn has_healthy_endpoint_elsewhere(
     state: &MeshState, node: &NodeName, service: &ServiceName,
 ) -> bool {
     let endpoints = compile::endpoints(state, service).endpoints;
-    endpoints.iter().any(|endpoint| endpoint.node != *node && endpoint.state == EndpointState::Healthy)
+    endpoints
+        .iter()
+        .any(|endpoint| endpoint.node != *node && endpoint.state == EndpointState::Healthy)
 }
 
 /// Returns whether `change` is within the limits on an instance's checks.

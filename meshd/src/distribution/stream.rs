@@ -383,8 +383,10 @@ impl<'a> AgentStream<'a> {
         mark_sent(&mut lock(&self.held_revisions), batch.full, updates);
         self.start_propagation_timer(batch, updates);
         let level = self.caller.level;
-        let extra: Vec<_> =
-            updates.iter().filter_map(|update| options::to_send(state, &update.key, level)).collect();
+        let extra: Vec<_> = updates
+            .iter()
+            .filter_map(|update| options::to_send(state, &update.key, level))
+            .collect();
         let resources = u32::try_from(updates.len() + extra.len()).unwrap_or(u32::MAX);
         let head = Batch1 { revision: batch.revision, full: batch.full, resources };
         writer.message(&ToAgent::Batch(head)).await?;
@@ -446,7 +448,8 @@ impl<'a> AgentStream<'a> {
     /// Returns when the agent is no longer authorized or should be redirected, even if it is not
     /// reading.
     async fn supervise(&self) -> Result<(), CloseReason> {
-        let (distributor, node, started_at) = (self.distributor, &self.distributor.node, Instant::now());
+        let (distributor, node, started_at) =
+            (self.distributor, &self.distributor.node, Instant::now());
         loop {
             self.check_caller(&node.state())?;
             let redirect = distributor

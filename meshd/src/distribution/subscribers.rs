@@ -128,7 +128,9 @@ impl Subscribers {
     /// `revision`. The result is computed at most once per `ACK_POLL_EVERY`.
     pub(crate) fn all_have_applied(&self, revision: Revision) -> bool {
         let mut table = self.lock();
-        if let Some((_, applied)) = table.applied_cache.filter(|(at, _)| at.elapsed() < ACK_POLL_EVERY) {
+        if let Some((_, applied)) =
+            table.applied_cache.filter(|(at, _)| at.elapsed() < ACK_POLL_EVERY)
+        {
             return applied >= revision;
         }
         let applied = table.streams.values().map(|one| one.applied_through(table.announced)).min();

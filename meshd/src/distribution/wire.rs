@@ -73,7 +73,9 @@ impl MessageWriter {
             match timeout(self.write_timeout, self.sender.send_data(chunk)).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err("the agent closed the stream".to_owned()),
-                Err(_) => return Err(format!("the agent read nothing for {:?}", self.write_timeout)),
+                Err(_) => {
+                    return Err(format!("the agent read nothing for {:?}", self.write_timeout));
+                }
             }
         }
         Ok(())

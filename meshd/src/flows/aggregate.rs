@@ -142,7 +142,9 @@ impl FlowTable {
         self.peers.retain(|name, _| peers.contains(name));
         for name in peers {
             // A new peer also receives what is already queued, which does no harm.
-            self.peers.entry(name.clone()).or_insert(PeerProgress { acked_ticket: 0, reachable: true });
+            self.peers
+                .entry(name.clone())
+                .or_insert(PeerProgress { acked_ticket: 0, reachable: true });
         }
         self.drop_replicated();
     }
@@ -151,7 +153,9 @@ impl FlowTable {
     /// listed as a server yet.
     pub(super) fn expect_bootstrap(&mut self, name: &ServerName) {
         // Agents do not have to wait for this peer.
-        self.peers.entry(name.clone()).or_insert(PeerProgress { acked_ticket: 0, reachable: false });
+        self.peers
+            .entry(name.clone())
+            .or_insert(PeerProgress { acked_ticket: 0, reachable: false });
     }
 
     /// Returns the next message for `peer`, up to the message size limit, and the last ticket in
@@ -159,7 +163,9 @@ impl FlowTable {
     pub(super) fn next_batch_for(&self, peer: &ServerName) -> Option<(u64, Bytes)> {
         let acked_ticket = self.peers.get(peer)?.acked_ticket;
         let (mut last, mut body) = (None, BytesMut::new());
-        for (ticket, report) in self.replication_queue.iter().filter(|(ticket, _)| *ticket > acked_ticket) {
+        for (ticket, report) in
+            self.replication_queue.iter().filter(|(ticket, _)| *ticket > acked_ticket)
+        {
             if !body.is_empty() && body.len() + report.len() > REPLICATE_BYTES_MAX {
                 break;
             }
@@ -180,7 +186,8 @@ impl FlowTable {
     }
 
     fn drop_replicated(&mut self) {
-        let acked_by_all = self.peers.values().map(|peer| peer.acked_ticket).min().unwrap_or(u64::MAX);
+        let acked_by_all =
+            self.peers.values().map(|peer| peer.acked_ticket).min().unwrap_or(u64::MAX);
         while self.replication_queue.front().is_some_and(|(ticket, _)| *ticket <= acked_by_all) {
             let first = self.replication_queue.pop_front();
             self.replication_queue_bytes -= first.map_or(0, |(_, report)| report.len());
@@ -191,7 +198,8 @@ impl FlowTable {
     pub(super) fn replicated_ticket(&self) -> u64 {
         let reachable = self.peers.values().filter(|peer| peer.reachable);
         let next = |peer: &PeerProgress| {
-            let next = self.replication_queue.iter().find(|(ticket, _)| *ticket > peer.acked_ticket);
+            let next =
+                self.replication_queue.iter().find(|(ticket, _)| *ticket > peer.acked_ticket);
             next.map_or(u64::MAX, |(ticket, _)| ticket - 1)
         };
         reachable.map(next).min().unwrap_or(u64::MAX)

@@ -79,7 +79,8 @@ impl Flows {
             let number = snapshot.as_ref().map_or(0, |(number, _)| *number) + 1;
             *snapshot = Some((number, Arc::new(all.into_iter().filter_map(pair).collect())));
         }
-        let copy = snapshot.as_ref().filter(|(number, _)| request.copy == 0 || *number == request.copy);
+        let copy =
+            snapshot.as_ref().filter(|(number, _)| request.copy == 0 || *number == request.copy);
         let (number, pairs) = copy.ok_or("another server has requested a newer copy")?;
         let mut page = BytesMut::new();
         page.put_u64(*number);
@@ -109,7 +110,8 @@ pub(super) async fn bootstrap_from_peers(
             let result = node.call(other, SOON, Bytes::new(), REPLICATE_TIMEOUT).await;
             result.is_ok().then(|| other.clone())
         });
-        let notified: Vec<ServerName> = join_all(announcements).await.into_iter().flatten().collect();
+        let notified: Vec<ServerName> =
+            join_all(announcements).await.into_iter().flatten().collect();
         unnotified.retain(|other| !notified.contains(other));
         for other in peers {
             match copy_from(node, other).await {

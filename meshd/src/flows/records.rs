@@ -89,7 +89,8 @@ pub(super) fn read(name: &[u8], value: &[u8]) -> Option<Record> {
         SINCE => msgpack::from_slice(value).ok().map(Record::Since),
         FLOW => {
             let (resolution, rest) = rest.split_first()?;
-            let resolution = Resolution::ALL.into_iter().find(|known| *known as u8 == *resolution)?;
+            let resolution =
+                Resolution::ALL.into_iter().find(|known| *known as u8 == *resolution)?;
             let (slot, key) = rest.split_first_chunk()?;
             let (key, sums) = (msgpack::from_slice(key).ok()?, msgpack::from_slice(value).ok()?);
             Some(Record::Flow((resolution, u64::from_be_bytes(*slot)), key, sums))

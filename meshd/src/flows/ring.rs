@@ -196,7 +196,8 @@ impl FlowRing {
 
     /// Returns all totals that belong on disk.
     pub(super) fn all(&self) -> impl Iterator<Item = (Slot, &Arc<FlowKey>, &Sums)> {
-        let persisted = self.slots.iter().filter(|((resolution, _), _)| *resolution != Resolution::TenSeconds);
+        let persisted =
+            self.slots.iter().filter(|((resolution, _), _)| *resolution != Resolution::TenSeconds);
         persisted.flat_map(|(slot, data)| data.flows.iter().map(|(key, sums)| (*slot, key, sums)))
     }
 
@@ -208,7 +209,8 @@ impl FlowRing {
         &self, from: UnixMillis, now: UnixMillis, complete_since: UnixMillis, needs_paths: bool,
     ) -> (Resolution, Vec<(UnixMillis, Arc<Flows>)>) {
         let covers = |resolution: &Resolution| {
-            now.since(from) <= resolution.span_ms() && (*resolution != Resolution::TenSeconds || complete_since <= from)
+            now.since(from) <= resolution.span_ms()
+                && (*resolution != Resolution::TenSeconds || complete_since <= from)
         };
         let coarsest = if needs_paths { Resolution::OneMinute } else { Resolution::FiveMinutes };
         let resolution = Resolution::ALL.into_iter().find(covers).unwrap_or(coarsest).min(coarsest);
@@ -221,7 +223,9 @@ impl FlowRing {
     }
 
     /// Returns the time of the last report in the slot before the one that contains `at`.
-    pub(super) fn newest_before(&self, resolution: Resolution, at: UnixMillis) -> Option<UnixMillis> {
+    pub(super) fn newest_before(
+        &self, resolution: Resolution, at: UnixMillis,
+    ) -> Option<UnixMillis> {
         let before = (at.0 / resolution.step_ms()).checked_sub(1)?;
         Some(self.slots.get(&(resolution, before))?.newest)
     }
@@ -269,7 +273,10 @@ mod tests {
 
     fn calls(ring: &FlowRing, back_ms: u64, flows: bool) -> (Resolution, u64) {
         let (resolution, slots) = ring.since(ago(back_ms), NOW, UnixMillis(0), flows);
-        (resolution, slots.iter().flat_map(|(_, flows)| flows.values()).map(|sums| sums.calls).sum())
+        (
+            resolution,
+            slots.iter().flat_map(|(_, flows)| flows.values()).map(|sums| sums.calls).sum(),
+        )
     }
 
     #[test]
@@ -300,7 +307,11 @@ mod tests {
         ring.add(ago(30_000), NOW, &[calls_of("web", "/a", 1)]);
         let resolution = |complete_since| ring.since(ago(60_000), NOW, complete_since, true).0;
         assert_eq!(resolution(ago(60_000)), Resolution::TenSeconds);
-        assert_eq!(resolution(ago(59_000)), Resolution::OneMinute, "the server restarted within the window");
+        assert_eq!(
+            resolution(ago(59_000)),
+            Resolution::OneMinute,
+            "the server restarted within the window"
+        );
     }
 
     #[test]
@@ -338,8 +349,7 @@ mod tests {
             ring.add(NOW, NOW, &[calls_of(&format!("s{number}"), "", 1)]);
         }
         assert!(holds_invariants(&ring));
-        let full =
-            |data: &SlotData| data.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
+        let full = |data: &SlotData| data.flows.len() == PATHS_PER_SLOT_MAX + EDGES_PER_SLOT_MAX;
         assert_eq!(ring.slots.values().filter(|data| full(data)).count(), 2);
         assert_eq!(calls(&ring, 1_800_000, true), (Resolution::OneMinute, paths + callers));
         assert_eq!(calls(&ring, 6 * 3_600_000, false), (Resolution::FiveMinutes, paths + callers));

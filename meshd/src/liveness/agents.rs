@@ -64,7 +64,9 @@ impl AgentEntry {
     /// Returns the status for updating if stream `number` is authoritative for the node, meaning
     /// that it is open and belongs to the newest known process. The status then names this server,
     /// `server_name`.
-    fn authoritative_status(&mut self, number: u64, server_name: &ServerName) -> Option<&mut AgentStatus> {
+    fn authoritative_status(
+        &mut self, number: u64, server_name: &ServerName,
+    ) -> Option<&mut AgentStatus> {
         let rank = |(number, process): (&u64, &Process)| (process.generation, *number);
         let newest = self.streams.iter().map(rank).max();
         let process = self.streams.get(&number)?;
@@ -171,7 +173,10 @@ impl Agents {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
         let was_open = entry.streams.remove(&stream.0).is_some();
-        if was_open && entry.streams.is_empty() && entry.status.server.as_ref() == Some(&self.server_name) {
+        if was_open
+            && entry.streams.is_empty()
+            && entry.status.server.as_ref() == Some(&self.server_name)
+        {
             entry.status.connected = false;
             entry.changed = true;
         }
@@ -263,15 +268,18 @@ impl Agents {
             status.report = truncate_report(status.report);
             let last_heartbeat = Tick(now.0.saturating_sub(age_ms));
             let Some(existing) = table.entries.get_mut(&status.node) else {
-                let entry = AgentEntry { last_heartbeat, streams: BTreeMap::new(), changed: false, status };
+                let entry =
+                    AgentEntry { last_heartbeat, streams: BTreeMap::new(), changed: false, status };
                 table.entries.insert(entry.status.node.clone(), entry);
                 continue;
             };
             if last_heartbeat < existing.last_heartbeat && existing.status.server != status.server {
                 continue;
             }
-            let is_local = !existing.streams.is_empty() && existing.status.server.as_ref() == Some(&self.server_name);
-            existing.last_heartbeat = if is_local { existing.last_heartbeat.max(last_heartbeat) } else { last_heartbeat };
+            let is_local = !existing.streams.is_empty()
+                && existing.status.server.as_ref() == Some(&self.server_name);
+            existing.last_heartbeat =
+                if is_local { existing.last_heartbeat.max(last_heartbeat) } else { last_heartbeat };
             let newest = existing.status.generation;
             if !is_local || (status.connected && status.generation > newest) {
                 (existing.status, existing.changed) = (status, false);
@@ -291,7 +299,11 @@ impl Agents {
 
     /// Returns the time of each node's last heartbeat.
     pub(crate) fn last_heartbeats(&self) -> BTreeMap<NodeName, Tick> {
-        self.lock().entries.iter().map(|(name, entry)| (name.clone(), entry.last_heartbeat)).collect()
+        self.lock()
+            .entries
+            .iter()
+            .map(|(name, entry)| (name.clone(), entry.last_heartbeat))
+            .collect()
     }
 
     /// Returns all agents that this server knows.

@@ -90,7 +90,8 @@ pub(super) async fn probe_for_leader(tracker: &LivenessTracker, leader: Option<&
 
 /// Returns the first API address in `candidates` whose server knows a leader.
 async fn first_ready_server(tracker: &LivenessTracker, candidates: Vec<String>) -> Option<String> {
-    let client = ClientBuilder::new(candidates).trust(Trust::Store(Arc::clone(tracker.node.trust())));
+    let client =
+        ClientBuilder::new(candidates).trust(Trust::Store(Arc::clone(tracker.node.trust())));
     let client = client.connect_timeout(READY_MAX / 2).call_timeout(READY_MAX).build().ok()?;
     client.ready().await.ok()?;
     Some(client.preferred())

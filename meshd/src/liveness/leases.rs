@@ -175,7 +175,11 @@ fn is_seen_due(rules: Rules, now: Moment, leases: &Leases) -> bool {
 /// still reconnecting would appear to have been missing since then.
 fn last_seen_time(rules: Rules, now: Moment, leases: &Leases, heartbeat_at: Tick) -> UnixMillis {
     let seen = UnixMillis(now.wall.0.saturating_sub(now.tick.since(heartbeat_at)));
-    if now.tick < leases.reconnect_deadline(rules) { seen.min(leases.newest_last_seen) } else { seen }
+    if now.tick < leases.reconnect_deadline(rules) {
+        seen.min(leases.newest_last_seen)
+    } else {
+        seen
+    }
 }
 
 /// Returns the new liveness of `node`, if it changes.
@@ -198,7 +202,8 @@ fn next_liveness(
 }
 
 fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState) -> bool {
-    let recently_gone = leases.recent_expiries.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
+    let recently_gone =
+        leases.recent_expiries.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
     let (mut total, mut silent) = (recently_gone, recently_gone);
     for node in state.nodes.values() {
         let is_silent = match node.liveness {
@@ -243,7 +248,11 @@ fn silence(rules: Rules, now: Moment, leases: &Leases, node: &Node) -> u64 {
             // An enrollment time in the future came from a wrong clock and must not keep the node
             // alive until then.
             let is_in_future = node.enrolled_at.since(now.wall) > rules.ttl;
-            if is_in_future { leader_for_ms } else { leader_for_ms.min(now.wall.since(node.enrolled_at)) }
+            if is_in_future {
+                leader_for_ms
+            } else {
+                leader_for_ms.min(now.wall.since(node.enrolled_at))
+            }
         }
     }
 }

@@ -131,7 +131,9 @@ impl Moves {
             !arrived && now.since(*since) < AVOIDED_MS
         });
         let avoided = |name: &ServerName| {
-            self.unconfirmed.get(name).is_some_and(|(since, _)| now.since(*since) >= ARRIVAL_WAIT_MS)
+            self.unconfirmed
+                .get(name)
+                .is_some_and(|(since, _)| now.since(*since) >= ARRIVAL_WAIT_MS)
         };
         let reachable = counts.iter().filter(|(name, _)| !avoided(name));
         reachable.map(|(name, count)| (name.clone(), *count)).collect()

@@ -97,24 +97,30 @@ impl QueryDispatcher {
         let mut table = self.lock();
         let all = (node.clone(), 0, 0)..=(node.clone(), u64::MAX, u64::MAX);
         let newest = table.streams.range(all).next_back();
-        let Some((stream, agent)) = newest.map(|(key, sender)| (key.clone(), sender.clone())) else {
+        let Some((stream, agent)) = newest.map(|(key, sender)| (key.clone(), sender.clone()))
+        else {
             return Ok(None);
         };
         let pending = table.pending.values().filter(|pending| pending.stream.0 == *node).count();
         if pending >= QUESTIONS_PER_NODE_MAX {
             let text =
-                format!("{asked} queries to the agent of {node} are pending: try again later");
+                format!("{pending} queries to the agent of {node} are pending: try again later");
             return Err(QueryError::TooManyPending(text));
         }
         let id = table.next_id();
         let time_ms = u64::try_from(time_limit.as_millis()).unwrap_or(u64::MAX);
         let message = ToAgent::Ask(QueryV1 { id, question: query.clone(), time_ms });
         agent.try_send(message).map_err(|_| {
-            QueryError::TooManyPending(format!("the agent of {node} reads too slowly: try again later"))
+            QueryError::TooManyPending(format!(
+                "the agent of {node} reads too slowly: try again later"
+            ))
         })?;
         let (sender, parts) = mpsc::channel(PARTS_MAX);
         table.pending.insert(id, PendingQuery { stream, sender, dropped: 0 });
-        Ok(Some(AgentResponse { parts, _cancel: Some(CancelOnDrop { dispatcher: Arc::clone(self), id }) }))
+        Ok(Some(AgentResponse {
+            parts,
+            _cancel: Some(CancelOnDrop { dispatcher: Arc::clone(self), id }),
+        }))
     }
 
     /// Delivers a response part from the agent of `node`. This never waits for the caller, because
@@ -122,14 +128,17 @@ impl QueryDispatcher {
     pub(crate) fn deliver_part(&self, node: &NodeName, response: QueryResponseV1) {
         let mut table = self.lock();
         // Ignore queries that were cancelled or that were sent to another agent.
-        let pending = table.pending.get_mut(&response.id).filter(|pending| pending.stream.0 == *node);
+        let pending =
+            table.pending.get_mut(&response.id).filter(|pending| pending.stream.0 == *node);
         let Some(pending) = pending else { return };
         let mut part = match response.part {
             part if !part.is_sound() => {
                 ResponsePart::Failed("it sent an oversized response part".to_owned())
             }
             // Strip control characters, because the text is printed on an operator's terminal.
-            ResponsePart::Failed(reason) => ResponsePart::Failed(reason.replace(char::is_control, " ")),
+            ResponsePart::Failed(reason) => {
+                ResponsePart::Failed(reason.replace(char::is_control, " "))
+            }
             part => part,
         };
         if let ResponsePart::Calls(calls) = &mut part {
@@ -163,8 +172,9 @@ impl QueryDispatcher {
         let all: usize = table.permits.values().sum();
         let own = table.permits.get(&principal).copied().unwrap_or(0);
         if own >= QUERIES_EACH_MAX || all >= QUERIES_MAX {
-            let text =
-                format!("{own} queries of {by} are pending, and {all} in total: try again later");
+            let text = format!(
+                "{own} queries of {principal} are pending, and {all} in total: try again later"
+            );
             return Err(QueryError::TooManyPending(text));
         }
         table.permits.insert(principal.clone(), own + 1);

@@ -198,8 +198,9 @@ async fn relay_parts(
 ) -> bool {
     loop {
         let parts = call(router, holder, MORE, body.clone()).await;
-        let failed =
-            |reason| vec![ResponsePart::Failed(format!("server {holder} is unreachable: {why}"))];
+        let failed = |reason| {
+            vec![ResponsePart::Failed(format!("server {holder} is unreachable: {reason}"))]
+        };
         for part in parts.unwrap_or_else(failed) {
             let is_last = part.is_last();
             if sender.send(part).await.is_err() || is_last {

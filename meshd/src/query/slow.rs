@@ -36,7 +36,8 @@ pub(crate) async fn slow(
             (node, response.and_then(|bytes| serde_json::from_slice::<Vec<SlowCall>>(&bytes).ok()))
         }
     };
-    let mut responses = stream::iter(nodes.into_iter().map(query_node)).buffer_unordered(HOSTS_AT_ONCE);
+    let mut responses =
+        stream::iter(nodes.into_iter().map(query_node)).buffer_unordered(HOSTS_AT_ONCE);
     let gathering = async {
         while let Some((node, response)) = responses.next().await {
             let Some(found) = response else { continue };

@@ -1,4 +1,4 @@
-"""The differences that the mesh may cause. docs/reference/traffic-changes.md gives the reason for each.
+"""The differences that the mesh may cause. docs/reference/traffic-changes.md explains each.
 
 `comparable` erases them from a message. Whatever it leaves must be identical with and without
 the mesh. The HTTP version and the framing are left out because it does not copy them.

@@ -57,7 +57,7 @@ impl Chaos {
         let at = self.world.elapsed().as_secs_f64();
         self.world.say(&format!("{leader} was killed; a write succeeded after {written:?}"));
         written.map_err(|error| {
-            format!("no write succeeded by {at:.1} s after {leader} was killed: {why}")
+            format!("no write succeeded by {at:.1} s after {leader} was killed: {error}")
         })
     }
 }

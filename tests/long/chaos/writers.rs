@@ -191,7 +191,7 @@ impl Client {
             let server = &other.servers[0];
             let at = |reason| {
                 format!(
-                    "writer {number} read version {version} from {server}, last acknowledged {told:?}: {why}"
+                    "writer {number} read version {version} from {server}, last acknowledged {told:?}: {reason}"
                 )
             };
             let wrong: Vec<_> = self.ledger.differs(&found).into_iter().map(at).collect();

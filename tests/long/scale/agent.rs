@@ -403,7 +403,7 @@ impl Agent {
         let mut attempt = 0;
         while let Err(error) = self.try_register().await {
             attempt += 1;
-            self.seen().ends.push(format!("registration: {why}"));
+            self.seen().ends.push(format!("registration: {error}"));
             tokio::time::sleep(backoff::wait_before(attempt, backoff::random_permille())).await;
         }
         self.seen().registered = true;

@@ -99,7 +99,7 @@ impl Fleet {
             let began = Instant::now();
             let node = plan.node.clone();
             let agent = Agent::enrol(plan, &token).await;
-            agent.map(|agent| (agent, began.elapsed())).map_err(|error| format!("{node}: {why}"))
+            agent.map(|agent| (agent, began.elapsed())).map_err(|error| format!("{node}: {error}"))
         };
         let joining = stream::iter(plans.into_iter().zip(tokens));
         let mut joining = std::pin::pin!(joining.map(enrol).buffer_unordered(JOINING_AT_ONCE));

@@ -87,7 +87,7 @@ async fn run_client(
         }
         if let Err(error) = writer.write(client, count).await {
             if errors == 0 {
-                println!("client {client}: {why}");
+                println!("client {client}: {error}");
             }
             errors += 1;
             tokio::time::sleep(Duration::from_millis(10)).await;

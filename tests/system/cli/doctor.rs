@@ -19,7 +19,7 @@ fn run_doctor(mesh: &Mesh, host: &str, topic: &str) -> (Option<i32>, Vec<Value>)
     let words = [&words[..], &["--server-config", path(&server)]].concat();
     let ran = mesh.cli_at(mesh.net.host(host), &words);
     let report: Value =
-        serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{why}: {ran:?}"));
+        serde_json::from_str(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {ran:?}"));
     let findings = report["findings"].as_array().unwrap().clone();
     let fails = findings.iter().any(|one| one["verdict"] == "fail");
     assert_eq!((report["ok"] == true, ran.code), (!fails, Some(i32::from(fails))), "{report:#}");

@@ -392,8 +392,8 @@ impl Units {
             return Some(made);
         };
         let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");
-        assert!(!required, "no units in {}: {why}", made.root.display());
-        println!("skipped: no units in {}: {why}", made.root.display());
+        assert!(!required, "no units in {}: {reason}", made.root.display());
+        println!("skipped: no units in {}: {reason}", made.root.display());
         None
     }
 

@@ -105,7 +105,7 @@ fn commands_report_current_state(world: &World) {
     assert_eq!(allowed["allowed"], true, "{allowed:#}");
     assert_eq!(allowed["path_after"], "/x");
     let reason = mesh.cli(&["why", "web", "orders", "GET", "/x"]).good().stdout;
-    assert!(reason.contains("allow.orders/callers") && reason.contains("mesh.toml:4"), "{why}");
+    assert!(reason.contains("allow.orders/callers") && reason.contains("mesh.toml:4"), "{reason}");
     let denied = mesh.cli(&["why", "batch", "orders", "GET", "/x", "-o", "json"]);
     assert_eq!(denied.code, Some(1), "{denied:?}");
     let rule = mesh.cli(&["get", "allow.orders/callers"]).good().stdout;

@@ -57,7 +57,7 @@ fn allow_becomes_deny(world: &World) {
         let log = || world.mesh.agent("front").process.as_ref().unwrap().output();
         eventually("batch is allowed", Duration::from_secs(5), || {
             let answer = batch.get("/batch");
-            let answer = answer.unwrap_or_else(|error| panic!("{why} after {before:#?}\n{}", log()));
+            let answer = answer.unwrap_or_else(|error| panic!("{error} after {before:#?}\n{}", log()));
             before.push(answer.clone());
             (answer.status == 200).then_some(())
         });

@@ -230,16 +230,16 @@ impl Units {
             let [inside, other, alike] = paths.map(|path| root.join(path));
             let unit = format!("/{slice}/cron.service");
             for path in [&inside, &other, &alike] {
-                fs::create_dir_all(path).map_err(|error| format!("{}: {why}", path.display()))?;
+                fs::create_dir_all(path).map_err(|error| format!("{}: {error}", path.display()))?;
             }
             Ok(Self { root, unit, inside, other, alike })
         });
         let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");
         match made {
             Ok(units) => Some(units),
-            Err(error) if required => panic!("no units: {why}"),
+            Err(error) if required => panic!("no units: {error}"),
             Err(error) => {
-                println!("skipped: callers by unit: {why}");
+                println!("skipped: callers by unit: {error}");
                 None
             }
         }

@@ -69,7 +69,7 @@ fn revoke_and_wait_for_close(world: &World, what: &str, args: &[&str], open: Tcp
 }
 
 fn still_open(what: &str, open: TcpStream) -> TcpStream {
-    ping(&open).unwrap_or_else(|error| panic!("{what} ended: {why}"));
+    ping(&open).unwrap_or_else(|error| panic!("{what} ended: {error}"));
     open
 }
 

@@ -129,7 +129,7 @@ fn lines_with_path(file: &Path, wanted: &str) -> Vec<Value> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     let lines = whole.lines().map(|line| {
-        serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("{why}: {line:?}"))
+        serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
     });
     lines.filter(|line| line["path"] == wanted).collect()
 }

@@ -55,8 +55,9 @@ impl SocketService {
     pub(super) async fn drained(&self, name: &InstanceId) -> Result<serde_json::Value, String> {
         let host = self.host.borrow().clone();
         let matched = host.meant(name)?;
-        let in_service =
-            |id: &&InstanceId| host.instances.get(*id).is_some_and(|instance| instance.out.is_none());
+        let in_service = |id: &&InstanceId| {
+            host.instances.get(*id).is_some_and(|instance| instance.out.is_none())
+        };
         if let Some(id) = matched.iter().find(in_service) {
             return Err(format!("{id} is in service, expected it to be drained first"));
         }

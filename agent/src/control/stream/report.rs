@@ -80,7 +80,8 @@ impl StatusReports {
 
 /// Returns the entries of `current` that differ from `reported`. Pure.
 fn changes(reported: &Report, current: &Report) -> Vec<HealthReport1> {
-    let changed: Vec<_> = current.iter().filter(|(id, change)| reported.get(*id) != Some(change)).collect();
+    let changed: Vec<_> =
+        current.iter().filter(|(id, change)| reported.get(*id) != Some(change)).collect();
     let message = |part: &[(&_, &_)]| {
         let changes: BTreeMap<_, _> =
             part.iter().map(|(id, change)| (Clone::clone(*id), Clone::clone(*change))).collect();

@@ -14,7 +14,7 @@ fn rejected_batch_forces_reconnect_unless_stale() {
         (ApplyError::Trust("it is of another mesh".to_owned()), true),
     ];
     for (reason, want) in cases {
-        assert_eq!(reason.needs_reconnect(), want, "{why}");
+        assert_eq!(reason.needs_reconnect(), want, "{reason}");
     }
 }
 

@@ -68,7 +68,7 @@ fn record(bytes: &[u8], at: &mut usize) -> String {
         assert_eq!(owner, "", "OPT belongs to the root");
         // Skip the code and length of the single option, and the error's info code.
         let reason = String::from_utf8(bytes[end.min(data + 6)..end].to_vec()).unwrap();
-        return format!("OPT code {} size {class} {why}", ttl >> 24);
+        return format!("OPT code {} size {class} {reason}", ttl >> 24);
     }
     assert_eq!(class, 1, "the class");
     let text = match kind {

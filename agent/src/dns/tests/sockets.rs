@@ -117,7 +117,7 @@ async fn bind_failure_is_reported_and_not_fatal() {
         _ = serving => {}
         reason = tells.recv() => {
             let reason = reason.unwrap().unwrap();
-            assert!(reason.starts_with("cannot listen on 127.78.0.3:5354 for DNS: "), "{why}");
+            assert!(reason.starts_with("cannot listen on 127.78.0.3:5354 for DNS: "), "{reason}");
         }
     }
 }

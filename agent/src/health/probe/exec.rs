@@ -30,7 +30,8 @@ pub(super) async fn run(
     };
     let resolved = resolve_root_owned(Path::new(command));
     // Run the resolved path that was checked, even if a symlink changes meanwhile.
-    let mut prepared = Command::new(resolved.map_err(|error| format!("cannot run {command}: {why}"))?);
+    let mut prepared =
+        Command::new(resolved.map_err(|error| format!("cannot run {command}: {error}"))?);
     prepared
         .arg0(command)
         .args(arguments)
@@ -50,7 +51,7 @@ pub(super) async fn run(
         // This also drops the agent's supplementary groups.
         prepared.uid(uid).gid(gid);
     }
-    let child = prepared.spawn().map_err(|error| format!("cannot run {command}: {why}"))?;
+    let child = prepared.spawn().map_err(|error| format!("cannot run {command}: {error}"))?;
     let mut group = ProcessGroup::of(child);
     let result = timeout(limit, group.finish()).await;
     // Processes that the command left in its group must not outlive the probe.
@@ -61,7 +62,7 @@ pub(super) async fn run(
             let _late = timeout(EXEC_OUTPUT_GRACE, group.output.read()).await;
             interpret_exit(status, &group.output.prefix)
         }
-        Ok(Err(error)) => Err(format!("cannot wait for {command}: {why}")),
+        Ok(Err(error)) => Err(format!("cannot wait for {command}: {error}")),
         Err(_) => {
             // Reap the killed process, which is quick after SIGKILL.
             let _ = timeout(EXEC_REAP, group.child.wait()).await;
@@ -105,7 +106,7 @@ fn interpret_exit(status: ExitStatus, output: &[u8]) -> Result<String, String> {
     if status.success() {
         return Ok(output.to_owned());
     }
-    Err(format!("{status}: {said}").trim_end_matches([':', ' ']).to_owned())
+    Err(format!("{status}: {output}").trim_end_matches([':', ' ']).to_owned())
 }
 
 /// A command and all processes that it started.

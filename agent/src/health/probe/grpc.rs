@@ -81,22 +81,23 @@ fn interpret_response(message: &[u8], status: &Fields, service: &str) -> Result<
     let subject = if service.is_empty() { "the application" } else { service };
     match status.get("grpc-status") {
         Some(b"0") => {}
-        Some(b"5") => return Err(format!("the application does not know {what}")),
+        Some(b"5") => return Err(format!("the application does not know {subject}")),
         Some(b"12") => {
             return Err("the application has no grpc.health.v1.Health service".to_owned());
         }
         Some(code) => {
             let error_message = status.get("grpc-message").unwrap_or_default();
-            let (code, error_message) = (String::from_utf8_lossy(code), String::from_utf8_lossy(error_message));
-            return Err(format!("gRPC status {code}: {said}"));
+            let (code, error_message) =
+                (String::from_utf8_lossy(code), String::from_utf8_lossy(error_message));
+            return Err(format!("gRPC status {code}: {error_message}"));
         }
         None => return Err("response has no grpc-status".to_owned()),
     }
     // An uncompressed message: the prefix, then field 1 as a varint, which is omitted if it is 0.
     match message {
-        [0, _, _, _, _, 0x08, 1, ..] => Ok(format!("{what} is serving")),
-        [0, _, _, _, _, 0x08, 2, ..] => Err(format!("{what} is not serving")),
-        [0, _, _, _, _, ..] => Err(format!("{what} has an unknown serving status")),
+        [0, _, _, _, _, 0x08, 1, ..] => Ok(format!("{subject} is serving")),
+        [0, _, _, _, _, 0x08, 2, ..] => Err(format!("{subject} is not serving")),
+        [0, _, _, _, _, ..] => Err(format!("{subject} has an unknown serving status")),
         _ => Err("response has no message".to_owned()),
     }
 }

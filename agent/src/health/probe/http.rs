@@ -20,21 +20,21 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, String> {
     let stream = TcpStream::connect(address)
         .await
-        .map_err(|error| format!("cannot connect to {address}: {why}"))?;
+        .map_err(|error| format!("cannot connect to {address}: {error}"))?;
     let (mut sender, connection) = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
         .handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| format!("HTTP handshake with {address} failed: {why}"))?;
+        .map_err(|error| format!("HTTP handshake with {address} failed: {error}"))?;
     let request = Request::get(path)
         .header(header::HOST, address.to_string())
         .header(header::USER_AGENT, "mesh-agent")
         .header(header::CONNECTION, "close")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| format!("cannot build a request for {path}: {why}"))?;
+        .map_err(|error| format!("cannot build a request for {path}: {error}"))?;
     let exchange = async {
         let response = sender.send_request(request).await;
-        let response = response.map_err(|error| format!("no response from {address}: {why}"))?;
+        let response = response.map_err(|error| format!("no response from {address}: {error}"))?;
         interpret_response(response).await
     };
     tokio::pin!(exchange);
@@ -44,7 +44,7 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
         outcome = &mut exchange => outcome,
         ended = connection => match ended {
             Ok(()) => exchange.await,
-            Err(error) => Err(format!("no response from {address}: {why}")),
+            Err(error) => Err(format!("no response from {address}: {error}")),
         },
     }
 }

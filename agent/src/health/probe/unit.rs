@@ -21,10 +21,12 @@ pub(super) fn check_running(root: Option<&Path>, unit: Option<&str>) -> Result<S
         }
         Ok(_) => Err(format!("{unit} is not running")),
         // A stopped unit has no cgroup, and that of a unit that is stopping cannot be read.
-        Err(error) if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(ENODEV) => {
+        Err(error)
+            if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(ENODEV) =>
+        {
             Err(format!("{unit} is not running"))
         }
-        Err(error) => Err(format!("cannot read {}: {why}", events.display())),
+        Err(error) => Err(format!("cannot read {}: {error}", events.display())),
     }
 }
 

@@ -89,7 +89,8 @@ async fn failed_takeover_leaves_first_process_serving() {
     let mut renamed = config.clone();
     renamed.node = "web-8".parse().unwrap();
     // The first case fails before the data directory is handed over, and the second afterwards.
-    for (next, reason) in [(elsewhere, "does not use the data directory"), (renamed, "node web-7")] {
+    for (next, reason) in [(elsewhere, "does not use the data directory"), (renamed, "node web-7")]
+    {
         let (agent, successors) = replaceable(config.clone(), next);
         let serves = |status: &Status| status.server.is_some() && status.ready().is_ok();
         let before = agent.until("live stream", serves).await;

@@ -42,7 +42,8 @@ impl Observations {
         for socket in connected {
             // A connection between two local processes appears once for each end.
             if ports.contains(&socket.local.port()) {
-                if socket.local.ip() != socket.remote.ip() && self.callers.len() < OBSERVATIONS_MAX {
+                if socket.local.ip() != socket.remote.ip() && self.callers.len() < OBSERVATIONS_MAX
+                {
                     self.callers.insert((socket.local.port(), socket.remote.ip()));
                 }
                 continue;
@@ -50,7 +51,9 @@ impl Observations {
             let Some(unit) = socket.unit.as_deref().filter(|unit| is_application(unit)) else {
                 continue;
             };
-            if self.outbound.len() < OBSERVATIONS_MAX && !EXCLUDED_PORTS.contains(&socket.remote.port()) {
+            if self.outbound.len() < OBSERVATIONS_MAX
+                && !EXCLUDED_PORTS.contains(&socket.remote.port())
+            {
                 self.outbound.insert((unit.to_owned(), socket.remote));
             }
         }
@@ -187,7 +190,7 @@ fn render_policy_file(
         "# For `mesh apply`: allows only the connections that were observed.\n".to_owned();
     for (name, address) in external {
         out += &format!(
-            "\n# External until its host joins the mesh.\n[external.{name}]\nhosts = [\"{at}\"]\n"
+            "\n# External until its host joins the mesh.\n[external.{name}]\nhosts = [\"{address}\"]\n"
         );
     }
     let mut callers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -331,7 +334,8 @@ from = [\"orders\"]
         ];
         observed.add(&listening, &connected);
         let address = |port| SocketAddr::from(([10, 0, 0, 7], port));
-        let known = [(address(80), "pages"), (address(8080), "shop")].map(|(address, name)| (address, name.to_owned()));
+        let known = [(address(80), "pages"), (address(8080), "shop")]
+            .map(|(address, name)| (address, name.to_owned()));
         let own_ips = BTreeSet::from([address(0).ip()]);
         let Proposal { host, policy } = propose(&observed, &own_ips, &known.into());
         let want = "[instance.new]

@@ -46,7 +46,7 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
             // The agent or its server may restart meanwhile. Keep what has been observed so far.
             Err(error) if !own_ips.is_empty() => {
                 if !std::mem::replace(&mut warned, true) {
-                    note(&format!("cannot list sockets at the moment: {why}"));
+                    note(&format!("cannot list sockets at the moment: {error}"));
                 }
             }
             Err(error) => return Err(error),
@@ -110,7 +110,8 @@ fn write(path: &Path, text: &str) -> Result<(), CliError> {
 async fn known_services(context: &Context) -> BTreeMap<SocketAddr, String> {
     let mut known = BTreeMap::new();
     let Ok(client) = context.client() else { return known };
-    let nodes = client.nodes(context.read()).await.map(|response| response.value).unwrap_or_default();
+    let nodes =
+        client.nodes(context.read()).await.map(|response| response.value).unwrap_or_default();
     for node in nodes.iter().take(NODES_MAX) {
         let Ok(response) = client.node(&node.name, context.read()).await else { continue };
         for instance in response.value.instances {

@@ -43,7 +43,7 @@ async fn check(context: &Context, args: &AuditVerifyArgs) -> Result<(), CliError
         None => fetch_log(context, args.of).await?,
     };
     verify_log(&log, args.expect)
-        .map_err(|error| CliError::Refused(format!("audit log verification failed: {why}")))?;
+        .map_err(|error| CliError::Refused(format!("audit log verification failed: {error}")))?;
     let AuditResponse { dropped, head, .. } = &log;
     let value = serde_json::json!({
         "ok": true, "dropped": dropped, "head": head, "entries": log.entries.len(),
@@ -138,7 +138,7 @@ mod tests {
         ];
         for (expect, want) in cases {
             let reason = verify_log(&log, Some(expect)).unwrap_err();
-            assert!(reason.contains(want), "{why}");
+            assert!(reason.contains(want), "{reason}");
         }
         let mut bad = audit();
         bad.entries[1].by = "token:other".to_owned();

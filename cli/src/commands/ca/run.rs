@@ -79,7 +79,8 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
 async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
     let response = context.client()?.ca_csr().await?;
     let Some(path) = out else { return line(&response.csr_pem) };
-    std::fs::write(&path, &response.csr_pem).map_err(|error| CliError::file("write", &path, error))?;
+    std::fs::write(&path, &response.csr_pem)
+        .map_err(|error| CliError::file("write", &path, error))?;
     let value = serde_json::json!({ "file": path, "revision": response.revision });
     context.output.show(&value, || {
         format!(
@@ -99,7 +100,9 @@ async fn import(context: &Context, path: &Path) -> Result<(), CliError> {
     )
 }
 
-fn print_rotation(context: &Context, response: CaWriteResponse, what: &str) -> Result<(), CliError> {
+fn print_rotation(
+    context: &Context, response: CaWriteResponse, what: &str,
+) -> Result<(), CliError> {
     let CaWriteResponse { number, revision } = response;
     context.output.show(&response, || format!("rotation {number} {what} (revision {revision})"))
 }

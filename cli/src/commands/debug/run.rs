@@ -36,7 +36,8 @@ struct DebugBundle<W> {
 /// Collects everything that is available and reports what is missing.
 pub(crate) async fn run(context: &Context, args: DebugArgs) -> Result<(), CliError> {
     let created_at = now();
-    let stamp: String = created_at.to_string().chars().filter(char::is_ascii_alphanumeric).collect();
+    let stamp: String =
+        created_at.to_string().chars().filter(char::is_ascii_alphanumeric).collect();
     let folder = format!("mesh-debug-{stamp}");
     if args.out.as_deref().is_some_and(is_stdin) {
         let archive = Archive::new(std::io::stdout(), folder, created_at);
@@ -76,7 +77,7 @@ async fn collect(
     add_cluster_state(&mut bundle, &client).await?;
     match EventSources::discover(context).await?.next().await {
         Ok(events) => bundle.json("mesh/events.json", Ok(&events))?,
-        Err(error) => bundle.missing.push(format!("mesh/events.json: {why}")),
+        Err(error) => bundle.missing.push(format!("mesh/events.json: {error}")),
     }
     add_server_reports(&mut bundle, &credentials, &servers).await?;
     for nodes in args.node.chunks(DEBUG_CONCURRENCY) {
@@ -102,8 +103,14 @@ async fn add_cluster_state(
     bundle.json("mesh/status.json", status)?;
     bundle.json("mesh/agents.json", client.agents(stale()).await.map(|response| response.value))?;
     bundle.json("mesh/nodes.json", client.nodes(stale()).await.map(|response| response.value))?;
-    bundle.json("mesh/services.json", client.services(stale()).await.map(|response| response.value))?;
-    bundle.json("mesh/ca.json", client.ca(ReadOptions::default()).await.map(|response| response.value))?;
+    bundle.json(
+        "mesh/services.json",
+        client.services(stale()).await.map(|response| response.value),
+    )?;
+    bundle.json(
+        "mesh/ca.json",
+        client.ca(ReadOptions::default()).await.map(|response| response.value),
+    )?;
     let head = client
         .audit(u64::MAX - 1, AuditScope::Admins, stale())
         .await
@@ -116,7 +123,8 @@ async fn add_cluster_state(
     }
     match client.policy_version(version, stale()).await {
         Ok(response) => {
-            let texts = response.value.files.iter().map(|(name, text)| format!("# {name}\n{text}\n"));
+            let texts =
+                response.value.files.iter().map(|(name, text)| format!("# {name}\n{text}\n"));
             bundle.text("mesh/policy.toml", &redact(&texts.collect::<String>()))
         }
         Err(error) => bundle.json::<()>("mesh/policy.toml", Err(error)),
@@ -146,7 +154,7 @@ impl<W: Write> DebugBundle<W> {
         match text {
             Ok(text) => self.text(name, &text),
             Err(error) => {
-                self.missing.push(format!("{name}: {why}"));
+                self.missing.push(format!("{name}: {error}"));
                 Ok(())
             }
         }
@@ -159,7 +167,7 @@ impl<W: Write> DebugBundle<W> {
         let report = match report {
             Ok(report) => report,
             Err(error) => {
-                self.missing.push(format!("{folder}: {why}"));
+                self.missing.push(format!("{folder}: {error}"));
                 return Ok(());
             }
         };

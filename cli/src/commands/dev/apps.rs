@@ -40,7 +40,7 @@ pub(super) async fn bind(
     app: App, stop: CancellationToken,
 ) -> Result<impl Future<Output = ()>, CliError> {
     let listener = TcpListener::bind(app.listen).await.map_err(|error| {
-        CliError::Unavailable(format!("cannot listen on {} for {}: {why}", app.listen, app.name))
+        CliError::Unavailable(format!("cannot listen on {} for {}: {error}", app.listen, app.name))
     })?;
     Ok(serve(app, listener, stop))
 }
@@ -92,7 +92,7 @@ async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<
                 return response;
             }
             Err(error) => {
-                let mut response = Response::new(Full::from(format!("{text}{why}\n")));
+                let mut response = Response::new(Full::from(format!("{text}{error}\n")));
                 *response.status_mut() = StatusCode::BAD_GATEWAY;
                 return response;
             }

@@ -35,11 +35,11 @@ pub(super) async fn run(
 fn step(what: &str, outcome: Result<String, String>) -> Result<(), CliError> {
     match outcome {
         Ok(summary) => {
-            println!("ok    {what}: {seen}");
+            println!("ok    {what}: {summary}");
             Ok(())
         }
         Err(error) => {
-            println!("FAIL  {what}: {why}");
+            println!("FAIL  {what}: {error}");
             Err(CliError::No)
         }
     }
@@ -112,9 +112,11 @@ async fn check_edges_are_reported(client: &Client) -> Result<String, String> {
     poll_until_ok(CHECK_STEP, async || {
         let response = client.edges(Duration::from_secs(60), None, false).await;
         let edges = response.map_err(|error| error.to_string())?.value.edges;
-        let edge_from = |src: &str| edges.iter().find(|edge| edge.src == src && edge.dst == "orders");
-        let (web, batch) =
-            edge_from("web").zip(edge_from("batch")).ok_or("no edges reported for web and batch yet")?;
+        let edge_from =
+            |src: &str| edges.iter().find(|edge| edge.src == src && edge.dst == "orders");
+        let (web, batch) = edge_from("web")
+            .zip(edge_from("batch"))
+            .ok_or("no edges reported for web and batch yet")?;
         let (passed, denied) = (&web.traffic, &batch.traffic);
         if passed.denied > 0 || denied.denied != denied.calls {
             return Err(format!("from web {passed:?}, from batch {denied:?}"));
@@ -145,9 +147,9 @@ async fn check_leader_loss(
     let (passed, failed) = (after.ok - before.ok, after.failed - before.failed);
     if failed > 0 || after.denied > before.denied || passed == 0 {
         let last = after.last_failure.as_deref().unwrap_or("none");
-        return Err(format!("{more} requests passed, {failed} failed; last failure: {last}"));
+        return Err(format!("{passed} requests passed, {failed} failed; last failure: {last}"));
     }
-    Ok(format!("{leader} stopped, {more} requests passed, none failed; {wrote}"))
+    Ok(format!("{leader} stopped, {passed} requests passed, none failed; {write_summary}"))
 }
 
 async fn write(client: &Client) -> Result<(), String> {

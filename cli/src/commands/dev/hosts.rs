@@ -65,7 +65,7 @@ pub(super) async fn start_agent(
     tasks.spawn(async move {
         mesh_agent::run(config, deps).await.map_err(|error| {
             let error = mesh_net::telemetry::Chain(&error);
-            CliError::Refused(format!("agent {node} failed: {why}"))
+            CliError::Refused(format!("agent {node} failed: {error}"))
         })
     });
     Ok(())
@@ -74,21 +74,21 @@ pub(super) async fn start_agent(
 async fn config(
     host: &SampleHost, block: &AddressBlock, dev_dir: &DevDir, client: &Client, servers: &[String],
 ) -> Result<Config, CliError> {
-    let invalid = |error: String| CliError::Refused(format!("sample host {}: {why}", host.node));
-    let node = host.node.parse().map_err(|error| invalid(format!("{why}")))?;
+    let invalid = |error: String| CliError::Refused(format!("sample host {}: {error}", host.node));
+    let node = host.node.parse().map_err(|error| invalid(format!("{error}")))?;
     let services: Result<_, _> = sample::services(host).iter().map(|name| name.parse()).collect();
-    let policy = NodePolicy { services: services.map_err(|error| invalid(format!("{why}")))? };
+    let policy = NodePolicy { services: services.map_err(|error| invalid(format!("{error}")))? };
     let purpose = TokenPurpose::Node { name: Some(node), policy };
     let note = format!("mesh dev, {}", host.node);
     let request = CreateTokenRequest { purpose, ttl_seconds: TOKEN_SECONDS, note };
     let token = client.create_token(&request).await.map_err(|error| invalid(error.to_string()))?;
     let folder = format!("hosts/{}", host.node);
     let token_file = dev_dir.write(&format!("{folder}/join.token"), &token.token)?;
-    let user = std::fs::metadata(&token_file).map_err(|error| invalid(format!("{why}")))?.uid();
+    let user = std::fs::metadata(&token_file).map_err(|error| invalid(format!("{error}")))?.uid();
     let file = sample::host_file(host, block.ip(app_octet(host)), user);
     let services_file = dev_dir.write(&format!("{folder}/services.d/sample.toml"), &file)?;
     let data_dir = dev_dir.dir.join(&folder).join("data");
-    let node = host.node.parse().map_err(|error| invalid(format!("{why}")))?;
+    let node = host.node.parse().map_err(|error| invalid(format!("{error}")))?;
     let mut config = Config::new(node, servers.to_vec(), data_dir);
     // Many agents share this machine.
     config.workers = 1;

@@ -203,7 +203,7 @@ impl DevMesh {
         let removal_note = if keep { "" } else { " (removed on exit; use --keep DIR to keep it)" };
         format!(
             "\nweb calls orders v1 and v2, which call payments; batch is denied.\n\
-             Everything is in {dir}{gone}\n\n\
+             Everything is in {dir}{removal_note}\n\n\
              Try, in another shell:\n\
              {path}\x20 export MESH_ADDR={addr} MESH_TOKEN_FILE={token} MESH_CACERT={ca}\n\
              \x20 mesh services\n\

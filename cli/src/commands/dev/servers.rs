@@ -78,8 +78,10 @@ impl Servers {
             let purpose = TokenPurpose::Server { name: Some(config.name.clone()) };
             let note = "mesh dev".to_owned();
             let request = CreateTokenRequest { purpose, ttl_seconds: 600, note };
-            let token =
-                client.create_token(&request).await.map_err(|error| failed("server token", &error))?;
+            let token = client
+                .create_token(&request)
+                .await
+                .map_err(|error| failed("server token", &error))?;
             let file = dev_dir.write(&format!("{}/join.token", config.name), &token.token)?;
             restrict(&file)?;
             let (server, level) = (self.addresses[0].clone(), FEATURE_LEVEL);
@@ -115,7 +117,8 @@ impl Servers {
         let status = client.status().await.map_err(|error| error.to_string())?;
         let leader = status.value.leader.ok_or("no leader is known")?;
         let index = self.running.iter().position(|server| server.name == leader);
-        let server = self.running.swap_remove(index.ok_or("the leader is not a server of this process")?);
+        let server =
+            self.running.swap_remove(index.ok_or("the leader is not a server of this process")?);
         server.runtime.shutdown_background();
         Ok(leader)
     }

@@ -59,7 +59,8 @@ impl TrafficStats {
     }
 
     fn add(
-        &self, source: &TrafficSource, response: Result<(StatusCode, String), String>, latency: Duration,
+        &self, source: &TrafficSource, response: Result<(StatusCode, String), String>,
+        latency: Duration,
     ) {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry((source.from, source.to)).or_default();

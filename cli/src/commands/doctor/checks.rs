@@ -137,19 +137,19 @@ pub(super) fn check_host(host: &HostFacts) -> Vec<Finding> {
         ),
         Err(error) => findings.fail(
             "callers",
-            format!("the kernel cannot identify callers: {why}"),
+            format!("the kernel cannot identify callers: {error}"),
             "modprobe tcp_diag, or run a kernel with CONFIG_INET_TCP_DIAG",
         ),
     }
     match findings.value_or_skip("backlog", &host.backlog) {
         Some(backlog) if *backlog < BACKLOG_MIN => findings.warn(
             "backlog",
-            format!("net.core.somaxconn is {held}: bursts of connections will be dropped"),
+            format!("net.core.somaxconn is {backlog}: bursts of connections will be dropped"),
             format!(
                 "sysctl -w net.core.somaxconn=4096, and persist it in /etc/sysctl.d (at least {BACKLOG_MIN})"
             ),
         ),
-        Some(backlog) => findings.ok("backlog", format!("up to {held} connections can be queued")),
+        Some(backlog) => findings.ok("backlog", format!("up to {backlog} connections can be queued")),
         None => {}
     }
     findings.all
@@ -227,7 +227,7 @@ pub(super) fn check_dns(dns: &DnsFacts, explicit: bool) -> Vec<Finding> {
     if let Err(error) = &dns.responds {
         findings.fail(
             "agent",
-            format!("the agent's DNS server at {listener} does not respond: {why}"),
+            format!("the agent's DNS server at {listener} does not respond: {error}"),
             "systemctl status mesh-agent; its log shows why the port could not be bound",
         );
         return findings.all;
@@ -248,7 +248,7 @@ pub(super) fn check_dns(dns: &DnsFacts, explicit: bool) -> Vec<Finding> {
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             format!("{name} resolves to {} on this host, expected {address}", found.join(", "))
         }
-        Err(error) => format!("{name} does not resolve on this host ({why}), expected {address}"),
+        Err(error) => format!("{name} does not resolve on this host ({error}), expected {address}"),
     };
     let fix = resolver_fix(dns, listener);
     match explicit {
@@ -335,8 +335,10 @@ pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
     }
     if let Some(ahead) = cluster.clock_skew_ms {
         let direction = if ahead < 0 { "behind" } else { "ahead of" };
-        let skew =
-            format!("this host's clock is {} {how} the servers'", coarse(ahead.unsigned_abs()));
+        let skew = format!(
+            "this host's clock is {} {direction} the servers'",
+            coarse(ahead.unsigned_abs())
+        );
         match ahead.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             true => findings.fail(
                 "clock",

@@ -119,7 +119,8 @@ async fn probe_other_agents(config: &AgentConfig) -> Vec<(String, Observed<()>)>
         .filter(|endpoint| endpoint.node != config.node && endpoint.state.usable());
     let agents: BTreeMap<_, _> = remote.map(|endpoint| (endpoint.node, endpoint.address)).collect();
     let tried = agents.into_iter().take(AGENTS_TRIED);
-    join_all(tried.map(async |(node, addr)| (format!("{node} at {at}"), connect(addr).await))).await
+    join_all(tried.map(async |(node, addr)| (format!("{node} at {addr}"), connect(addr).await)))
+        .await
 }
 
 async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
@@ -132,7 +133,9 @@ async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
             let pid = agent_socket::pid(socket).await;
             (AgentProbe::Status(Box::new(status)), pid.and_then(open_files))
         }
-        Err(error) if error.exit() == Exit::Unavailable => (AgentProbe::NoResponse, Err(error.to_string())),
+        Err(error) if error.exit() == Exit::Unavailable => {
+            (AgentProbe::NoResponse, Err(error.to_string()))
+        }
         Err(error) => (AgentProbe::Inaccessible(error.to_string()), Err(error.to_string())),
     }
 }
@@ -141,7 +144,7 @@ async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {
 fn open_files(pid: i32) -> Observed<u64> {
     let path = format!("/proc/{pid}/limits");
     let table =
-        std::fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {why}"))?;
+        std::fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?;
     let line = table.lines().find_map(|line| line.strip_prefix("Max open files"));
     match line.and_then(|line| line.split_whitespace().next()) {
         Some("unlimited") => Ok(u64::MAX),
@@ -154,7 +157,7 @@ fn open_files(pid: i32) -> Observed<u64> {
 fn host_files(dir: &Path) -> Vec<String> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
-        Err(error) => return vec![format!("cannot list {}: {why}", dir.display())],
+        Err(error) => return vec![format!("cannot list {}: {error}", dir.display())],
     };
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|end| end == "toml"));
@@ -290,8 +293,10 @@ pub(super) async fn cluster(context: &Context) -> Observed<ClusterFacts> {
 
 fn summary(health: MeshHealth) -> ClusterFacts {
     let mut versions: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (name, status) in
-        health.servers.iter().filter_map(|server| Some((&server.info.name, server.status.as_ref()?)))
+    for (name, status) in health
+        .servers
+        .iter()
+        .filter_map(|server| Some((&server.info.name, server.status.as_ref()?)))
     {
         versions.entry(status.version.clone()).or_default().push(name.to_string());
     }
@@ -332,7 +337,7 @@ mod tests {
         assert!(agent_config(&path).is_none());
         std::fs::write(&path, "servrs = [\"a:1\"]\n").unwrap();
         let reason = agent_config(&path).unwrap().unwrap_err();
-        assert!(reason.contains("agent.toml:1:1") && reason.contains("servrs"), "{why}");
+        assert!(reason.contains("agent.toml:1:1") && reason.contains("servrs"), "{reason}");
         std::fs::write(&path, "servers = [\"a:1\"]\nnode = \"web-7\"\n").unwrap();
         assert_eq!(agent_config(&path).unwrap().unwrap().node.as_str(), "web-7");
         let path = dir.path().join("meshd.toml");

@@ -17,7 +17,8 @@ pub(super) fn doctor(report: &Report) -> String {
         }
     }
     let count_of = |verdict| report.findings.iter().filter(|one| one.verdict == verdict).count();
-    let (fails, warns, skips) = (count_of(Verdict::Fail), count_of(Verdict::Warn), count_of(Verdict::Skip));
+    let (fails, warns, skips) =
+        (count_of(Verdict::Fail), count_of(Verdict::Warn), count_of(Verdict::Skip));
     let mut summary = match fails {
         0 => format!("\n{} no failures", green("✓")),
         _ => format!("\n{} {}", red("×"), count(fails, "failure")),

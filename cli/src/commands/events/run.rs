@@ -65,7 +65,8 @@ impl EventSources {
     /// Returns a `CliError` if no server responds.
     pub(crate) async fn discover(context: &Context) -> Result<Self, CliError> {
         let credentials = context.credentials()?;
-        let servers = credentials.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
+        let servers =
+            credentials.client(context.addresses())?.servers(ReadOptions::stale()).await?.value;
         let to_source = |info: mesh_core::api::ServerInfo| {
             let client = credentials.client(vec![info.api_address])?.with_timeout(STATUS_TIMEOUT);
             let (cursor, unreachable) = ((UnixMillis(0), 0), false);
@@ -114,7 +115,7 @@ impl EventSource {
             }
             Err(error) => {
                 if !std::mem::replace(&mut self.unreachable, true) {
-                    note(&format!("cannot fetch events from server {}: {why}", self.name));
+                    note(&format!("cannot fetch events from server {}: {error}", self.name));
                 }
                 None
             }

@@ -24,7 +24,7 @@ pub(super) fn rules(action: &str, current: &str, planned: &str) -> String {
             .to_owned(),
         (true, false) => "nothing changes: the rules are already active".to_owned(),
         (false, _) => {
-            format!("{what} the table `inet mesh`, and no other:\n{}", changed.join("\n"))
+            format!("{action} the table `inet mesh`, and no other:\n{}", changed.join("\n"))
         }
     }
 }
@@ -96,9 +96,9 @@ pub(super) fn explained(explanation: &AddressExplanation) -> String {
                 names.join(", ")
             )
         }
-        Err(error) => format!("cannot determine the service at {address}: {why}"),
+        Err(error) => format!("cannot determine the service at {address}: {error}"),
     };
-    out.push_str(&format!("\n\n{there}"));
+    out.push_str(&format!("\n\n{destination}"));
     if let Some(ServicePort { service, mode }) = inbound {
         let mode = mode.as_str();
         out.push_str(&format!(

@@ -26,9 +26,7 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
     let paths = args.places;
     match args.command {
         InterceptCommand::Plan => plan(context, &paths).await,
-        InterceptCommand::Apply { confirm, probe } => {
-            apply(context, &paths, confirm, &probe).await
-        }
+        InterceptCommand::Apply { confirm, probe } => apply(context, &paths, confirm, &probe).await,
         InterceptCommand::Confirm => {
             match RulesStore::open(&paths.state).await?.confirm_pending().await? {
                 true => print_state(
@@ -175,8 +173,12 @@ async fn explain(context: &Context, paths: &Places, args: ExplainArgs) -> Result
             view.map(|view| services_at(&view, address)).map_err(|error| error.to_string())
         }
     };
-    let explanation =
-        AddressExplanation { address, verdicts, services, inbound: table.door(address.port()).cloned() };
+    let explanation = AddressExplanation {
+        address,
+        verdicts,
+        services,
+        inbound: table.door(address.port()).cloned(),
+    };
     context.output.show(&explanation.json(), || render::explained(&explanation))
 }
 

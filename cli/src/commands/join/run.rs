@@ -126,7 +126,8 @@ fn without_keys(text: &str, given: &[&str]) -> Option<String> {
     let stays = |line: &&str| {
         let start = end;
         end += line.len();
-        line.trim_end() != CONFIG_HEADER && removed.iter().all(|at| at.end <= start || end <= at.start)
+        line.trim_end() != CONFIG_HEADER
+            && removed.iter().all(|at| at.end <= start || end <= at.start)
     };
     Some(text.split_inclusive('\n').filter(stays).collect())
 }
@@ -141,7 +142,7 @@ fn write_settings(path: &Path, text: &str) -> Result<(), CliError> {
 fn make_parent(path: &Path) -> Result<(), CliError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     std::fs::create_dir_all(parent).map_err(|error| {
-        CliError::Refused(root_hint(&format!("cannot create {}: {why}", parent.display())))
+        CliError::Refused(root_hint(&format!("cannot create {}: {error}", parent.display())))
     })
 }
 
@@ -255,7 +256,7 @@ mod tests {
         std::fs::write(dir.path().join("identity/node"), "").unwrap();
         let reason = ensure_not_enrolled(dir.path(), &node).unwrap_err().to_string();
         let empty = format!("rm -r {}/*", dir.path().display());
-        assert!(reason.contains(&empty) && reason.contains("mesh node remove web-7"), "{why}");
+        assert!(reason.contains(&empty) && reason.contains("mesh node remove web-7"), "{reason}");
     }
 
     #[test]

@@ -54,7 +54,9 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
     match reverted {
         Ok(true) => line("the unconfirmed rules were rolled back")?,
         Ok(false) => {}
-        Err(error) => note(&format!("cannot roll back unconfirmed rules, if there are any: {why}")),
+        Err(error) => {
+            note(&format!("cannot roll back unconfirmed rules, if there are any: {error}"))
+        }
     }
     if let Some(script) = trial::confirmed(state)? {
         nft::load(&script).await?;
@@ -76,7 +78,7 @@ async fn names_up(etc: &Path) -> Result<(), CliError> {
         Ok(DnsSetup::Off) => line("the agent does not serve DNS: `dns` is off in agent.toml"),
         // Do not fail the unit: the rules are already active, and stay so only while the unit does.
         Err(error) => {
-            note(&format!("DNS settings are unchanged: {why}"));
+            note(&format!("DNS settings are unchanged: {error}"));
             Ok(())
         }
     }

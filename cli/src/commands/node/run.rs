@@ -63,13 +63,13 @@ async fn prune(context: &Context, args: &NodePruneArgs) -> Result<(), CliError> 
     context.output.show(&response, text)
 }
 
-/// Formats one line per node, followed by a count and the action `done`.
+/// Formats one line per node, followed by a count and the action `action`.
 fn format_node_list(nodes: &[NodeName], empty_message: &str, action: &str) -> String {
     if nodes.is_empty() {
         return empty_message.to_owned();
     }
     let lines: String = nodes.iter().map(|node| format!("{node}\n")).collect();
-    format!("{lines}{} {done}", count(nodes.len(), "node"))
+    format!("{lines}{} {action}", count(nodes.len(), "node"))
 }
 
 /// Lists the nodes.

@@ -119,7 +119,7 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
         let EndpointStatus { service, endpoint, in_flight, latency_us, .. } = one;
         let EndpointStatus { weight_now, ejected_ms, ejected_for, .. } = one;
         let reason = ejected_for.as_deref().unwrap_or("it failed");
-        let ejected = |ms: &u64| format!("ejected for {} s: {why}", ms.div_ceil(1000));
+        let ejected = |ms: &u64| format!("ejected for {} s: {reason}", ms.div_ceil(1000));
         vec![
             service.to_string(),
             endpoint.instance.to_string(),
@@ -140,7 +140,7 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
 /// Formats an endpoint's weight, with its effective weight if that is lower.
 fn weight(configured: u32, effective: Option<u32>) -> String {
     match effective.filter(|effective| *effective < configured) {
-        Some(effective) => format!("{now} of {whole}"),
+        Some(effective) => format!("{effective} of {configured}"),
         None => configured.to_string(),
     }
 }

@@ -42,12 +42,14 @@ pub(crate) async fn run(context: &Context, command: ProxyCommand) -> Result<(), 
 
 async fn fetch_view(context: &Context, host: &ProxyHost) -> Result<ProxyView, CliError> {
     match &host.node {
-        Some(node) => context.client()?.node_proxy(node).await.map_err(|cause| match cause.into() {
-            CliError::Refused(text) => CliError::Refused(format!(
-                "{text}\n  hint: the positional argument is a host; select a service with --to"
-            )),
-            other => other,
-        }),
+        Some(node) => {
+            context.client()?.node_proxy(node).await.map_err(|cause| match cause.into() {
+                CliError::Refused(text) => CliError::Refused(format!(
+                    "{text}\n  hint: the positional argument is a host; select a service with --to"
+                )),
+                other => other,
+            })
+        }
         None => {
             query_agent(&host.socket.socket, &AgentRequest::Proxy).await.map_err(
                 |error| match error {
@@ -73,7 +75,9 @@ async fn fetch_view_for_service(
     let mut routed = view.routes.iter().map(|routes| &routes.service);
     let mut with_endpoints = view.endpoints.iter().map(|endpoint| &endpoint.service);
     match &args.to {
-        Some(service) if routed.all(|one| one != service) && with_endpoints.all(|one| one != service) => {
+        Some(service)
+            if routed.all(|one| one != service) && with_endpoints.all(|one| one != service) =>
+        {
             let text = format!(
                 "{} does not know service {service}: none of its services has called it or declares it under upstreams",
                 view.node

@@ -26,8 +26,8 @@ impl ServerSetup {
         let text = read_config_or_empty(path)?;
         let configured = !sets_nothing(&text);
         let usage_error = |error: &dyn std::fmt::Display| CliError::Usage(error.to_string());
-        let mut settings =
-            Config::settings(&path.display().to_string(), &text).map_err(|error| usage_error(&error))?;
+        let mut settings = Config::settings(&path.display().to_string(), &text)
+            .map_err(|error| usage_error(&error))?;
         let mut lines =
             vec!["# Written by `mesh`; see `meshd --help` for every setting.".to_owned()];
         for (key, value) in flag_settings(server) {

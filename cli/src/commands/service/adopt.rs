@@ -88,7 +88,8 @@ async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, Cl
         &without_file(&cat, &drop_in_path),
         &drop_in_path_for(unit, args, FORMER_DROP_IN),
     );
-    let default_timeout = systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
+    let default_timeout =
+        systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
     let is_known = cgroup.parse::<UnitPath>().ok() == unit.parse::<UnitPath>().ok();
     let adopted = AdoptedUnit {
         unit: unit.to_owned(),
@@ -141,7 +142,9 @@ fn pending_changes(changes: Vec<FileChange>, unit: &str) -> Result<Vec<FileChang
     for change in changes {
         match std::fs::read_to_string(&change.path) {
             Ok(text) if text == change.text => {}
-            Ok(text) if matches!(file_origin(&text, unit), FileOrigin::Generated) => pending.push(change),
+            Ok(text) if matches!(file_origin(&text, unit), FileOrigin::Generated) => {
+                pending.push(change)
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => pending.push(change),
             Ok(_) | Err(_) => return Err(conflict_error(&change.path, unit)),
         }
@@ -171,7 +174,7 @@ async fn systemctl(args: &[&str]) -> Result<String, CliError> {
     match subprocess::query("systemctl", args).await {
         Ok(output) if output.success => Ok(output.stdout),
         Ok(output) => Err(CliError::Refused(format!("systemctl: {}", output.stderr.trim()))),
-        Err(error) => Err(CliError::Unavailable(format!("cannot run systemctl: {why}"))),
+        Err(error) => Err(CliError::Unavailable(format!("cannot run systemctl: {error}"))),
     }
 }
 
@@ -232,7 +235,7 @@ fn names(unit: &str, args: &ServiceAdoptArgs) -> Result<(InstanceId, ServiceName
     let name = name_of(unit);
     let usage_error = |error: String| {
         CliError::Usage(format!(
-            "cannot derive a service name from {unit}: {why}\n  hint: choose one with --service"
+            "cannot derive a service name from {unit}: {error}\n  hint: choose one with --service"
         ))
     };
     let service = match &args.service {
@@ -419,8 +422,9 @@ mod tests {
             path: drop_in.path.clone(),
             text: templates::drop_in(&newer, std::slice::from_ref(&id)),
         };
-        let pending = pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service")
-            .unwrap();
+        let pending =
+            pending_changes(vec![clone_change(&host), clone_change(&newer)], "web.service")
+                .unwrap();
         assert_eq!(pending, [newer], "a generated file is updated");
         std::fs::write(&drop_in.path, "[Unit]\n").unwrap();
         let others =
@@ -466,6 +470,6 @@ mod tests {
         let text = format!("{}\n# no seal\n[instance.web]\n", header("web.service"));
         write(&FileChange { path: args.services_dir.join("web.toml"), text }).unwrap();
         let reason = generated_files("web.service", &args).unwrap_err().to_string();
-        assert!(reason.contains("was changed since"), "{why}");
+        assert!(reason.contains("was changed since"), "{reason}");
     }
 }

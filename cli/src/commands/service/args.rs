@@ -279,7 +279,7 @@ fn upstream(text: &str) -> Result<(ServiceName, Option<SocketAddr>), String> {
         None => (text, None),
         Some((service, listen)) => (service, Some(listen)),
     };
-    let service = service.parse().map_err(|error| format!("{why}"))?;
+    let service = service.parse().map_err(|error| format!("{error}"))?;
     let listen = listen.map(str::parse).transpose();
     let listen = listen.map_err(|_| format!("{text:?} has no IP:PORT after '='"))?;
     Ok((service, listen))

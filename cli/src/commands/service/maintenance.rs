@@ -35,7 +35,8 @@ pub(super) async fn report_health(
         HealthStatus::Warn => (true, format!("warning: {}", args.note)),
         HealthStatus::Fail => (false, args.note),
     };
-    let request = AgentRequest::ServiceWord { name: args.name.to_string(), good: passing, note: text };
+    let request =
+        AgentRequest::ServiceWord { name: args.name.to_string(), good: passing, note: text };
     let updated: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let state = if passing { "passes" } else { "fails" };
     let value = json!({ "instances": updated, "passing": passing });
@@ -56,9 +57,12 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
         let names = changed.join(", ");
         match enabled {
             true => {
-                format!("{all}: no new requests until `mesh service maintenance {} off`", args.name)
+                format!(
+                    "{names}: no new requests until `mesh service maintenance {} off`",
+                    args.name
+                )
             }
-            false => format!("{all}: no longer under maintenance"),
+            false => format!("{names}: no longer under maintenance"),
         }
     })
 }
@@ -86,8 +90,8 @@ pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliE
     }
     let value = json!({ "instances": changed, "drained": true, "safe": args.wait });
     context.output.show(&value, || match args.wait {
-        true => format!("{all}: drained, safe to stop"),
-        false => format!("{all}: no new requests until `mesh service undrain {}`", args.name),
+        true => format!("{names}: drained, safe to stop"),
+        false => format!("{names}: no new requests until `mesh service undrain {}`", args.name),
     })
 }
 
@@ -108,13 +112,17 @@ async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(),
         let Some(blocker) = drain_blocker(&status) else { return Ok(()) };
         // Agents switch servers occasionally, so tolerate a short disconnect. Without a server the
         // callers cannot be notified and will only notice failures, so waiting longer is pointless.
-        disconnected_since = if status.connected { None } else { disconnected_since.or_else(|| Some(Instant::now())) };
+        disconnected_since = if status.connected {
+            None
+        } else {
+            disconnected_since.or_else(|| Some(Instant::now()))
+        };
         if disconnected_since.is_some_and(|since| since.elapsed() >= DRAIN_DISCONNECTED_MAX) {
-            return Err(CliError::Refused(format!("{name} is marked as draining, but {left}")));
+            return Err(CliError::Refused(format!("{name} is marked as draining, but {blocker}")));
         }
         if Instant::now() >= deadline {
             return Err(CliError::Refused(format!(
-                "{name} is marked as draining, but the wait timed out: {left}"
+                "{name} is marked as draining, but the wait timed out: {blocker}"
             )));
         }
         if last_blocker != blocker {

@@ -36,7 +36,9 @@ pub(crate) fn out_of_service(summary: &ServiceSummary) -> Vec<String> {
             false => format!("mesh service undrain {instance}"),
         };
         let (service, cause) = (&summary.service, sanitize(reason));
-        format!("{node}: {instance} of {service} receives no new requests ({why}): `{undo}` there")
+        format!(
+            "{node}: {instance} of {service} receives no new requests ({cause}): `{undo}` there"
+        )
     };
     summary.out.iter().map(line).collect()
 }

@@ -48,7 +48,7 @@ fn call(call: &SlowCall) -> String {
     };
     let time: String = call.at.to_string().chars().skip(11).take(8).collect();
     let first = format!("{:>8}  {stage:<13}  {what}", format_micros(*took_us));
-    let second = format!("{:>8}  {trace}  {place}", time);
+    let second = format!("{:>8}  {trace}  {endpoint}", time);
     format!("{}\n{}", truncate_line(&first), truncate_line(&second))
 }
 

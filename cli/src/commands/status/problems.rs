@@ -102,7 +102,7 @@ fn unreachable_server(server: &QueriedServer) -> Option<Problem> {
     let reason = sanitize(server.error.as_ref()?);
     let (name, at) = (&server.info.name, sanitize(&server.info.api_address));
     Some(Problem::new(
-        format!("{name}: no response from {at}: {why}"),
+        format!("{name}: no response from {at}: {reason}"),
         "`systemctl start meshd` there; `journalctl -u meshd` shows why it exited",
     ))
 }
@@ -193,7 +193,7 @@ fn suspects(nodes: &[Node]) -> Option<Problem> {
     (suspect > 0).then(|| {
         let suspect = count(suspect, "node");
         Problem::new(
-            format!("{silent} lost contact along with many others and may still be running"),
+            format!("{suspect} lost contact along with many others and may still be running"),
             "if they are gone, run `mesh node accept-loss`; otherwise that happens automatically after ten minutes",
         )
         .with_advice(

@@ -90,7 +90,8 @@ pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHeal
 
 fn drained(node: &Node) -> Option<String> {
     let reason = node.drained.as_ref()?;
-    let because = if reason.is_empty() { String::new() } else { format!(" ({})", sanitize(reason)) };
+    let because =
+        if reason.is_empty() { String::new() } else { format!(" ({})", sanitize(reason)) };
     Some(format!("{} receives no new requests{because}: `mesh node undrain {0}`", node.name))
 }
 

@@ -112,7 +112,8 @@ async fn query_each_server(
     credentials: &Credentials, servers: Vec<ServerInfo>,
 ) -> Result<Vec<QueriedServer>, CliError> {
     let queries = servers.into_iter().map(async |info| {
-        let client = credentials.client(vec![info.api_address.clone()])?.with_timeout(STATUS_TIMEOUT);
+        let client =
+            credentials.client(vec![info.api_address.clone()])?.with_timeout(STATUS_TIMEOUT);
         let status = client.status().await;
         let status = status.map(|response| response.value).map_err(|error| error.to_string());
         Ok::<_, CliError>(QueriedServer::new(info, status))

@@ -15,8 +15,9 @@ pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Proble
     let mismatched = servers.iter().filter(|server| {
         server.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
     });
-    let mismatched = mismatched
-        .map(|server| diverged(&server.info.name, "differs from the leader's at the same log entry"));
+    let mismatched = mismatched.map(|server| {
+        diverged(&server.info.name, "differs from the leader's at the same log entry")
+    });
     let backups = servers.iter().filter_map(|server| {
         let backups = server.status.as_ref()?.backups.as_ref()?;
         backup_problem(&server.info.name, backups, now)
@@ -38,7 +39,8 @@ pub(super) fn diverged(name: &ServerName, how: &str) -> Problem {
 fn clock(server: &QueriedServer) -> Option<Problem> {
     let skew_ms = server.info.health.as_ref()?.clock_off_ms?;
     (skew_ms.unsigned_abs() > CLOCK_OFF_MS_MAX).then(|| {
-        let (by, how) = (coarse(skew_ms.unsigned_abs()), if skew_ms > 0 { "ahead" } else { "behind" });
+        let (by, how) =
+            (coarse(skew_ms.unsigned_abs()), if skew_ms > 0 { "ahead" } else { "behind" });
         let text = format!(
             "{}: its clock is {by} {how}, and it issues no certificates until that is fixed",
             server.info.name
@@ -73,13 +75,15 @@ pub(super) fn notes(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<Str
             server.info.name
         ));
     }
-    let min_level = servers.iter().map(|server| server.info.feature_level).min().unwrap_or_default();
-    let max_level = servers.iter().map(|server| server.info.feature_level).max().unwrap_or_default();
+    let min_level =
+        servers.iter().map(|server| server.info.feature_level).min().unwrap_or_default();
+    let max_level =
+        servers.iter().map(|server| server.info.feature_level).max().unwrap_or_default();
     if max_level > min_level {
         let behind = servers.iter().filter(|server| server.info.feature_level < max_level);
         let behind: Vec<&str> = behind.map(|server| server.info.name.as_str()).collect();
         notes.push(format!(
-            "feature level {} is active, but some servers support {most}: upgrade {}, or raise `feature_level` in meshd.toml there",
+            "feature level {} is active, but some servers support {max_level}: upgrade {}, or raise `feature_level` in meshd.toml there",
             status.feature_level,
             behind.join(", ")
         ));

@@ -12,7 +12,7 @@ pub(super) fn tap_line(line: &TapLine) -> Option<String> {
         TapEvent::Call(call) => return Some(sanitize(&request_line(node.as_str(), call))),
         TapEvent::Begun => return None,
         TapEvent::LeftOut(count) => format!("{node}: {count} more requests are not shown"),
-        TapEvent::Missing(reason) => format!("{node}: its requests cannot be tapped: {why}"),
+        TapEvent::Missing(reason) => format!("{node}: its requests cannot be tapped: {reason}"),
     };
     Some(sanitize(&text))
 }
@@ -33,7 +33,8 @@ fn request_line(node: &str, call: &TappedCall) -> String {
         format!("{at}  {node:<12}  {side:<8}  {pair:<24}  {code:<7}  {took:>9}  {request}");
     let by = upstream.as_ref().map(|upstream| format!("at {upstream}"));
     let rule = rule.as_ref().map(|rule| format!("by {rule}"));
-    let refused = flags.as_ref().zip(reason.as_ref()).map(|(flags, reason)| format!("{flags}: {why}"));
+    let refused =
+        flags.as_ref().zip(reason.as_ref()).map(|(flags, reason)| format!("{flags}: {reason}"));
     let grpc = call.grpc.as_ref().map(|grpc| format!("grpc {grpc}"));
     for more in [grpc, by, rule, refused].into_iter().flatten() {
         line.push_str("  ");

@@ -26,7 +26,7 @@ pub(crate) async fn run(context: &Context, args: TapArgs) -> Result<(), CliError
             TapEvent::Call(_) => shown += 1,
             TapEvent::Begun => started = true,
             TapEvent::LeftOut(_) => {}
-            TapEvent::Missing(reason) => drop(missing.insert(format!("{}: {why}", line.node))),
+            TapEvent::Missing(reason) => drop(missing.insert(format!("{}: {reason}", line.node))),
         }
         context.output.line(&line, || render::tap_line(&line))?;
     }

@@ -12,7 +12,13 @@ use crate::util::time::relative;
 pub(super) fn tokens(tokens: &[TokenInfo], now: UnixMillis) -> String {
     let rows = tokens.iter().map(|token| {
         let used = token.used_at.map_or_else(|| "-".to_owned(), |at| relative(at, now));
-        vec![token.id.to_string(), purpose(&token.purpose), expires(token, now), used, token.note.clone()]
+        vec![
+            token.id.to_string(),
+            purpose(&token.purpose),
+            expires(token, now),
+            used,
+            token.note.clone(),
+        ]
     });
     table(&["ID", "FOR", "EXPIRES", "USED", "NOTE"], rows)
 }

@@ -72,7 +72,7 @@ pub(crate) fn checked_ttl_seconds(flag: &str, ttl: Duration) -> Result<u64, CliE
     let seconds = ttl.as_secs();
     match seconds {
         1..=TOKEN_SECONDS_MAX => Ok(seconds),
-        _ => Err(CliError::Usage(format!("--{flag} is {found} s, expected 1s to 365d"))),
+        _ => Err(CliError::Usage(format!("--{flag} is {seconds} s, expected 1s to 365d"))),
     }
 }
 
@@ -89,7 +89,8 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
     let client = credentials.client(context.addresses())?;
     let tokens = client.tokens(context.read()).await?.value;
     let current = tokens.into_iter().find(|token| token.id == old);
-    let current = current.ok_or_else(|| CliError::Refused(format!("token {old} does not exist")))?;
+    let current =
+        current.ok_or_else(|| CliError::Refused(format!("token {old} does not exist")))?;
     let login = login::login_file_for_token(context, &client, &old).await?;
     let request = CreateTokenRequest { purpose: current.purpose, ttl_seconds, note: current.note };
     let next = client.create_token(&request).await?;
@@ -149,7 +150,9 @@ fn purpose(args: &TokenCreateArgs) -> Result<TokenPurpose, CliError> {
     };
     let role = match args.role {
         None => None,
-        Some(RoleName::Operator) => Some(Role::Operator { services: require_services("an operator")? }),
+        Some(RoleName::Operator) => {
+            Some(Role::Operator { services: require_services("an operator")? })
+        }
         Some(RoleName::Admin) => reject_services("admins").map(|()| Some(Role::Admin))?,
         Some(RoleName::Viewer) => reject_services("viewers").map(|()| Some(Role::Viewer))?,
         Some(RoleName::Metrics) => reject_services("metrics").map(|()| Some(Role::Metrics))?,

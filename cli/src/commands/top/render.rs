@@ -123,7 +123,7 @@ fn title(model: &Model, rows: &[Row], window_ms: u64) -> String {
     let (view, sort, span) = (model.view.as_str(), model.sort.as_str(), coarse(window_ms));
     let (rate, failed) = (rate(total.calls, window_ms), percent(total.failed, total.calls));
     format!(
-        "mesh top: {view}{within}, the last {span}  {rate}  failed {failed}  by {sort}{filter}{held}"
+        "mesh top: {view}{within}, the last {span}  {rate}  failed {failed}  by {sort}{filter}{paused}"
     )
 }
 

@@ -32,14 +32,14 @@ pub struct WhyArgs {
 
 fn caller(text: &str) -> Result<WhyCaller, String> {
     if let Some(node) = text.strip_prefix("node:") {
-        return node.parse().map(WhyCaller::Node).map_err(|error| format!("{why}"));
+        return node.parse().map(WhyCaller::Node).map_err(|error| format!("{error}"));
     }
     if text.starts_with("spiffe://") {
-        return text.parse().map(WhyCaller::Spiffe).map_err(|error| format!("{why}"));
+        return text.parse().map(WhyCaller::Spiffe).map_err(|error| format!("{error}"));
     }
     text.parse()
         .map(WhyCaller::Service)
-        .map_err(|error| format!("{why}; a caller is a service, node:NAME or spiffe://..."))
+        .map_err(|error| format!("{error}; a caller is a service, node:NAME or spiffe://..."))
 }
 
 /// Parses `name: value`, as curl does, or `name=value`.

@@ -68,7 +68,8 @@ fn denying_backend(response: &WhyResponse) -> Option<&WhyBackend> {
 /// Returns the reason for the verdict as one phrase.
 fn reason(response: &WhyResponse) -> String {
     let chosen = || response.backends.iter().filter(|b| b.weight > 0);
-    let deciding = denying_backend(response).or_else(|| chosen().next().filter(|_| response.allowed));
+    let deciding =
+        denying_backend(response).or_else(|| chosen().next().filter(|_| response.allowed));
     if let Some(backend) = deciding {
         return format!("by {}", decided_by(&backend.decision));
     }
@@ -148,7 +149,7 @@ fn backend_text(backend: &WhyBackend, response: &WhyResponse) -> String {
     for other in &backend.losers {
         let (rule, at) = (&other.rule, origin(&other.rule.origin));
         let reason = sanitize(&other.why);
-        push(&mut out, &format!("  other   {} at {at}@v{}: {why}", rule.id, rule.version));
+        push(&mut out, &format!("  other   {} at {at}@v{}: {reason}", rule.id, rule.version));
     }
     push(&mut out, &format!("  balance {}", sanitize(&backend.balance)));
     for text in resilience_lines(&backend.guards) {
@@ -191,7 +192,7 @@ fn limit_line(limit: &WhyLimit) -> String {
     let key: Vec<String> = limit.key.iter().map(ToString::to_string).collect();
     let keyed_by = if key.is_empty() { String::new() } else { format!(" by {}", key.join(", ")) };
     let at = origin(&limit.origin);
-    format!("  limit   {id} at {at}@v{version}: {rate}, burst {burst}{apart}, {over}")
+    format!("  limit   {id} at {at}@v{version}: {rate}, burst {burst}{keyed_by}, {scope}")
 }
 
 fn endpoints(backend: &WhyBackend) -> String {

@@ -33,7 +33,7 @@ impl OutOfServiceReason {
     pub fn reason(&self) -> Option<String> {
         let describe = |what: &str, reason: &Option<String>| match reason.as_deref()? {
             "" => Some(what.to_owned()),
-            reason => Some(format!("{what}: {why}")),
+            reason => Some(format!("{what}: {reason}")),
         };
         describe(MAINTENANCE, &self.maintenance).or_else(|| describe(DRAINED, &self.drained))
     }

@@ -95,7 +95,8 @@ impl<'t> FilterParser<'t> {
         if !name.starts_with(|first: char| first.is_alphanumeric()) {
             return Err(self.error_here(format!("{name:?}, expected an attribute such as status")));
         }
-        let attribute = Attribute::named(name).map_err(|error| self.error_here(error.to_string()))?;
+        let attribute =
+            Attribute::named(name).map_err(|error| self.error_here(error.to_string()))?;
         if attribute.kind() == Kind::Moment {
             return Err(self.error_here(format!(
                 "{name} cannot be used in a filter, expected an attribute such as took"
@@ -162,8 +163,9 @@ impl<'t> FilterParser<'t> {
         let (number, expected) = match attribute.kind() {
             Kind::Span => {
                 let unit_micros = UNITS.iter().find(|(known, _)| *known == unit);
-                let micros =
-                    number.zip(unit_micros).and_then(|(count, (_, unit_micros))| count.checked_mul(*unit_micros));
+                let micros = number
+                    .zip(unit_micros)
+                    .and_then(|(count, (_, unit_micros))| count.checked_mul(*unit_micros));
                 (micros, "a duration such as 250ms or 2s")
             }
             Kind::Number | Kind::Text | Kind::Moment => {

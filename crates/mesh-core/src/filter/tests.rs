@@ -63,7 +63,7 @@ fn filters_match_expected_calls() {
         ("(((flags)))", [true, false]),
     ];
     for (text, want) in cases {
-        let filter: Filter = text.parse().unwrap_or_else(|error| panic!("{text}: {why}"));
+        let filter: Filter = text.parse().unwrap_or_else(|error| panic!("{text}: {error}"));
         let found = [filter.matches(&REFUSED), filter.matches(&CONNECTION)];
         assert_eq!(found, want, "{text}");
     }
@@ -123,7 +123,11 @@ fn any_expr() -> impl Strategy<Value = Expr> {
     let pattern = pattern.prop_map(|(text, is_prefix)| Pattern { text, is_prefix });
     let leaf = prop_oneof![
         texts().prop_map(Expr::Has),
-        (texts(), any::<bool>(), pattern).prop_map(|(of, is, text)| Expr::Text { attribute: of, equals: is, text }),
+        (texts(), any::<bool>(), pattern).prop_map(|(of, is, text)| Expr::Text {
+            attribute: of,
+            equals: is,
+            text
+        }),
         (numbers, proptest::sample::select(Comparison::ALL.to_vec()), any::<u64>())
             .prop_map(|(of, order, number)| Expr::Number { attribute: of, op: order, number }),
     ];

@@ -30,8 +30,10 @@ const TTL_MS_MIN: u64 = 1_000;
 const TTL_MS_MAX: u64 = 24 * 3_600_000;
 
 /// Parses the checks of an instance.
-pub(super) fn checks(reader: &mut TomlReader<'_>, table_name: &str, value: &Value<'_>) -> Vec<CheckFile> {
-    let expected = format!("checks, each written [[{what}.check]]");
+pub(super) fn checks(
+    reader: &mut TomlReader<'_>, table_name: &str, value: &Value<'_>,
+) -> Vec<CheckFile> {
+    let expected = format!("checks, each written [[{table_name}.check]]");
     let Some(items) = reader.array("check", value, &expected, CHECKS_PER_INSTANCE_MAX) else {
         return Vec::new();
     };
@@ -64,7 +66,9 @@ fn check(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckFile
 }
 
 /// Parses a check that is not probed, and rejects the keys that configure probing.
-fn unprobed_check(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, kind: CheckKind) -> CheckFile {
+fn unprobed_check(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, kind: CheckKind,
+) -> CheckFile {
     for key in ["interval", "timeout", "rise", "fall"] {
         if let Some(value) = table.get(key) {
             let message =
@@ -136,7 +140,8 @@ fn grpc(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<CheckKind> {
     }
     let name = reader.string("grpc", value, expected)?;
     let is_name_byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_');
-    let is_valid = (1..=GRPC_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_name_byte);
+    let is_valid =
+        (1..=GRPC_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_name_byte);
     if is_valid {
         Some(CheckKind::Grpc(name.to_owned()))
     } else {

@@ -57,7 +57,7 @@ pub(super) fn instances(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<I
     let mut listens = ListenAddresses::default();
     for (name, span, value) in ordered {
         let table_name = format!("instance.{name}");
-        let table = reader.table(&table_name, value, &format!("a table, written [{what}]"));
+        let table = reader.table(&table_name, value, &format!("a table, written [{table_name}]"));
         let id: Option<InstanceId> = reader.accept(span, name.parse());
         let Some(table) = table else { continue };
         instances.extend(instance(reader, &table_name, &table, id, &mut listens));
@@ -101,7 +101,8 @@ fn instance(
         checks,
         origin: reader.origin(&table.span),
         plaintext,
-        metrics: metrics.map(|(metrics_port, path)| MetricsFile { port: metrics_port.unwrap_or(port), path }),
+        metrics: metrics
+            .map(|(metrics_port, path)| MetricsFile { port: metrics_port.unwrap_or(port), path }),
     })
 }
 
@@ -124,10 +125,12 @@ fn validate_checks(
     for check in checks {
         let message = match &check.kind {
             CheckKind::Unit if table.get("unit").is_none() => {
-                format!("{what} has no unit to check, expected such as unit = \"web.service\"")
+                format!(
+                    "{table_name} has no unit to check, expected such as unit = \"web.service\""
+                )
             }
             CheckKind::Alias(other) if Some(other) == id => {
-                format!("{what} is an alias of itself, expected another instance")
+                format!("{table_name} is an alias of itself, expected another instance")
             }
             CheckKind::Http(_)
             | CheckKind::Tcp
@@ -146,7 +149,7 @@ fn required<'a, 't>(
 ) -> Option<&'a Value<'t>> {
     let value = table.get(key);
     if value.is_none() {
-        let message = format!("{what} has no {key}, expected such as {key} = {example}");
+        let message = format!("{table_name} has no {key}, expected such as {key} = {example}");
         reader.missing(table.span.clone(), message);
     }
     value

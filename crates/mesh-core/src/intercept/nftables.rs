@@ -86,14 +86,16 @@ impl Table {
         vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
             format!("{NOT_SYN} accept"),
-            format!("{changed} limit rate 10/minute log prefix \"{SNAT_LOG_PREFIX}\""),
-            format!("{changed} reject with tcp reset"),
+            format!("{snat_match} limit rate 10/minute log prefix \"{SNAT_LOG_PREFIX}\""),
+            format!("{snat_match} reject with tcp reset"),
         ]
     }
 
     fn inbound_chain(&self) -> Vec<String> {
         let ports_with_mode = |mode: Option<Plaintext>| {
-            let service_ports = self.doors().filter(|(_, service_port)| mode.is_none_or(|mode| mode == service_port.mode));
+            let service_ports = self
+                .doors()
+                .filter(|(_, service_port)| mode.is_none_or(|mode| mode == service_port.mode));
             set(service_ports.map(|(port, _)| port))
         };
         let mut lines = vec![
@@ -103,18 +105,20 @@ impl Table {
         lines.extend(LOCAL_ACCEPT_RULES.map(ToOwned::to_owned));
         if let Some(ports) = ports_with_mode(None) {
             let count = |ports_with_mode: &str, set: &str| {
-                format!("tcp dport {ports} update @{set} {{ {of} saddr . tcp dport counter }}")
+                format!(
+                    "tcp dport {ports} update @{set} {{ {ports_with_mode} saddr . tcp dport counter }}"
+                )
             };
             lines.extend([count("ip", "callers4"), count("ip6", "callers6")]);
         }
-        lines.extend(
-            by_family(&self.except_from)
-                .map(|(ports_with_mode, nets)| format!("{of} saddr {nets} accept comment \"except_from\"")),
-        );
-        let audited = self.doors().filter(|(_, service_port)| service_port.mode == Plaintext::Audit);
+        lines.extend(by_family(&self.except_from).map(|(ports_with_mode, nets)| {
+            format!("{ports_with_mode} saddr {nets} accept comment \"except_from\"")
+        }));
+        let audited =
+            self.doors().filter(|(_, service_port)| service_port.mode == Plaintext::Audit);
         lines.extend(audited.map(|(port, ServicePort { service, .. })| {
             let log_prefix = format!("mesh: {service} called in plain: ");
-            format!("tcp dport {port} limit rate 10/minute log prefix \"{said}\"")
+            format!("tcp dport {port} limit rate 10/minute log prefix \"{log_prefix}\"")
         }));
         if let Some(ports) = ports_with_mode(Some(Plaintext::Strict)) {
             lines.push(format!("tcp dport {ports} reject with tcp reset"));
@@ -166,14 +170,15 @@ fn render_rule(rule: &Rule, agent_ports: Ports) -> Vec<String> {
         None if rule.redirect => "meta l4proto tcp ".to_owned(),
         None => String::new(),
     };
-    let verdict = if rule.redirect { format!("redirect to :{to_agent}") } else { "return".to_owned() };
+    let verdict =
+        if rule.redirect { format!("redirect to :{agent_ports}") } else { "return".to_owned() };
     let line = |to: String| {
-        format!("{who}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.reason))
+        format!("{caller_match}{to}{ports}{verdict} comment \"{}\"", truncate_comment(&rule.reason))
     };
     if rule.to.is_empty() {
         return vec![line(String::new())];
     }
-    by_family(&rule.to).map(|(family, nets)| line(format!("{of} daddr {nets} "))).collect()
+    by_family(&rule.to).map(|(family, nets)| line(format!("{family} daddr {nets} "))).collect()
 }
 
 /// Truncates `text` to fit an nftables comment, which is limited to 127 bytes.

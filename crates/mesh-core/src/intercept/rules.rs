@@ -52,7 +52,8 @@ impl Rule {
             CallerMatch::Users(users) => users.contains(&caller.uid),
             CallerMatch::Unit(unit) => unit.holds(caller.cgroup),
         };
-        caller_matches && (self.to.is_empty() || self.to.iter().any(|net| net.contains(to.ip())))
+        caller_matches
+            && (self.to.is_empty() || self.to.iter().any(|net| net.contains(to.ip())))
             && (self.ports.is_empty() || self.ports.iter().any(|one| one.contains(to.port())))
     }
 }
@@ -78,7 +79,8 @@ impl Table {
             redirect: false,
             reason: reason.to_owned(),
         };
-        let mesh_ports = self.own.iter().filter_map(|port| Ports::one(*port)).chain([self.agent_ports]);
+        let mesh_ports =
+            self.own.iter().filter_map(|port| Ports::one(*port)).chain([self.agent_ports]);
         let ssh = Ports::one(super::SSH_PORT).into_iter().collect();
         let mut rules = vec![exempt_rule(Vec::new(), ssh, "ssh")];
         if self.names {
@@ -111,8 +113,9 @@ impl Table {
         if !self.users.is_empty() {
             rules.push(redirect_rule(CallerMatch::Users(self.users.clone()), "users".to_owned()));
         }
-        let unit_rule =
-            |unit: &UnitPath| redirect_rule(CallerMatch::Unit(unit.clone()), format!("unit {unit}"));
+        let unit_rule = |unit: &UnitPath| {
+            redirect_rule(CallerMatch::Unit(unit.clone()), format!("unit {unit}"))
+        };
         rules.extend(self.units.iter().map(unit_rule));
         rules
     }

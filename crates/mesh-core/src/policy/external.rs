@@ -46,7 +46,7 @@ impl FromStr for ExternalHost {
 
     fn from_str(text: &str) -> Result<Self, InvalidExternalHost> {
         let invalid = |error: String| InvalidExternalHost { found: text.to_owned(), why: error };
-        let (name, port) = host_and_port(text).map_err(|error| invalid(format!(" ({why})")))?;
+        let (name, port) = host_and_port(text).map_err(|error| invalid(format!(" ({error})")))?;
         if name.contains('_') {
             // Requests may name such a host, but older servers would fail to decode it from the log
             // and halt.

@@ -136,7 +136,7 @@ impl FromStr for Percent {
                 return None;
             }
             let whole = whole.parse::<u32>().ok()?.checked_mul(MILLION / 100)?;
-            let fraction = format!("{part:0<4}").parse::<u32>().ok()?;
+            let fraction = format!("{fraction:0<4}").parse::<u32>().ok()?;
             whole.checked_add(fraction).filter(|all| *all <= MILLION)
         };
         parse().map(Self).ok_or_else(|| InvalidShare::Percent(text.to_owned()))
@@ -148,7 +148,7 @@ impl fmt::Display for Percent {
         let (whole, fraction) = (self.0 / (MILLION / 100), self.0 % (MILLION / 100));
         match fraction {
             0 => write!(f, "{whole}"),
-            _ => write!(f, "{whole}.{}", format!("{part:04}").trim_end_matches('0')),
+            _ => write!(f, "{whole}.{}", format!("{fraction:04}").trim_end_matches('0')),
         }
     }
 }

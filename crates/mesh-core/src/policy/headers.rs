@@ -220,7 +220,8 @@ mod tests {
 
     #[test]
     fn deserialization_validates_fields() {
-        let read = |text: &str| serde_json::from_str::<Field>(text).map_err(|error| error.to_string());
+        let read =
+            |text: &str| serde_json::from_str::<Field>(text).map_err(|error| error.to_string());
         assert_eq!(read("[\"x-a\",\"1\"]").map(|field| field.to_string()), Ok("x-a: 1".to_owned()));
         assert!(read("[\"host\",\"1\"]").is_err_and(|error| error.contains("may not be changed")));
     }

@@ -13,7 +13,9 @@ pub fn lint<'a>(
 ) -> impl Iterator<Item = String> {
     let behind_proxies: BTreeSet<_> = context
         .filter_map(|object| match object {
-            PolicyObject::Options(service_options) if !service_options.options.trusted_proxies.is_empty() => {
+            PolicyObject::Options(service_options)
+                if !service_options.options.trusted_proxies.is_empty() =>
+            {
                 Some(&service_options.service)
             }
             _ => None,
@@ -21,7 +23,8 @@ pub fn lint<'a>(
         .collect();
     objects.flat_map(move |object| {
         let is_behind_proxy = behind_proxies.contains(object.service());
-        let is_forwarded = move |name: &str| is_behind_proxy && is_forwarding_header(name.as_bytes());
+        let is_forwarded =
+            move |name: &str| is_behind_proxy && is_forwarding_header(name.as_bytes());
         stripped_header_warnings_except(object, is_forwarded)
             .chain(unused(object))
             .chain(get_without_head(object))
@@ -32,7 +35,8 @@ pub fn lint<'a>(
 /// Most frameworks run the GET handler for HEAD, and send its status and headers.
 fn get_without_head(object: &PolicyObject) -> Option<String> {
     let PolicyObject::Rule(rule) = object else { return None };
-    let lists = |matcher: &HttpMatch, method| matcher.methods.iter().any(|named| named.as_str() == method);
+    let lists =
+        |matcher: &HttpMatch, method| matcher.methods.iter().any(|named| named.as_str() == method);
     let lets_head_pass = |get: &HttpMatch| {
         let same = |head: &HttpMatch| head.path == get.path && head.headers == get.headers;
         lists(get, "GET") && !rule.http.iter().any(|head| lists(head, "HEAD") && same(head))

@@ -161,7 +161,7 @@ fn canonical(path: &str) -> Result<String, InvalidMatch> {
         }),
         Err(error) => Err(InvalidMatch::Path {
             found: path.to_owned(),
-            expected: format!("a canonical path ({why})"),
+            expected: format!("a canonical path ({error})"),
         }),
     }
 }

@@ -28,7 +28,8 @@ impl Pattern {
     /// # Errors
     /// Returns `InvalidMatch::Pattern` with the reason.
     pub fn new(text: &str) -> Result<Self, InvalidMatch> {
-        compile(text).map_err(|error| InvalidMatch::Pattern { found: text.to_owned(), why: error })?;
+        compile(text)
+            .map_err(|error| InvalidMatch::Pattern { found: text.to_owned(), why: error })?;
         Ok(Self::from(text.to_owned()))
     }
 
@@ -143,7 +144,9 @@ mod tests {
         ];
         for (text, want) in cases {
             match Pattern::new(text) {
-                Err(InvalidMatch::Pattern { why: reason, .. }) => assert_eq!(reason, want, "{text}"),
+                Err(InvalidMatch::Pattern { why: reason, .. }) => {
+                    assert_eq!(reason, want, "{text}")
+                }
                 other => panic!("{text}: {other:?}"),
             }
         }

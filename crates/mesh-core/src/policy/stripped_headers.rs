@@ -19,7 +19,7 @@ pub(super) fn stripped_header_warnings_except(
 ) -> impl Iterator<Item = String> {
     headers(object).into_iter().filter_map(move |(origin, name)| {
         let reason = strip_reason(name).filter(|_| !is_forwarded(name))?;
-        Some(format!("{origin}: {} uses header {name}, {why}", object.id()))
+        Some(format!("{origin}: {} uses header {name}, {reason}", object.id()))
     })
 }
 

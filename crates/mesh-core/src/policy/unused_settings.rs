@@ -14,7 +14,7 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
     let mut check = |origin: &Origin, timeout_ms: Option<u64>, resilience: &Resilience| {
         let timeout = timeout_ms.filter(|_| !is_http).map(|_| TIMEOUT_ON_TCP.to_owned());
         let messages = timeout.into_iter().chain(capped_durations(resilience));
-        warnings.extend(messages.map(|message| format!("{origin}: {} {what}", object.id())));
+        warnings.extend(messages.map(|message| format!("{origin}: {} {message}", object.id())));
     };
     check(&policy.origin, policy.timeout_ms, &policy.resilience);
     for route in &policy.routes {
@@ -42,7 +42,7 @@ fn capped_durations(resilience: &Resilience) -> impl Iterator<Item = String> {
     let above = times.into_iter().flatten().filter(|(_, value, max)| value > max);
     above.map(|(key, value, max)| {
         let (value, max) = (format_duration(value), format_duration(max));
-        format!("has {key} = \"{given}\", but max_{key} caps it at \"{most}\"")
+        format!("has {key} = \"{value}\", but max_{key} caps it at \"{max}\"")
     })
 }
 

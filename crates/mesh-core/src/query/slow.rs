@@ -91,8 +91,9 @@ impl Stages {
 impl SlowFilter {
     /// Returns whether `call` matches the filter.
     pub fn matches(&self, call: &SlowCall) -> bool {
-        let involves =
-            |name: &ServiceName| [&call.src, &call.dst].iter().any(|service| *service == name.as_str());
+        let involves = |name: &ServiceName| {
+            [&call.src, &call.dst].iter().any(|service| *service == name.as_str())
+        };
         call.at >= self.since && self.service.as_ref().is_none_or(involves)
     }
 }

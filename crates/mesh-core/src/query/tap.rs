@@ -69,7 +69,9 @@ impl TapFilter {
             false => (call.src, self.from.is_none() && service_matches(&self.to, call.dst)),
         };
         let request = |expected: &Option<String>, predicate: fn(&str, (&str, &str)) -> bool| {
-            expected.as_ref().is_none_or(|expected| call.request.is_some_and(|found| predicate(expected, found)))
+            expected
+                .as_ref()
+                .is_none_or(|expected| call.request.is_some_and(|found| predicate(expected, found)))
         };
         local_service == self.service.as_str()
             && peer_matches
@@ -150,7 +152,7 @@ impl FromStr for TapCodes {
 impl fmt::Display for TapCodes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::One(status) => write!(f, "{one}"),
+            Self::One(status) => write!(f, "{status}"),
             Self::Class(class) => write!(f, "{class}xx"),
         }
     }
@@ -251,7 +253,8 @@ impl TappedCall {
     fn is_within_limits(&self) -> bool {
         let Self { side, src, dst, method, path, template, route, code, upstream, .. } = self;
         let Self { rule, flags, why: reason, trace, marks, grpc, .. } = self;
-        let optional = [method, path, template, route, upstream, rule, flags, reason, trace, marks, grpc];
+        let optional =
+            [method, path, template, route, upstream, rule, flags, reason, trace, marks, grpc];
         let all = optional.into_iter().flatten().chain([side, src, dst, code]);
         all.into_iter().all(|text| text.len() <= TAPPED_PATH_BYTES_MAX)
     }

@@ -139,7 +139,7 @@ impl MeshState {
         }
         let max_epoch = self.revision.epoch.max(restore.state.revision.epoch);
         if restore.epoch <= max_epoch {
-            return reject(format!("epoch {} is not above {seen}", restore.epoch));
+            return reject(format!("epoch {} is not above {max_epoch}", restore.epoch));
         }
         // Reject values from which a counter could overflow.
         let counters = counters(&restore.state).into_iter().chain([restore.epoch]);
@@ -167,7 +167,11 @@ impl MeshState {
         next.index_policy();
         if let Some(pending) = next.policy.trial.take() {
             // The version was never confirmed, so roll it back.
-            next.roll_back(&pending, by, &format!("v{} of the backup was on trial", pending.version));
+            next.roll_back(
+                &pending,
+                by,
+                &format!("v{} of the backup was on trial", pending.version),
+            );
         }
         next.preserve_node_policies(self)?;
         next.touch_all();

@@ -60,12 +60,12 @@ impl MeshState {
         }
     }
 
-    /// Records that the server `me` recovered the cluster without the `lost` servers.
+    /// Records that the server `server` recovered the cluster without the `lost` servers.
     pub(super) fn record_recovery(&mut self, server: &ServerName, lost: &[ServerName]) {
         if self.feature_level >= LEVEL {
             let before = format!("servers {}", audit_format::list(lost.iter().chain([server])));
-            let after = format!("epoch {}, server {me} alone", self.revision.epoch);
-            let actor = self.actor(format!("server:{me}"), None);
+            let after = format!("epoch {}, server {server} alone", self.revision.epoch);
+            let actor = self.actor(format!("server:{server}"), None);
             append(&mut self.audit, actor, entry_body("recover", server, before, after));
         }
     }

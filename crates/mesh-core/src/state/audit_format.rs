@@ -71,7 +71,7 @@ pub(super) fn access(state: &MeshState) -> String {
 /// Describes whether a node is drained.
 pub(super) fn drain_status(state: &MeshState, name: &NodeName) -> String {
     let drained = state.nodes.get(name).and_then(|node| node.drained.as_deref());
-    drained.map_or_else(|| "in service".to_owned(), |reason| format!("drained, reason {why}"))
+    drained.map_or_else(|| "in service".to_owned(), |reason| format!("drained, reason {reason}"))
 }
 
 pub(super) fn address(state: &MeshState, name: &NodeName) -> String {
@@ -156,8 +156,9 @@ pub(super) fn policy(before: &MeshState, after: &MeshState, apply: &ApplyPolicy1
         message => format!(", message {message}"),
     };
     let pending = after.policy.trial.as_ref();
-    let pending = pending.map_or_else(String::new, |pending| format!(", on trial until {}", pending.until));
-    files("apply_policy", before, after, names, &format!("{trial}{message}"))
+    let pending =
+        pending.map_or_else(String::new, |pending| format!(", on trial until {}", pending.until));
+    files("apply_policy", before, after, names, &format!("{pending}{message}"))
 }
 
 /// Describes the confirmation or rollback of a pending version.
@@ -212,7 +213,7 @@ pub(super) fn staged(state: &MeshState, stage: &StageCa1) -> String {
     let (rotation, anchor) = (rotation(state), cert(&stage.next.root));
     match stage.compromised.len() {
         0 => format!("{rotation}, anchor {anchor}"),
-        count => format!("{rotation}, anchor {anchor} at once, {many} issuers denied"),
+        count => format!("{rotation}, anchor {anchor} at once, {count} issuers denied"),
     }
 }
 

@@ -53,7 +53,8 @@ impl MeshState {
         let previous_root = previous_root.map(|rotation| &rotation.other().root);
         let former = self.former_anchors();
         let crosses = former.iter().map(|former| former.cross.clone());
-        let roots = previous_root.into_iter().chain(former.iter().map(|former| &former.root)).cloned();
+        let roots =
+            previous_root.into_iter().chain(former.iter().map(|former| &former.root)).cloned();
         self.crosses().into_iter().chain(crosses).chain(roots).collect()
     }
 
@@ -133,7 +134,8 @@ impl MeshState {
         if step.step == CaStep::Forget {
             return self.drop_retired_root(history, step.number);
         }
-        let Some(rotation) = history.rotation.clone().filter(|current| current.number == step.number)
+        let Some(rotation) =
+            history.rotation.clone().filter(|current| current.number == step.number)
         else {
             return reject_rotation(format!("rotation {} is not in progress", step.number));
         };
@@ -162,7 +164,7 @@ impl MeshState {
             (step, phase) => {
                 let (number, phase_name) = (rotation.number, phase.as_str());
                 return reject_rotation(format!(
-                    "rotation {number} is {at}, so {step} is not possible"
+                    "rotation {number} is {phase_name}, so {step} is not possible"
                 ));
             }
         }
@@ -266,7 +268,7 @@ fn check_root(ca: &CertAuthority, history: &CaHistory, stage: &StageCa1) -> Resu
     if root_count > limits::CA_FORMER_MAX && stage.compromised.is_empty() {
         let hint = "wait until the oldest one is dropped (`mesh ca status` shows when)";
         return reject_rotation(format!(
-            "{} retired roots are still in their grace period: {until}",
+            "{} retired roots are still in their grace period: {hint}",
             history.former.len()
         ));
     }
@@ -297,7 +299,9 @@ fn check_intermediates(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejec
 
 /// Checks that every role gets a new intermediate.
 fn check_roles(ca: &CertAuthority, stage: &StageCa1) -> Result<(), Rejected> {
-    let cert_for_role = |ca: &CertAuthority, role| ca.intermediates.get(&role).map(|intermediate| intermediate.cert.clone());
+    let cert_for_role = |ca: &CertAuthority, role| {
+        ca.intermediates.get(&role).map(|intermediate| intermediate.cert.clone())
+    };
     let missing = CaRole::ALL.into_iter().find(|role| {
         let next = cert_for_role(&stage.next, *role);
         next.is_none() || next == cert_for_role(ca, *role)
@@ -313,7 +317,10 @@ fn check_bytes<'a>(
 ) -> Result<(), Rejected> {
     let intermediates = next.intermediates.values();
     let sizes = certs.map(|cert| cert.0.len());
-    let sizes = sizes.chain(intermediates.flat_map(|intermediate| [intermediate.cert.0.len(), intermediate.key.0.len()]));
+    let sizes = sizes.chain(
+        intermediates
+            .flat_map(|intermediate| [intermediate.cert.0.len(), intermediate.key.0.len()]),
+    );
     let largest = sizes.chain([next.root_key.0.len()]).max().unwrap_or(0);
     at_most("bytes of a certificate or key of the CA", largest, limits::CA_BYTES_MAX)
 }

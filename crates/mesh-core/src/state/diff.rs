@@ -58,8 +58,12 @@ impl MeshState {
         diff_map("addresses", &before.addresses.by_service, &self.addresses.by_service, visitor);
         for item in before.revoked.diff(&self.revoked) {
             match item {
-                ordset::DiffItem::Add(revocation) => visitor.object("revoked", revocation, None, Some(())),
-                ordset::DiffItem::Remove(revocation) => visitor.object("revoked", revocation, Some(()), None),
+                ordset::DiffItem::Add(revocation) => {
+                    visitor.object("revoked", revocation, None, Some(()))
+                }
+                ordset::DiffItem::Remove(revocation) => {
+                    visitor.object("revoked", revocation, Some(()), None)
+                }
             }
         }
         let empty = ServiceInstances::default();
@@ -135,7 +139,8 @@ fn without_entries(log: &Arc<AuditLog>) -> Arc<AuditLog> {
 /// Reports the changes of one service: one object per instance, and one per node because a node may
 /// have no instances.
 fn diff_service(
-    name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances, visitor: &mut impl ChangeVisitor,
+    name: &ServiceName, old: &ServiceInstances, new: &ServiceInstances,
+    visitor: &mut impl ChangeVisitor,
 ) {
     let empty = OrdMap::new();
     for item in old.instances.diff(&new.instances) {
@@ -154,7 +159,8 @@ fn diff_service(
 
 /// Reports a change of a singleton object. Usually it is unchanged.
 fn diff_single<V: PartialEq + Serialize>(
-    name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>, visitor: &mut impl ChangeVisitor,
+    name: &'static str, old: Option<&Arc<V>>, new: Option<&Arc<V>>,
+    visitor: &mut impl ChangeVisitor,
 ) {
     let same = match (old, new) {
         (Some(old), Some(new)) => Arc::ptr_eq(old, new) || old == new,

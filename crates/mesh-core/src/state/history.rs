@@ -86,8 +86,10 @@ impl MeshState {
     /// recreated mesh continues the history of the lost one.
     pub(super) fn preserve_versions(&mut self, current: &Self, by: &Principal) {
         let created_at = |state: &Self| state.mesh.as_ref().map(|mesh| mesh.created_at);
-        let is_recreated = created_at(self) != created_at(current) && !self.policy.versions.is_empty();
-        let before = if is_recreated { self.policy.files.clone() } else { current.policy.files.clone() };
+        let is_recreated =
+            created_at(self) != created_at(current) && !self.policy.versions.is_empty();
+        let before =
+            if is_recreated { self.policy.files.clone() } else { current.policy.files.clone() };
         if !is_recreated {
             self.policy.versions.clone_from(&current.policy.versions);
         }

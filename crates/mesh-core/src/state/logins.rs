@@ -45,7 +45,8 @@ impl MeshState {
             let what = "a login by another token as operator".to_owned();
             return Err(Rejected::Exists { what, name: login.operator.to_string() });
         }
-        let token_logins = self.logins.values().filter(|existing| existing.token == login.token).count();
+        let token_logins =
+            self.logins.values().filter(|existing| existing.token == login.token).count();
         at_most("number of logins by this token", token_logins + 1, LOGINS_PER_TOKEN_MAX)?;
         at_most("number of logins", self.logins.len() + 1, LOGINS_MAX)
     }

@@ -90,8 +90,11 @@ impl MeshState {
             return Ok(());
         }
         for (name, current_node) in &current.nodes {
-            let restored_node = self.nodes.get(name).filter(|restored_node| restored_node.key == current_node.key);
-            if restored_node.is_some_and(|restored_node| restored_node.policy != current_node.policy) {
+            let restored_node =
+                self.nodes.get(name).filter(|restored_node| restored_node.key == current_node.key);
+            if restored_node
+                .is_some_and(|restored_node| restored_node.policy != current_node.policy)
+            {
                 self.set_node_policy(name, &current_node.policy)?;
             }
         }
@@ -174,10 +177,9 @@ impl MeshState {
 
     pub(super) fn put_instance(&mut self, node: &NodeName, spec: &InstanceSpec) {
         let revision = self.revision;
-        let existing = self
-            .services
-            .get(&spec.service)
-            .and_then(|entry| entry.instances.get(node).and_then(|node_instances| node_instances.get(&spec.id)));
+        let existing = self.services.get(&spec.service).and_then(|entry| {
+            entry.instances.get(node).and_then(|node_instances| node_instances.get(&spec.id))
+        });
         if existing.is_some_and(|instance| instance.spec == *spec) {
             return;
         }

@@ -94,7 +94,9 @@ impl MeshState {
                     }
                     // Options are looked up in the service's file. See `MeshState::options`.
                     PolicyObject::Options(_) => {}
-                    PolicyObject::Rule(rule) => entry.rules.push((rule.clone(), active_file.version)),
+                    PolicyObject::Rule(rule) => {
+                        entry.rules.push((rule.clone(), active_file.version))
+                    }
                     PolicyObject::External(external) => {
                         entry.external = Some((external.clone(), active_file.version));
                     }
@@ -132,7 +134,8 @@ impl MeshState {
             return;
         }
         let without_policy = self.policy.services.iter().filter(|(_, entry)| !entry.has_policy());
-        let mut without_policy: Vec<_> = without_policy.map(|(name, e)| (e.modified, name.clone())).collect();
+        let mut without_policy: Vec<_> =
+            without_policy.map(|(name, e)| (e.modified, name.clone())).collect();
         without_policy.sort();
         for (modified, name) in without_policy.into_iter().take(excess + SPARE) {
             self.policy.services.remove(&name);

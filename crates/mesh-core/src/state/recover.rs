@@ -38,7 +38,9 @@ impl MeshState {
     /// # Errors
     /// Returns `Rejected` if `this_server` is not a known server, or `epoch` is not higher than this
     /// state's.
-    pub fn recovered(&self, this_server: &ServerName, epoch: u64, index: u64) -> Result<Self, Rejected> {
+    pub fn recovered(
+        &self, this_server: &ServerName, epoch: u64, index: u64,
+    ) -> Result<Self, Rejected> {
         if !self.servers.contains_key(this_server) {
             return Err(not_found("server", this_server));
         }
@@ -53,14 +55,18 @@ impl MeshState {
         // be mistaken for a newer leader.
         next.server_id_last = next.server_id_last.saturating_add(SERVER_IDS_SKIPPED);
         next.addresses.skip();
-        let lost: Vec<_> = self.servers.values().filter(|server| server.name != *this_server).collect();
+        let lost: Vec<_> =
+            self.servers.values().filter(|server| server.name != *this_server).collect();
         let names: Vec<_> = lost.iter().map(|server| server.name.clone()).collect();
         for server in lost {
             next.servers.remove(&server.name);
             next.revoke(&Revocation {
                 what: Revoked::Key(server.key),
                 at: self.clock,
-                reason: format!("server {} was given up when {me} went on alone", server.name),
+                reason: format!(
+                    "server {} was given up when {this_server} went on alone",
+                    server.name
+                ),
             })?;
         }
         next.record_recovery(this_server, &names);

@@ -71,7 +71,11 @@ impl MeshState {
         for (service, instances) in self.hosted_on(&sync.node) {
             let moved = sync.upsert.iter().filter(|spec| spec.service != *service);
             let removed_ids = moved.map(|spec| &spec.id).chain(&sync.remove);
-            removed.extend(removed_ids.filter(|id| instances.contains_key(*id)).map(|id| (service.clone(), id)));
+            removed.extend(
+                removed_ids
+                    .filter(|id| instances.contains_key(*id))
+                    .map(|id| (service.clone(), id)),
+            );
         }
         for (service, id) in removed {
             self.remove_instance(&sync.node, &service, id);

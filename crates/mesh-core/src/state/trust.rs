@@ -209,21 +209,27 @@ impl MeshState {
     /// never dropped, because new certificates can be issued for them.
     fn drop_stale_revocations(&mut self) {
         const KEPT_MS: u64 = 120 * 24 * 3600 * 1000;
-        let enrolled_serials: BTreeSet<_> = self.nodes.values().map(|node| serials_of(&node.key)).collect();
-        let removed_node_serials: BTreeSet<_> = self.revoked.iter().filter_map(removed_serials).collect();
+        let enrolled_serials: BTreeSet<_> =
+            self.nodes.values().map(|node| serials_of(&node.key)).collect();
+        let removed_node_serials: BTreeSet<_> =
+            self.revoked.iter().filter_map(removed_serials).collect();
         let retention_ms = |what: &Revoked| match what {
             Revoked::Identity(_) => u64::MAX,
             Revoked::Key(key) => {
                 let serials = serials_of(key);
-                let gone = removed_node_serials.contains(serials.as_str()) && !enrolled_serials.contains(&serials);
+                let gone = removed_node_serials.contains(serials.as_str())
+                    && !enrolled_serials.contains(&serials);
                 if gone { limits::FORGET_LEAST_MS } else { KEPT_MS }
             }
             Revoked::Serial(serial) => {
-                let gone = removed_node_serials.contains(serial.as_str()) && !enrolled_serials.contains(serial);
+                let gone = removed_node_serials.contains(serial.as_str())
+                    && !enrolled_serials.contains(serial);
                 if gone { limits::FORGET_LEAST_MS } else { KEPT_MS }
             }
         };
-        let is_kept = |revocation: &&Revocation| self.clock.since(revocation.at) <= retention_ms(&revocation.what);
+        let is_kept = |revocation: &&Revocation| {
+            self.clock.since(revocation.at) <= retention_ms(&revocation.what)
+        };
         self.revoked = self.revoked.iter().filter(is_kept).cloned().collect();
     }
 
@@ -238,7 +244,7 @@ impl MeshState {
         });
         match denied {
             Some(what) => {
-                Err(Rejected::Forbidden { by: format!("{found}, whose {what} is denied,") })
+                Err(Rejected::Forbidden { by: format!("{subject}, whose {what} is denied,") })
             }
             None => Ok(()),
         }

@@ -22,7 +22,8 @@ pub fn authority(number: u8, generation: u8) -> CertAuthority {
         key: SealedKey(vec![role_index, generation]),
     };
     let intermediates = CaRole::ALL.into_iter().zip(1..);
-    let intermediates = intermediates.map(|(role, role_index)| (role, issuer(role, role_index))).collect();
+    let intermediates =
+        intermediates.map(|(role, role_index)| (role, issuer(role, role_index))).collect();
     CertAuthority { root, root_key, intermediates }
 }
 

@@ -81,8 +81,7 @@ fn kind(rng: &mut TestRng, node: &str, state: &MeshState) -> (CommandKind, Princ
             (CommandKind::EnrolNode1(enrol), anyone)
         }
         7 => {
-            let enrol =
-                enrol_server(rng.pick(&TOKENS), rng.pick(&["ctl-2", "ctl-3"]), rng.byte(4));
+            let enrol = enrol_server(rng.pick(&TOKENS), rng.pick(&["ctl-2", "ctl-3"]), rng.byte(4));
             match rng.below(3) {
                 0 => (replace_server(enrol, rng.below(4)), anyone),
                 _ => (CommandKind::EnrolServer1(enrol), anyone),

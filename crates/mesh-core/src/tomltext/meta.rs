@@ -17,7 +17,7 @@ impl TomlReader<'_> {
         let Some(table) = self.table("meta", value, expected) else { return Meta::new() };
         if table.entries.len() > META_KEYS_MAX {
             let count = table.entries.len();
-            let message = format!("meta has {found} keys, expected at most {META_KEYS_MAX}");
+            let message = format!("meta has {count} keys, expected at most {META_KEYS_MAX}");
             self.error(table.span.clone(), message);
         }
         let mut meta = Meta::new();
@@ -35,7 +35,7 @@ impl TomlReader<'_> {
     fn meta_text(&mut self, what: &str, text: &str, span: Range<usize>) {
         if text.is_empty() || text.len() > META_BYTES_MAX {
             let len = text.len();
-            let message = format!("{what} has {found} bytes, expected 1 to {META_BYTES_MAX}");
+            let message = format!("{what} has {len} bytes, expected 1 to {META_BYTES_MAX}");
             self.error(span, message);
         } else if text.contains(char::is_control) {
             self.error(span, format!("{what} is {text:?}, expected no control characters"));

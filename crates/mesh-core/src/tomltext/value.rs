@@ -53,7 +53,7 @@ impl TomlReader<'_> {
         }
         if items.len() > max {
             let found = items.len();
-            self.error(value.span(), format!("{what} has {found} values, expected at most {max}"));
+            self.error(value.span(), format!("{label} has {found} values, expected at most {max}"));
             return None;
         }
         Some(items)
@@ -100,8 +100,8 @@ impl TomlReader<'_> {
         if let Some((_, found)) = choices.iter().find(|(name, _)| *name == text) {
             return Some(*found);
         }
-        let hint = nearest(text, &names).map(|suggestion| format!("did you mean {near:?}?"));
-        let message = format!("{what} is {}, expected {expected}", describe(value));
+        let hint = nearest(text, &names).map(|suggestion| format!("did you mean {suggestion:?}?"));
+        let message = format!("{label} is {}, expected {expected}", describe(value));
         self.error_with_hint(value.span(), message, hint);
         None
     }
@@ -136,14 +136,14 @@ impl TomlReader<'_> {
             return Some(ms);
         }
         let (min, max) = (format_duration(*range.start()), format_duration(*range.end()));
-        self.mismatch(label, value, &format!("{least} to {most}"))
+        self.mismatch(label, value, &format!("{min} to {max}"))
     }
 
-    /// Reports that `what` is `value` rather than `expected`.
+    /// Reports that `label` is `value` rather than `expected`.
     pub(crate) fn mismatch<T>(
         &mut self, label: &str, value: &Value<'_>, expected: &str,
     ) -> Option<T> {
-        let message = format!("{what} is {}, expected {expected}", describe(value));
+        let message = format!("{label} is {}, expected {expected}", describe(value));
         self.error(value.span(), message);
         None
     }

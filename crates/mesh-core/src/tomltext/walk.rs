@@ -109,7 +109,7 @@ impl<'t> TomlReader<'t> {
             return self.error(span, message);
         }
         let expected = match nearest(key, keys.known) {
-            Some(suggestion) => format!("{near:?}"),
+            Some(suggestion) => format!("{suggestion:?}"),
             None => one_of(keys.known),
         };
         let hint = (!key.is_ascii())
@@ -121,7 +121,8 @@ impl<'t> TomlReader<'t> {
         let line = |diagnostic: &PendingDiagnostic| self.lines.line_at(diagnostic.span.start);
         let broken_lines: BTreeSet<usize> = self.syntax_errors.iter().map(line).collect();
         // After a broken table header, keys would be attributed to the wrong table.
-        let has_broken_header = broken_lines.iter().any(|at| self.lines.line(*at).trim_start().starts_with('['));
+        let has_broken_header =
+            broken_lines.iter().any(|at| self.lines.line(*at).trim_start().starts_with('['));
         let mut all = self.syntax_errors;
         let lines = &self.lines;
         let is_reliable = |diagnostic: &PendingDiagnostic| {
@@ -136,7 +137,9 @@ impl<'t> TomlReader<'t> {
         all.truncate(limits::DIAGNOSTICS_MAX);
         debug_assert!(all.iter().all(|diagnostic| diagnostic.span.end <= self.text.len()));
         all.into_iter()
-            .map(|diagnostic| lines.diagnostic(diagnostic.span, diagnostic.message, diagnostic.hint))
+            .map(|diagnostic| {
+                lines.diagnostic(diagnostic.span, diagnostic.message, diagnostic.hint)
+            })
             .collect()
     }
 }

@@ -38,13 +38,16 @@ impl<'a> NormalizedRequest<'a> {
         let is_trusted = |name: &str| is_trusted_proxy && is_forwarding_header(name.as_bytes());
         let forwarded_headers =
             others.into_iter().filter(|(name, _)| strip_reason(name).is_none() || is_trusted(name));
-        let forwarded_headers = forwarded_headers.map(|(name, value)| (name, value.as_bytes().to_vec()));
+        let forwarded_headers =
+            forwarded_headers.map(|(name, value)| (name, value.as_bytes().to_vec()));
         Self {
             method: &http.method,
             raw_path,
             path: visible_path(raw_path).into_owned(),
             query,
-            headers: std::iter::once((HOST.to_owned(), host.into_bytes())).chain(forwarded_headers).collect(),
+            headers: std::iter::once((HOST.to_owned(), host.into_bytes()))
+                .chain(forwarded_headers)
+                .collect(),
             is_host_assumed: hosts.is_empty(),
         }
     }
@@ -77,7 +80,8 @@ fn canonical(host: &str) -> String {
 /// Returns whether the host affects a route of the destination service, a redirect, or a rule or
 /// limit of a backend.
 fn host_matters(
-    state: &MeshState, routes: &ServiceRoutes, selection: &RouteSelection<'_>, backends: &[WhyBackend],
+    state: &MeshState, routes: &ServiceRoutes, selection: &RouteSelection<'_>,
+    backends: &[WhyBackend],
 ) -> bool {
     let matches_host = |headers: &[HeaderMatch]| headers.iter().any(|header| header.name == HOST);
     let uses_host = |access: ServiceAccess| {
@@ -85,7 +89,8 @@ fn host_matters(
         let mut http = access.rules.iter().flat_map(|rule| &rule.http).chain(limit_matches);
         http.any(|matcher| matches_host(&matcher.headers))
     };
-    let redirect_uses_host = match selection.steering().and_then(|actions| actions.answer.as_ref()) {
+    let redirect_uses_host = match selection.steering().and_then(|actions| actions.answer.as_ref())
+    {
         Some(DirectResponse::Redirect(Redirect { scheme, host, .. })) => {
             scheme.is_some() && host.is_none()
         }
@@ -93,5 +98,8 @@ fn host_matters(
     };
     redirect_uses_host
         || routes.routes.iter().any(|route| matches_host(&route.matches.headers))
-        || backends.iter().filter_map(|backends| compile::access(state, &backends.service)).any(uses_host)
+        || backends
+            .iter()
+            .filter_map(|backends| compile::access(state, &backends.service))
+            .any(uses_host)
 }

@@ -37,8 +37,12 @@ pub(super) fn apply_route_actions(
 ) -> Result<RoutedRequest, PathError> {
     let (path, headers) = (request.http.path.to_owned(), request.http.headers);
     let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), value.to_vec()));
-    let mut routed =
-        RoutedRequest { path, headers: headers.collect(), responds_directly: false, steps: Vec::new() };
+    let mut routed = RoutedRequest {
+        path,
+        headers: headers.collect(),
+        responds_directly: false,
+        steps: Vec::new(),
+    };
     if let Some(fault) = selection.fault(routes, request.caller) {
         routed.steps.push(describe_fault(fault, routes.protocol));
     }
@@ -109,7 +113,8 @@ pub(super) fn describe_fault(fault: &Fault, protocol: Option<Protocol>) -> Strin
     parts.extend(
         fault.delay.map(|delay| format!("{} % are delayed by {} ms", delay.percent, delay.time_ms)),
     );
-    let describe_throttle = |Throttle { rate, percent }| format!("{percent} % are throttled to {rate}");
+    let describe_throttle =
+        |Throttle { rate, percent }| format!("{percent} % are throttled to {rate}");
     parts.extend(fault.bandwidth.map(describe_throttle));
     format!("fault injection: {}", parts.join(", "))
 }
@@ -124,7 +129,10 @@ fn describe_direct_response(response: &DirectResponse, request: &RouteRequest<'_
             let host = host.map(|(_, host)| String::from_utf8_lossy(host)).unwrap_or_default();
             let query = request.query.map(|query| format!("?{query}")).unwrap_or_default();
             let path_and_query = format!("{}{query}", request.http.path);
-            format!("the agent redirects with {status} to {}", redirect.location(&host, &path_and_query))
+            format!(
+                "the agent redirects with {status} to {}",
+                redirect.location(&host, &path_and_query)
+            )
         }
     }
 }
@@ -138,7 +146,8 @@ fn describe_header_changes(changes: &FieldChanges) -> String {
 
 /// Describes where mirrored requests go, and whether the rules of that service allow them.
 pub(super) fn describe_mirror(
-    state: &MeshState, destination: &ServiceName, mirror: &Mirror, access_request: &AccessRequest<'_>,
+    state: &MeshState, destination: &ServiceName, mirror: &Mirror,
+    access_request: &AccessRequest<'_>,
 ) -> Option<String> {
     let to = mirror.service.as_ref().unwrap_or(destination);
     let mut headers = access_request.http.map(|http| http.headers.to_vec()).unwrap_or_default();

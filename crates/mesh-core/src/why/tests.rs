@@ -206,7 +206,8 @@ fn unusable_endpoints_give_reason() {
             endpoints.map(|e| (e.endpoint.instance.to_string(), e.usable, e.why.clone())).collect();
         (answer.allowed, said)
     };
-    let said = |instance: &str, usable, reason: &str| (instance.to_owned(), usable, reason.to_owned());
+    let said =
+        |instance: &str, usable, reason: &str| (instance.to_owned(), usable, reason.to_owned());
     let subset = said("orders-1", false, "not in subset v2: its meta does not match");
     let critical = said("orders-2", false, "critical: a check fails or has not passed yet");
     let (allowed, endpoints) = of(&world);

@@ -62,8 +62,11 @@ impl ChunkedDecoder {
                 DecoderState::Data(remaining) => {
                     let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(input.len());
                     let remaining = remaining - len as u64;
-                    self.state =
-                        if remaining == 0 { DecoderState::DataEnd } else { DecoderState::Data(remaining) };
+                    self.state = if remaining == 0 {
+                        DecoderState::DataEnd
+                    } else {
+                        DecoderState::Data(remaining)
+                    };
                     return Ok(DecodeStep::Data(input.split_to(len).freeze()));
                 }
                 DecoderState::DataEnd => match input.get(..2) {
@@ -145,7 +148,8 @@ fn forwarded(bytes: &[u8], preserve_case: bool) -> Result<Option<Fields>, &'stat
             return Err("trailers are not valid header fields");
         }
     };
-    let parsed = head::fields_of(fields, bytes.len(), preserve_case).map_err(|reject| reject.why)?;
+    let parsed =
+        head::fields_of(fields, bytes.len(), preserve_case).map_err(|reject| reject.why)?;
     Ok(trailers::forwarded(parsed))
 }
 

@@ -166,7 +166,12 @@ impl<IO: Transport> Client<IO> {
             method,
             target: target.path_and_query,
             fields,
-            upload: Upload { body, writer: BodyWriter::new(framing, true), write_failed: false, parts_read: 0 },
+            upload: Upload {
+                body,
+                writer: BodyWriter::new(framing, true),
+                write_failed: false,
+                parts_read: 0,
+            },
         };
         async move {
             if in_flight.key.owner.is_some() {
@@ -184,7 +189,10 @@ impl<IO: Transport> Client<IO> {
             }
             // Boxed, because most requests find a pooled connection.
             let stream = Box::pin(connect()).await?;
-            in_flight.exchange(Box::new(ConnState::new(stream)), interim).await.map_err(|(reason, _)| reason)
+            in_flight
+                .exchange(Box::new(ConnState::new(stream)), interim)
+                .await
+                .map_err(|(reason, _)| reason)
         }
     }
 
@@ -288,8 +296,12 @@ where
                 return Poll::Ready(Err(SendError::Request(error)));
             }
             loop {
-                match take_response_head(&mut state.input, &mut scanned, &self.method, self.parse_options)
-                {
+                match take_response_head(
+                    &mut state.input,
+                    &mut scanned,
+                    &self.method,
+                    self.parse_options,
+                ) {
                     Err(error) => return Poll::Ready(Err(SendError::Answer(error))),
                     Ok(Some(response)) if is_interim(response.status) => {
                         (scanned, got_interim) = (0, true);
@@ -372,7 +384,8 @@ fn take_response_head(
 ) -> Result<Option<ParsedResponse>, &'static str> {
     match head::end(input, *scanned).map_err(|reject| reject.why)? {
         Some(end) if end <= parse_options.max_bytes => {
-            parse_response::parse(&input.split_to(end), method, parse_options.preserve_case).map(Some)
+            parse_response::parse(&input.split_to(end), method, parse_options.preserve_case)
+                .map(Some)
         }
         None if input.len() < parse_options.max_bytes => {
             *scanned = input.len().saturating_sub(3);

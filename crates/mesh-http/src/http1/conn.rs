@@ -145,7 +145,9 @@ impl<IO: Transport> SharedConn<IO> {
 }
 
 impl<IO: Transport> RecvSource for SharedConn<IO> {
-    fn poll_part(&self, exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(
+        &self, exchange_id: u64, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>> {
         let mut state = self.lock();
         if state.exchange_id != exchange_id {
             return Poll::Ready(Some(Err(BodyError::Incomplete)));
@@ -172,7 +174,8 @@ impl<IO: Transport> RecvSource for SharedConn<IO> {
     fn has_arrived(&self, exchange_id: u64) -> bool {
         let state = self.lock();
         let buffered = state.input.len() as u64;
-        state.exchange_id == exchange_id && matches!(state.body, RemainingBody::Length(left) if left <= buffered)
+        state.exchange_id == exchange_id
+            && matches!(state.body, RemainingBody::Length(left) if left <= buffered)
     }
 
     fn abandon(&self, exchange_id: u64) {
@@ -238,7 +241,9 @@ impl<IO: Transport> ConnState<IO> {
         self.body = match framing {
             BodyFraming::None | BodyFraming::Length(0) => RemainingBody::Nothing,
             BodyFraming::Length(length) => RemainingBody::Length(length),
-            BodyFraming::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailer_options))),
+            BodyFraming::Chunked => {
+                RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailer_options)))
+            }
             BodyFraming::Close => RemainingBody::Close,
         };
     }
@@ -278,7 +283,9 @@ impl<IO: Transport> ConnState<IO> {
         self.body = match head.framing {
             Framing::None => RemainingBody::Nothing,
             Framing::Length(length) => RemainingBody::Length(length),
-            Framing::Chunked => RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailer_options()))),
+            Framing::Chunked => {
+                RemainingBody::Chunked(Box::new(ChunkedDecoder::new(trailer_options())))
+            }
         };
         self.exchange_id
     }

@@ -66,7 +66,10 @@ pub(super) fn frame(
     }
     let known_length = if body.is_end() { Some(0) } else { body.length() };
     // HTTP/2 allows trailers after a declared length. HTTP/1.1 has them only with chunked encoding.
-    if known_length.is_none() && request.version == Version::HTTP_11 && fields.contains(name::TRAILER) {
+    if known_length.is_none()
+        && request.version == Version::HTTP_11
+        && fields.contains(name::TRAILER)
+    {
         fields.remove(name::CONTENT_LENGTH);
         fields.set(name::TRANSFER_ENCODING, b"chunked");
         return BodyFraming::Chunked;
@@ -87,7 +90,8 @@ pub(super) fn frame(
 /// Writes a response head to `out`. `keep_alive` specifies whether the connection stays open. After a 101
 /// it always does, with the new protocol.
 pub(super) fn head(
-    out: &mut BytesMut, request: &RequestLine, status: StatusCode, fields: &Fields, keep_alive: bool,
+    out: &mut BytesMut, request: &RequestLine, status: StatusCode, fields: &Fields,
+    keep_alive: bool,
 ) {
     status_and_fields(out, status, fields);
     if status == StatusCode::SWITCHING_PROTOCOLS {

@@ -296,7 +296,8 @@ async fn exchange<IO: Transport, S: Service>(
         (!state.is_read() && is_unwanted, !state.is_read() && is_in_doubt)
     };
     // Bytes after a rejected CONNECT may be meant for the tunnel.
-    let reuse = keep_alive && !closes && !unread && !is_in_doubt && request_line.method != Method::CONNECT;
+    let reuse =
+        keep_alive && !closes && !unread && !is_in_doubt && request_line.method != Method::CONNECT;
     let reuse = reuse && !shutdown.is_cancelled();
     let keep_alive_sent = respond(conn, &request_line, response, reuse).await?;
     let (is_read, has_input) = {
@@ -366,7 +367,8 @@ async fn switch<IO: Transport, B: Body>(
 
 /// Waits for the head of the next request.
 async fn wait_for_head<IO: Transport>(
-    conn: &SharedConn<IO>, service: &impl Service, config: &Config<'_>, shutdown: &CancellationToken,
+    conn: &SharedConn<IO>, service: &impl Service, config: &Config<'_>,
+    shutdown: &CancellationToken,
 ) -> NextEvent {
     let mut skipped_blank_line = false;
     while is_awaiting_request(conn, &mut skipped_blank_line) {
@@ -403,7 +405,9 @@ async fn wait_for_head<IO: Transport>(
 
 /// Returns whether no byte of a request has arrived. One leading empty line is skipped, because
 /// some clients send it after a body (RFC 9112 §2.2).
-fn is_awaiting_request<IO: Transport>(conn: &SharedConn<IO>, skipped_blank_line: &mut bool) -> bool {
+fn is_awaiting_request<IO: Transport>(
+    conn: &SharedConn<IO>, skipped_blank_line: &mut bool,
+) -> bool {
     let mut state = conn.lock();
     if !*skipped_blank_line && state.input.starts_with(b"\r\n") {
         state.input.advance(2);
@@ -467,7 +471,9 @@ where
                 Err(_) => return Poll::Ready(Err(Served::Gone)),
                 Ok(()) if writer.ended => return Poll::Ready(Ok(keep_alive)),
                 // The body may stall for a long time, so watch for a disconnect.
-                Ok(()) if body_pending => return conn.lock().poll_gone(cx).map(|()| Err(Served::Gone)),
+                Ok(()) if body_pending => {
+                    return conn.lock().poll_gone(cx).map(|()| Err(Served::Gone));
+                }
                 Ok(()) => {}
             }
         }

@@ -64,7 +64,7 @@ impl App {
             _ => {
                 let body = match collect(body).await {
                     Ok(body) => body.data,
-                    Err(error) => format!("broken: {why}").into_bytes(),
+                    Err(error) => format!("broken: {error}").into_bytes(),
                 };
                 let text = format!("{line} {}", String::from_utf8_lossy(&body));
                 self.seen.lock().unwrap().push(text.clone());
@@ -93,7 +93,11 @@ fn serving<IO: Transport>(
 ) -> JoinHandle<Served> {
     let (service, config, stop) = (
         Arc::clone(app),
-        Config { idle_timeout: Duration::from_secs(5), head_timeout: head, future_cache: &FUTURE_CACHE },
+        Config {
+            idle_timeout: Duration::from_secs(5),
+            head_timeout: head,
+            future_cache: &FUTURE_CACHE,
+        },
         closing.clone(),
     );
     tokio::spawn(async move {
@@ -251,7 +255,7 @@ async fn malformed_body_is_an_error_not_eof() {
         let (answer, _) = client.rest().await;
         assert!(answer.starts_with("HTTP/1.1 400 ") && answer.ends_with(reason), "{answer}");
         assert!(answer.contains("connection: close\r\n"), "{answer}");
-        let seen = format!("POST /a broken: body is malformed: {why}");
+        let seen = format!("POST /a broken: body is malformed: {reason}");
         assert_eq!(*app.seen.lock().unwrap(), [seen]);
     }
 }

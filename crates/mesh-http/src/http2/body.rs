@@ -43,13 +43,17 @@ impl Interim for InterimSender<'_> {
 }
 
 impl StreamBodyReceiver {
-    pub(super) fn new(conn: Arc<H2Conn>, stream: u32, owes_continue: Option<Arc<AtomicBool>>) -> Self {
+    pub(super) fn new(
+        conn: Arc<H2Conn>, stream: u32, owes_continue: Option<Arc<AtomicBool>>,
+    ) -> Self {
         Self { conn, stream, ended: AtomicBool::new(false), owes_continue }
     }
 }
 
 impl RecvSource for StreamBodyReceiver {
-    fn poll_part(&self, _exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(
+        &self, _exchange_id: u64, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>> {
         if self.ended.load(Ordering::Relaxed) {
             return Poll::Ready(None);
         }

@@ -128,10 +128,13 @@ impl Client {
             let stream = match open_stream {
                 Some(stream) => stream,
                 None => {
-                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
+                    let deadline =
+                        *deadline.get_or_insert_with(|| Instant::now() + APP_STREAM_WAIT);
                     // Boxed, because most requests find a free stream.
-                    let opening =
-                        Box::pin(timeout_at(deadline, self.open(&upstream, &mut client_request, connect)));
+                    let opening = Box::pin(timeout_at(
+                        deadline,
+                        self.open(&upstream, &mut client_request, connect),
+                    ));
                     opening.await.map_err(|_| {
                         not_sent(address, "timed out waiting for a free HTTP/2 stream")
                     })??
@@ -144,7 +147,9 @@ impl Client {
                 StreamAttempt::Response(response) => return Ok(response),
                 StreamAttempt::Retryable(retry) => client_request = *retry,
                 StreamAttempt::Failed(error) => return Err(error),
-                StreamAttempt::NotRetryable => return Err(not_sent(address, "it refused the request")),
+                StreamAttempt::NotRetryable => {
+                    return Err(not_sent(address, "it refused the request"));
+                }
             }
         }
         Err(not_sent(address, "it refused the request repeatedly"))

@@ -208,7 +208,8 @@ impl H2Conn {
     pub(super) fn with<T>(&self, work: impl FnOnce(&mut H2State) -> T) -> T {
         let mut state = self.lock();
         let result = work(&mut state);
-        let done = state.close_reason.is_some() || (state.is_going_away() && state.has_no_streams());
+        let done =
+            state.close_reason.is_some() || (state.is_going_away() && state.has_no_streams());
         if !state.driver_running && (!state.out.is_empty() || state.has_ready_waiters() || done) {
             wake(&mut state.driver_waker);
         }
@@ -333,9 +334,13 @@ impl H2State {
         Ok(())
     }
 
-    fn handle_frame(&mut self, frame: Frame<'_>, read_buffer: Option<&Bytes>) -> Result<(), H2Error> {
+    fn handle_frame(
+        &mut self, frame: Frame<'_>, read_buffer: Option<&Bytes>,
+    ) -> Result<(), H2Error> {
         match frame {
-            Frame::Data { stream, data, flow_len: flow, end } => self.data(stream, data, flow, end, read_buffer),
+            Frame::Data { stream, data, flow_len: flow, end } => {
+                self.data(stream, data, flow, end, read_buffer)
+            }
             Frame::Headers { stream, block, end_stream, end_headers, depends_on } => {
                 let depends_on_itself = depends_on == Some(stream);
                 let stream_error = depends_on_itself.then_some("a stream depends on itself");
@@ -405,9 +410,15 @@ impl H2State {
             H2Error::Connection { code, reason } => self.fail(code, reason),
             H2Error::Stream { id, code, reason } if self.is_idle(id) => self.fail(code, reason),
             H2Error::Stream { id, code, reason } => {
-                tracing::debug!(stream = id, why = reason, "resetting HTTP/2 stream after a peer error");
+                tracing::debug!(
+                    stream = id,
+                    why = reason,
+                    "resetting HTTP/2 stream after a peer error"
+                );
                 self.reset(id, code, StreamGone::Malformed(reason));
-                if let Err(H2Error::Connection { code, reason }) = self.flood_guard.charge_stream_error() {
+                if let Err(H2Error::Connection { code, reason }) =
+                    self.flood_guard.charge_stream_error()
+                {
                     self.fail(code, reason);
                 }
             }
@@ -421,13 +432,16 @@ impl H2State {
     }
 
     fn is_late(&self, id: u32) -> bool {
-        self.role == Role::Server && id > self.last_stream_id && matches!(self.goaway, GoAwayState::After(_))
+        self.role == Role::Server
+            && id > self.last_stream_id
+            && matches!(self.goaway, GoAwayState::After(_))
     }
 
     /// Returns whether a closed stream was closed by this side, or `None` if it was skipped or is
     /// no longer remembered.
     fn closed_locally(&self, id: u32) -> Option<bool> {
-        let ended = self.closed_streams.iter().rev().find(|ended| *ended & !CLOSED_LOCALLY == id)?;
+        let ended =
+            self.closed_streams.iter().rev().find(|ended| *ended & !CLOSED_LOCALLY == id)?;
         Some(ended & CLOSED_LOCALLY != 0)
     }
 

@@ -105,7 +105,10 @@ impl<IO: Transport> H2Driver<IO> {
         {
             let state = self.conn.lock();
             let pending_output = self.output.len() + state.out.len();
-            if pending_output > CONTROL_PENDING_MAX || state.over().is_some() || self.discarded_bytes.is_some() {
+            if pending_output > CONTROL_PENDING_MAX
+                || state.over().is_some()
+                || self.discarded_bytes.is_some()
+            {
                 return false;
             }
         }
@@ -206,7 +209,10 @@ impl<IO: Transport> H2Driver<IO> {
     /// Further input is discarded for a while, because closing immediately would make the kernel
     /// send a reset, and the last frames might be lost.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if matches!(self.conn.lock().over(), Some(ConnEnd::Disconnected | ConnEnd::DisconnectedIdle)) {
+        if matches!(
+            self.conn.lock().over(),
+            Some(ConnEnd::Disconnected | ConnEnd::DisconnectedIdle)
+        ) {
             return Poll::Ready(());
         }
         if self.discarded_bytes.is_none() {
@@ -224,7 +230,9 @@ impl<IO: Transport> H2Driver<IO> {
             let discarded = self.discarded_bytes.get_or_insert(0);
             match Pin::new(&mut self.io).poll_read(cx, &mut read) {
                 Poll::Pending => return self.timers.poll_closing(LINGER, cx),
-                Poll::Ready(Ok(())) if !read.filled().is_empty() && *discarded < LINGER_BYTES_MAX => {
+                Poll::Ready(Ok(()))
+                    if !read.filled().is_empty() && *discarded < LINGER_BYTES_MAX =>
+                {
                     *discarded += read.filled().len().max(LINGER_READ_COST_MIN);
                     self.timers.mark_progress();
                 }

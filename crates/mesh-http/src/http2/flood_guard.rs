@@ -28,7 +28,12 @@ struct FloodBucket {
 impl Default for FloodGuard {
     fn default() -> Self {
         let refilled_at = Instant::now();
-        let bucket = |capacity, per_second| FloodBucket { tokens: capacity, capacity, per_second, refilled_at };
+        let bucket = |capacity, per_second| FloodBucket {
+            tokens: capacity,
+            capacity,
+            per_second,
+            refilled_at,
+        };
         Self {
             frames: bucket(CONTROL_FRAMES_BURST, CONTROL_FRAMES_PER_SECOND),
             resets: bucket(RESETS_MAX, RESETS_PER_SECOND),
@@ -54,7 +59,10 @@ impl FloodGuard {
     /// Fails if there were too many.
     pub(super) fn charge_frame(&mut self) -> Result<(), H2Error> {
         let acquired = self.frames.take(1, Instant::now);
-        acquired.ok_or(H2Error::connection(H2ErrorCode::EnhanceYourCalm, "too many frames without a message"))
+        acquired.ok_or(H2Error::connection(
+            H2ErrorCode::EnhanceYourCalm,
+            "too many frames without a message",
+        ))
     }
 
     /// Charges a stream that the peer reset right after opening it, before the response.

@@ -215,7 +215,8 @@ impl Header {
     fn priority<'a>(&self, payload: &'a [u8]) -> Result<Frame<'a>, H2Error> {
         let fields = payload.first_chunk::<4>().filter(|_| payload.len() == 5);
         let reason = "PRIORITY payload is not 5 bytes";
-        let depends_on = fields.ok_or(H2Error::stream(self.stream, H2ErrorCode::FrameSize, reason))?;
+        let depends_on =
+            fields.ok_or(H2Error::stream(self.stream, H2ErrorCode::FrameSize, reason))?;
         let depends_on = u32::from_be_bytes(*depends_on) & WINDOW_LIMIT;
         Ok(Frame::Priority { stream: self.stream, depends_on })
     }
@@ -275,7 +276,10 @@ impl Settings {
 
 fn goaway(payload: &[u8]) -> Option<Frame<'static>> {
     let last_stream_id = u32_of(payload.get(..4)?)? & WINDOW_LIMIT;
-    Some(Frame::GoAway { last_stream_id, code: H2ErrorCode::from_number(u32_of(payload.get(4..8)?)?) })
+    Some(Frame::GoAway {
+        last_stream_id,
+        code: H2ErrorCode::from_number(u32_of(payload.get(4..8)?)?),
+    })
 }
 
 fn u32_of(bytes: &[u8]) -> Option<u32> {

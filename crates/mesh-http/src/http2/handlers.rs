@@ -47,7 +47,8 @@ impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(finished)) = self.running.poll_next_unpin(cx) {
             let BoxedRequest { allocation, cache_slot } = finished;
-            self.spare.extend(allocation.zip(cache_slot.or_else(|| self.future_cache.try_reserve())));
+            self.spare
+                .extend(allocation.zip(cache_slot.or_else(|| self.future_cache.try_reserve())));
         }
         if !self.spare.is_empty() {
             ready!(self.poll_unused(cx));
@@ -83,7 +84,10 @@ impl<'a, F: Future<Output = ()>> Future for BoxedRequest<'a, F> {
         if let Some(future) = &mut this.allocation {
             ready!(future.as_mut().poll(cx));
         }
-        Poll::Ready(BoxedRequest { allocation: this.allocation.take(), cache_slot: this.cache_slot.take() })
+        Poll::Ready(BoxedRequest {
+            allocation: this.allocation.take(),
+            cache_slot: this.cache_slot.take(),
+        })
     }
 }
 

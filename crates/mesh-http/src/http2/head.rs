@@ -189,7 +189,10 @@ pub(super) fn request(mut block: HeaderBlock) -> Result<(Request<()>, Option<u64
     }
     if method == Method::CONNECT {
         let reason = "CONNECT is not supported over HTTP/2";
-        return Err(HeadError::Refused(Reject { status: StatusCode::NOT_IMPLEMENTED, why: reason }));
+        return Err(HeadError::Refused(Reject {
+            status: StatusCode::NOT_IMPLEMENTED,
+            why: reason,
+        }));
     }
     if block.pseudo(PROTOCOL).is_some() {
         return Err(malformed(":protocol without CONNECT"));

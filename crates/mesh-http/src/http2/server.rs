@@ -42,7 +42,8 @@ pub async fn serve<IO: Transport, S: Service>(
             loop {
                 let next = conn.lock().accept();
                 let Some((id, request)) = next else { break };
-                let requests = requests.get_or_insert_with(|| RequestFutures::new(config.future_cache));
+                let requests =
+                    requests.get_or_insert_with(|| RequestFutures::new(config.future_cache));
                 requests.push(exchange(&conn, service, id, request));
             }
             if requests.as_mut().is_some_and(|requests| requests.poll(cx).is_ready()) {

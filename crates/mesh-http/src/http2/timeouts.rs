@@ -71,7 +71,9 @@ impl ConnTimers {
 
     /// Handles expired timeouts and arms the timer for the next one. Returns whether the caller
     /// should poll again. `partial_frame` is the partial next frame.
-    pub(super) fn poll(&mut self, state: &mut H2State, partial_frame: &[u8], cx: &mut Context<'_>) -> bool {
+    pub(super) fn poll(
+        &mut self, state: &mut H2State, partial_frame: &[u8], cx: &mut Context<'_>,
+    ) -> bool {
         let now = Instant::now();
         track_since(&mut self.idle_since, state.has_no_streams(), now);
         track_since(&mut self.head_started_at, state.awaits_head(partial_frame), now);
@@ -98,7 +100,8 @@ impl ConnTimers {
             state.end_stalled(now);
             return true;
         }
-        let should_close = due(self.idle_since, self.timeouts.idle) || due(self.draining_since, DRAIN);
+        let should_close =
+            due(self.idle_since, self.timeouts.idle) || due(self.draining_since, DRAIN);
         if should_close && !state.is_going_away() {
             state.go_away();
             return true;

@@ -19,7 +19,8 @@ impl LinkFloodGuard {
     pub(super) fn tick(
         &mut self, now: Instant, max: u32, period: Duration,
     ) -> Result<(), LinkError> {
-        let is_new_period = self.period_start.is_none_or(|since| now.duration_since(since) >= period);
+        let is_new_period =
+            self.period_start.is_none_or(|since| now.duration_since(since) >= period);
         if is_new_period {
             self.period_start = Some(now);
             self.count = 0;

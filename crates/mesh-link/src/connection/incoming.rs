@@ -92,8 +92,8 @@ impl Connection {
             return Ok(()); // The final GOAWAY, which is in transit, tells the client.
         }
         let head_size = open.size();
-        let full =
-            self.active >= self.local_settings.streams_max || self.backlog.len() >= self.limits.backlog_max;
+        let full = self.active >= self.local_settings.streams_max
+            || self.backlog.len() >= self.limits.backlog_max;
         if full {
             self.quiet(now)?;
         }
@@ -104,7 +104,8 @@ impl Connection {
             return Ok(());
         }
         let tcp = matches!(open, Open::Tcp(_));
-        let mut stream = Stream::new(tcp, self.peer_settings.stream_window, self.local_settings.stream_window);
+        let mut stream =
+            Stream::new(tcp, self.peer_settings.stream_window, self.local_settings.stream_window);
         stream.opened_at = Some(now);
         stream.head_size = head_size;
         stream.recv.head_received = true;
@@ -208,10 +209,9 @@ impl Connection {
     fn on_reset(&mut self, now: Instant, id: u32, code: Code) -> Result<(), LinkError> {
         self.check_opened(id, RESET)?;
         let rapid_reset = self.limits.rapid_reset;
-        let is_rapid_reset = self
-            .streams
-            .get(&id)
-            .is_none_or(|stream| stream.opened_at.is_some_and(|at| now.duration_since(at) < rapid_reset));
+        let is_rapid_reset = self.streams.get(&id).is_none_or(|stream| {
+            stream.opened_at.is_some_and(|at| now.duration_since(at) < rapid_reset)
+        });
         if is_rapid_reset {
             self.rapid_reset_guard.tick(now, self.limits.resets_max, self.limits.quiet_period)?;
         }
@@ -391,7 +391,8 @@ impl Connection {
         let spare = self.limits.unread_max.saturating_sub(self.unread);
         let target = self.local_settings.connection_window.min(spare);
         let due = target.saturating_sub(self.recv_window);
-        let starved = self.recv_window < self.local_settings.data_max && due >= self.local_settings.data_max;
+        let starved =
+            self.recv_window < self.local_settings.data_max && due >= self.local_settings.data_max;
         if due > 0 && (due >= self.local_settings.connection_window / 2 || starved) {
             self.recv_window += due;
             self.control(&Frame::Window { stream: 0, credit: due });

@@ -40,7 +40,8 @@ impl Connection {
         self.pending_opens.push((id, begin..self.control.len()));
         self.last_stream_id = id;
         let tcp = matches!(open, Opening::Tcp(_));
-        let mut stream = Stream::new(tcp, self.peer_settings.stream_window, self.local_settings.stream_window);
+        let mut stream =
+            Stream::new(tcp, self.peer_settings.stream_window, self.local_settings.stream_window);
         stream.head_size = self.control.len() - begin;
         stream.send.head_sent = true;
         if end {
@@ -69,7 +70,9 @@ impl Connection {
             return Err(LinkError::Misuse("a TCP stream only accepts the connected head"));
         }
         let is_interim = head.informational();
-        if is_interim && (is_backlogged || (!is_extended && stream.interim_count >= INTERIM_HEADS_MAX)) {
+        if is_interim
+            && (is_backlogged || (!is_extended && stream.interim_count >= INTERIM_HEADS_MAX))
+        {
             return Err(LinkError::Misuse("too many interim responses"));
         }
         let ends = end && !is_interim;
@@ -301,6 +304,8 @@ fn emit_tail(stream: &mut Stream, id: u32, out: &mut BytesMut, peer_settings: &S
     match std::mem::replace(&mut stream.send.tail, SendTail::Sent) {
         SendTail::End => put_header(out, DATA, true, id, 0),
         SendTail::Trailers(block) => put_block(out, (TRAILERS, true, id), &block, peer_settings),
-        unchanged @ (SendTail::Open | SendTail::Reset(_) | SendTail::Sent) => stream.send.tail = unchanged,
+        unchanged @ (SendTail::Open | SendTail::Reset(_) | SendTail::Sent) => {
+            stream.send.tail = unchanged
+        }
     }
 }

@@ -54,11 +54,13 @@ pub async fn accept(
 ) -> io::Result<HandshakeOutput> {
     let mut config = Arc::unwrap_or_clone(config);
     config.enable_secret_extraction = true;
-    run_handshake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, buffered).await
+    run_handshake(io, UnbufferedServerConnection::new(Arc::new(config)).map_err(to_io)?, buffered)
+        .await
 }
 
 async fn run_handshake(
-    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl HandshakeSide, mut buffered: Vec<u8>,
+    io: &mut (impl AsyncRead + AsyncWrite + Unpin), mut side: impl HandshakeSide,
+    mut buffered: Vec<u8>,
 ) -> io::Result<HandshakeOutput> {
     let (mut tls_input, mut total_bytes) = (Vec::new(), 0);
     loop {

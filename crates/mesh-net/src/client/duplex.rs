@@ -112,7 +112,10 @@ impl StreamReceiver {
                 None if self.reader.is_empty() => return Ok(None),
                 None => {
                     let reason = "the stream closed in the middle of a message".to_owned();
-                    return Err(ClientError::Lost { address: self.response.address.clone(), why: reason });
+                    return Err(ClientError::Lost {
+                        address: self.response.address.clone(),
+                        why: reason,
+                    });
                 }
             }
         }

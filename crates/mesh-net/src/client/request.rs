@@ -168,7 +168,8 @@ impl Client {
         &self, request: ApiRequest,
     ) -> Result<Response<T>, ClientError> {
         let (headers, address, body) = self.bytes(request, ANSWER_BYTES_MAX).await?;
-        let malformed = |reason: String| ClientError::Malformed { address: address.clone(), why: reason };
+        let malformed =
+            |reason: String| ClientError::Malformed { address: address.clone(), why: reason };
         let value = serde_json::from_slice(&body).map_err(|e| malformed(e.to_string()))?;
         let revision = match headers.get(REVISION_HEADER).map(HeaderValue::to_str) {
             None => Revision::ZERO,
@@ -196,8 +197,10 @@ impl Client {
             Err(ClientError::Timeout { address, after })
         });
         // The write got a 2xx status, so it was applied and only the response body is missing.
-        let body = body
-            .map_err(|error| if idempotent { error } else { unknown_outcome_error(error, &address) })?;
+        let body =
+            body.map_err(
+                |error| if idempotent { error } else { unknown_outcome_error(error, &address) },
+            )?;
         Ok((headers, address, body))
     }
 
@@ -278,7 +281,9 @@ impl Client {
         let started = Instant::now();
         let response = match tokio::time::timeout_at(deadline, request.send()).await {
             Ok(Ok(response)) => response,
-            Ok(Err(error)) => return Err(classify_transport_error(&error, address, api_request.idempotent)),
+            Ok(Err(error)) => {
+                return Err(classify_transport_error(&error, address, api_request.idempotent));
+            }
             Err(_) => {
                 return Err(AttemptFailure::Lost(timeout_error(
                     address,

@@ -75,8 +75,8 @@ impl<F> Watch<F> {
             tokio::time::sleep(pause.min(ERROR_PAUSE_MAX)).await;
         }
         loop {
-            let wait =
-                (self.last_revision > Revision::ZERO).then_some(Wait { index: self.last_revision, wait: self.wait });
+            let wait = (self.last_revision > Revision::ZERO)
+                .then_some(Wait { index: self.last_revision, wait: self.wait });
             let options = ReadOptions { consistency: self.consistency, wait };
             let started = Instant::now();
             let response = match (self.read)(self.client.clone(), options).await {

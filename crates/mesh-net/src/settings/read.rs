@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
         if let Some(text) = self.settings.text(name) {
             return match text.parse() {
                 Ok(value) => Some(value),
-                Err(error) => self.refuse(name, format!("{why}")),
+                Err(error) => self.refuse(name, format!("{error}")),
             };
         }
         let found = host_label(host).parse().ok();

@@ -163,16 +163,21 @@ fn check_register(key: usize, steps: &[Step]) -> Result<(), Violation> {
                 let outcome = outcome.get(&id).copied().unwrap_or(OperationResult::Nothing);
                 if matters(operation, outcome, &seen) {
                     open.insert(id, OpenOperation { operation, result: outcome });
-                    candidates =
-                        candidates.into_iter().map(|candidate| apply_matching_reads(candidate, &open)).collect();
+                    candidates = candidates
+                        .into_iter()
+                        .map(|candidate| apply_matching_reads(candidate, &open))
+                        .collect();
                 }
             }
             Step::Response(_, OperationResult::Nothing) => {}
             Step::Response(id, outcome) => {
-                let Some(OpenOperation { operation, .. }) = open.get(&id).copied() else { continue };
+                let Some(OpenOperation { operation, .. }) = open.get(&id).copied() else {
+                    continue;
+                };
                 let next = linearize_through(&candidates, &open, id);
                 if next.is_empty() {
-                    let possible: BTreeSet<Value> = candidates.iter().map(|candidate| candidate.value).collect();
+                    let possible: BTreeSet<Value> =
+                        candidates.iter().map(|candidate| candidate.value).collect();
                     let possible = possible.into_iter().collect();
                     return Err(Violation { key, ask: operation, told: outcome, possible });
                 }
@@ -218,7 +223,8 @@ fn linearize_through(
             next.insert(candidate);
             continue;
         }
-        for (other, pending) in open.iter().filter(|(other, _)| !candidate.applied.contains(other)) {
+        for (other, pending) in open.iter().filter(|(other, _)| !candidate.applied.contains(other))
+        {
             let Some(value) = written(candidate.value, pending.operation) else { continue };
             let mut applied = candidate.applied.clone();
             applied.insert(*other);
@@ -243,9 +249,13 @@ fn written(value: Value, operation: Operation) -> Option<u64> {
 
 /// Linearizes every pending read that matches the current value. Reads change nothing, so delaying
 /// them would not allow any additional history.
-fn apply_matching_reads(mut candidate: Candidate, open: &BTreeMap<usize, OpenOperation>) -> Candidate {
+fn apply_matching_reads(
+    mut candidate: Candidate, open: &BTreeMap<usize, OpenOperation>,
+) -> Candidate {
     let read_result = OperationResult::Holds(candidate.value);
-    let matching = open.iter().filter(|(_, pending)| pending.operation == Operation::Read && pending.result == read_result);
+    let matching = open.iter().filter(|(_, pending)| {
+        pending.operation == Operation::Read && pending.result == read_result
+    });
     candidate.applied.extend(matching.map(|(id, _)| *id));
     candidate
 }

@@ -73,7 +73,8 @@ impl TrustStore {
     ) -> Result<(), TlsError> {
         let current = self.0.load();
         if !current.bundle.roots.is_empty() && current.bundle.trust_domain != bundle.trust_domain {
-            let (found, expected) = (bundle.trust_domain.clone(), current.bundle.trust_domain.clone());
+            let (found, expected) =
+                (bundle.trust_domain.clone(), current.bundle.trust_domain.clone());
             return Err(TlsError::BundleDomain { found, expected });
         }
         let mut trusted = PreparedBundle::new(bundle)?;

@@ -144,7 +144,15 @@ fn verify_chain(
     let end_entity = EndEntityCert::try_from(presented.leaf).map_err(chain)?;
     let algorithms = super::provider().signature_verification_algorithms.all;
     let path = end_entity
-        .verify_for_usage(algorithms, anchors, presented.intermediates, at, presented.usage, None, None)
+        .verify_for_usage(
+            algorithms,
+            anchors,
+            presented.intermediates,
+            at,
+            presented.usage,
+            None,
+            None,
+        )
         .map_err(chain)?;
     verify_path(leaf, &path, deny)
 }

@@ -228,7 +228,8 @@ fn root_in(mountinfo: &str) -> Option<PathBuf> {
         let (mount, source) = line.split_once(" - ")?;
         let mut fields = mount.split(' ').skip(3);
         let (mount_root, mount_point) = (fields.next()?, fields.next()?);
-        (mount_root == "/" && source.split(' ').next() == Some("cgroup2")).then(|| unescape(mount_point).into())
+        (mount_root == "/" && source.split(' ').next() == Some("cgroup2"))
+            .then(|| unescape(mount_point).into())
     })
 }
 

@@ -49,7 +49,12 @@ impl SockDiagPool {
         let cookie = socket_cookie(accepted).map_err(ended)?;
         let local = address(getsockname(accepted).map(Some))?;
         let client = address(getpeername(accepted))?;
-        let connection = AcceptedConnection { cookie, local, client, original_dst: original_dst.unwrap_or(local) };
+        let connection = AcceptedConnection {
+            cookie,
+            local,
+            client,
+            original_dst: original_dst.unwrap_or(local),
+        };
         self.query(|diag| connection.owner(diag))
     }
 

@@ -302,7 +302,11 @@ mod tests {
             ("a known unit", WEB, vec![shop(""), web()], service("web")),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(resolve(AttestedCaller { uid: 7, cgroup: place }, &rules), want, "case: {name}");
+            assert_eq!(
+                resolve(AttestedCaller { uid: 7, cgroup: place }, &rules),
+                want,
+                "case: {name}"
+            );
         }
     }
 
@@ -321,7 +325,11 @@ mod tests {
             ("no rules", CallerCgroup::Unavailable, vec![], OTHER),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(resolve(AttestedCaller { uid: 7, cgroup: place }, &rules), want, "case: {name}");
+            assert_eq!(
+                resolve(AttestedCaller { uid: 7, cgroup: place }, &rules),
+                want,
+                "case: {name}"
+            );
         }
     }
 }

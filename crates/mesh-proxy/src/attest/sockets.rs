@@ -88,10 +88,11 @@ impl SocketLister {
 fn summarize_sockets(listening: Vec<OwnedSocket>, connected: Vec<OwnedSocket>) -> HostSockets {
     let ports: BTreeSet<u16> = listening.iter().map(|socket| socket.local.port()).collect();
     let without_port = |address: SocketAddr| SocketAddr::new(address.ip(), 0);
-    let connected = connected.into_iter().map(|socket| match ports.contains(&socket.local.port()) {
-        true => OwnedSocket { remote: without_port(socket.remote), ..socket },
-        false => OwnedSocket { local: without_port(socket.local), ..socket },
-    });
+    let connected =
+        connected.into_iter().map(|socket| match ports.contains(&socket.local.port()) {
+            true => OwnedSocket { remote: without_port(socket.remote), ..socket },
+            false => OwnedSocket { local: without_port(socket.local), ..socket },
+        });
     let truncate = |all: BTreeSet<OwnedSocket>| all.into_iter().take(SOCKETS_LISTED_MAX).collect();
     HostSockets {
         listening: truncate(listening.into_iter().collect()),
@@ -169,8 +170,10 @@ mod tests {
         ];
         let told = summarize_sockets(listening.clone(), connected);
         assert_eq!(told.listening, listening);
-        let want =
-            [socket("web", "10.0.0.7:0", "10.0.0.9:5432"), socket("web", "10.0.0.7:80", "10.0.0.8:0")];
+        let want = [
+            socket("web", "10.0.0.7:0", "10.0.0.9:5432"),
+            socket("web", "10.0.0.7:80", "10.0.0.8:0"),
+        ];
         assert_eq!(told.connected, want);
     }
 
@@ -178,7 +181,7 @@ mod tests {
     fn own_sockets_are_listed() {
         let mut sockets = match SocketLister::open() {
             Ok(sockets) => sockets,
-            Err(error) => return println!("skipped: {why}"),
+            Err(error) => return println!("skipped: {error}"),
         };
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();

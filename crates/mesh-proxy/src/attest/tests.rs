@@ -227,8 +227,8 @@ fn a_redirected_caller_is_known_by_where_it_dialled() {
         .output();
     let skip = |reason: String| {
         let required = std::env::var("MESH_TESTS_REQUIRE").is_ok_and(|value| value == "all");
-        assert!(!required, "{why}");
-        println!("skipped: {why}");
+        assert!(!required, "{reason}");
+        println!("skipped: {reason}");
     };
     match ran {
         Err(error) => skip(format!("no unshare here: {error}")),

@@ -47,8 +47,6 @@ fn grpc_reply(error: &RequestError) -> Response<ProxyBody> {
     response.status = StatusCode::OK;
     response.fields.set(name::CONTENT_TYPE, b"application/grpc");
     response.fields.set_number("grpc-status", grpc::status(error).into());
-    response
-        .fields
-        .set("grpc-message", grpc::percent_encode(&format!("mesh: {refusal}")).as_bytes());
+    response.fields.set("grpc-message", grpc::percent_encode(&format!("mesh: {error}")).as_bytes());
     response
 }

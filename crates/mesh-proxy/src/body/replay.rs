@@ -41,7 +41,8 @@ pub(super) struct ReplayReader {
 impl Replay {
     /// Buffers up to `max` bytes of `body`.
     pub(crate) fn new(body: ProxyBody, max: usize) -> Self {
-        let buffer = ReplayBuffer { body, parts: Vec::new(), remaining: Some(max), current_reader: 0 };
+        let buffer =
+            ReplayBuffer { body, parts: Vec::new(), remaining: Some(max), current_reader: 0 };
         Self(Arc::new(Mutex::new(buffer)))
     }
 
@@ -129,7 +130,9 @@ impl ReplayReader {
 
     pub(super) fn is_end(&self) -> bool {
         let buffer = lock(&self.buffer);
-        buffer.current_reader == self.number && self.position >= buffer.parts.len() && buffer.body.is_end()
+        buffer.current_reader == self.number
+            && self.position >= buffer.parts.len()
+            && buffer.body.is_end()
     }
 
     pub(super) fn length(&self) -> Option<u64> {

@@ -107,7 +107,8 @@ impl AuthzInputs {
     /// Returns whether every input that `check` depends on is the same object as in `before`.
     fn unchanged_for(&self, before: &Self, check: &AuthzCheck) -> bool {
         let same_trust = Arc::ptr_eq(&self.trust, &before.trust);
-        let rules = |inputs: &Self, service| inputs.config.snapshot.rules(service).map(ptr::from_ref);
+        let rules =
+            |inputs: &Self, service| inputs.config.snapshot.rules(service).map(ptr::from_ref);
         match check {
             AuthzCheck::Link(_) => same_trust,
             AuthzCheck::Tcp { service, .. } | AuthzCheck::Http { service, .. } => {
@@ -172,7 +173,8 @@ impl ConnectionTracker {
     /// `service` on `port`, or could still be sent there.
     pub(crate) fn in_flight_to(&self, service: &ServiceName, port: u16) -> usize {
         let targets_instance = |entry: &&TrackedConnection| match &entry.check {
-            AuthzCheck::Tcp { service: destination, .. } | AuthzCheck::Http { service: destination, .. } => {
+            AuthzCheck::Tcp { service: destination, .. }
+            | AuthzCheck::Http { service: destination, .. } => {
                 destination == service && [0, port].contains(&entry.close.port())
             }
             AuthzCheck::Opening | AuthzCheck::Link(_) | AuthzCheck::Local(_) => false,
@@ -245,9 +247,7 @@ fn is_denied(check: &AuthzCheck, config: &ActiveConfig, trust: &TrustStore) -> b
             trust.is_revoked(&peer.identity)
                 || !allows(config, service, &peer.identity, Some(request))
         }
-        AuthzCheck::Local(Some(service)) => {
-            config.snapshot.instances_of(service).next().is_none()
-        }
+        AuthzCheck::Local(Some(service)) => config.snapshot.instances_of(service).next().is_none(),
         AuthzCheck::Local(None) => false,
     }
 }

@@ -56,7 +56,8 @@ pub(crate) fn set_deadline(fields: &mut Fields, deadline: Instant) {
     const AMOUNT_MAX: u128 = 99_999_999;
     let remaining = deadline.saturating_duration_since(Instant::now()).as_micros().max(1);
     let units = [('u', 1), ('m', 1_000), ('S', 1_000_000), ('M', 60_000_000), ('H', 3_600_000_000)];
-    if let Some((unit, micros)) = units.into_iter().find(|(_, micros)| remaining / micros <= AMOUNT_MAX)
+    if let Some((unit, micros)) =
+        units.into_iter().find(|(_, micros)| remaining / micros <= AMOUNT_MAX)
     {
         fields.set(TIMEOUT, format!("{}{unit}", remaining / micros).as_bytes());
     }

@@ -233,7 +233,10 @@ fn connection_options(fields: &Fields) -> Vec<Box<[u8]>> {
     // These are removed whether or not they are listed.
     let is_implicit = |token: &[u8]| matches!(token, b"" | b"keep-alive" | b"upgrade");
     let is_exempt = |token: &[u8]| matches!(token, b"host" | b"content-length");
-    tokens.filter(|token| !is_implicit(token) && !is_exempt(token)).map(Vec::into_boxed_slice).collect()
+    tokens
+        .filter(|token| !is_implicit(token) && !is_exempt(token))
+        .map(Vec::into_boxed_slice)
+        .collect()
 }
 
 #[cfg(test)]

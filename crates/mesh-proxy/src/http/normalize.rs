@@ -47,7 +47,7 @@ impl Canonical {
         let bare =
             authority.strip_suffix(':').filter(|host| host.ends_with(']') || !host.contains(':'));
         let (host, port) = path::host_and_port(bare.unwrap_or(authority))
-            .map_err(|error| RequestError::BadRequest(format!("Host: {why}")))?;
+            .map_err(|error| RequestError::BadRequest(format!("Host: {error}")))?;
         let is_same = |rest: &str| matches!(rest.as_bytes(), [] | [b':', b'1'..=b'9', ..]);
         let authority = match port {
             _ if authority.strip_prefix(&*host).is_some_and(is_same) => None,
@@ -178,7 +178,7 @@ pub(crate) fn connect_target_host<B>(request: &Request<B>) -> Result<String, Req
     match path::host_and_port(request_host(Some(target), *version, fields)?) {
         Ok((host, Some(_))) => Ok(host.into_owned()),
         Ok((_, None)) => Err(bad("CONNECT is not for HOST:PORT")),
-        Err(error) => Err(RequestError::BadRequest(format!("Host: {why}"))),
+        Err(error) => Err(RequestError::BadRequest(format!("Host: {error}"))),
     }
 }
 

@@ -147,7 +147,8 @@ async fn respond(mut responder: Responder, response: Response<ProxyBody>) {
         Err(SendBodyError::Link(
             LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. },
         )) => {
-            let reason = "its headers are larger than the caller's agent accepts; upgrade that agent";
+            let reason =
+                "its headers are larger than the caller's agent accepts; upgrade that agent";
             let Response { status, fields, body } =
                 RequestError::rejected_response(APPLICATION, reason).response();
             // Boxed, because it is rare. If this fails too, the stream is reset.

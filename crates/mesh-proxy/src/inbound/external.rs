@@ -83,7 +83,9 @@ impl Worker {
         };
         sent.map_err(|error| match error {
             SendError::Connect { source, .. } => unreachable(service, &source),
-            error => RequestError::from_send_error(&format!("{service} outside of the mesh"), &error),
+            error => {
+                RequestError::from_send_error(&format!("{service} outside of the mesh"), &error)
+            }
         })
     }
 
@@ -127,7 +129,8 @@ impl Worker {
         };
         let connected = timeout(Duration::from_millis(external.connect_timeout_ms), connecting);
         let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        connected.map_err(|error| io::Error::new(error.kind(), format!("{host} at {address}: {why}")))
+        connected
+            .map_err(|error| io::Error::new(error.kind(), format!("{host} at {address}: {error}")))
     }
 }
 
@@ -151,5 +154,5 @@ fn set_host(fields: &mut Fields, external: &ExternalService, host: &ExternalHost
 }
 
 fn unreachable(service: &ServiceName, error: &io::Error) -> RequestError {
-    RequestError::Connect(format!("{service} outside of the mesh: {why}"))
+    RequestError::Connect(format!("{service} outside of the mesh: {error}"))
 }

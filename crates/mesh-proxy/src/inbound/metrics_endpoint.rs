@@ -26,7 +26,8 @@ use crate::worker::Worker;
 /// Serves one connection until it closes, its peer is revoked, or either side's certificate
 /// expires.
 pub(crate) async fn serve(
-    worker: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer, registration: Registration,
+    worker: Arc<Worker>, tls: TlsStream<ReadAhead<TcpStream>>, peer: Peer,
+    registration: Registration,
 ) {
     registration.set_check(AuthzCheck::Link(Arc::clone(&peer)));
     // Check after registering, so that any later revocation closes the connection.
@@ -78,7 +79,8 @@ impl Service for MetricsEndpoint<'_> {
         }
         let accept = request.fields.get(name::ACCEPT).unwrap_or_default();
         let accept = String::from_utf8_lossy(accept).into_owned();
-        let MetricsRenderer { render: make, permits: turns } = self.worker.shared.metrics_renderer.clone();
+        let MetricsRenderer { render: make, permits: turns } =
+            self.worker.shared.metrics_renderer.clone();
         // The permit moves to the blocking thread, which keeps running if the client disconnects.
         let permit = turns.acquire_owned().await;
         let render_job = move || {

@@ -74,13 +74,14 @@ impl DrainSignals {
 /// no other instance accepts new requests.
 fn is_drained(snapshot: &ProxySnapshot, service: &ServiceName) -> bool {
     let endpoints = snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
-    let drained =
-        endpoints.filter(|one| one.node == snapshot.host.node && one.state == EndpointState::Draining);
+    let drained = endpoints
+        .filter(|one| one.node == snapshot.host.node && one.state == EndpointState::Draining);
     let drained: BTreeSet<&InstanceId> = drained.map(|one| &one.instance).collect();
     let is_draining =
         |one: &Arc<HostedInstance>| one.health == Health::Draining || drained.contains(&one.id);
     let is_serving = |one: &Arc<HostedInstance>| one.health == Health::Passing && !is_draining(one);
-    snapshot.instances_of(service).any(is_draining) && !snapshot.instances_of(service).any(is_serving)
+    snapshot.instances_of(service).any(is_draining)
+        && !snapshot.instances_of(service).any(is_serving)
 }
 
 /// Serves one connection until it closes, its peer is revoked, or either side's certificate
@@ -102,7 +103,8 @@ pub(crate) async fn serve(
         let Some(mut client) = serve_http(&worker, tls, &handler, &drain).await else { return };
         let app_stream = handler.upgraded.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(app_stream) = app_stream
-            && Box::pin(worker.relay_inbound(*app_stream, &mut client)).await != tcp::StreamEnd::Done
+            && Box::pin(worker.relay_inbound(*app_stream, &mut client)).await
+                != tcp::StreamEnd::Done
         {
             client.abort();
         }
@@ -123,8 +125,11 @@ pub(super) async fn serve_http<S: Service>(
     let limits = &worker.shared.limits;
     let (tls, activity) = tcp::counted(tls);
     let serving = async {
-        let config =
-            http1::Config { idle_timeout: limits.rest, head_timeout: limits.head, future_cache: &worker.future_cache };
+        let config = http1::Config {
+            idle_timeout: limits.rest,
+            head_timeout: limits.head,
+            future_cache: &worker.future_cache,
+        };
         let sniffing = Box::pin(detect_protocol(tls, &config, &drain.close_idle));
         let (protocol, tls) = sniffing.await?;
         match protocol {
@@ -213,7 +218,8 @@ impl Service for NativeClient<'_> {
             }
             Err(error) => error.response_to(is_grpc),
         };
-        if is_shed || self.worker.shared.overload.is_closing() || self.drain.closing.is_cancelled() {
+        if is_shed || self.worker.shared.overload.is_closing() || self.drain.closing.is_cancelled()
+        {
             // Closing connections reduces load, and lets the client reconnect to whichever instance
             // is available then.
             response.fields.set(name::CONNECTION, b"close");

@@ -138,7 +138,10 @@ impl RateLimitRequest<'_> {
                 }
             }
             LimitKey::Header(name) => {
-                let values = self.policy_view.into_iter().flat_map(|policy_view| policy_view.fields.get_all(name));
+                let values = self
+                    .policy_view
+                    .into_iter()
+                    .flat_map(|policy_view| policy_view.fields.get_all(name));
                 values.map(Cow::Borrowed).collect()
             }
         }

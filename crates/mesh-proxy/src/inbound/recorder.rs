@@ -71,10 +71,15 @@ impl InboundTrace {
     /// Starts tracing a request to `service`, and propagates the context in `fields`. A request
     /// without `traceparent` keeps the id that the caller's agent `caller_trace_id` it.
     pub(super) fn start(
-        worker: &Worker, service: &ServiceName, fields: &mut Fields, caller_trace_id: Option<TraceId>,
+        worker: &Worker, service: &ServiceName, fields: &mut Fields,
+        caller_trace_id: Option<TraceId>,
     ) -> Self {
-        let new_root =
-            || TraceContext::new_root(caller_trace_id.unwrap_or_else(|| worker.ids.trace()), &worker.ids);
+        let new_root = || {
+            TraceContext::new_root(
+                caller_trace_id.unwrap_or_else(|| worker.ids.trace()),
+                &worker.ids,
+            )
+        };
         let context = TraceContext::extract(fields).unwrap_or_else(new_root);
         // The sampling rate for callers without an agent. Any snapshot will do, because it decides
         // nothing else.
@@ -117,13 +122,17 @@ impl InboundRecorder<'_> {
         let inbound_outcome =
             InboundOutcome { status: Some(status), error, reason, is_external: self.is_external };
         let request = Some((policy_view.method.as_str(), policy_view.path()));
-        let flow = || Flow::inbound(peer, service.as_str(), request, &inbound_outcome, self.snapshot);
+        let flow =
+            || Flow::inbound(peer, service.as_str(), request, &inbound_outcome, self.snapshot);
         // If the caller has an agent, that agent counts the requests that may be retried elsewhere
         // and those that it abandoned.
-        let is_unsent_or_abandoned = |cause: &RequestError| cause.is_not_sent() || *cause == RequestError::CallerGone;
-        let is_counted_by_caller = error.is_some_and(is_unsent_or_abandoned) && peer.transport != PeerTransport::Native;
+        let is_unsent_or_abandoned =
+            |cause: &RequestError| cause.is_not_sent() || *cause == RequestError::CallerGone;
+        let is_counted_by_caller =
+            error.is_some_and(is_unsent_or_abandoned) && peer.transport != PeerTransport::Native;
         let response = outcome.as_ref().ok().and_then(Sent::error_response);
-        let received = response.and_then(|a| a.body.length().or_else(|| declared_length(&a.fields)));
+        let received =
+            response.and_then(|a| a.body.length().or_else(|| declared_length(&a.fields)));
         let src_dst = (peer.name.as_str(), service.as_str());
         let grpc_status =
             response.and_then(|a| worker.recorder.metrics.grpc().track(Side::Inbound, src_dst, a));
@@ -137,7 +146,9 @@ impl InboundRecorder<'_> {
             bytes: ByteCounts { sent: self.size, received },
             flow: (!self.is_mirror && !is_counted_by_caller).then(flow),
             trace: Some(self.trace.0.trace),
-            grpc: error.filter(|_| grpc::is_grpc_content_type(&policy_view.fields)).map(grpc::status),
+            grpc: error
+                .filter(|_| grpc::is_grpc_content_type(&policy_view.fields))
+                .map(grpc::status),
             is_deferred: grpc_status.is_some(),
             ..RequestRecord::new(Side::Inbound, src_dst, status.as_str())
         };
@@ -150,7 +161,11 @@ impl InboundRecorder<'_> {
         (
             flow_counters,
             grpc_status.map(|grpc_status| {
-                grpc_status.with_deferred_record(DeferredRecord::new(&worker.recorder, &record, flags))
+                grpc_status.with_deferred_record(DeferredRecord::new(
+                    &worker.recorder,
+                    &record,
+                    flags,
+                ))
             }),
         )
     }
@@ -164,14 +179,20 @@ impl InboundRecorder<'_> {
         let Self { worker, peer, service, policy_view, .. } = *self;
         let InboundTrace(context, span) = self.trace;
         let reports_slow = peer.transport == PeerTransport::Native;
-        let is_slow =
-            || worker.recorder.is_slow((peer.name.as_str(), service.as_str()), (self.started_at, time_to_headers));
+        let is_slow = || {
+            worker
+                .recorder
+                .is_slow((peer.name.as_str(), service.as_str()), (self.started_at, time_to_headers))
+        };
         if span.is_none() && !(reports_slow && is_slow()) {
             return None;
         }
         let error = outcome.as_ref().err();
-        let reason =
-            self.authz_result.as_ref().ok().map(|decision| text::from_display(&decision.reason).into());
+        let reason = self
+            .authz_result
+            .as_ref()
+            .ok()
+            .map(|decision| text::from_display(&decision.reason).into());
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let app_us = us(app_time);
         let agents_us = us(time_to_headers).saturating_sub(app_us);

@@ -33,7 +33,9 @@ pub(crate) const INBOUND_IDLE_TIMEOUT: Duration = Duration::from_secs(25 * 3600)
 
 /// Connects to the application at `address`, and sends a PROXY header for the caller `proxy_header_peer`,
 /// if set.
-async fn connect(address: SocketAddr, proxy_header_peer: Option<&Peer>) -> Result<TcpStream, SendError> {
+async fn connect(
+    address: SocketAddr, proxy_header_peer: Option<&Peer>,
+) -> Result<TcpStream, SendError> {
     let mut app = http1::connect(address).await?;
     if let Some(peer) = proxy_header_peer {
         let failed = |source| SendError::Connect { address, source };
@@ -74,7 +76,8 @@ impl Worker {
             let app = match destination {
                 LocalTarget::Instance(instance) => {
                     registration.close.set_port(instance.address.port());
-                    let proxy_header_peer = config.options.of(service).proxy_protocol.then_some(peer);
+                    let proxy_header_peer =
+                        config.options.of(service).proxy_protocol.then_some(peer);
                     let app = connect(instance.address, proxy_header_peer).await;
                     app.map(AppConnection::Plain)
                         .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
@@ -96,8 +99,12 @@ impl Worker {
                 let flow = Flow::inbound(peer, service.as_str(), None, &outcome, snapshot);
                 let flow_counters = self.recorder.cache.count_flow(&flow, started_at.elapsed());
                 let accounting = (reason.map(Reason::id).unwrap_or_default(), Some(flow_counters));
-                let mut app_stream =
-                    self.new_app_stream((Raw::new(app), started_at), registration, (peer, service), accounting);
+                let mut app_stream = self.new_app_stream(
+                    (Raw::new(app), started_at),
+                    registration,
+                    (peer, service),
+                    accounting,
+                );
                 app_stream.verdict_and_wire = Some(flow.verdict_and_wire());
                 Ok(app_stream)
             }
@@ -131,7 +138,17 @@ impl Worker {
     ) -> AppStream {
         let (peer, dst) = (Arc::clone(peer), service.clone());
         let open = self.recorder.count_open_stream(Side::Inbound, &peer.name, service.as_str());
-        AppStream { app, registration, started_at, rule, peer, dst, flow_counters, verdict_and_wire: None, _open: open }
+        AppStream {
+            app,
+            registration,
+            started_at,
+            rule,
+            peer,
+            dst,
+            flow_counters,
+            verdict_and_wire: None,
+            _open: open,
+        }
     }
 
     /// Sends the 101 response to the caller and starts relaying the upgraded connection. `body` is
@@ -178,9 +195,13 @@ impl Worker {
             // not close the stream.
             let app_stream = &mut app_stream;
             let flow_counters = app_stream.flow_counters.take();
-            let (copied, ended) =
-                tcp::copy(caller, &mut app_stream.app, (INBOUND_IDLE_TIMEOUT.into(), flow_counters), &close)
-                    .await;
+            let (copied, ended) = tcp::copy(
+                caller,
+                &mut app_stream.app,
+                (INBOUND_IDLE_TIMEOUT.into(), flow_counters),
+                &close,
+            )
+            .await;
             if ended != tcp::StreamEnd::Done {
                 app_stream.app.abort();
             }

@@ -42,7 +42,8 @@ fn pick_local_instance<'a>(
     } else {
         // Look it up by id instead of scanning, because a host may have a thousand instances.
         let requested = snapshot.hosted.get(target.instance.as_str());
-        let is_usable = |one: &HostedInstance| matches!(one.health, Health::Passing | Health::Draining);
+        let is_usable =
+            |one: &HostedInstance| matches!(one.health, Health::Passing | Health::Draining);
         requested.filter(|one| one.service == *service && is_usable(one))
     };
     if let Some(instance) = found {

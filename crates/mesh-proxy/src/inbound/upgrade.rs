@@ -19,7 +19,7 @@ pub(super) fn offer(
         offered.partition(|protocol| inspector.allows_upgrade(protocol));
     if !denied.is_empty() && THROTTLE.allows() {
         tracing::warn!(
-            "did not offer an upgrade to {others:?} to {service}, because its HTTP rules cannot see into \
+            "did not offer an upgrade to {denied:?} to {service}, because its HTTP rules cannot see into \
              a tunnel; to allow one, list it under `upgrades` in [service.{service}]"
         );
     }

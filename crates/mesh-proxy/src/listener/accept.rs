@@ -161,7 +161,8 @@ impl AcceptLoop {
 
     /// Serves the connection in a task on worker `worker_index`.
     fn dispatch<F>(
-        &self, worker_index: usize, stream: TcpStream, peer_addr: SocketAddr, guard: ConnectionGuard,
+        &self, worker_index: usize, stream: TcpStream, peer_addr: SocketAddr,
+        guard: ConnectionGuard,
         serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
@@ -230,7 +231,8 @@ struct ConnectionGuard {
 
 impl ConnectionGuard {
     fn new(
-        open: &Arc<[AtomicUsize]>, worker_index: usize, permit: Result<OwnedSemaphorePermit, AcquireError>,
+        open: &Arc<[AtomicUsize]>, worker_index: usize,
+        permit: Result<OwnedSemaphorePermit, AcquireError>,
     ) -> Self {
         open[worker_index].fetch_add(1, Ordering::Relaxed);
         Self { open: Arc::clone(open), worker_index, _permit: permit }

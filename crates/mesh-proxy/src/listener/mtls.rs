@@ -65,15 +65,17 @@ pub(crate) fn serve(
 }
 
 async fn serve_connection(
-    worker: Arc<Worker>, stream: TcpStream, from: SocketAddr, acceptor_state: Arc<TlsAcceptorState>,
-    registration: Registration,
+    worker: Arc<Worker>, stream: TcpStream, from: SocketAddr,
+    acceptor_state: Arc<TlsAcceptorState>, registration: Registration,
 ) {
     if let Err(error) = pool::configure_link_socket(&stream) {
         tracing::debug!(%from, %error, "connection ended before its handshake");
         return;
     }
     // Boxed, so that the connection does not hold the handshake's memory for its whole life.
-    let Some(authenticated) = Box::pin(acceptor_state.accept(&worker, stream, from)).await else { return };
+    let Some(authenticated) = Box::pin(acceptor_state.accept(&worker, stream, from)).await else {
+        return;
+    };
     let AuthenticatedPeer { session, name, peer } = authenticated;
     if let InboundSession::Plain(tls) = &session
         && let Err(error) = pool::configure_client_socket(tls.get_ref().0.get_ref())

@@ -120,9 +120,9 @@ impl TransparentListener {
             let serve = move |worker: Arc<Worker>, stream, _| {
                 let registration = worker.connections.register(AuthzCheck::Opening);
                 let shared = Arc::clone(&shared);
-                set_up_and_serve(Box::pin(
-                    async move { shared.serve(worker, stream, registration).await },
-                ))
+                set_up_and_serve(Box::pin(async move {
+                    shared.serve(worker, stream, registration).await
+                }))
             };
             // The kernel picks the first free port, which is almost always the very first.
             let acceptors = match listener.local_addr()?.port() == self.first_port {
@@ -171,7 +171,9 @@ impl RejectReason {
             Self::UnknownVirtualIp => {
                 "a service's virtual IP only serves port 80 (for HTTP services) and the ports of its instances"
             }
-            Self::PassthroughDisabled => "intercept_others is \"refuse\", and no known service is there",
+            Self::PassthroughDisabled => {
+                "intercept_others is \"refuse\", and no known service is there"
+            }
             Self::PassthroughFull => {
                 "too many passthrough connections; narrow `to` and `ports` in intercept.toml"
             }
@@ -213,7 +215,13 @@ impl TransparentShared {
             Caller::Other { .. } | Caller::Unknown { .. } => ("unknown".to_owned(), None),
         };
         registration.set_check(AuthzCheck::Local(service));
-        ServeFuture(Box::pin(pass_through(worker, stream, destination, src, (permit, registration))))
+        ServeFuture(Box::pin(pass_through(
+            worker,
+            stream,
+            destination,
+            src,
+            (permit, registration),
+        )))
     }
 }
 
@@ -268,9 +276,13 @@ async fn pass_through(
     let (code, bytes, error) = match connect(&caller, destination).await {
         Ok(mut callee) => {
             let _open = worker.recorder.count_open_stream(Side::Outbound, &src, OUTSIDE);
-            let (copied, ended) =
-                tcp::copy(&mut caller, &mut callee, (PASSED_IDLE.into(), None), &registration.close)
-                    .await;
+            let (copied, ended) = tcp::copy(
+                &mut caller,
+                &mut callee,
+                (PASSED_IDLE.into(), None),
+                &registration.close,
+            )
+            .await;
             if ended != tcp::StreamEnd::Done {
                 callee.abort();
                 caller.abort();
@@ -279,7 +291,7 @@ async fn pass_through(
         }
         Err(io_error) => {
             caller.abort();
-            ("refused", None, Some(RequestError::Connect(format!("{dialled}: {why}"))))
+            ("refused", None, Some(RequestError::Connect(format!("{destination}: {io_error}"))))
         }
     };
     worker.recorder.observe(&RequestRecord {

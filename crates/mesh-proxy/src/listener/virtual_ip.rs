@@ -86,7 +86,8 @@ pub(crate) async fn reconcile_virtual_ips(
     let mut changed = worker.shared.config.changed();
     let (running, busy_ports) = (BTreeMap::new(), BTreeSet::new());
     let workers = Arc::clone(&workers);
-    let mut listeners = VirtualIpListeners { workers, sockets, running, busy_ports, redirected: false };
+    let mut listeners =
+        VirtualIpListeners { workers, sockets, running, busy_ports, redirected: false };
     let mut last_in_use: BTreeMap<u16, Instant> = BTreeMap::new();
     let mut ports = PortCache::default();
     let mut retry = tokio::time::interval(REBIND_PAUSE);
@@ -178,7 +179,8 @@ fn reserved_ports(
     let own = snapshot.hosted.values().map(|own| (own.address.port(), &own.id));
     let own = own.filter(|(port, _)| !in_use.contains(port));
     let own = own.map(|(port, id)| (port, format!("{id}, which does not listen there yet")));
-    let excluded_ports = excluded_ports.iter().map(|port| (*port, "other programs (dns_left_ports)".to_owned()));
+    let excluded_ports =
+        excluded_ports.iter().map(|port| (*port, "other programs (dns_left_ports)".to_owned()));
     own.chain(excluded_ports).collect()
 }
 
@@ -218,7 +220,10 @@ impl PortCache {
             });
             self.0.extend(cached.map(|cached| (service.clone(), cached)));
         }
-        self.0.iter().map(|(service, cached)| (service.clone(), cached.address_and_ports.clone())).collect()
+        self.0
+            .iter()
+            .map(|(service, cached)| (service.clone(), cached.address_and_ports.clone()))
+            .collect()
     }
 }
 
@@ -280,7 +285,8 @@ impl VirtualIpListeners {
         // A virtual IP always belongs to the same service, so only the ports change.
         let wanted_addrs: BTreeSet<SocketAddrV4> = socket_addresses(wanted).collect();
         self.running.retain(|socket_addr, running| {
-            let is_needed = !reserved.contains_key(&socket_addr.port()) && !is_redirected(socket_addr.port());
+            let is_needed =
+                !reserved.contains_key(&socket_addr.port()) && !is_redirected(socket_addr.port());
             let keep = wanted_addrs.contains(socket_addr) && is_needed;
             if !keep {
                 running.stop.cancel();
@@ -298,7 +304,7 @@ impl VirtualIpListeners {
                 let socket_addr = SocketAddrV4::new(*address, *port);
                 match self.open(socket_addr, service, reserved.get(port)) {
                     Ok(()) => open.push(*port),
-                    Err(error) => problems.push(format!("port {port} {why}")),
+                    Err(error) => problems.push(format!("port {port} {error}")),
                 }
             }
             open.sort_unstable();
@@ -319,13 +325,13 @@ impl VirtualIpListeners {
             return Ok(());
         }
         if let Some(reserved_for) = reserved {
-            return Err(format!("is left to {whose}"));
+            return Err(format!("is left to {reserved_for}"));
         }
         self.busy_ports.remove(&socket_addr.port());
         if self.running.len() >= NAMED_LISTENERS_MAX {
             let message =
                 format!("exceeds the limit of {NAMED_LISTENERS_MAX} listeners on virtual IPs");
-            return Err(format!("{many}; `names = true` in intercept.toml needs none"));
+            return Err(format!("{message}; `names = true` in intercept.toml needs none"));
         }
         let socket = self.sockets.tcp(socket_addr.into());
         let started = socket.and_then(|socket| start(&self.workers, socket_addr, socket, service));
@@ -360,7 +366,7 @@ fn describe_bind_error(error: &io::Error) -> String {
         io::ErrorKind::AddrInUse => {
             "is taken by a process of this host that listens on all addresses".to_owned()
         }
-        _ => format!("cannot be bound: {why}"),
+        _ => format!("cannot be bound: {error}"),
     }
 }
 
@@ -375,7 +381,14 @@ fn start(
     };
     // There can be many of these listeners, so only one worker accepts on each.
     let worker_index = socket_addr.ip().to_bits() as usize % workers.len();
-    accept::accept_at(workers, worker_index..worker_index + 1, &socket, ConnectionSpread::Near, &stop, serve)?;
+    accept::accept_at(
+        workers,
+        worker_index..worker_index + 1,
+        &socket,
+        ConnectionSpread::Near,
+        &stop,
+        serve,
+    )?;
     Ok(VirtualIpListener { stop, _socket: socket })
 }
 

@@ -53,7 +53,8 @@ impl AttemptLog {
     /// of the last attempt if an endpoint responded. Otherwise `error` determines which stage
     /// gets the time.
     pub(super) fn stages(
-        &self, time_to_headers: Duration, timings: Option<AttemptTimings>, error: Option<&RequestError>,
+        &self, time_to_headers: Duration, timings: Option<AttemptTimings>,
+        error: Option<&RequestError>,
     ) -> Stages {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let remaining = us(time_to_headers.saturating_sub(self.queue_time));
@@ -93,7 +94,8 @@ mod tests {
         let upstream =
             || Some(AttemptedEndpoint("n1".parse().unwrap(), "orders-1".parse().unwrap()));
         let waited = Duration::from_micros(10);
-        let mut tries = AttemptLog { upstream: upstream(), queue_time: waited, ..AttemptLog::default() };
+        let mut tries =
+            AttemptLog { upstream: upstream(), queue_time: waited, ..AttemptLog::default() };
         (0..count).for_each(|_| tries.record_retry(Outcome::Broken));
         tries
     }

@@ -91,7 +91,14 @@ pub(super) async fn route_tcp(
         };
         if service == *target || snapshot.endpoints.contains_key(&service) {
             let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
-            return Ok(TcpRouteDecision { snapshot, routes, route, service, subset, connect_timeout });
+            return Ok(TcpRouteDecision {
+                snapshot,
+                routes,
+                route,
+                service,
+                subset,
+                connect_timeout,
+            });
         }
         worker.wait_for_routes(&service).await?;
         (snapshot, routes) = worker.wait_for_routes(target).await?;
@@ -115,7 +122,8 @@ pub(super) async fn connect(
     worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
     let (snapshot, routes) = Box::pin(worker.wait_for_routes(other)).await?;
     let (service, connect_timeout) = (other.clone(), decision.connect_timeout);
-    let other = TcpRouteDecision { snapshot, routes, route: None, service, subset: None, connect_timeout };
+    let other =
+        TcpRouteDecision { snapshot, routes, route: None, service, subset: None, connect_timeout };
     let mut connected = Box::pin(connect_with_permit(worker, source, &other)).await?;
     connected.flags.add(RequestFlags::FALLBACK);
     connected.fallback_service = Some(other.service);
@@ -126,12 +134,14 @@ pub(super) async fn connect(
 async fn connect_with_permit(
     worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
-    let Some(policy) = decision.backend_resilience().filter(|policy| policy.circuit.is_some()) else {
+    let Some(policy) = decision.backend_resilience().filter(|policy| policy.circuit.is_some())
+    else {
         return connect_with_retries(worker, source, decision).await;
     };
     let guard = worker.shared.resilience.get_or_create(&decision.service);
     let acquired =
-        Box::pin(guard.acquire(policy, Protocol::Tcp, Instant::now() + decision.connect_timeout)).await;
+        Box::pin(guard.acquire(policy, Protocol::Tcp, Instant::now() + decision.connect_timeout))
+            .await;
     let permit = acquired.map_err(|error| permit_error(error, &decision.service))?;
     let mut connected = connect_with_retries(worker, source, decision).await;
     if let Some(mut permit) = permit {
@@ -161,7 +171,9 @@ fn outcome_of(error: Option<&RequestError>) -> Option<Outcome> {
 fn is_policy_rejection(error: &RequestError) -> bool {
     matches!(
         error,
-        RequestError::Denied { .. } | RequestError::RateLimited(_) | RequestError::ConnectionRateLimited(_)
+        RequestError::Denied { .. }
+            | RequestError::RateLimited(_)
+            | RequestError::ConnectionRateLimited(_)
     )
 }
 
@@ -172,13 +184,16 @@ async fn connect_with_retries(
     let callee_routes = decision.backend_routes();
     let external = match callee_routes.and_then(|routes| routes.outside.as_deref()) {
         // Boxed, so that connections within the mesh do not carry this future's state.
-        Some(external_service) => Some(Box::pin(worker.resolve_external(snapshot, service, external_service)).await?),
+        Some(external_service) => {
+            Some(Box::pin(worker.resolve_external(snapshot, service, external_service)).await?)
+        }
         None => None,
     };
     let no_endpoint = || RequestError::NoEndpoint(service.to_string());
     let caller = (&source.id, &snapshot.host.node);
     let session = SessionAffinity::of(balance_of(callee_routes), caller, None);
-    let pick_params = PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), session.key);
+    let pick_params =
+        PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), session.key);
     let pick_params = pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
     let policy = decision.resilience().retry.as_deref();
     let outlier = decision.backend_resilience().and_then(|policy| policy.outlier.as_deref());
@@ -221,7 +236,8 @@ async fn connect_with_retries(
         let attempt = outlier
             .map(|policy| worker.shared.resilience.get_or_create(service).begin(endpoint, *policy));
         let in_flight = worker.balancer.begin(service, endpoint);
-        let outcome = connect_to(worker, source, decision, endpoint, Instant::now() + *connect_timeout).await;
+        let outcome =
+            connect_to(worker, source, decision, endpoint, Instant::now() + *connect_timeout).await;
         let health_outcome = outcome_of(outcome.as_ref().err().map(|(error, _)| error));
         // How quickly an endpoint's rules reject a connection says nothing about its latency.
         if outcome.is_ok() {
@@ -249,7 +265,14 @@ async fn connect_with_retries(
                     flags.add(RequestFlags::EJECTED);
                 }
                 let (permit, fallback_service) = (None, None);
-                return Ok(EstablishedStream { stream, endpoint, in_flight, permit, flags, fallback_service });
+                return Ok(EstablishedStream {
+                    stream,
+                    endpoint,
+                    in_flight,
+                    permit,
+                    flags,
+                    fallback_service,
+                });
             }
             Err((error, retry_outcome)) => {
                 last_error = Some(error);
@@ -267,8 +290,8 @@ async fn connect_with_retries(
 /// Connects to one endpoint. The error includes the attempt's outcome if another endpoint may be
 /// tried.
 async fn connect_to(
-    worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision, endpoint: &Endpoint,
-    deadline: Instant,
+    worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
+    endpoint: &Endpoint, deadline: Instant,
 ) -> Result<UpstreamStream, (RequestError, Option<Outcome>)> {
     let TcpRouteDecision { snapshot, service: callee, .. } = decision;
     let target = Target { instance: endpoint.instance.to_string(), port: 0 };
@@ -300,10 +323,12 @@ async fn connect_to(
             Ok(Ok(stream)) => return Ok(UpstreamStream::Remote(stream)),
             // The link was retired while the stream was opening. Try the same endpoint once more on
             // another link.
-            Ok(Err(cause)) if cause.unprocessed() && !link.is_open() && !retried_stale_link => retried_stale_link = true,
+            Ok(Err(cause)) if cause.unprocessed() && !link.is_open() && !retried_stale_link => {
+                retried_stale_link = true
+            }
             Ok(Err(cause)) => return Err(classify_link_error(&cause, callee, &source.id)),
             Err(_) => {
-                let error = RequestError::Connect(format!("{called} (too slow)"));
+                let error = RequestError::Connect(format!("{callee} (too slow)"));
                 return Err((error, Some(Outcome::Unseen)));
             }
         }
@@ -361,7 +386,7 @@ mod tests {
         ];
         let callee = "db".parse().unwrap();
         for (reason, want) in cases {
-            assert_eq!(classify_link_error(&reason, &callee, &"web").1, want, "{why}");
+            assert_eq!(classify_link_error(&reason, &callee, &"web").1, want, "{reason}");
         }
     }
 }

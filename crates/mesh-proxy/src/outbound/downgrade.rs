@@ -45,7 +45,7 @@ pub(super) async fn adapt(
 fn for_older_agent(head: &RequestHead) -> Result<RequestHead, RequestError> {
     let rejected = |error: &dyn std::fmt::Display| {
         RequestError::BadRequest(format!(
-            "{why}; upgrade the agent of the called service to forward this"
+            "{error}; upgrade the agent of the called service to forward this"
         ))
     };
     if !is_plain_method(head.method.as_str()) {

@@ -219,12 +219,22 @@ pub(super) async fn serve(
     let info = RequestInfo::new(TraceContext::extract_or_new(&request.fields, &worker.ids));
     let (request_size, fate) = (request.body.length(), request.body.fate());
     let is_grpc = grpc::is_grpc_request(&request);
-    let mut recorder =
-        OutboundRecorder { worker, source, target_mode, info, request_size, started_at, is_grpc, is_recorded: false };
+    let mut recorder = OutboundRecorder {
+        worker,
+        source,
+        target_mode,
+        info,
+        request_size,
+        started_at,
+        is_grpc,
+        is_recorded: false,
+    };
     let is_shed = !worker.shared.overload.accepts_requests();
     let outcome = match source {
         Ok(_) if is_shed => Err(RequestError::Shed),
-        Ok(source) => exchange(local, source, (request, interim), started_at, &mut recorder.info).await,
+        Ok(source) => {
+            exchange(local, source, (request, interim), started_at, &mut recorder.info).await
+        }
         Err(error) => {
             recorder.info.method = Some(request.method);
             Err(error.clone())
@@ -289,7 +299,8 @@ async fn exchange(
         TargetMode::Fixed(service) => Some(service),
         TargetMode::ByHost => None,
     };
-    let ValidatedTarget { target, authority, canonical } = validate_request(&mut request, fixed_service)?;
+    let ValidatedTarget { target, authority, canonical } =
+        validate_request(&mut request, fixed_service)?;
     let Request { method, version, fields, body, .. } = request;
     let RequestInfo { trace, span, route: matched_route, method: _, normalized, .. } = info;
     let RequestInfo { service: recorded, attempts, fallback_cause, actions, flags, .. } = info;
@@ -317,13 +328,13 @@ async fn exchange(
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
     *recorded = Some(service.clone());
-    let mut decision = route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?;
+    let mut decision =
+        route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?;
     let mut body = ProxyBody::from_caller(body);
     if !decision.routes.routes.is_empty() || decision.session.is_some() {
-        worker
-            .shared
-            .config
-            .read_options(|options| normalized.prepare(source, &decision.routes, options, &mut body))?;
+        worker.shared.config.read_options(|options| {
+            normalized.prepare(source, &decision.routes, options, &mut body)
+        })?;
     }
     let head = &mut normalized.head;
     *span = worker.recorder.tracer.begin(*trace, &worker.ids, || decision.routes.trace);
@@ -341,13 +352,15 @@ async fn exchange(
     *recorded = Some(decision.service.clone());
     if !head.upgrade.is_empty() {
         head.fields.remove(name::UPGRADE);
-        let idle = StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle).idle;
+        let idle =
+            StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle).idle;
         body = Box::pin(read_whole(body, idle)).await?;
     }
     *actions = decision.actions.take();
     if let Some(actions) = actions {
         // Boxed, so that most requests do not carry this future's state.
-        let applying = actions.apply_to_request(worker, source, &mut decision, (normalized, flags), body);
+        let applying =
+            actions.apply_to_request(worker, source, &mut decision, (normalized, flags), body);
         match Box::pin(applying).await? {
             ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
             ActionOutcome::Respond(direct_response) => return Ok(direct_response),
@@ -359,8 +372,13 @@ async fn exchange(
         bound,
         grpc_timeout: grpc_timeout.map(|timeout| (started_at, timeout)),
     };
-    let sent =
-        send_or_fall_back(worker, source, (&decision, client), message, (recorded, attempts, fallback_cause));
+    let sent = send_or_fall_back(
+        worker,
+        source,
+        (&decision, client),
+        message,
+        (recorded, attempts, fallback_cause),
+    );
     let response = sent.await?;
     Ok(match actions {
         Some(actions) => actions.apply_to_response(response),
@@ -395,7 +413,9 @@ async fn send_or_fall_back(
         Ok(mut response) => {
             // The session that selected this backend must select it again next time.
             let split_session = decision.session.as_ref().filter(|_| !decision.is_same_service);
-            split_session.iter().for_each(|split_session| split_session.add_cookie(&mut response.fields));
+            split_session
+                .iter()
+                .for_each(|split_session| split_session.add_cookie(&mut response.fields));
             if split_session.is_none_or(|split_session| !split_session.sets_same_cookie(session)) {
                 session.add_cookie(&mut response.fields);
             }
@@ -403,8 +423,13 @@ async fn send_or_fall_back(
         }
         Err(error) if fallback::applies_to(&error) => {
             // Boxed, so that most requests do not carry this future's state.
-            let falling_back =
-                fallback::fallback_response(&request, &error, head, &mut retryable_body, (recorded_service, attempts));
+            let falling_back = fallback::fallback_response(
+                &request,
+                &error,
+                head,
+                &mut retryable_body,
+                (recorded_service, attempts),
+            );
             let Some(response) = Box::pin(falling_back).await else { return Err(error) };
             *fallback_cause = Some((decision.service.clone(), error));
             response
@@ -442,8 +467,11 @@ async fn route_request(
     // Derive a different number from the key than the load balancers do.
     let draw = key.map_or_else(|| worker.route_state.draw(Draw::Split), |key| split_mix(!key));
     for _ in 0..FIRST_USES {
-        let mut decision = decide_route(worker, source, service, (snapshot, &routes), normalized, draw)?;
-        if decision.service == *service || decision.snapshot.endpoints.contains_key(&decision.service) {
+        let mut decision =
+            decide_route(worker, source, service, (snapshot, &routes), normalized, draw)?;
+        if decision.service == *service
+            || decision.snapshot.endpoints.contains_key(&decision.service)
+        {
             decision.session = session;
             return Ok(decision);
         }

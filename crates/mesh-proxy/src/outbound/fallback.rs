@@ -35,7 +35,8 @@ pub(super) fn applies_to(error: &RequestError) -> bool {
 /// never falls back itself.
 pub(super) async fn fallback_response(
     request: &OutboundRequest<'_>, error: &RequestError, head: &mut RequestHead,
-    body: &mut RetryableBody, (recorded_service, attempts): (&mut Option<ServiceName>, &mut AttemptLog),
+    body: &mut RetryableBody,
+    (recorded_service, attempts): (&mut Option<ServiceName>, &mut AttemptLog),
 ) -> Option<Result<Response<ProxyBody>, RequestError>> {
     let OutboundRequest { worker, source, decision, client, .. } = request;
     let is_grpc = grpc::is_grpc_content_type(&head.fields);
@@ -53,11 +54,17 @@ pub(super) async fn fallback_response(
             *recorded_service = Some(fallback_service.clone());
             let sent = async {
                 let snapshot_and_routes = worker.wait_for_routes(fallback_service).await?;
-                check_protocol(fallback_service, snapshot_and_routes.1.protocol.unwrap_or_default(), is_grpc)?;
-                let mut decision = fallback_decision(decision, fallback_service, snapshot_and_routes);
+                check_protocol(
+                    fallback_service,
+                    snapshot_and_routes.1.protocol.unwrap_or_default(),
+                    is_grpc,
+                )?;
+                let mut decision =
+                    fallback_decision(decision, fallback_service, snapshot_and_routes);
                 // Queueing or earlier attempts have used up part of the fallback service's time.
                 decision.is_timeout_shortened |= !matches!(error, RequestError::CircuitOpen(_));
-                let mut fallback_request = OutboundRequest::new(worker, source, &decision, None, *client);
+                let mut fallback_request =
+                    OutboundRequest::new(worker, source, &decision, None, *client);
                 fallback_request.deadline = request.deadline;
                 fallback_request.send(head, body, attempts).await
             };

@@ -56,8 +56,9 @@ struct MirrorTask {
 /// Returns the body to use for the original request, and a handle that releases the copy when
 /// dropped.
 pub(super) fn start_mirror(
-    worker: &Arc<Worker>, source: &CallerIdentity, (requested_service, decision): (&ServiceName, &RouteDecision),
-    mirror: &Mirror, head: &RequestHead, body: ProxyBody,
+    worker: &Arc<Worker>, source: &CallerIdentity,
+    (requested_service, decision): (&ServiceName, &RouteDecision), mirror: &Mirror,
+    head: &RequestHead, body: ProxyBody,
 ) -> (ProxyBody, Option<MirrorHold>) {
     let service = mirror.service.as_ref().unwrap_or(requested_service);
     let Some(permit) = worker.route_state.try_acquire_mirror() else {
@@ -115,7 +116,8 @@ impl MirrorTask {
         let Self { worker, source, decision, head, .. } = self;
         let no_endpoint = || RequestError::NoEndpoint(decision.service.to_string());
         let backend = (&decision.service, decision.backend_routes());
-        let pick_params = PickParams::for_service(&decision.snapshot, backend, decision.subset.as_ref(), None);
+        let pick_params =
+            PickParams::for_service(&decision.snapshot, backend, decision.subset.as_ref(), None);
         let endpoint = worker.pick(&pick_params.ok_or_else(no_endpoint)?, &[]);
         let endpoint = endpoint.ok_or_else(no_endpoint)?;
         endpoint.instance.as_str().clone_into(&mut head.target.instance);

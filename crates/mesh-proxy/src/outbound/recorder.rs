@@ -68,7 +68,10 @@ impl OutboundRecorder<'_> {
                 info.normalized.as_ref().map_or("", NormalizedRequest::path),
             )),
             upstream: info.attempts.upstream.as_ref().map(|upstream| -> &dyn LogValue { upstream }),
-            error: outcome.as_ref().err().or(info.fallback_cause.as_ref().map(|(_, reason)| reason)),
+            error: outcome
+                .as_ref()
+                .err()
+                .or(info.fallback_cause.as_ref().map(|(_, reason)| reason)),
             duration: now.saturating_duration_since(started_at),
             ended_at: Some(now),
             bytes: ByteCounts { sent: request_size, received },
@@ -81,7 +84,11 @@ impl OutboundRecorder<'_> {
         };
         worker.recorder.observe_with_flags(&record, info.flags);
         let grpc_status = grpc_status.map(|grpc_status| {
-            grpc_status.with_deferred_record(DeferredRecord::new(&worker.recorder, &record, info.flags))
+            grpc_status.with_deferred_record(DeferredRecord::new(
+                &worker.recorder,
+                &record,
+                info.flags,
+            ))
         });
         worker.recorder.record_exemplar(
             &record,
@@ -119,7 +126,11 @@ fn flow_of<'a>(
         (_, Some((service, error))) => (Some(service), error.status(), Some(error)),
         // The callee's agent rejected a CONNECT tunnel, and has counted it.
         (
-            Err(RequestError::Denied { .. } | RequestError::RateLimited(_) | RequestError::ConnectionRateLimited(_)),
+            Err(
+                RequestError::Denied { .. }
+                | RequestError::RateLimited(_)
+                | RequestError::ConnectionRateLimited(_),
+            ),
             None,
         ) => {
             return None;

@@ -36,7 +36,7 @@ pub(super) async fn notify_endpoints(
             continue;
         }
         let mut fields = Fields::new();
-        fields.set(CONNECTION_CLOSED, format!("{owner:x}").as_bytes());
+        fields.set(CONNECTION_CLOSED, format!("{connection_id:x}").as_bytes());
         let (path, upgrade) = (Some("*".to_owned()), String::new());
         let head =
             RequestHead { target, method: Method::OPTIONS, path, authority: None, upgrade, fields };

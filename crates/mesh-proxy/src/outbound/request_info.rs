@@ -60,12 +60,14 @@ impl RequestInfo {
     /// Tracks a request from `src` to the end of its response if it is traced or may be slow. Moves
     /// the collected facts into the tracker.
     pub(super) fn track_response(
-        &mut self, worker: &Arc<Worker>, src: &str, (started_at, time_to_headers): (Instant, Duration),
+        &mut self, worker: &Arc<Worker>, src: &str,
+        (started_at, time_to_headers): (Instant, Duration),
         outcome: &Result<Response<ProxyBody>, RequestError>,
     ) -> Option<Box<ResponseTracker>> {
         let (response, error) = (outcome.as_ref().ok(), outcome.as_ref().err());
         let dst = self.service.as_ref()?;
-        let is_slow = || worker.recorder.is_slow((src, dst.as_str()), (started_at, time_to_headers));
+        let is_slow =
+            || worker.recorder.is_slow((src, dst.as_str()), (started_at, time_to_headers));
         if self.span.is_none() && !response.is_some_and(body_may_take_long) && !is_slow() {
             return None;
         }

@@ -146,8 +146,8 @@ impl<'a> OutboundRequest<'a> {
         let tracks_health = decision.backend_resilience().is_some_and(|service| {
             service.circuit.is_some() || service.outlier.is_some() || service.adaptive
         });
-        let resilience_state =
-            (needs_budget || tracks_health).then(|| worker.shared.resilience.get_or_create(&decision.service));
+        let resilience_state = (needs_budget || tracks_health)
+            .then(|| worker.shared.resilience.get_or_create(&decision.service));
         let deadline = Instant::now() + decision.timeout;
         Self { worker, source, decision, affinity_key, client, resilience_state, deadline }
     }
@@ -155,19 +155,21 @@ impl<'a> OutboundRequest<'a> {
     /// Acquires a concurrency permit if needed, and sends the request with the retries that policy
     /// allows.
     pub(super) async fn send(
-        &self, head: &mut RequestHead, retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
+        &self, head: &mut RequestHead, retryable_body: &mut RetryableBody,
+        attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
         match (&self.resilience_state, self.decision.backend_resilience()) {
             (Some(resilience_state), Some(policy)) => {
-                self.send_with_permit((resilience_state, policy), head, retryable_body, attempts).await
+                self.send_with_permit((resilience_state, policy), head, retryable_body, attempts)
+                    .await
             }
             _ => self.send_with_retries(head, retryable_body, attempts).await,
         }
     }
 
     async fn send_with_permit(
-        &self, (resilience_state, policy): (&Arc<ServiceResilience>, &Resilience), head: &mut RequestHead,
-        retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
+        &self, (resilience_state, policy): (&Arc<ServiceResilience>, &Resilience),
+        head: &mut RequestHead, retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
         let protocol = self.decision.routes.protocol.unwrap_or_default();
         let started_at = Instant::now();
@@ -197,7 +199,9 @@ impl<'a> OutboundRequest<'a> {
     /// Tries to acquire a permit for a hedged or mirrored request without waiting. Returns `None`
     /// if policy sets no limit.
     pub(super) fn try_acquire_permit(&self) -> Result<Option<Permit>, AcquireError> {
-        let (Some(resilience_state), Some(policy)) = (&self.resilience_state, self.decision.backend_resilience()) else {
+        let (Some(resilience_state), Some(policy)) =
+            (&self.resilience_state, self.decision.backend_resilience())
+        else {
             return Ok(None);
         };
         resilience_state.try_acquire(
@@ -219,12 +223,16 @@ impl<'a> OutboundRequest<'a> {
     /// Starts an attempt on `endpoint` that counts toward outlier detection, if that is enabled.
     pub(super) fn begin_outlier_attempt(&self, endpoint: &Endpoint) -> Option<OutlierAttempt> {
         let resilience_state = self.resilience_state.as_ref()?;
-        Some(resilience_state.begin(endpoint, **self.decision.backend_resilience()?.outlier.as_ref()?))
+        Some(
+            resilience_state
+                .begin(endpoint, **self.decision.backend_resilience()?.outlier.as_ref()?),
+        )
     }
 
     /// Sends to one endpoint after another, until one responds or no retry is allowed.
     async fn send_with_retries(
-        &self, head: &mut RequestHead, retryable_body: &mut RetryableBody, attempts: &mut AttemptLog,
+        &self, head: &mut RequestHead, retryable_body: &mut RetryableBody,
+        attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
         let RouteDecision { snapshot, service, subset, .. } = self.decision;
         let policy = self.decision.resilience();
@@ -232,15 +240,22 @@ impl<'a> OutboundRequest<'a> {
         let callee_routes = self.decision.backend_routes();
         let external = match callee_routes.and_then(|routes| routes.outside.as_deref()) {
             // Boxed, so that requests within the mesh do not carry this future's state.
-            Some(external_service) => Some(Box::pin(self.resolve_external_endpoints(external_service, retryable_body)).await?),
+            Some(external_service) => Some(
+                Box::pin(self.resolve_external_endpoints(external_service, retryable_body)).await?,
+            ),
             None => None,
         };
-        let pick_params =
-            PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), self.affinity_key);
+        let pick_params = PickParams::for_service(
+            snapshot,
+            (service, callee_routes),
+            subset.as_ref(),
+            self.affinity_key,
+        );
         let pick_params = &pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
         // Even without a retry policy, a request that never reached the application is retried.
         // Buffer its body if another endpoint could take it.
-        let has_other = pick_params.endpoints.endpoints.len() > 1 || self.resilience_state.is_some();
+        let has_other =
+            pick_params.endpoints.endpoints.len() > 1 || self.resilience_state.is_some();
         if policy.retry.is_none() && !retryable_body.is_long && has_other {
             retryable_body.enable_replay((Retry::REPLAY_KIB as usize) << 10);
         }
@@ -274,8 +289,13 @@ impl<'a> OutboundRequest<'a> {
                     tried.push(endpoint);
                     let tried_before = tried.len();
                     let sending = self.send_hedge(head.clone(), endpoint, body, deadline);
-                    let hedged =
-                        self.send_with_hedging(hedge, (head, retryable_body), sending, pick_params, &mut tried);
+                    let hedged = self.send_with_hedging(
+                        hedge,
+                        (head, retryable_body),
+                        sending,
+                        pick_params,
+                        &mut tried,
+                    );
                     let sent = Box::pin(hedged).await;
                     if tried.len() > tried_before {
                         attempts.flags.add(RequestFlags::HEDGED);
@@ -291,15 +311,16 @@ impl<'a> OutboundRequest<'a> {
                 Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
             let pushback = sent.as_ref().ok().and_then(|response| grpc::pushback(&response.fields));
             let (outcome, wait) = match sent {
-                Ok(response) => match self.retryable_outcome(&response, pick_params, (&tried, endpoint))
-                {
-                    Some(failure) => {
-                        let wait = headers::retry_after(&response);
-                        retryable_response = Some(response);
-                        (Some(failure), wait.unwrap_or_default())
+                Ok(response) => {
+                    match self.retryable_outcome(&response, pick_params, (&tried, endpoint)) {
+                        Some(failure) => {
+                            let wait = headers::retry_after(&response);
+                            retryable_response = Some(response);
+                            (Some(failure), wait.unwrap_or_default())
+                        }
+                        None => return Ok(self.apply_body_timeouts(response, activity)),
                     }
-                    None => return Ok(self.apply_body_timeouts(response, activity)),
-                },
+                }
                 Err(FailedAttempt { error, body, outcome, .. }) => {
                     if let Some(body) = body {
                         retryable_body.restore(*body);
@@ -316,7 +337,16 @@ impl<'a> OutboundRequest<'a> {
             };
             let candidates = (pick_params, tried.as_slice(), wait);
             let plan_retry = |reason| {
-                Some((reason, self.next_backoff(reason, number, (head, retryable_body), candidates, pushback_delay)?))
+                Some((
+                    reason,
+                    self.next_backoff(
+                        reason,
+                        number,
+                        (head, retryable_body),
+                        candidates,
+                        pushback_delay,
+                    )?,
+                ))
             };
             let Some((outcome, pause)) = outcome.and_then(plan_retry) else { break };
             self.worker.shared.resilience.metrics.retried(service, outcome);
@@ -377,7 +407,9 @@ impl<'a> OutboundRequest<'a> {
         &self, response: Response<ProxyBody>, activity: Option<ActivityCounter>,
     ) -> Response<ProxyBody> {
         match activity.filter(|_| self.decision.resilience().is_bounded()) {
-            Some(activity) => response.map(|body| body.with_timeouts(activity, self.stream_timeouts())),
+            Some(activity) => {
+                response.map(|body| body.with_timeouts(activity, self.stream_timeouts()))
+            }
             None => response,
         }
     }
@@ -387,8 +419,11 @@ impl<'a> OutboundRequest<'a> {
     fn pick<'e>(
         &self, pick_params: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
     ) -> Option<&'e Endpoint> {
-        if let Some(pinned) =
-            self.client.bound.filter(|_| tried.is_empty()).and_then(|bound| bound.endpoint(pick_params))
+        if let Some(pinned) = self
+            .client
+            .bound
+            .filter(|_| tried.is_empty())
+            .and_then(|bound| bound.endpoint(pick_params))
         {
             return Some(pinned);
         }
@@ -408,9 +443,17 @@ impl<'a> OutboundRequest<'a> {
     fn attempt_deadline(&self) -> AttemptDeadline {
         let (expires_at, timeout) = (self.deadline, self.decision.timeout);
         let per_try = self.decision.resilience().per_try_timeout_ms.map(Duration::from_millis);
-        match per_try.filter(|per_try| *per_try < timeout).map(|per_try| (Instant::now() + per_try, per_try)) {
-            Some((expires_at, timeout)) if expires_at <= self.deadline => AttemptDeadline::new(expires_at, timeout),
-            per_try => AttemptDeadline { is_shortened: per_try.is_some(), ..AttemptDeadline::new(expires_at, timeout) },
+        match per_try
+            .filter(|per_try| *per_try < timeout)
+            .map(|per_try| (Instant::now() + per_try, per_try))
+        {
+            Some((expires_at, timeout)) if expires_at <= self.deadline => {
+                AttemptDeadline::new(expires_at, timeout)
+            }
+            per_try => AttemptDeadline {
+                is_shortened: per_try.is_some(),
+                ..AttemptDeadline::new(expires_at, timeout)
+            },
         }
     }
 
@@ -426,7 +469,8 @@ impl<'a> OutboundRequest<'a> {
     /// budget. Returns `None` if there is no retry. A gRPC server may have `pushback_delay` for a specific
     /// delay.
     fn next_backoff(
-        &self, outcome: Outcome, number: u32, (head, retryable_body): (&RequestHead, &RetryableBody),
+        &self, outcome: Outcome, number: u32,
+        (head, retryable_body): (&RequestHead, &RetryableBody),
         candidates: (&PickParams<'_>, &[&Endpoint], Duration), pushback_delay: Option<Duration>,
     ) -> Option<Duration> {
         let policy = self.decision.resilience().retry.as_deref();
@@ -437,7 +481,8 @@ impl<'a> OutboundRequest<'a> {
         let Some(policy) = policy else {
             // Without a policy, no endpoint is tried twice.
             self.worker.pick(candidates.0, candidates.1)?;
-            let budget = &self.worker.shared.resilience.get_or_create(&self.decision.service).budget;
+            let budget =
+                &self.worker.shared.resilience.get_or_create(&self.decision.service).budget;
             // Requests to a service without a resilience policy only earn budget when they need it.
             if number == 0 && self.resilience_state.is_none() {
                 budget.earn(Retry::BUDGET_PERCENT);
@@ -445,9 +490,14 @@ impl<'a> OutboundRequest<'a> {
             return budget.pay(cost).then_some(Duration::ZERO);
         };
         let remaining = self.deadline.saturating_duration_since(Instant::now());
-        let pause = pushback_delay.unwrap_or_else(|| self.backoff_delay(policy, outcome, number, candidates));
+        let pause = pushback_delay
+            .unwrap_or_else(|| self.backoff_delay(policy, outcome, number, candidates));
         // Do not retry if the backoff would leave no time for the attempt.
-        let is_paid = || self.resilience_state.as_ref().is_some_and(|resilience_state| resilience_state.budget.pay(cost));
+        let is_paid = || {
+            self.resilience_state
+                .as_ref()
+                .is_some_and(|resilience_state| resilience_state.budget.pay(cost))
+        };
         (pause < remaining && is_paid()).then_some(pause)
     }
 
@@ -459,7 +509,8 @@ impl<'a> OutboundRequest<'a> {
         (pick_params, tried, retry_after): (&PickParams<'_>, &[&Endpoint], Duration),
     ) -> Duration {
         let is_not_sent = matches!(outcome, Outcome::Unseen | Outcome::Crowded);
-        let has_other = (is_not_sent || !retry_after.is_zero()) && self.worker.pick(pick_params, tried).is_some();
+        let has_other = (is_not_sent || !retry_after.is_zero())
+            && self.worker.pick(pick_params, tried).is_some();
         if is_not_sent && has_other {
             return Duration::ZERO;
         }

@@ -63,7 +63,13 @@ impl MatchedRouteActions {
             RouteSelection::Default => None,
         };
         let routes = Arc::clone(routes);
-        Some(Box::new(Self { routes, route_index, origin: None, bandwidth: None, mirror_hold: None }))
+        Some(Box::new(Self {
+            routes,
+            route_index,
+            origin: None,
+            bandwidth: None,
+            mirror_hold: None,
+        }))
     }
 
     fn route(&self) -> Option<&CompiledRoute> {
@@ -91,7 +97,8 @@ impl MatchedRouteActions {
         let mut body = body;
         if let Some(fault) = selection.fault(&self.routes, &source.id) {
             let dst = requested_service.as_str();
-            let (remaining, bandwidth) = inject_fault(worker, source, dst, fault, decision.timeout, flags).await?;
+            let (remaining, bandwidth) =
+                inject_fault(worker, source, dst, fault, decision.timeout, flags).await?;
             decision.is_timeout_shortened |= remaining < decision.timeout || bandwidth.is_some();
             (decision.timeout, self.bandwidth) = (remaining, bandwidth);
             if let Some(bandwidth) = bandwidth {
@@ -99,7 +106,8 @@ impl MatchedRouteActions {
             }
         }
         let Some(route) = self.route() else { return Ok(ActionOutcome::Forward(body)) };
-        let RouteActions { answer: response, rewrite, headers, mirror, cors: _, fault: _ } = &route.steering;
+        let RouteActions { answer: response, rewrite, headers, mirror, cors: _, fault: _ } =
+            &route.steering;
         if let Some(response) = response {
             flags.add(RequestFlags::ANSWERED);
             return Ok(ActionOutcome::Respond(
@@ -116,8 +124,14 @@ impl MatchedRouteActions {
         let draw = || worker.route_state.draw(Draw::Mirror);
         if let Some(mirror) = mirror.filter(|mirror| mirror.percent.takes(draw())) {
             flags.add(RequestFlags::MIRRORED);
-            let copied =
-                mirror::start_mirror(worker, source, (requested_service, decision), mirror, &request.head, body);
+            let copied = mirror::start_mirror(
+                worker,
+                source,
+                (requested_service, decision),
+                mirror,
+                &request.head,
+                body,
+            );
             (body, self.mirror_hold) = copied;
         }
         Ok(ActionOutcome::Forward(body))
@@ -170,14 +184,15 @@ impl MatchedRouteActions {
 }
 
 fn route_action_error(reason: &dyn std::fmt::Display) -> RequestError {
-    RequestError::BadRequest(format!("the route's changes make the request invalid: {why}"))
+    RequestError::BadRequest(format!("the route's changes make the request invalid: {reason}"))
 }
 
 fn apply_rewrite(
     rewrite: &Rewrite, route: &CompiledRoute, request: &mut NormalizedRequest,
 ) -> Result<(), RequestError> {
-    let path =
-        rewrite.path(&route.matches.path, request.path()).map_err(|error| route_action_error(&error))?;
+    let path = rewrite
+        .path(&route.matches.path, request.path())
+        .map_err(|error| route_action_error(&error))?;
     if let Some(path) = path.filter(|_| request.target() != "*") {
         // The unchanged part of the path keeps its spelling, if that does not change the result.
         let spliced = rewrite.splice(&route.matches.path, path_of(request.target()));

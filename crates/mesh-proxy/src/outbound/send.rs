@@ -96,11 +96,12 @@ impl OutboundRequest<'_> {
         let mut in_flight = self.worker.balancer.begin(&self.decision.service, endpoint);
         let attempt = self.begin_outlier_attempt(endpoint);
         let local = endpoint.node == self.decision.snapshot.host.node;
-        let upload = body.activity().filter(|_| deadline.starts_after_upload).map(|activity| Upload {
-            activity,
-            idle: self.stream_timeouts().idle,
-            expects_continue: head.fields.contains(name::EXPECT),
-        });
+        let upload =
+            body.activity().filter(|_| deadline.starts_after_upload).map(|activity| Upload {
+                activity,
+                idle: self.stream_timeouts().idle,
+                expects_continue: head.fields.contains(name::EXPECT),
+            });
         let activity = upload
             .as_ref()
             .filter(|upload| upload.expects_continue)
@@ -150,8 +151,10 @@ impl OutboundRequest<'_> {
         let is_shortened = |outcome| deadline.is_shortened && outcome == Outcome::TooSlow;
         // An attempt that had its full per-attempt timeout was slow, however short the caller's
         // deadline is.
-        let is_caller_timeout = |outcome| deadline.expires_at >= self.deadline && self.is_caller_deadline(outcome);
-        let outcome = outcome.filter(|outcome| !is_caller_timeout(*outcome) && !is_shortened(*outcome));
+        let is_caller_timeout =
+            |outcome| deadline.expires_at >= self.deadline && self.is_caller_deadline(outcome);
+        let outcome =
+            outcome.filter(|outcome| !is_caller_timeout(*outcome) && !is_shortened(*outcome));
         match &sent {
             // How quickly the mesh rejects this caller says nothing about the endpoint's latency
             // for others.
@@ -167,7 +170,11 @@ impl OutboundRequest<'_> {
         }
         if let (Some(attempt), Some(outcome)) = (attempt, outcome) {
             let is_status_pending = sent.as_ref().is_ok_and(grpc::is_status_pending);
-            in_flight.observe_body(if is_status_pending { attempt.defer() } else { attempt.finish(outcome) });
+            in_flight.observe_body(if is_status_pending {
+                attempt.defer()
+            } else {
+                attempt.finish(outcome)
+            });
         }
         sent.map(|mut response| {
             in_flight.set_app_time(headers::app_time_us(&response.fields).unwrap_or_default());
@@ -199,12 +206,13 @@ impl OutboundRequest<'_> {
         let is_end = body.is_end();
         // A request that `handle_inbound` rejects never reached the application. It can be retried
         // if it has no body.
-        let not_sent = |error| {
-            FailedAttempt::new(error, Some(Outcome::Unseen), is_end.then(ProxyBody::empty))
-        };
+        let not_sent =
+            |error| FailedAttempt::new(error, Some(Outcome::Unseen), is_end.then(ProxyBody::empty));
         let RouteDecision { snapshot, service, .. } = self.decision;
-        let peer =
-            self.worker.check_local_certificates(self.source, service, snapshot).map_err(not_sent)?;
+        let peer = self
+            .worker
+            .check_local_certificates(self.source, service, snapshot)
+            .map_err(not_sent)?;
         // Cloned, because another attempt may need the head again.
         let path = message::Target::path(head.path.clone().unwrap_or_default());
         let mut request = Request::new(head.method.clone(), path, body);
@@ -219,9 +227,8 @@ impl OutboundRequest<'_> {
         let handling = self.worker.handle_inbound(&context, request, canonical);
         Ok(match handling.await.map_err(not_sent)? {
             InboundResponse::Http(response) => response,
-            InboundResponse::Upgraded(response) => {
-                response.map(|app_stream| self.upgraded_body(UpstreamStream::Local(Box::new(app_stream))))
-            }
+            InboundResponse::Upgraded(response) => response
+                .map(|app_stream| self.upgraded_body(UpstreamStream::Local(Box::new(app_stream)))),
         })
     }
 
@@ -254,7 +261,11 @@ impl OutboundRequest<'_> {
         &self, key: &LinkKey, (head, interim): (&RequestHead, &dyn Interim), mut body: ProxyBody,
         in_flight: &InFlight,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let link = match self.worker.links.get_link(key, &self.source.svid, self.decision.connect_timeout).await
+        let link = match self
+            .worker
+            .links
+            .get_link(key, &self.source.svid, self.decision.connect_timeout)
+            .await
         {
             Ok((link, waited)) => {
                 if waited {
@@ -321,7 +332,9 @@ impl OutboundRequest<'_> {
             interim.send(head.status, head.fields);
         };
         match poll_fn(|cx| response.poll_final(cx, inform)).await {
-            Ok((response, body)) => self.wrap_link_response(&head.method, response, body, upgrade_sink),
+            Ok((response, body)) => {
+                self.wrap_link_response(&head.method, response, body, upgrade_sink)
+            }
             // A request without a body can be sent again. A body has been consumed.
             Err(cause) => Err(failed(&cause, is_end.then(ProxyBody::empty))),
         }
@@ -341,7 +354,8 @@ impl OutboundRequest<'_> {
             // The request offered no upgrade.
             (StatusCode::SWITCHING_PROTOCOLS, None) => {
                 let reason = "101 to a request that offered no upgrade";
-                let refusal = RequestError::rejected_response(self.decision.service.as_str(), reason);
+                let refusal =
+                    RequestError::rejected_response(self.decision.service.as_str(), reason);
                 return Err(FailedAttempt::new(refusal, Some(Outcome::Broken), None));
             }
             (_, sink) => {

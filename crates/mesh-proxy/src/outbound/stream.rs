@@ -30,7 +30,8 @@ use crate::worker::Worker;
 /// Relays an upgraded connection from `src`. It counts as in flight until it ends.
 pub(super) async fn relay_upgraded(
     worker: &Arc<Worker>, caller: impl Transport,
-    (upgraded, _in_flight): (Box<UpgradedStream>, Option<InFlight>), src: String, close: &CloseSignal,
+    (upgraded, _in_flight): (Box<UpgradedStream>, Option<InFlight>), src: String,
+    close: &CloseSignal,
 ) {
     let started_at = Instant::now();
     let UpgradedStream { stream, service, timeouts, bandwidth, permit: _permit } = *upgraded;
@@ -66,7 +67,8 @@ pub(super) async fn serve(
         };
         let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
         service = decision.service.clone();
-        let timeouts = StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle);
+        let timeouts =
+            StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle);
         Ok((connect::connect(worker, &source, &decision).await?, bandwidth, timeouts))
     };
     // Boxed, so that this state is freed once relaying starts.
@@ -91,9 +93,10 @@ pub(super) async fn serve(
         Err(error) => ("refused", None, Some(error)),
     };
     // The callee's agent has already counted what its rules rejected.
-    let uncounted_error = error.as_ref().filter(|error: &&RequestError| !error.is_counted_by_callee());
-    let flow =
-        uncounted_error.map(|error| Flow::outbound((&src, service.as_str()), None, None, Some(error)));
+    let uncounted_error =
+        error.as_ref().filter(|error: &&RequestError| !error.is_counted_by_callee());
+    let flow = uncounted_error
+        .map(|error| Flow::outbound((&src, service.as_str()), None, None, Some(error)));
     let record = RequestRecord {
         error: error.as_ref(),
         duration: started_at.elapsed(),

@@ -28,7 +28,8 @@ use crate::worker::Worker;
 /// known.
 pub(super) async fn open(
     worker: &Arc<Worker>, source: &CallerIdentity, target_mode: &TargetMode,
-    request: &Request<RecvBody>, (recorded_service, flags): (&mut Option<ServiceName>, &mut RequestFlags),
+    request: &Request<RecvBody>,
+    (recorded_service, flags): (&mut Option<ServiceName>, &mut RequestFlags),
 ) -> Result<Response<ProxyBody>, RequestError> {
     let host = normalize::connect_target_host(request)?;
     let service = match target_mode {

@@ -55,21 +55,30 @@ impl Interim for ContinueObserver<'_> {
 /// when the endpoint last accepted part of it. `sending` is borrowed so that it is not stored
 /// twice.
 pub(super) async fn within_deadline<T>(
-    mut sending: Pin<&mut impl Future<Output = T>>, deadline: AttemptDeadline, upload: Option<Upload>,
+    mut sending: Pin<&mut impl Future<Output = T>>, deadline: AttemptDeadline,
+    upload: Option<Upload>,
 ) -> Result<T, TimeoutCause> {
     let (mut expires_at, mut last_count, mut last_progress_at) = (deadline.expires_at, 0, None);
     loop {
         let next_check =
             upload.as_ref().map(|upload| Instant::now() + (upload.idle / 8).min(deadline.timeout));
-        if let Ok(sent) = timeout_at(next_check.map_or(expires_at, |next_check| next_check.min(expires_at)), sending.as_mut()).await {
+        if let Ok(sent) = timeout_at(
+            next_check.map_or(expires_at, |next_check| next_check.min(expires_at)),
+            sending.as_mut(),
+        )
+        .await
+        {
             return Ok(sent);
         }
         let Upload { activity, idle, expects_continue } =
             upload.as_ref().ok_or(TimeoutCause::Endpoint)?;
         let (now, count) = (Instant::now(), activity.get());
         let has_progressed = std::mem::replace(&mut last_count, count) != count;
-        let paused_since =
-            if has_progressed { *last_progress_at.insert(now) } else { *last_progress_at.get_or_insert(now) };
+        let paused_since = if has_progressed {
+            *last_progress_at.insert(now)
+        } else {
+            *last_progress_at.get_or_insert(now)
+        };
         let is_paused = activity.awaits_client() && (count > 0 || !expects_continue);
         expires_at = match activity.sent_at() {
             Some(sent) => expires_at.max(sent + deadline.timeout),

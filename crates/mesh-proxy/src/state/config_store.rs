@@ -103,7 +103,9 @@ impl ConfigStore {
     pub fn kept(mut snapshot: ProxySnapshot) -> Arc<Self> {
         let mut original_endpoints = Vec::new();
         for endpoints in snapshot.endpoints.values_mut() {
-            if endpoints.endpoints.is_empty() || endpoints.endpoints.iter().any(|one| one.state.usable()) {
+            if endpoints.endpoints.is_empty()
+                || endpoints.endpoints.iter().any(|one| one.state.usable())
+            {
                 continue;
             }
             let mut optimistic = ServiceEndpoints::clone(endpoints);
@@ -201,7 +203,8 @@ impl ConfigStore {
     ) -> Result<(), BatchRejected> {
         self.accepts(batch, wanted)?;
         self.replace(|ActiveConfig { snapshot: current, options }| {
-            let next = current.with_batch(batch.revision, batch.full, resolve_deltas(batch, current));
+            let next =
+                current.with_batch(batch.revision, batch.full, resolve_deltas(batch, current));
             // Only this task advances the revision, so a batch that passed the check is still new
             // enough.
             let mut next = next.unwrap_or_else(|| ProxySnapshot::clone(current));

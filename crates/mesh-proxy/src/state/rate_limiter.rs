@@ -109,11 +109,14 @@ impl Limiter {
         state.requests = state.requests.saturating_add(1);
         let full =
             BucketConfig { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
-        let bucket_config = match local_quota(limit.scope, state.quota, (now, state.unreachable_at_ns), hosts) {
-            LocalQuota::Fraction(part) => full.part(part),
-            LocalQuota::Unlimited => return Ok(LimitGrant { key, remaining: full.burst, bucket_config: full }),
-            LocalQuota::Denied => return Err(BucketEmpty { wait: 1.0 }),
-        };
+        let bucket_config =
+            match local_quota(limit.scope, state.quota, (now, state.unreachable_at_ns), hosts) {
+                LocalQuota::Fraction(part) => full.part(part),
+                LocalQuota::Unlimited => {
+                    return Ok(LimitGrant { key, remaining: full.burst, bucket_config: full });
+                }
+                LocalQuota::Denied => return Err(BucketEmpty { wait: 1.0 }),
+            };
         let remaining = state.buckets.take(key, bucket_config, now)?;
         Ok(LimitGrant { key, remaining, bucket_config })
     }
@@ -221,7 +224,8 @@ impl Limiter {
         drop(states);
         let mut states = self.states.write().unwrap_or_else(PoisonError::into_inner);
         let unreachable_at_ns = self.now_ns().saturating_add(SHARE_LEASE_MS * 1_000_000);
-        let new = LimitState { buckets: Buckets::default(), requests: 0, quota: None, unreachable_at_ns };
+        let new =
+            LimitState { buckets: Buckets::default(), requests: 0, quota: None, unreachable_at_ns };
         Arc::clone(states.entry(id.clone()).or_insert_with(|| Arc::new(Mutex::new(new))))
     }
 
@@ -245,7 +249,8 @@ fn local_quota(
     let LimitScope::Mesh(on_loss) = scope else { return LocalQuota::Fraction(1.0) };
     // Merely waiting for a quota does not count as losing the servers.
     let on_loss = if now_ns < unreachable_at_ns { OnLoss::Share } else { on_loss };
-    let fraction = |quota: LeasedQuota| LocalQuota::Fraction(f64::from(quota.part) / f64::from(WHOLE));
+    let fraction =
+        |quota: LeasedQuota| LocalQuota::Fraction(f64::from(quota.part) / f64::from(WHOLE));
     match (quota, on_loss) {
         (Some(quota), _) if now_ns < quota.until_ns => fraction(quota),
         (_, OnLoss::Open) => LocalQuota::Unlimited,

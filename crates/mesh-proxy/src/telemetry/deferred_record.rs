@@ -106,7 +106,7 @@ impl DeferredRecord {
 
 fn append_display(texts: &mut String, value: &dyn Display) -> Range<usize> {
     append_text(texts, |to| {
-        let _infallible = write!(to, "{shown}");
+        let _infallible = write!(to, "{value}");
     })
 }
 

@@ -50,8 +50,8 @@ impl Exemplars {
     /// Records a request of `trace` that lasted `duration`. `latency_labels` holds the labels of its latency
     /// series, and `error_labels` those of its request counter if it failed.
     pub(crate) fn record<L: fmt::Display>(
-        &self, trace: &dyn fmt::Display, (duration, now): (Duration, UnixMillis), latency_labels: L,
-        error_labels: Option<L>,
+        &self, trace: &dyn fmt::Display, (duration, now): (Duration, UnixMillis),
+        latency_labels: L, error_labels: Option<L>,
     ) {
         let seconds = duration.as_secs_f64();
         let bucket = BUCKETS.iter().position(|bound| seconds <= *bound);

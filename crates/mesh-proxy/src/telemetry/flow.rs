@@ -52,7 +52,8 @@ impl<'a> Flow<'a> {
         let wire = if is_external { Wire::Outside } else { peer.transport.wire() };
         let class = status.map_or(Class::Connection, |status| Class::of(status.as_u16()));
         let flags = error.map_or("", RequestError::code);
-        let sample = FlowSample { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
+        let sample =
+            FlowSample { src: &peer.name, dst, request, verdict, rule, class, flags, wire };
         Self { sample, snapshot: Some(snapshot) }
     }
 
@@ -95,7 +96,9 @@ fn verdict_and_rule<'a>(
             | RequestError::PortOfOtherService(_)
             | RequestError::Withdrawn(_),
         ) => return (Verdict::Denied, None),
-        Some(RequestError::RateLimited(exceeded)) => return (Verdict::Limited, Some(&exceeded.limit)),
+        Some(RequestError::RateLimited(exceeded)) => {
+            return (Verdict::Limited, Some(&exceeded.limit));
+        }
         Some(RequestError::ConnectionRateLimited(_)) => return (Verdict::Limited, None),
         Some(_) | None => {}
     }
@@ -121,7 +124,9 @@ impl ByteCounter {
                 request.sent_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
             }
             (Self::Request(_), Ok(Part::Trailers(_)) | Err(_)) => {}
-            (Self::Response(flow_counters, _), Ok(Part::Data(data))) => flow_counters.add(0, data.len() as u64),
+            (Self::Response(flow_counters, _), Ok(Part::Data(data))) => {
+                flow_counters.add(0, data.len() as u64)
+            }
             (Self::Response(flow_counters, _), Ok(Part::Trailers(fields))) => {
                 if grpc::has_failed(fields) {
                     flow_counters.fail();

@@ -134,7 +134,9 @@ impl GrpcPairCounters {
 
 impl GrpcStatusTracker {
     /// Attaches a deferred record, which is written with the final status.
-    pub(crate) fn with_deferred_record(mut self, deferred_record: Option<Box<DeferredRecord>>) -> Self {
+    pub(crate) fn with_deferred_record(
+        mut self, deferred_record: Option<Box<DeferredRecord>>,
+    ) -> Self {
         self.deferred_record = deferred_record;
         self
     }
@@ -161,7 +163,11 @@ impl GrpcStatusTracker {
 impl Drop for GrpcStatusTracker {
     fn drop(&mut self) {
         if let Some(deferred_record) = &self.deferred_record {
-            deferred_record.emit(self.counters.side, (&self.counters.src, &self.counters.dst), status_name(self.status));
+            deferred_record.emit(
+                self.counters.side,
+                (&self.counters.src, &self.counters.dst),
+                status_name(self.status),
+            );
         }
         self.counters.count(self.status);
     }

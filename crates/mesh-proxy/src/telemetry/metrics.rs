@@ -337,7 +337,8 @@ impl Recorder {
     pub(crate) fn observe_with_flags(
         &self, record: &RequestRecord<'_>, policy_flags: RequestFlags,
     ) -> Option<Arc<FlowCounters>> {
-        let (policy_flags, flags) = (policy_flags.non_empty(), record.error.map(RequestError::code));
+        let (policy_flags, flags) =
+            (policy_flags.non_empty(), record.error.map(RequestError::code));
         let templated = |(_, path)| LazyTemplate { recorder: self, dst: record.dst, path };
         let templated = record.request.map(templated);
         let mut entry = AccessRecord {
@@ -349,7 +350,11 @@ impl Recorder {
             flags,
             common: None,
             grpc: record.grpc.map(grpc::status_name),
-            verdict_and_transport: record.flow.as_ref().map(Flow::verdict_and_wire).or(record.verdict_and_wire),
+            verdict_and_transport: record
+                .flow
+                .as_ref()
+                .map(Flow::verdict_and_wire)
+                .or(record.verdict_and_wire),
             request: record.request,
             template: templated.as_ref().map(|templated| -> &dyn fmt::Display { templated }),
             route: record.route,
@@ -392,7 +397,12 @@ impl Recorder {
         let flags = error.map_or("", RequestError::code);
         let labels = format_args!("{pair},code=\"{code}\",flags=\"{flags}\"");
         let failed = (error.is_some() || code.starts_with('5')).then_some(labels);
-        self.metrics.exemplars.record(&context.trace, (duration, mesh_net::clock::now()), pair, failed);
+        self.metrics.exemplars.record(
+            &context.trace,
+            (duration, mesh_net::clock::now()),
+            pair,
+            failed,
+        );
     }
 }
 

@@ -88,7 +88,9 @@ pub(crate) struct ResponseTracker {
 impl Recorder {
     /// Returns whether a request between the source and destination in `src_dst` counts as slow, given
     /// when it `started_at` and how long the response headers `duration`.
-    pub(crate) fn is_slow(&self, src_dst: (&str, &str), (started_at, duration): (Instant, Duration)) -> bool {
+    pub(crate) fn is_slow(
+        &self, src_dst: (&str, &str), (started_at, duration): (Instant, Duration),
+    ) -> bool {
         self.slow_requests.qualifies(src_dst, duration, started_at + duration)
     }
 }
@@ -193,7 +195,8 @@ impl ResponseTracker {
         let hop = &self.hop;
         // A long-running response body is a stream, not a slow request.
         let is_stream = body_us >= micros(LONG_ANSWER);
-        let (duration, body_us) = if is_stream { (hop.time_to_headers, 0) } else { (duration, body_us) };
+        let (duration, body_us) =
+            if is_stream { (hop.time_to_headers, 0) } else { (duration, body_us) };
         let now = Instant::now();
         if !self.recorder.slow_requests.qualifies((&*hop.src, hop.dst.as_str()), duration, now) {
             return;

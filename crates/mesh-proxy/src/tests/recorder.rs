@@ -63,7 +63,7 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Result<RecordedRequest
             Ok(None) => {}
             Err(error) => {
                 let text = String::from_utf8_lossy(&bytes).into_owned();
-                return all.lock().unwrap().push(Err(format!("{why}: {text:?}")));
+                return all.lock().unwrap().push(Err(format!("{error}: {text:?}")));
             }
         }
         match stream.read(&mut buffer).await {

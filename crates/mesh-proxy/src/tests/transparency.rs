@@ -309,7 +309,7 @@ async fn an_upload_may_pause_for_longer_than_the_timeout() {
             Some(200);
     });
     let (head, reason) = client.ask(start).await.unwrap();
-    assert!(head.starts_with("HTTP/1.1 408") && reason.contains("idle_timeout"), "{head} {why}");
+    assert!(head.starts_with("HTTP/1.1 408") && reason.contains("idle_timeout"), "{head} {reason}");
     world.stop().await;
 }
 
@@ -345,7 +345,10 @@ async fn a_rejected_response_is_reported_with_its_cause() {
     let _app = App::start(&world).await;
     let (head, reason) = get(world.to_orders, "/malformed", "").await;
     assert!(head.starts_with("HTTP/1.1 502"), "{head}");
-    assert!(reason.contains("rejected the response") && reason.contains("Content-Length"), "{why}");
+    assert!(
+        reason.contains("rejected the response") && reason.contains("Content-Length"),
+        "{reason}"
+    );
     world.stop().await;
 }
 

@@ -150,7 +150,7 @@ async fn foreign_port_stays_free_after_restart() {
     let reason = state.problem.unwrap();
     assert!(
         state.ports.is_empty() && reason.contains("left to the program that used it last"),
-        "{why}"
+        "{reason}"
     );
     let _late = TcpListener::bind(("0.0.0.0", port)).await.expect("it can start");
     world.stop().await;

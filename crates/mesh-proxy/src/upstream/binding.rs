@@ -66,8 +66,10 @@ impl BoundConnection {
         let mut of_service =
             pinned.iter().rev().filter(|(service, _)| *service == pick_params.endpoints.service);
         of_service.find_map(|(_, used)| {
-            let current = pick_params.endpoints.endpoints.iter().find(|one| is_same_endpoint(one, used))?;
-            let is_in_subset = pick_params.subset.is_none_or(|subset| current.subsets.contains(subset));
+            let current =
+                pick_params.endpoints.endpoints.iter().find(|one| is_same_endpoint(one, used))?;
+            let is_in_subset =
+                pick_params.subset.is_none_or(|subset| current.subsets.contains(subset));
             (current.state.usable() && is_in_subset).then_some(current)
         })
     }

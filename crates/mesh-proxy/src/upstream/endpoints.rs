@@ -163,7 +163,8 @@ impl LoadBalancer {
         self.last_pick_ns.store(now_ns, Ordering::Relaxed);
         let group = self.group(params, now_ns);
         let all = &params.endpoints.endpoints;
-        let may_exclude = ejected.is_some() || now_ns < self.backoff_until_ns.load(Ordering::Relaxed);
+        let may_exclude =
+            ejected.is_some() || now_ns < self.backoff_until_ns.load(Ordering::Relaxed);
         let trusted = |at: &u32| {
             let ejected = ejected.zip(all.get(group.endpoint_index(*at)));
             !ejected.is_some_and(|(ejected, endpoint)| ejected(endpoint))
@@ -193,7 +194,8 @@ impl LoadBalancer {
             let turn = self.next_golden();
             let (draw, point) = (split_mix(turn), unit(turn));
             let PickParams { balance, key, .. } = *params;
-            let context = PickContext { balance, key, draw, point, now_ns, in_panic_mode, local_zone_count };
+            let context =
+                PickContext { balance, key, draw, point, now_ns, in_panic_mode, local_zone_count };
             if let Some(at) = group.choose(&pool, &context, &self.tables) {
                 return all.get(group.endpoint_index(at));
             }
@@ -210,8 +212,8 @@ impl LoadBalancer {
             |at| params.endpoints.endpoints.get(group.endpoint_index(at)).is_some_and(ejected);
         let refuses = |at| group.load(at).is_some_and(|load| load.is_refusing(now_ns));
         group.tiers(params.balance.panic_percent).into_iter().all(|tier| {
-            let in_panic_mode =
-                params.is_panic_mode(tier.iter().filter(|at| !is_ejected(**at)).count(), tier.len());
+            let in_panic_mode = params
+                .is_panic_mode(tier.iter().filter(|at| !is_ejected(**at)).count(), tier.len());
             tier.iter().all(|&at| refuses(at) || (!in_panic_mode && is_ejected(at)))
         })
     }

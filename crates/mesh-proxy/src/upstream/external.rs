@@ -47,8 +47,9 @@ impl ExternalClients {
         &self, service: &ServiceName, external: &ExternalService, runtime: &Handle,
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let same =
-            |existing: &&Arc<ExternalPools>| existing.hosts == external.hosts && existing.tls == external.tls;
+        let same = |existing: &&Arc<ExternalPools>| {
+            existing.hosts == external.hosts && existing.tls == external.tls
+        };
         if let Some(existing) = all.get(service).filter(same) {
             return Arc::clone(existing);
         }

@@ -182,8 +182,12 @@ impl WorkerLinks {
             let pool = Arc::clone(self);
             let (key, svid, slot) = (key.clone(), Arc::clone(svid), Arc::clone(slot));
             async move {
-                let params =
-                    ConnectParams { key: &key, svid: &svid, slot: &slot, reason: OpenReason::Request };
+                let params = ConnectParams {
+                    key: &key,
+                    svid: &svid,
+                    slot: &slot,
+                    reason: OpenReason::Request,
+                };
                 pool.connect_link(params).await.map(|pooled| pooled.link.clone())
             }
         };

@@ -139,7 +139,8 @@ impl ResilienceRegistry {
         let resilience = known.unwrap_or_else(|| Arc::new(ServiceResilience::new(Arc::default())));
         let protocol = routes.protocol.unwrap_or_default();
         let (under_way, most) = resilience.in_flight(&routes.resilience, protocol)?;
-        let evaluator_state = resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let evaluator_state =
+            resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
         let (state, open_ms) = match evaluator_state.breaker.state() {
             State::Closed => (CircuitState::Closed, None),
             State::HalfOpen { .. } => (CircuitState::HalfOpen, None),

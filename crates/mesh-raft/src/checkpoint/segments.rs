@@ -36,7 +36,8 @@ pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<()
         return Ok(());
     }
     let kind = AUDIT.into_iter().find(|(kind, _)| name.starts_with(kind));
-    let log = kind.and_then(|(_, scope)| state.log_mut(scope).as_mut()).ok_or(JoinError::Orphaned)?;
+    let log =
+        kind.and_then(|(_, scope)| state.log_mut(scope).as_mut()).ok_or(JoinError::Orphaned)?;
     let entries: BTreeMap<u64, AuditEntry> = codec::decode(bytes)?;
     let entries = entries.into_iter().map(|(number, entry)| (number, Arc::new(entry)));
     Arc::make_mut(log).entries.extend(entries);

@@ -91,7 +91,7 @@ async fn write(node: Node, seen: Arc<WriteHistory>, stop: Arc<AtomicBool>) {
                 seen.acknowledged.lock().unwrap().push(number);
             }
             Err(ProposeError::Unknown(_)) => {}
-            Err(ProposeError::Rejected(reason)) => panic!("{why}"),
+            Err(ProposeError::Rejected(reason)) => panic!("{reason}"),
             Err(_) => {
                 seen.refused.lock().unwrap().push(number);
                 // A server that is down fails immediately.

@@ -101,8 +101,11 @@ async fn unsupported_level_halts_server_until_upgrade() {
     let leading = world.nodes[&1].clone();
     world.raise(&leading).await;
     let reason = halted(failed).await;
-    assert!(reason.contains("the state after entry") && reason.contains("feature level 2"), "{why}");
-    assert!(reason.contains("install the release that the other servers run"), "{why}");
+    assert!(
+        reason.contains("the state after entry") && reason.contains("feature level 2"),
+        "{reason}"
+    );
+    assert!(reason.contains("install the release that the other servers run"), "{reason}");
     world.nodes[&2].propose(admin(), numbered(1)).await.unwrap();
 
     let again = world.reboot(3, 1).await;
@@ -110,7 +113,7 @@ async fn unsupported_level_halts_server_until_upgrade() {
         Ok(()) => halted(world.nodes[&3].failed()).await,
         Err(error) => describe(&error),
     };
-    assert!(reason.contains("install the release"), "{why}");
+    assert!(reason.contains("install the release"), "{reason}");
 
     world.reboot(3, 2).await.unwrap();
     until("it caught up", || holds(&world.nodes[&3], 1)).await;
@@ -120,7 +123,10 @@ async fn unsupported_level_halts_server_until_upgrade() {
         Ok(failed) => halted(failed).await,
         Err(error) => describe(&error),
     };
-    assert!(reason.contains("supports 1: install the release"), "an active level is permanent: {why}");
+    assert!(
+        reason.contains("supports 1: install the release"),
+        "an active level is permanent: {reason}"
+    );
     world.reboot(2, 2).await.unwrap();
     world.leader().await;
     world.converge().await;
@@ -138,7 +144,7 @@ async fn unsupported_entry_never_enters_the_log() {
     assert!(matches!(refused, ProposeError::Rejected(_)), "in the log, and rejected: {refused}");
     world.cut(3, false);
     let reason = halted(failed).await;
-    assert!(reason.contains("requires feature level 2"), "{why}");
+    assert!(reason.contains("requires feature level 2"), "{reason}");
     let _ended = world.nodes.remove(&3).unwrap().shutdown().await;
     let wal = world.machines[&3].dir.path().join("raft/wal");
     let wal = Wal::open(&wal, world.options.wal.clone()).unwrap();

@@ -144,7 +144,8 @@ async fn protocol_version_1_is_stable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_and_without_streams_interoperate() {
-    let mut world = TestCluster::new(Options { without_replication_stream: true, ..Options::default() }).await;
+    let mut world =
+        TestCluster::new(Options { without_replication_stream: true, ..Options::default() }).await;
     let answer =
         ReplicationStream::new(member(&world)).append(&message(), Instant::now() + LIMIT).await;
     assert!(matches!(answer, Ok(None)), "{answer:?}");

@@ -94,7 +94,9 @@ impl Record {
                 write_payload(out, COMMITTED, Some(position.index), &position.body)
             }
             Self::TruncateAfter(index) => write_payload(out, TRUNCATE, *index, &[]),
-            Self::Purge(position) => write_payload(out, PURGE, Some(position.index), &position.body),
+            Self::Purge(position) => {
+                write_payload(out, PURGE, Some(position.index), &position.body)
+            }
             Self::Batch(number) => write_payload(out, BATCH, Some(*number), &[]),
         }
         let sum = checksum(segment, offset, payload, &out[start + 8..]);

@@ -72,7 +72,8 @@ pub(super) fn header(number: u64, first_batch: u64) -> Vec<u8> {
 /// # Errors
 /// `WalError::Corrupt`, or `WalError::Version` if the file has another format version.
 pub(super) fn scan(
-    path: &Path, bytes: &[u8], number: u64, mut on_record: impl FnMut(Record) -> ControlFlow<String>,
+    path: &Path, bytes: &[u8], number: u64,
+    mut on_record: impl FnMut(Record) -> ControlFlow<String>,
 ) -> Result<SegmentScan, WalError> {
     let first_batch = read_header(path, bytes, number)?;
     let mut scan = SegmentScan {
@@ -101,7 +102,7 @@ pub(super) fn scan(
             Err(RecordDamage::Body(reason)) => return Err(corrupt(reason)),
             Err(RecordDamage::Frame(reason)) => {
                 if let Some(later) = find_batch(bytes, at + 1, number) {
-                    let text = format!("{what}, but a later batch starts at byte {later}");
+                    let text = format!("{reason}, but a later batch starts at byte {later}");
                     return Err(corrupt(text));
                 }
                 return Ok(SegmentScan { torn: Some(reason), ..scan });

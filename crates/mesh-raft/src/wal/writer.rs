@@ -144,7 +144,10 @@ impl Shared {
             let due = state.commit_deadline.map(|due| due.saturating_duration_since(now));
             state = if let Some(time) = due.or_else(|| linger.take()) {
                 state.writer = WriterActivity::Lingering;
-                self.work_available.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
+                self.work_available
+                    .wait_timeout(state, time)
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .0
             } else {
                 state.writer = WriterActivity::Sleeping;
                 self.work_available.wait(state).unwrap_or_else(PoisonError::into_inner)

@@ -157,7 +157,10 @@ impl AccessRecord<'_> {
         }
         if let Some(trace) = self.trace {
             let digits = trace.digits();
-            visitor.visit(Attribute::Trace, RawValue::Name(str::from_utf8(&digits).unwrap_or_default()));
+            visitor.visit(
+                Attribute::Trace,
+                RawValue::Name(str::from_utf8(&digits).unwrap_or_default()),
+            );
         }
         if let Some(marks) = self.marks {
             visitor.visit(Attribute::Marks, RawValue::Display(marks));
@@ -186,8 +189,10 @@ impl AccessRecord<'_> {
 
 impl Call for AccessRecord<'_> {
     fn get(&self, attribute: Attribute) -> Option<Value<'_>> {
-        let display = |display: Option<&dyn fmt::Display>| Some(Value::Text(display?.to_string().into()));
-        let log_value = |log_value: Option<&dyn LogValue>| Some(Value::Text(log_value?.to_string().into()));
+        let display =
+            |display: Option<&dyn fmt::Display>| Some(Value::Text(display?.to_string().into()));
+        let log_value =
+            |log_value: Option<&dyn LogValue>| Some(Value::Text(log_value?.to_string().into()));
         match attribute {
             Attribute::Time => None,
             Attribute::Node => Some(Value::Text(self.node.into())),
@@ -349,7 +354,7 @@ impl AttributeVisitor for EntryBatch {
                 return values.push((attribute, StoredValue::Number(number)));
             }
             RawValue::Name(text) | RawValue::Text(text) => texts.push_str(text),
-            RawValue::Display(display) => put(texts, format_args!("{shown}")),
+            RawValue::Display(display) => put(texts, format_args!("{display}")),
             RawValue::LogValue(told) => told.append_to(texts),
         }
         truncate_value(texts, from);

@@ -211,7 +211,8 @@ impl FromStr for LineFormat {
                 ));
             };
             let named = Attribute::named(name);
-            let named = named.map_err(|error| format!("column {}: {why}", column(text, at + 1)))?;
+            let named =
+                named.map_err(|error| format!("column {}: {error}", column(text, at + 1)))?;
             parts.push(TemplatePart::Of(named));
             rest = after;
         }

@@ -82,9 +82,11 @@ impl<'l> JsonLine<'l> {
                 self.put_verbatim(attribute, |line| log_value.append_to(line))
             }
             RawValue::Text(text) => self.put_escaped(attribute, &|line| line.push_str(text)),
-            RawValue::LogValue(log_value) => self.put_escaped(attribute, &|line| log_value.append_to(line)),
+            RawValue::LogValue(log_value) => {
+                self.put_escaped(attribute, &|line| log_value.append_to(line))
+            }
             RawValue::Display(display) => {
-                self.put_escaped(attribute, &|line| put(line, format_args!("{shown}")))
+                self.put_escaped(attribute, &|line| put(line, format_args!("{display}")))
             }
         }
     }

@@ -118,7 +118,8 @@ async fn dial_udp(host: &str) -> io::Result<UdpSocket> {
 /// Writes on the blocking pool, so that a slow disk never stalls a task.
 async fn write_file(file: &mut LogFile, frames: &mut Frames) -> io::Result<()> {
     let (mut owned_file, mut owned_frames) = (mem::take(file), mem::take(frames));
-    let writing = spawn_blocking(move || (owned_file.write(&mut owned_frames), owned_file, owned_frames));
+    let writing =
+        spawn_blocking(move || (owned_file.write(&mut owned_frames), owned_file, owned_frames));
     let (written, owned_file, owned_frames) = writing.await.map_err(io::Error::other)?;
     (*file, *frames) = (owned_file, owned_frames);
     written
@@ -159,8 +160,11 @@ impl LogFile {
             if should_yield {
                 thread::yield_now();
             }
-            match file.write(if should_yield { frames.chunk(CHUNK_BYTES) } else { frames.unwritten() })
-            {
+            match file.write(if should_yield {
+                frames.chunk(CHUNK_BYTES)
+            } else {
+                frames.unwritten()
+            }) {
                 Ok(written) => frames.advance(written),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {

@@ -121,7 +121,8 @@ pub fn read(reader: &mut Reader<'_>, collector: Option<&Collector>) -> Option<Ve
         };
     }
     if let Some(excess) = tables.get(SINKS_MAX) {
-        let message = format!("access_log has {} tables, expected {SINKS_MAX} at most", tables.len());
+        let message =
+            format!("access_log has {} tables, expected {SINKS_MAX} at most", tables.len());
         return reader.refuse_in(excess, None, message);
     }
     // Parse every table, so that all errors are reported together.
@@ -163,7 +164,7 @@ fn read_sink(
     };
     let filter = match table.text("when").map(str::parse::<Filter>).transpose() {
         Ok(filter) => filter,
-        Err(error) => return reader.refuse_in(table, Some("when"), format!("when: {why}")),
+        Err(error) => return reader.refuse_in(table, Some("when"), format!("when: {error}")),
     };
     let format = match table.text("format").map(str::parse::<LineFormat>).transpose() {
         Ok(Some(_)) if to == SinkTarget::Log => {
@@ -171,7 +172,7 @@ fn read_sink(
             return reader.refuse_in(table, Some("format"), message.to_owned());
         }
         Ok(format) => format,
-        Err(error) => return reader.refuse_in(table, Some("format"), format!("format: {why}")),
+        Err(error) => return reader.refuse_in(table, Some("format"), format!("format: {error}")),
     };
     let rate = match table.text("rate") {
         None => to.is_journal().then_some(JOURNAL_RATE),

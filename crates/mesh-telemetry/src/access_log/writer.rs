@@ -76,9 +76,10 @@ impl SinkDelivery {
     /// Returns the form in which this sink needs its records to be queued.
     fn queue_mode(&self) -> QueueMode {
         match self {
-            Self::Framed(Framer { format: LineFormat::Json, framing: LineFraming::Line, .. }, _) => {
-                QueueMode::Line
-            }
+            Self::Framed(
+                Framer { format: LineFormat::Json, framing: LineFraming::Line, .. },
+                _,
+            ) => QueueMode::Line,
             Self::Framed(Framer { format, .. }, _) | Self::Otlp(_, format, _)
                 if format.references(Attribute::Template) =>
             {
@@ -125,15 +126,12 @@ impl SinkWriter {
             }
             SinkTarget::Otlp(collector) => {
                 let format = sink.format.clone().unwrap_or_else(LineFormat::default_text);
-                SinkDelivery::Otlp(
-                    node.clone(),
-                    format,
-                    Box::new(Exporter::new(collector.clone())),
-                )
+                SinkDelivery::Otlp(node.clone(), format, Box::new(Exporter::new(collector.clone())))
             }
         };
         let (sink, next_report_at) = (sink.name.clone(), Instant::now());
-        let reporter = DropReporter { sink, counters, reported_drops: 0, next_report_at, last_error: None };
+        let reporter =
+            DropReporter { sink, counters, reported_drops: 0, next_report_at, last_error: None };
         Self { queue: Arc::new(SinkQueue::new(delivery.queue_mode())), delivery, reporter }
     }
 

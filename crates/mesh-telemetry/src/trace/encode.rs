@@ -29,7 +29,8 @@ pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
             string_attribute("host.name", node.as_str()),
         ];
         let resource = Some(Resource { attributes, ..Resource::default() });
-        let mut resource_spans = ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
+        let mut resource_spans =
+            ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();
         append(SCOPE_SPANS, &spans, &mut resource_spans);
         append(RESOURCE_SPANS, &resource_spans, &mut request);
     }

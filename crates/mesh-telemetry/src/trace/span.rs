@@ -91,7 +91,8 @@ impl Span {
         }
         let kind = if is_server { SpanKind::Server } else { SpanKind::Client };
         span.put_number(field::KIND, kind as u64);
-        for (field, at) in [(field::START, start_ns), (field::END, span.timestamp_after(duration))] {
+        for (field, at) in [(field::START, start_ns), (field::END, span.timestamp_after(duration))]
+        {
             encode_key(field, WireType::SixtyFourBit, &mut span.bytes);
             span.bytes.extend(at.to_le_bytes());
         }
@@ -247,7 +248,8 @@ mod tests {
         let ids = IdGenerator::default();
         let (context, id) = (TraceContext::extract_or_new(&fields, &ids), ids.span());
         let duration = Duration::from_nanos(30);
-        let params = SpanParams { context, id, is_server: true, service: "web", start_ns: 7, duration };
+        let params =
+            SpanParams { context, id, is_server: true, service: "web", start_ns: 7, duration };
         let mut span = Span::new(&params);
         span.set_name(&["GET", " ", "/a"]);
         // Somewhere in this range, each of the three nested lengths around a string grows by a

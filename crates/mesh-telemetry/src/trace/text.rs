@@ -14,6 +14,6 @@ pub fn preallocated() -> String {
 /// Like `to_string`, but preallocated.
 pub fn from_display(value: impl Display) -> String {
     let mut text = preallocated();
-    let _infallible = write!(text, "{shown}");
+    let _infallible = write!(text, "{value}");
     text
 }

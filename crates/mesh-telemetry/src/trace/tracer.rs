@@ -58,7 +58,8 @@ impl SpanMetrics {
 impl Tracer {
     /// Creates a tracer that records nothing.
     pub fn off() -> Arc<Self> {
-        let (sampled_limit, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        let (sampled_limit, metrics) =
+            (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
         Arc::new(Self { spans: None, sampled_limit, started_at: Instant::now(), metrics })
     }
 
@@ -72,25 +73,40 @@ impl Tracer {
         let (sender, spans) = mpsc::channel(WAITING_MAX);
         let exporter = SpanExporter { spans, collector, metrics: metrics.clone() };
         let (spans, sampled_limit) = (Some(sender), PerSecondLimit::new(ASKED_PER_SECOND_MAX));
-        (Arc::new(Self { spans, sampled_limit, started_at: Instant::now(), metrics }), Some(exporter))
+        (
+            Arc::new(Self { spans, sampled_limit, started_at: Instant::now(), metrics }),
+            Some(exporter),
+        )
     }
 
     /// Creates a tracer that records into a channel, for tests.
     #[cfg(any(test, feature = "testing"))]
     pub fn kept() -> (Arc<Self>, mpsc::Receiver<Span>) {
         let (sender, spans) = mpsc::channel(WAITING_MAX);
-        let (sampled_limit, metrics) = (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
-        (Arc::new(Self { spans: Some(sender), sampled_limit, started_at: Instant::now(), metrics }), spans)
+        let (sampled_limit, metrics) =
+            (PerSecondLimit::new(ASKED_PER_SECOND_MAX), SpanMetrics::default());
+        (
+            Arc::new(Self {
+                spans: Some(sender),
+                sampled_limit,
+                started_at: Instant::now(),
+                metrics,
+            }),
+            spans,
+        )
     }
 
     /// Returns a span id if the hop is recorded. For a trace that starts here, `sample_rate` gives the
     /// sampling rate. Otherwise the trace's originator has decided, subject to a per-second limit.
     pub fn begin(
-        &self, context: TraceContext, ids: &IdGenerator, sample_rate: impl FnOnce() -> Option<Percent>,
+        &self, context: TraceContext, ids: &IdGenerator,
+        sample_rate: impl FnOnce() -> Option<Percent>,
     ) -> Option<SpanId> {
         self.spans.as_ref()?;
         let is_wanted = match context.parent() {
-            None => sample_rate().is_some_and(|sample_rate| sample_rate.takes(context.trace.draw())),
+            None => {
+                sample_rate().is_some_and(|sample_rate| sample_rate.takes(context.trace.draw()))
+            }
             Some(_) => context.is_sampled() && self.within_rate_limit(),
         };
         is_wanted.then(|| ids.span())
@@ -160,7 +176,11 @@ mod tests {
             ("no parent, and policy samples none", None, None, false),
         ] {
             let context = context(flags, &ids);
-            assert_eq!(tracer.begin(context, &ids, || sample_rate).is_some(), is_recorded, "{name}");
+            assert_eq!(
+                tracer.begin(context, &ids, || sample_rate).is_some(),
+                is_recorded,
+                "{name}"
+            );
             assert_eq!(Tracer::off().begin(context, &ids, || sample_rate), None, "{name}");
         }
     }
@@ -179,8 +199,14 @@ mod tests {
         let (ids, (tracer, spans)) = (IdGenerator::default(), Tracer::kept());
         let context = context(Some("01"), &ids);
         let (id, took) = (ids.span(), Duration::ZERO);
-        let extent =
-            SpanParams { context, id, is_server: false, service: "web", start_ns: 0, duration: took };
+        let extent = SpanParams {
+            context,
+            id,
+            is_server: false,
+            service: "web",
+            start_ns: 0,
+            duration: took,
+        };
         let span = Span::new(&extent);
         for _ in 0..WAITING_MAX + 7 {
             tracer.record_span(span.clone());

@@ -82,10 +82,8 @@ fn ejection_time_grows_and_one_probe_restores() {
 
 #[test]
 fn abandoned_probe_is_repeated() {
-    let record = OutlierRecord {
-        state: EjectionState::Trial { until_ms: 50 },
-        ..OutlierRecord::default()
-    };
+    let record =
+        OutlierRecord { state: EjectionState::Trial { until_ms: 50 }, ..OutlierRecord::default() };
     assert_eq!(step_once(&policy(), record, 49, NO_TRAFFIC), record);
     let again = EjectionState::Trial { until_ms: 10_050 };
     assert_eq!(step_once(&policy(), record, 50, NO_TRAFFIC).standing(), again);

@@ -60,14 +60,16 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         }
         ReferencedName::Datacenter(name) => {
             let other = local_datacenter.filter(|local_datacenter| *local_datacenter != name);
-            other.map(|local_datacenter| format!("datacenter {name}, but all of this mesh is in {own}"))
+            other.map(|local_datacenter| {
+                format!("datacenter {name}, but all of this mesh is in {local_datacenter}")
+            })
         }
     };
     let objects = || files.iter().flat_map(|file| &file.objects);
     let unknown_names = objects().flat_map(|object| {
         referenced_names(object).into_iter().filter_map(&describe_unknown).map(move |description| {
             let (origin, id) = (object.origin(), object.id());
-            format!("{origin}: {id} names {stranger}: is it spelled right?")
+            format!("{origin}: {id} names {description}: is it spelled right?")
         })
     });
     let stays = |name: &&String| files.iter().all(|file| file.name != **name);

@@ -401,7 +401,8 @@ async fn diverged_server_is_reported_and_counted() {
     a.enrol("web-7", &["web"]).await;
     let same =
         async |name: &str| server_info(&a, name).await.health.and_then(|health| health.same_state);
-    let parted = || a.server.metrics.diverged_servers.get() + b.server.metrics.diverged_servers.get();
+    let parted =
+        || a.server.metrics.diverged_servers.get() + b.server.metrics.diverged_servers.get();
     until("it has the same state", LIMIT, async || same("ctl-3").await == Some(true)).await;
     assert_eq!(parted(), 0);
     let c = c.restart_tampered(config, "web-7").await;

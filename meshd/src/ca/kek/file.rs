@@ -272,7 +272,7 @@ mod tests {
         ];
         for (name, kind, access, want) in cases {
             let got = check_access(Path::new("kek"), kind, &access);
-            assert_eq!(got.is_ok(), want, "{name}, {keeper:?}: {got:?}");
+            assert_eq!(got.is_ok(), want, "{name}, {kind:?}: {got:?}");
         }
     }
 

@@ -101,9 +101,12 @@ impl Kek {
         let ephemeral_private = ephemeral_private.map_err(|_| WrapError::Crypto)?;
         let ephemeral = ephemeral_private.compute_public_key().map_err(|_| WrapError::Crypto)?;
         let peer_key = UnparsedPublicKey::new(&X25519, &peer[..]);
-        let key = agreement::agree_ephemeral(ephemeral_private, peer_key, WrapError::PublicKey, |secret| {
-            derive(secret, ephemeral.as_ref(), &peer[..])
-        })?;
+        let key = agreement::agree_ephemeral(
+            ephemeral_private,
+            peer_key,
+            WrapError::PublicKey,
+            |secret| derive(secret, ephemeral.as_ref(), &peer[..]),
+        )?;
         let mut nonce = [0; NONCE_LEN];
         aws_lc_rs::rand::fill(&mut nonce).map_err(|_| WrapError::Crypto)?;
         let mut sealed = Zeroizing::new(Vec::with_capacity(Kek::LEN + TAG_LEN));

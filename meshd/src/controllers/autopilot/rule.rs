@@ -99,12 +99,15 @@ impl HealthHistory {
         for server in servers {
             let previous = before.get(&server.id);
             let last_contact_at = server.last_contact_ms.map(|ago| now.saturating_sub(ago));
-            let last_contact_at_ms = last_contact_at.max(previous.map(|previous| previous.last_contact_at_ms)).unwrap_or(now);
+            let last_contact_at_ms = last_contact_at
+                .max(previous.map(|previous| previous.last_contact_at_ms))
+                .unwrap_or(now);
             let silent = now.saturating_sub(last_contact_at_ms) > SILENT_MS_MAX;
             // A server that has never responded is not healthy merely because it was only just
             // discovered.
             let has_responded = server.last_contact_ms.is_some();
-            let healthy = has_responded && !silent && server.lag <= BEHIND_MAX && server.supports_level;
+            let healthy =
+                has_responded && !silent && server.lag <= BEHIND_MAX && server.supports_level;
             let same = previous.filter(|previous| previous.healthy == healthy);
             let since_ms = same.map_or(now, |previous| previous.since_ms);
             self.0.insert(server.id, HealthRecord { healthy, since_ms, last_contact_at_ms });
@@ -122,7 +125,11 @@ pub(crate) fn next_change(
         // Without a quorum, no change could be committed.
         return None;
     }
-    planner.expel().or_else(|| planner.remove()).or_else(|| planner.admit()).or_else(|| planner.promote())
+    planner
+        .expel()
+        .or_else(|| planner.remove())
+        .or_else(|| planner.admit())
+        .or_else(|| planner.promote())
 }
 
 struct ChangePlanner<'a> {
@@ -143,21 +150,33 @@ impl ChangePlanner<'_> {
 
     fn votes(&self) -> Vec<VoterStatus> {
         let voters = self.servers.iter().filter(|server| server.role == MemberRole::Voter);
-        voters.map(|server| VoterStatus { id: server.id, is_responsive: self.is_responsive(server.id) }).collect()
+        voters
+            .map(|server| VoterStatus {
+                id: server.id,
+                is_responsive: self.is_responsive(server.id),
+            })
+            .collect()
     }
 
     /// A member without a record can never return under its ID.
     fn expel(&self) -> Option<AutopilotChange> {
-        let unrecorded =
-            self.servers.iter().filter(|server| !server.has_record && server.role != MemberRole::NonMember);
-        unrecorded.map(|server| server.id).find(|id| self.can_do_without(*id)).map(AutopilotChange::Expel)
+        let unrecorded = self
+            .servers
+            .iter()
+            .filter(|server| !server.has_record && server.role != MemberRole::NonMember);
+        unrecorded
+            .map(|server| server.id)
+            .find(|id| self.can_do_without(*id))
+            .map(AutopilotChange::Expel)
     }
 
     fn remove(&self) -> Option<AutopilotChange> {
         let dead_after = self.rules.dead_after_ms?;
         let silent = |server: &&ObservedServer| {
             let health = self.history.of(server.id);
-            health.is_some_and(|health| self.now.saturating_sub(health.last_contact_at_ms) >= dead_after)
+            health.is_some_and(|health| {
+                self.now.saturating_sub(health.last_contact_at_ms) >= dead_after
+            })
         };
         let dead = self.servers.iter().filter(|server| server.has_record).filter(silent);
         let is_removable = |server: &&ObservedServer| match server.role {
@@ -183,13 +202,20 @@ impl ChangePlanner<'_> {
             let health = self.history.of(server.id);
             let seen_before = health.is_some_and(|health| health.since_ms < self.now);
             let has_same_name = |other: &ObservedServer| {
-                other.name == server.name && other.id != server.id && other.role != MemberRole::NonMember
+                other.name == server.name
+                    && other.id != server.id
+                    && other.role != MemberRole::NonMember
             };
             let is_name_free = !self.servers.iter().any(has_same_name);
-            server.role == MemberRole::NonMember && self.is_responsive(server.id) && seen_before && is_name_free
+            server.role == MemberRole::NonMember
+                && self.is_responsive(server.id)
+                && seen_before
+                && is_name_free
         };
         let waiting = self.servers.iter().filter(is_admissible);
-        waiting.min_by_key(|server| server.id).map(|server| AutopilotChange::Admit(server.name.clone()))
+        waiting
+            .min_by_key(|server| server.id)
+            .map(|server| AutopilotChange::Admit(server.name.clone()))
     }
 
     fn promote(&self) -> Option<AutopilotChange> {
@@ -198,8 +224,16 @@ impl ChangePlanner<'_> {
                 let since = self.now.saturating_sub(health.since_ms);
                 since >= self.rules.stable_after_ms
             });
-            server.role == MemberRole::Learner && server.has_record && stable && self.is_responsive(server.id)
+            server.role == MemberRole::Learner
+                && server.has_record
+                && stable
+                && self.is_responsive(server.id)
         };
-        self.servers.iter().filter(ready).map(|server| server.id).min().map(AutopilotChange::Promote)
+        self.servers
+            .iter()
+            .filter(ready)
+            .map(|server| server.id)
+            .min()
+            .map(AutopilotChange::Promote)
     }
 }

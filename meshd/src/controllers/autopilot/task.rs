@@ -137,7 +137,9 @@ async fn run_once(autopilot: &Autopilot, history: &mut HealthHistory, started_at
 async fn settle(autopilot: &Autopilot) {
     match timeout(CHANGE_MAX, autopilot.node.settle()).await {
         Ok(Ok(())) => tracing::info!("autopilot completed an interrupted membership change"),
-        Ok(Err(reason)) => tracing::warn!(why = reason, "cannot complete an interrupted membership change"),
+        Ok(Err(reason)) => {
+            tracing::warn!(why = reason, "cannot complete an interrupted membership change")
+        }
         Err(_) => tracing::warn!("an interrupted membership change has not completed yet"),
     }
 }
@@ -145,10 +147,14 @@ async fn settle(autopilot: &Autopilot) {
 /// Observes the members, and the servers that are enrolled but not members.
 async fn observe_servers(autopilot: &Autopilot) -> Vec<ObservedServer> {
     let (state, members) = (autopilot.node.state(), autopilot.node.members());
-    let leader_index = members.iter().find(|server| server.id == autopilot.node.id()).and_then(|me| me.matched);
-    let mut servers: Vec<ObservedServer> =
-        members.iter().map(|member| observe_member(&state, member, leader_index.unwrap_or(0))).collect();
-    let non_members = state.servers.values().filter(|server| members.iter().all(|m| m.id != server.id));
+    let leader_index =
+        members.iter().find(|server| server.id == autopilot.node.id()).and_then(|me| me.matched);
+    let mut servers: Vec<ObservedServer> = members
+        .iter()
+        .map(|member| observe_member(&state, member, leader_index.unwrap_or(0)))
+        .collect();
+    let non_members =
+        state.servers.values().filter(|server| members.iter().all(|m| m.id != server.id));
     let dials = non_members.map(async |record| {
         let is_reachable = is_listening(&record.raft_address, DIAL_MAX).await;
         ObservedServer {
@@ -168,7 +174,8 @@ async fn observe_servers(autopilot: &Autopilot) -> Vec<ObservedServer> {
 
 fn observe_member(state: &MeshState, member: &Member, leader_index: u64) -> ObservedServer {
     let record = state.servers.get(&member.node.name).filter(|record| record.id == member.id);
-    let last_contact_ms = member.heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
+    let last_contact_ms =
+        member.heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX));
     ObservedServer {
         id: member.id,
         name: member.node.name.clone(),
@@ -207,7 +214,11 @@ async fn publish_health(
     let healths = healths.map(async |(server, health)| {
         let HealthRecord { healthy, since_ms, last_contact_at_ms } = health;
         let should_probe = healthy && server.role != MemberRole::NonMember;
-        let probe = if should_probe { probe_server(autopilot, server).await } else { ProbeResult::default() };
+        let probe = if should_probe {
+            probe_server(autopilot, server).await
+        } else {
+            ProbeResult::default()
+        };
         // Under load, a server may report an index in the middle of one of our batches, which
         // cannot be compared. That must not clear an earlier mismatch.
         let before =
@@ -230,8 +241,9 @@ async fn publish_health(
         healths.entry(id).and_modify(|health| health.clock_off_ms = Some(skew_ms));
     }
     // A clock that was only compared with itself proves nothing, unless this is the only member.
-    let alone =
-        servers.iter().all(|server| server.id == autopilot.node.id() || server.role == MemberRole::NonMember);
+    let alone = servers
+        .iter()
+        .all(|server| server.id == autopilot.node.id() || server.role == MemberRole::NonMember);
     if alone || offsets.len() > 1 {
         record_clock_skew(
             autopilot,
@@ -251,13 +263,17 @@ async fn probe_server(autopilot: &Autopilot, server: &ObservedServer) -> ProbeRe
     let sent_at = autopilot.node.now();
     let response = autopilot.node.call(&server.name, MARK, Bytes::new(), CALL_MAX).await;
     let received_at = autopilot.node.now();
-    let digest = response.ok().and_then(|response| msgpack::from_slice::<StateDigest>(&response).ok());
+    let digest =
+        response.ok().and_then(|response| msgpack::from_slice::<StateDigest>(&response).ok());
     let Some(StateDigest { index, hash, at }) = digest else { return ProbeResult::default() };
     let same_state = autopilot.node.hash_at(index).map(|ours| ours == hash);
     if same_state == Some(false) {
         tracing::error!(server = %server.name, index, "the server's state differs from the leader's at this log index");
     }
-    ProbeResult { same_state, ahead_ms: Some(clock_skew::certain_offset_ms(at, sent_at, received_at)) }
+    ProbeResult {
+        same_state,
+        ahead_ms: Some(clock_skew::certain_offset_ms(at, sent_at, received_at)),
+    }
 }
 
 /// Records this server's clock skew, if it is known.

@@ -19,7 +19,15 @@ fn name(id: u64) -> ServerName {
 
 fn seen(id: u64, part: MemberRole) -> ObservedServer {
     let (on_record, speaks, heard_ms) = (true, true, Some(0));
-    ObservedServer { id, name: name(id), role: part, has_record: on_record, last_contact_ms: heard_ms, lag: 0, supports_level: speaks }
+    ObservedServer {
+        id,
+        name: name(id),
+        role: part,
+        has_record: on_record,
+        last_contact_ms: heard_ms,
+        lag: 0,
+        supports_level: speaks,
+    }
 }
 
 fn voter(id: u64) -> ObservedServer {
@@ -38,7 +46,8 @@ fn changes_over(all: &[ObservedServer], seconds: u64) -> Vec<(u64, AutopilotChan
         // An unreachable server stays unreachable.
         let mut now: Vec<ObservedServer> = all.to_vec();
         for one in &mut now {
-            one.last_contact_ms = one.last_contact_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
+            one.last_contact_ms =
+                one.last_contact_ms.map(|ms| if ms == 0 { 0 } else { ms + second * 1000 });
         }
         let change = next_change(&mut memory, 1_000_000 + second * 1000, &now, &RULES);
         made.extend(change.map(|change| (second, change)));
@@ -281,7 +290,10 @@ impl Simulation {
             AutopilotChange::Remove(server) => {
                 let one = seen.iter().find(|one| one.has_record && one.name == *server).unwrap();
                 let health = self.memory.of(one.id).unwrap();
-                assert!(self.now - health.last_contact_at_ms >= 60_000, "{one:?} responded recently");
+                assert!(
+                    self.now - health.last_contact_at_ms >= 60_000,
+                    "{one:?} responded recently"
+                );
                 let left = self.voters().len() - usize::from(one.role == MemberRole::Voter);
                 assert!(
                     one.role != MemberRole::Voter || left >= RULES.voters_min,

@@ -60,7 +60,7 @@ fn check_process(findings: &mut Findings, status: &Status, version: &str) {
         findings.warn(
             "config",
             format!(
-                "not confirmed by any server; the agent keeps using revision {revision}: {why}"
+                "not confirmed by any server; the agent keeps using revision {revision}: {error}"
             ),
             "check that the servers are up: run `mesh doctor cluster` on a host with a token",
         );
@@ -93,10 +93,10 @@ fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis)
     }
     for (service, reason) in &status.identity_errors {
         let fix = "check that the node may host it with `mesh node show`; change that with `mesh node policy`";
-        findings.fail("certificates", format!("no certificate for {service}: {why}"), fix);
+        findings.fail("certificates", format!("no certificate for {service}: {reason}"), fix);
     }
     if valid > 0 {
-        findings.ok("certificates", format!("{good} valid"));
+        findings.ok("certificates", format!("{valid} valid"));
     }
 }
 
@@ -106,7 +106,7 @@ fn check_services(findings: &mut Findings, status: &Status) {
         findings.fail("host files", found, HOST_FILE_FIX);
     }
     for (instance, reason) in &status.refused {
-        let found = format!("{instance} is not registered: {why}");
+        let found = format!("{instance} is not registered: {reason}");
         findings.fail(
             "services",
             found,
@@ -118,7 +118,7 @@ fn check_services(findings: &mut Findings, status: &Status) {
         let (address, instance) = (line.address, &line.instance);
         findings.fail(
             "services",
-            format!("{instance} cannot call {} at {at}: {why}", line.service),
+            format!("{instance} cannot call {} at {address}: {reason}", line.service),
             format!(
                 "stop the process that uses the port (find it with ss -ltnp 'sport = :{}')",
                 address.port()
@@ -127,7 +127,7 @@ fn check_services(findings: &mut Findings, status: &Status) {
     }
     for (instance, line) in &status.instances {
         for (check, output) in &line.failing {
-            let found = format!("{instance} fails {check}: {said}");
+            let found = format!("{instance} fails {check}: {output}");
             findings.warn(
                 "services",
                 found,
@@ -137,24 +137,27 @@ fn check_services(findings: &mut Findings, status: &Status) {
     }
     for port in &status.exposed {
         let (instance, address) = (&port.instance, port.address);
-        let found =
-            format!("{instance} is reachable at {at} without the agent, so no rule protects it");
+        let found = format!(
+            "{instance} is reachable at {address} without the agent, so no rule protects it"
+        );
         findings.fail("exposed ports", found, "make it listen on 127.0.0.1");
     }
 }
 
 /// Returns the unreachable peers, each formatted with its error.
 fn unreachable_peers(peers: &[(String, Observed<()>)]) -> Vec<String> {
-    let unreachable = peers.iter().filter_map(|(name, result)| Some((name, result.as_ref().err()?)));
-    unreachable.map(|(name, reason)| format!("{name}: {why}")).collect()
+    let unreachable =
+        peers.iter().filter_map(|(name, result)| Some((name, result.as_ref().err()?)));
+    unreachable.map(|(name, reason)| format!("{name}: {reason}")).collect()
 }
 
 fn check_other_agents(findings: &mut Findings, agent: &AgentFacts) {
-    let (total, unreachable) = (agent.upstream_agents.len(), unreachable_peers(&agent.upstream_agents));
+    let (total, unreachable) =
+        (agent.upstream_agents.len(), unreachable_peers(&agent.upstream_agents));
     let fix = "check that mesh-agent is running there and that the firewall allows this host to reach its port";
     match unreachable.len() {
         0 if total == 0 => {}
-        0 => findings.ok("other agents", format!("{all} of {all} are reachable")),
+        0 => findings.ok("other agents", format!("{total} of {total} are reachable")),
         _ => findings.fail("other agents", unreachable.join("; "), fix),
     }
 }
@@ -166,7 +169,7 @@ fn check_servers(findings: &mut Findings, agent: &AgentFacts) {
         "check that meshd is running there and that its port is reachable from this host",
     );
     match unreachable.len() {
-        0 => findings.ok("servers", format!("{all} of {all} are reachable")),
+        0 => findings.ok("servers", format!("{total} of {total} are reachable")),
         many if many == total => findings.fail("servers", unreachable.join("; "), fix),
         _ => findings.warn("servers", unreachable.join("; "), fix),
     }
@@ -177,7 +180,7 @@ fn check_open_files(findings: &mut Findings, agent: &AgentFacts) {
         return;
     };
     let capacity = open_files::connections(agent.max_connections, files);
-    let found = format!("the limit is {files}, enough for {room} connections per listener");
+    let found = format!("the limit is {files}, enough for {capacity} connections per listener");
     if capacity >= agent.max_connections {
         return findings.ok("open files", found);
     }

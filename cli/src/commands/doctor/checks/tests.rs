@@ -51,7 +51,11 @@ fn host_checks_cover_clock_and_kernel() {
         ),
     ];
     for (name, clock_kept, tells_units, backlog, want) in cases {
-        let found = check_host(&HostFacts { clock_synchronized: clock_kept, identifies_units: tells_units, backlog });
+        let found = check_host(&HostFacts {
+            clock_synchronized: clock_kept,
+            identifies_units: tells_units,
+            backlog,
+        });
         assert_eq!(verdicts(&found), want, "case: {name}");
     }
 }
@@ -215,7 +219,8 @@ fn stopped_agent_is_distinguished_from_inaccessible_agent() {
     assert_eq!(verdicts(&found), want);
     assert!(found[2].found.contains("another process is listening on 127.0.0.1:7443"), "{found:?}");
     let mut hidden = running_agent(status());
-    (hidden.probe, hidden.upstream_agents) = (AgentProbe::Inaccessible("you may not".to_owned()), vec![]);
+    (hidden.probe, hidden.upstream_agents) =
+        (AgentProbe::Inaccessible("you may not".to_owned()), vec![]);
     hidden.open_files = unavailable();
     hidden.servers.push(("ctl-2:7300".to_owned(), Err("refused".to_owned())));
     let want = "skip process, ok ports, warn servers, skip open files, ok disk";
@@ -246,7 +251,12 @@ fn dns_checks_cover_agent_and_system_resolver() {
     let cases = [
         ("well", well.clone(), "ok agent, ok resolver", ""),
         ("off", DnsFacts { listener: None, ..well.clone() }, "skip agent", ""),
-        ("silent", DnsFacts { responds: unavailable(), ..well.clone() }, "fail agent", "mesh-agent"),
+        (
+            "silent",
+            DnsFacts { responds: unavailable(), ..well.clone() },
+            "fail agent",
+            "mesh-agent",
+        ),
         ("no names", DnsFacts { sample: None, ..well }, "ok agent, skip resolver", ""),
         ("elsewhere", other, "ok agent, fail resolver", "resolvectl domain mesh0 '~mesh'"),
         ("not asked", plain, "ok agent, fail resolver", "/etc/resolv.conf lists 10.0.0.2"),

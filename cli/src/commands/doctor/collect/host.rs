@@ -26,12 +26,13 @@ async fn is_clock_synchronized() -> Observed<bool> {
     match result {
         Ok(output) if output.success => Ok(output.stdout.trim() == "yes"),
         Ok(output) => Err(format!("timedatectl failed: {}", first_line(&output.stderr))),
-        Err(error) => Err(format!("cannot run timedatectl: {why}")),
+        Err(error) => Err(format!("cannot run timedatectl: {error}")),
     }
 }
 
 fn read_number(path: &str) -> Observed<u64> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {why}"))?;
+    let text =
+        std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
     text.trim().parse().map_err(|_| format!("unexpected value in {path}: {:?}", text.trim()))
 }
 
@@ -41,7 +42,7 @@ pub(crate) async fn interception() -> Option<Observed<InterceptionFacts>> {
         Ok(output) => output,
         // If nft is not installed, the table cannot have been created.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-        Err(error) => return Some(Err(format!("cannot run nft: {why}"))),
+        Err(error) => return Some(Err(format!("cannot run nft: {error}"))),
     };
     if !output.success {
         let error = output.stderr.trim();

@@ -93,9 +93,11 @@ pub(super) fn stop_commands(files: &str) -> Vec<String> {
 /// Returns whether the unit's stop timeout is shorter than a drain takes. `default_timeout` is systemd's
 /// default timeout.
 pub(super) fn has_short_stop_timeout(files: &str, default_timeout: &str) -> bool {
-    let is_stop_timeout = |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
+    let is_stop_timeout =
+        |(key, _): &(String, String)| key == "TimeoutStopSec" || key == "TimeoutSec";
     let last = service_settings(files).into_iter().rfind(is_stop_timeout).map(|(_, value)| value);
-    parse_seconds(last.as_deref().unwrap_or(default_timeout)).is_some_and(|seconds| seconds < STOP_S as f64)
+    parse_seconds(last.as_deref().unwrap_or(default_timeout))
+        .is_some_and(|seconds| seconds < STOP_S as f64)
 }
 
 /// Parses a systemd.time(7) span such as `5` or `1min 30s`. Returns `None` if it is unlimited or

@@ -7,7 +7,8 @@ use toml::de::DeValue;
 use crate::policy::{Balance, Balancer, HashKey, Locality};
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, string};
 
-const BALANCE: Keys = Keys { known: &["by", "key", "slow_start", "panic", "locality"], reserved: &[] };
+const BALANCE: Keys =
+    Keys { known: &["by", "key", "slow_start", "panic", "locality"], reserved: &[] };
 const KEY: Keys = Keys { known: &["header", "cookie", "ttl"], reserved: &["query"] };
 const LOCALITY: Keys = Keys { known: &["prefer", "spill"], reserved: &[] };
 
@@ -53,7 +54,8 @@ pub(super) fn balance(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Balance
     }
     let Some(table) = reader.table("balance", value, BALANCE_TEXT) else { return Balance::USUAL };
     reader.keys(&table, &BALANCE);
-    let by = table.get("by").and_then(|v| reader.choice("by", v, &NAMES)).unwrap_or(Algorithm::Ewma);
+    let by =
+        table.get("by").and_then(|v| reader.choice("by", v, &NAMES)).unwrap_or(Algorithm::Ewma);
     let key = table.get("key").and_then(|v| key(reader, v));
     let by = balancer(by, key);
     if let Some(value) = table.get("key")
@@ -139,9 +141,9 @@ fn locality(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Locality> 
     Some(Locality { spill_percent: spill.unwrap_or(SPILL_PERCENT) })
 }
 
-/// Parses a percentage string from `least` to 100, such as `70%`.
+/// Parses a percentage string from `min` to 100, such as `70%`.
 fn percent(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, min: u32) -> Option<u32> {
-    let expected = format!("a percentage from \"{least}%\" to \"100%\"");
+    let expected = format!("a percentage from \"{min}%\" to \"100%\"");
     let text = reader.string(key, value, &expected)?;
     let digits = text.strip_suffix('%').filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     match digits.and_then(|digits| digits.parse().ok()) {

@@ -88,7 +88,7 @@ impl<'a> Checker<'a> {
     fn files(&mut self, files: &[PolicyFile]) {
         if files.len() > POLICY_FILES_MAX {
             let count = files.len();
-            let message = format!("policy has {found} files, expected at most {POLICY_FILES_MAX}");
+            let message = format!("policy has {count} files, expected at most {POLICY_FILES_MAX}");
             self.error(0, 1, message);
         }
         let mut seen = BTreeMap::new();
@@ -99,11 +99,16 @@ impl<'a> Checker<'a> {
                 self.error(file_index, 1, format!("file {:?} is given twice", file.name));
             }
             bytes = bytes.saturating_add(file.text.len());
-            first_over_limit = first_over_limit.or((bytes > POLICY_APPLY_BYTES_MAX).then_some(file_index));
+            first_over_limit =
+                first_over_limit.or((bytes > POLICY_APPLY_BYTES_MAX).then_some(file_index));
         }
         if let Some(file_index) = first_over_limit {
             let max = POLICY_APPLY_BYTES_MAX;
-            self.error(file_index, 1, format!("policy has {bytes} bytes in all, expected at most {max}"));
+            self.error(
+                file_index,
+                1,
+                format!("policy has {bytes} bytes in all, expected at most {max}"),
+            );
         }
     }
 
@@ -113,7 +118,8 @@ impl<'a> Checker<'a> {
         let mut rules: BTreeMap<(RuleKind, &ServiceName), usize> = BTreeMap::new();
         let mut limits: BTreeMap<&ServiceName, usize> = BTreeMap::new();
         let objects = files.iter().enumerate();
-        for (file_index, object) in objects.flat_map(|(file_index, file)| file.objects.iter().map(move |o| (file_index, o)))
+        for (file_index, object) in
+            objects.flat_map(|(file_index, file)| file.objects.iter().map(move |o| (file_index, o)))
         {
             let origin = object.origin();
             match first.entry(object.id()) {
@@ -166,7 +172,7 @@ impl<'a> Checker<'a> {
             return;
         }
         if let Some(reason) = self.non_http_reason(&rule.id.service) {
-            let message = format!("{} has HTTP matches, but {why}", rule.id);
+            let message = format!("{} has HTTP matches, but {reason}", rule.id);
             self.error(file, rule.origin.line, message);
         }
     }
@@ -176,14 +182,15 @@ impl<'a> Checker<'a> {
         if let Some(reason) =
             limit.needs_http().then(|| self.non_http_reason(&limit.id.service)).flatten()
         {
-            let message = format!("{} inspects requests, but {why}", limit.id);
+            let message = format!("{} inspects requests, but {reason}", limit.id);
             self.error(file, limit.origin.line, message);
         }
     }
 
     /// `proxy_protocol` is for TCP services of the mesh, and all other options are for HTTP.
     fn options(&mut self, file: usize, service_options: &ServiceOptions) {
-        let (name, not_http) = (&service_options.service, self.non_http_reason(&service_options.service));
+        let (name, not_http) =
+            (&service_options.service, self.non_http_reason(&service_options.service));
         for key in super::option_keys(&service_options.options) {
             let problem = match (key, &not_http) {
                 ("proxy_protocol" | "trusted_proxies", _) if self.externals.contains_key(name) => {
@@ -198,7 +205,11 @@ impl<'a> Checker<'a> {
                 ("proxy_protocol", Some(_)) | (_, None) => continue,
                 (_, Some(reason)) => reason.clone(),
             };
-            self.error(file, service_options.origin.line, format!("service.{name} has {key}, but {problem}"));
+            self.error(
+                file,
+                service_options.origin.line,
+                format!("service.{name} has {key}, but {problem}"),
+            );
         }
     }
 
@@ -208,7 +219,7 @@ impl<'a> Checker<'a> {
         if key.is_some()
             && let Some(reason) = self.non_http_reason(&policy.service)
         {
-            let message = format!("service.{} balances by a header, but {why}", policy.service);
+            let message = format!("service.{} balances by a header, but {reason}", policy.service);
             self.error(file, policy.origin.line, message);
         }
     }
@@ -231,7 +242,7 @@ impl<'a> Checker<'a> {
             if let Some(reason) = self.non_http_reason(&policy.service) {
                 for (key, _) in is_set {
                     let message =
-                        format!("service.{} has a route with {key}, but {why}", policy.service);
+                        format!("service.{} has a route with {key}, but {reason}", policy.service);
                     self.error(file, route.origin.line, message);
                 }
             }
@@ -254,10 +265,11 @@ impl<'a> Checker<'a> {
         let name = &policy.service;
         let Some(origin) = self.externals.get(name).copied() else { return };
         for route in &policy.routes {
-            let targets_self = route.to.iter().any(|to| to.service.as_ref().is_none_or(|to| to == name));
+            let targets_self =
+                route.to.iter().any(|to| to.service.as_ref().is_none_or(|to| to == name));
             if targets_self && route.steering.rewrite.as_ref().is_some_and(|to| to.host.is_some()) {
                 let message = format!(
-                    "route has rewrite.host, but external.{name} ({at}) always uses the name of the host that it connects to: remove rewrite.host"
+                    "route has rewrite.host, but external.{name} ({origin}) always uses the name of the host that it connects to: remove rewrite.host"
                 );
                 self.error(file, route.origin.line, message);
             }
@@ -270,7 +282,7 @@ impl<'a> Checker<'a> {
         let abort = policy.fault.as_ref().and_then(|fault| fault.abort);
         let status = abort.is_some_and(|abort| abort.status.or(abort.grpc).is_some());
         if status && let Some(reason) = self.non_http_reason(&policy.service) {
-            let message = format!("fault of service.{} has a status, but {why}", policy.service);
+            let message = format!("fault of service.{} has a status, but {reason}", policy.service);
             self.error(file, policy.origin.line, message);
         }
     }
@@ -305,7 +317,7 @@ impl<'a> Checker<'a> {
             let targets_self = *to == policy.service && subset.is_none() && !is_mirror;
             if let Some(origin) = self.externals.get(to).filter(|_| !targets_self) {
                 let message = format!(
-                    "route sends requests to {to}, but external.{to} ({at}) is outside of the mesh, \
+                    "route sends requests to {to}, but external.{to} ({origin}) is outside of the mesh, \
                      expected a service of the mesh"
                 );
                 self.error(file, line, message);
@@ -321,7 +333,7 @@ impl<'a> Checker<'a> {
                 self.error(
                     file,
                     line,
-                    format!("route sends requests to subset {subset}, but {why}"),
+                    format!("route sends requests to subset {subset}, but {reason}"),
                 );
             }
         }
@@ -331,7 +343,7 @@ impl<'a> Checker<'a> {
     /// both TCP.
     fn protocol_mismatch(&self, service: &ServiceName, to: &ServiceName) -> Option<String> {
         match (self.non_http_reason(service), self.non_http_reason(to)) {
-            (None, Some(reason)) => Some(format!("route sends requests to {to}, but {why}")),
+            (None, Some(reason)) => Some(format!("route sends requests to {to}, but {reason}")),
             (Some(_), None) => Some(format!(
                 "route sends TCP connections to {to}, which accepts only HTTP requests"
             )),
@@ -358,7 +370,7 @@ impl<'a> Checker<'a> {
         let http_only_keys = http_only_keys.into_iter().chain(policy.resilience.http_only_keys());
         for (key, _) in http_only_keys.filter(|(_, is_set)| *is_set) {
             if let Some(reason) = &non_http_reason {
-                self.error(file, line, format!("service.{name} has {key}, but {why}"));
+                self.error(file, line, format!("service.{name} has {key}, but {reason}"));
             }
         }
         let is_plain_http = |answer: &Respond| answer.as_grpc().is_none();
@@ -374,11 +386,11 @@ impl<'a> Checker<'a> {
         let problem = match (&non_http_reason, self.non_http_reason(other)) {
             _ if other == name => Some("that is the service itself".to_owned()),
             (None, Some(reason)) => Some(reason),
-            (Some(reason), None) => Some(format!("that speaks HTTP, and {why}")),
+            (Some(reason), None) => Some(format!("that speaks HTTP, and {reason}")),
             (None, None) | (Some(_), Some(_)) => None,
         };
         if let Some(reason) = problem {
-            self.error(file, line, format!("service.{name} falls back to {other}, but {why}"));
+            self.error(file, line, format!("service.{name} falls back to {other}, but {reason}"));
         }
     }
 

@@ -24,7 +24,7 @@ pub(super) fn read(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Respon
     let body = body.unwrap_or_default().to_owned();
     if body.len() > RESPOND_BODY_BYTES_MAX {
         let len = body.len();
-        let message = format!("body has {found} bytes, expected at most {RESPOND_BODY_BYTES_MAX}");
+        let message = format!("body has {len} bytes, expected at most {RESPOND_BODY_BYTES_MAX}");
         reader.error(table.get("body").map_or(table.span.clone(), Value::span), message);
     }
     let headers = table.get("headers").map(|value| fields(reader, "headers", value));

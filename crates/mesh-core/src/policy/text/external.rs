@@ -19,7 +19,7 @@ pub(super) fn externals(
     let Some(services) = reader.table("external", value, expected) else { return };
     for (name, span, value) in services.iter() {
         let table_name = format!("external.{name}");
-        let table = reader.table(&table_name, value, &format!("a table, written [{what}]"));
+        let table = reader.table(&table_name, value, &format!("a table, written [{table_name}]"));
         let name: Option<ServiceName> = reader.accept(span, name.parse());
         let Some(table) = table else { continue };
         let external = external(reader, &table_name, &table, name);
@@ -38,7 +38,10 @@ fn external(
             items.iter().filter_map(|item| reader.parsed("host", item, expected_item)).collect()
         }
         None => {
-            reader.missing(table.span.clone(), format!("{what} has no hosts, expected {HOSTS}"));
+            reader.missing(
+                table.span.clone(),
+                format!("{table_name} has no hosts, expected {HOSTS}"),
+            );
             Vec::new()
         }
     };
@@ -51,8 +54,11 @@ fn tls(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<ExternalTls> {
     if let Some(on) = value.get_ref().as_bool() {
         return on.then(ExternalTls::default);
     }
-    let table =
-        reader.table("tls", value, "true, false or a table such as { ca = \"/etc/ssl/own.pem\" }")?;
+    let table = reader.table(
+        "tls",
+        value,
+        "true, false or a table such as { ca = \"/etc/ssl/own.pem\" }",
+    )?;
     reader.keys(&table, &TLS);
     let mut text = |key: &str, expected: &str| {
         let value = table.get(key)?;

@@ -33,7 +33,9 @@ pub(super) fn read_match(
 }
 
 /// Parses a route's match, which may also use the query and the caller.
-pub(super) fn read_route_match(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RouteMatch> {
+pub(super) fn read_route_match(
+    reader: &mut TomlReader<'_>, value: &Value<'_>,
+) -> Option<RouteMatch> {
     let table = reader.table("match", value, EXPECTED)?;
     reader.keys(&table, &ROUTE);
     let HttpMatch { methods, path, headers } = request(reader, &table);
@@ -92,12 +94,12 @@ fn pairs<T>(
     let Some(table) = reader.table(key, value, expected) else { return Vec::new() };
     let count = table.entries.len();
     if count == 0 || count > MATCH_PARTS_MAX {
-        let message = format!("{what} has {found} pairs, expected 1 to {MATCH_PARTS_MAX}");
+        let message = format!("{key} has {count} pairs, expected 1 to {MATCH_PARTS_MAX}");
         reader.error(table.span.clone(), message);
     }
     let mut pairs = Vec::with_capacity(count);
     for (name, span, value) in table.iter() {
-        if let Some(matcher) = value_match(reader, &format!("{what} {name:?}"), value) {
+        if let Some(matcher) = value_match(reader, &format!("{key} {name:?}"), value) {
             pairs.extend(reader.accept(span, read(name, matcher)));
         }
     }
@@ -133,7 +135,7 @@ fn value_match(reader: &mut TomlReader<'_>, label: &str, value: &Value<'_>) -> O
             reader.accept(span, Pattern::new(&text)).map(ValueMatch::Regex)
         }
         _ => {
-            let message = format!("{what} needs one of present, exact, prefix and regex");
+            let message = format!("{label} needs one of present, exact, prefix and regex");
             reader.error(table.span, message);
             None
         }

@@ -13,7 +13,9 @@ const PATH_ALLOWS_MAX: usize = 300;
 
 /// Parses the options of a service. The `%2F` and `;` entries of `path_allows` are returned
 /// separately, because `ServicePolicy` stores them.
-pub(super) fn read(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> (Spellings, ProxyOptions) {
+pub(super) fn read(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>,
+) -> (Spellings, ProxyOptions) {
     let (mut spellings, mut options) = (Spellings::NONE, ProxyOptions::default());
     if let Some(value) = table.get("path_allows") {
         path_allows(reader, value, &mut spellings, &mut options);

@@ -60,7 +60,7 @@ fn print_service(out: &mut String, policy: &ServicePolicy, options: &ProxyOption
     let balance = Some(&policy.balance).filter(|balance| **balance != Balance::USUAL);
     pair(out, "balance", balance.map(ToString::to_string));
     pair(out, "fault", policy.fault.as_ref().map(print_fault));
-    pair(out, "trace", policy.trace.map(|percent| string(&format!("{share}%"))));
+    pair(out, "trace", policy.trace.map(|percent| string(&format!("{percent}%"))));
     print_options(out, policy.path_allows, options);
     resilience::lines(&policy.resilience).iter().for_each(|text| line(out, text));
     for (subset, body) in &policy.subsets {

@@ -26,7 +26,7 @@ pub(super) fn limits(
     let Some(services) = reader.table("limit", value, expected) else { return };
     for (name, span, value) in services.iter() {
         let table_name = format!("limit.{name}");
-        let expected = format!("limits, each written [[{what}]]");
+        let expected = format!("limits, each written [[{table_name}]]");
         let items = reader.array(&table_name, value, &expected, LIMITS_PER_SERVICE_MAX);
         let service: Option<ServiceName> = reader.accept(span, name.parse());
         for item in items.unwrap_or_default() {
@@ -38,15 +38,18 @@ pub(super) fn limits(
 }
 
 fn limit(
-    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, service: Option<ServiceName>,
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>,
+    service: Option<ServiceName>,
 ) -> Option<Limit> {
     reader.keys(table, &LIMIT);
     let name_value = table.get("name");
-    let name = name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"api\""));
+    let name =
+        name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"api\""));
     let rate = match table.get("rate") {
         Some(value) => reader.parsed::<Rate>("rate", value, RATE),
         None => {
-            reader.missing(table.span.clone(), format!("{what} has no rate, expected {RATE}"));
+            reader
+                .missing(table.span.clone(), format!("{table_name} has no rate, expected {RATE}"));
             None
         }
     };

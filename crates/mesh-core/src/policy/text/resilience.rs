@@ -50,7 +50,8 @@ const CALLS_MAX: u32 = 1_000_000;
 /// Parses the resilience keys of a service.
 pub(super) fn read_for_service(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Resilience {
     let adaptive = [("adaptive", true), ("fixed", false)];
-    let adaptive = table.get("concurrency").and_then(|v| reader.choice("concurrency", v, &adaptive));
+    let adaptive =
+        table.get("concurrency").and_then(|v| reader.choice("concurrency", v, &adaptive));
     Resilience {
         outlier: table.get("outlier").and_then(|value| outlier(reader, value)).map(Box::new),
         circuit: table.get("circuit").and_then(|value| circuit(reader, value)).map(Box::new),
@@ -172,7 +173,11 @@ fn outlier(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Outlier> {
             0..=CALLS_MAX,
             defaults.consecutive_gateway,
         ),
-        consecutive_local: read.number("consecutive_local", 0..=CALLS_MAX, defaults.consecutive_local),
+        consecutive_local: read.number(
+            "consecutive_local",
+            0..=CALLS_MAX,
+            defaults.consecutive_local,
+        ),
         success_percent: read.percent("success_rate", defaults.success_percent),
         success_calls: read.number("success_calls", 1..=CALLS_MAX, defaults.success_calls),
         interval_ms: read.time("interval", defaults.interval_ms),
@@ -245,7 +250,9 @@ impl DefaultingReader<'_, '_, '_, '_> {
     }
 
     /// Parses a number with a unit, such as `20%`.
-    fn with_unit(&mut self, key: &str, unit: &str, range: RangeInclusive<u32>, default: u32) -> u32 {
+    fn with_unit(
+        &mut self, key: &str, unit: &str, range: RangeInclusive<u32>, default: u32,
+    ) -> u32 {
         let Some(value) = self.table.get(key) else { return default };
         let expected = format!("\"{}{unit}\" to \"{}{unit}\"", range.start(), range.end());
         let Some(text) = self.reader.string(key, value, &expected) else { return default };

@@ -18,7 +18,8 @@ use crate::policy::{
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const REDIRECT: Keys = Keys { known: &["scheme", "host", "path", "status"], reserved: &[] };
-const RESPOND: Keys = Keys { known: &["status", "body", "grpc", "message", "headers"], reserved: &[] };
+const RESPOND: Keys =
+    Keys { known: &["status", "body", "grpc", "message", "headers"], reserved: &[] };
 const REWRITE: Keys = Keys { known: &["path_prefix", "host"], reserved: &["path_regex"] };
 const HEADERS: Keys = Keys { known: &["request", "response"], reserved: &[] };
 const CHANGES: Keys = Keys { known: &["set", "add", "remove"], reserved: &[] };
@@ -104,7 +105,8 @@ fn respond(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Respond> {
     let table = reader.table("respond", value, "a table such as { status = 404 }")?;
     reader.keys(&table, &RESPOND);
     if table.get("status").or(table.get("grpc")).is_none() {
-        reader.missing(table.span.clone(), "respond has no status, expected such as 404".to_owned());
+        reader
+            .missing(table.span.clone(), "respond has no status, expected such as 404".to_owned());
     }
     Some(direct_response::read(reader, &table))
 }
@@ -132,7 +134,9 @@ fn path(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<Str
     Some(canonical.into_owned())
 }
 
-fn rewrite(reader: &mut TomlReader<'_>, value: &Value<'_>, path_match: &PathMatch) -> Option<Rewrite> {
+fn rewrite(
+    reader: &mut TomlReader<'_>, value: &Value<'_>, path_match: &PathMatch,
+) -> Option<Rewrite> {
     let table = reader.table("rewrite", value, "a table such as { path_prefix = \"/\" }")?;
     reader.keys(&table, &REWRITE);
     if let (Some(value), PathMatch::Regex(_)) = (table.get("path_prefix"), path_match) {
@@ -154,7 +158,8 @@ fn headers(reader: &mut TomlReader<'_>, value: &Value<'_>) -> HeaderChanges {
         return HeaderChanges::default();
     };
     reader.keys(&table, &HEADERS);
-    let mut read = |key| table.get(key).map(|value| changes(reader, key, value)).unwrap_or_default();
+    let mut read =
+        |key| table.get(key).map(|value| changes(reader, key, value)).unwrap_or_default();
     HeaderChanges { request: read("request"), response: read("response") }
 }
 
@@ -175,7 +180,7 @@ pub(super) fn fields(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) 
     let Some(table) = reader.table(key, value, expected) else { return Vec::new() };
     let count = table.entries.len();
     if count > MATCH_PARTS_MAX {
-        let message = format!("{what} has {found} pairs, expected at most {MATCH_PARTS_MAX}");
+        let message = format!("{key} has {count} pairs, expected at most {MATCH_PARTS_MAX}");
         reader.error(table.span.clone(), message);
     }
     let mut fields = Vec::with_capacity(count);
@@ -203,7 +208,8 @@ fn cors(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Cors> {
         reader.missing(table.span, format!("cors has no origins, expected {expected}"));
         return None;
     };
-    let items = reader.array("origins", origins_value, "a list of origins, or [\"*\"]", MATCH_PARTS_MAX);
+    let items =
+        reader.array("origins", origins_value, "a list of origins, or [\"*\"]", MATCH_PARTS_MAX);
     let mut origins = Vec::new();
     for item in items.unwrap_or_default() {
         if let Some(text) = reader.string("origin", item, "a string") {
@@ -254,7 +260,8 @@ fn mirror(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Mirror> {
     let expected = "a table such as { subset = \"v3\", percent = 1.0 }";
     let table = reader.table("mirror", value, expected)?;
     reader.keys(&table, &MIRROR);
-    let service = table.get("service").and_then(|v| reader.parsed("service", v, "a service's name"));
+    let service =
+        table.get("service").and_then(|v| reader.parsed("service", v, "a service's name"));
     let subset = table.get("subset").and_then(|v| reader.parsed("subset", v, "a subset's name"));
     if table.get("service").or(table.get("subset")).is_none() {
         reader.missing(table.span.clone(), "mirror has neither service nor subset".to_owned());
@@ -303,7 +310,8 @@ fn abort(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Abort> {
 }
 
 fn delay(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Delay> {
-    let table = reader.table("delay", value, "a table such as { time = \"250ms\", percent = 10 }")?;
+    let table =
+        reader.table("delay", value, "a table such as { time = \"250ms\", percent = 10 }")?;
     reader.keys(&table, &DELAY);
     let Some(time) = table.get("time") else {
         reader.missing(table.span, "delay has no time, expected such as \"250ms\"".to_owned());
@@ -323,8 +331,12 @@ fn throttle(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Throttle> 
     let table = reader.table("bandwidth", value, expected)?;
     reader.keys(&table, &THROTTLE);
     let Some(rate) = table.get("rate") else {
-        reader.missing(table.span, "bandwidth has no rate, expected such as \"64KiB/s\"".to_owned());
+        reader
+            .missing(table.span, "bandwidth has no rate, expected such as \"64KiB/s\"".to_owned());
         return None;
     };
-    Some(Throttle { rate: reader.parsed("rate", rate, expected)?, percent: percent(reader, &table) })
+    Some(Throttle {
+        rate: reader.parsed("rate", rate, expected)?,
+        percent: percent(reader, &table),
+    })
 }

@@ -25,7 +25,7 @@ pub(super) fn rules(
     let Some(services) = reader.table(key, value, &expected) else { return };
     for (name, span, value) in services.iter() {
         let table_name = format!("{key}.{name}");
-        let expected = format!("rules, each written [[{what}]]");
+        let expected = format!("rules, each written [[{table_name}]]");
         let items = reader.array(&table_name, value, &expected, RULES_PER_SERVICE_MAX);
         let service: Option<ServiceName> = reader.accept(span, name.parse());
         for item in items.unwrap_or_default() {
@@ -42,11 +42,13 @@ fn rule(
 ) -> Option<Rule> {
     reader.keys(table, &RULE);
     let name_value = table.get("name");
-    let name = name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"readers\""));
+    let name =
+        name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"readers\""));
     let from = match table.get("from") {
         Some(value) => sources(reader, value),
         None => {
-            reader.missing(table.span.clone(), format!("{what} has no from, expected {FROM}"));
+            reader
+                .missing(table.span.clone(), format!("{table_name} has no from, expected {FROM}"));
             Vec::new()
         }
     };

@@ -91,7 +91,7 @@ pub(super) fn services(
     let Some(services) = reader.table("service", value, expected) else { return };
     for (name, span, value) in services.iter() {
         let table_name = format!("service.{name}");
-        let expected = format!("a table, written [{what}]");
+        let expected = format!("a table, written [{table_name}]");
         let table = reader.table(&table_name, value, &expected);
         let name: Option<ServiceName> = reader.accept(span, name.parse());
         let Some(table) = table else { continue };
@@ -157,12 +157,13 @@ fn subsets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeMap<SubsetNam
     if table.entries.len() > SUBSETS_PER_SERVICE_MAX {
         let count = table.entries.len();
         let message =
-            format!("service has {found} subsets, expected at most {SUBSETS_PER_SERVICE_MAX}");
+            format!("service has {count} subsets, expected at most {SUBSETS_PER_SERVICE_MAX}");
         reader.error(table.span.clone(), message);
     }
     for (name, span, value) in table.iter() {
         let table_name = format!("subset.{name}");
-        let body = reader.table(&table_name, value, "a table such as { meta = { version = \"2\" } }");
+        let body =
+            reader.table(&table_name, value, "a table such as { meta = { version = \"2\" } }");
         let name = reader.accept(span, name.parse());
         let Some(body) = body else { continue };
         let subset = subset(reader, &table_name, &body);
@@ -174,13 +175,14 @@ fn subsets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeMap<SubsetNam
 fn subset(reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>) -> Subset {
     reader.keys(table, &SUBSET);
     let Some(value) = table.get("meta") else {
-        let message = format!("{what} has no meta, expected such as meta = {{ version = \"2\" }}");
+        let message =
+            format!("{table_name} has no meta, expected such as meta = {{ version = \"2\" }}");
         reader.missing(table.span.clone(), message);
         return Subset { meta: BTreeMap::new() };
     };
     let meta = reader.meta(value);
     if value.get_ref().as_table().is_some_and(|pairs| pairs.is_empty()) {
-        let message = format!("meta of {what} is empty, expected at least one pair");
+        let message = format!("meta of {table_name} is empty, expected at least one pair");
         reader.error(value.span(), message);
     }
     Subset { meta }
@@ -241,7 +243,8 @@ fn targets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Target> {
 
 fn target(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Target {
     reader.keys(table, &TARGET);
-    let service = table.get("service").and_then(|v| reader.parsed("service", v, "a service's name"));
+    let service =
+        table.get("service").and_then(|v| reader.parsed("service", v, "a service's name"));
     let subset = table.get("subset").and_then(|v| reader.parsed("subset", v, "a subset's name"));
     let weight = table.get("weight").map(|v| reader.integer("weight", v, 0..=WEIGHT_MAX));
     // The default weight is 1, so unweighted destinations get equal shares.

@@ -80,11 +80,11 @@ fn request_wrapper_cannot_nest_or_grant_rights() {
             operator(&["*"])
         };
         let reason = rejected(world.apply(&by, kind));
-        assert!(matches!(reason, Rejected::Forbidden { .. }), "{why}");
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{reason}");
     }
     let mut old = World::new();
     let reason = rejected(old.apply(&admin(), with_request_id(delete())));
-    assert!(matches!(reason, Rejected::FeatureLevel { found: 2, .. }), "{why}");
+    assert!(matches!(reason, Rejected::FeatureLevel { found: 2, .. }), "{reason}");
 }
 
 #[test]

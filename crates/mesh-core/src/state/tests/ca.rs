@@ -211,13 +211,13 @@ fn invalid_staged_ca_is_rejected() {
             let mut stage = whole(scope);
             stage.next.intermediates = old;
             let reason = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
-            assert!(reason.contains(want), "{name}: {why}");
+            assert!(reason.contains(want), "{name}: {reason}");
             continue;
         }
         let mut stage = whole(scope);
         change(&mut stage);
         let reason = rejection_message(&mut world, CommandKind::StageCa1(Box::new(stage)));
-        assert!(reason.contains(want), "{name}: {why}");
+        assert!(reason.contains(want), "{name}: {reason}");
     }
 }
 

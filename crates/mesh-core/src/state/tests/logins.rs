@@ -37,7 +37,7 @@ fn login_is_limited_to_its_tokens_role_and_lifetime() {
     ];
     for (case, by, login) in cases {
         let reason = rejected(world.apply(&by, CommandKind::LogIn1(login)));
-        assert!(matches!(reason, Rejected::Forbidden { .. }), "{case}: {why}");
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{case}: {reason}");
     }
     // A server authenticated the token with an outdated role.
     let role = Role::Operator { services: vec![name("web")] };
@@ -87,7 +87,7 @@ fn read_only_roles_cannot_log_in() {
         let by = Principal::Token { id: name(id), role: role.clone() };
         let login = Login { role, ..login(id, "alice", 1) };
         let reason = rejected(world.apply(&by, CommandKind::LogIn1(login)));
-        assert!(matches!(reason, Rejected::Forbidden { .. }), "{id}: {why}");
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{id}: {reason}");
     }
 }
 
@@ -127,7 +127,7 @@ fn revoked_operator_cannot_log_in() {
     world.apply_ok(&admin(), revoke(Revoked::Key(key(4))));
     for (operator, with) in [("alice", 1), ("bob", 4)] {
         let reason = rejected(log_in(&mut world, "a", operator, with));
-        assert!(matches!(reason, Rejected::Forbidden { .. }), "{operator}: {why}");
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{operator}: {reason}");
     }
     log_in(&mut world, "a", "bob", 1);
     assert_eq!(world.state.logins.len(), 1);
@@ -145,7 +145,7 @@ fn logins_are_limited_and_expired_ones_are_evicted() {
     world.apply_ok(&admin(), CommandKind::LogIn1(new));
     assert_eq!(world.state.logins.len(), 1);
     let reason = rejected(log_in(&mut world, "a", "alice", 1));
-    assert!(matches!(reason, Rejected::TokenExpired(_)), "{why}");
+    assert!(matches!(reason, Rejected::TokenExpired(_)), "{reason}");
 }
 
 #[test]

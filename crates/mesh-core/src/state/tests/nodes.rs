@@ -109,11 +109,11 @@ fn instance_limits_are_enforced() {
     );
     assert!(
         matches!(reason, Rejected::Instance(InvalidInstance::TooLarge { found: 513, .. })),
-        "{why}"
+        "{reason}"
     );
     let many = |n: usize| (0..n).map(|i| spec(&format!("i{i}"), "web", &[])).collect();
     let reason = rejected(world.apply(&agent("n-1"), sync("n-1", many(1025), &[])));
-    assert!(matches!(reason, Rejected::TooMany { found: 1025, max: 1024, .. }), "{why}");
+    assert!(matches!(reason, Rejected::TooMany { found: 1025, max: 1024, .. }), "{reason}");
     world.apply_ok(&agent("n-1"), sync("n-1", many(1024), &[]));
 }
 
@@ -146,7 +146,7 @@ fn health_changes_known_instances() {
     let changes = [(name("a"), change)].into();
     let set = crate::command::SetHealth1 { node: name("n-1"), changes };
     let reason = rejected(world.apply(&agent("n-1"), CommandKind::SetHealth1(set)));
-    assert!(matches!(reason, Rejected::Instance(_)), "{why}");
+    assert!(matches!(reason, Rejected::Instance(_)), "{reason}");
 }
 
 #[test]

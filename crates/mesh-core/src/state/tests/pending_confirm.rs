@@ -80,7 +80,7 @@ fn only_writers_of_changed_services_can_confirm() {
     let mut world = world_with_pending_version();
     for (globs, keep) in [(&["orders"], true), (&["orders"], false)] {
         let reason = rejected(world.apply(&operator(globs), end(2, keep)));
-        assert!(matches!(reason, Rejected::Forbidden { .. }), "{why}");
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{reason}");
     }
     world.apply_ok(&operator(&["web"]), end(2, true));
 }

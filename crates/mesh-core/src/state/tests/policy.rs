@@ -73,7 +73,7 @@ fn operators_can_change_only_their_services() {
     ];
     for (case, kind) in cases {
         let reason = rejected(world.apply(&by, kind));
-        assert!(matches!(reason, Rejected::Forbidden { .. }), "{case}: {why}");
+        assert!(matches!(reason, Rejected::Forbidden { .. }), "{case}: {reason}");
     }
     let own = files(vec![file("b.toml", READERS)], &[]);
     assert_eq!(version(world.apply(&by, own)), 2);
@@ -99,7 +99,7 @@ fn files_must_be_consistent_as_a_set() {
     ];
     for (case, set) in cases {
         let reason = rejected(world.apply(&admin(), files(set, &[])));
-        assert!(matches!(reason, Rejected::Policy(_)), "{case}: {why}");
+        assert!(matches!(reason, Rejected::Policy(_)), "{case}: {reason}");
     }
     // Each apply is valid by itself, but the last conflicts with the earlier ones.
     let orders = "[service.orders]\nprotocol = \"http\"\n";

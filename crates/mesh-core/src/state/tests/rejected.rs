@@ -157,7 +157,7 @@ fn services_without_policy_are_evicted_for_new_ones() {
         let more = files(vec![file("b.toml", "[[allow.b]]\nfrom = [\"*\"]\n")], &[]);
         if level < 3 {
             let reason = rejected(world.apply(&admin(), more));
-            assert!(matches!(reason, Rejected::TooMany { found: 65_537, .. }), "{why}");
+            assert!(matches!(reason, Rejected::TooMany { found: 65_537, .. }), "{reason}");
             continue;
         }
         world.apply_ok(&admin(), more);
@@ -183,14 +183,14 @@ fn token_revocation_and_file_counts_are_limited() {
     }
     let one_more = CommandKind::CreateToken1(token("more", join_node(None, &[])));
     let cause = rejected(world.apply(&admin(), one_more));
-    assert!(matches!(cause, Rejected::TooMany { max: 10_000, .. }), "{why}");
+    assert!(matches!(cause, Rejected::TooMany { max: 10_000, .. }), "{cause}");
     for n in 0..limits::REVOCATIONS_MAX {
         let (at, reason) = (START, String::new());
         world.state.revoked.insert(Revocation { what: Revoked::Serial(n.to_string()), at, reason });
     }
     let cause = rejected(world.apply(&admin(), revoke(Revoked::Key(key(1)))));
-    assert!(matches!(cause, Rejected::TooMany { found: 10_001, .. }), "{why}");
+    assert!(matches!(cause, Rejected::TooMany { found: 10_001, .. }), "{cause}");
     let many = (0..4097).map(|n| file(&format!("f{n}.toml"), "")).collect();
     let cause = rejected(world.apply(&admin(), files(many, &[])));
-    assert!(matches!(cause, Rejected::TooMany { found: 4097, .. }), "{why}");
+    assert!(matches!(cause, Rejected::TooMany { found: 4097, .. }), "{cause}");
 }

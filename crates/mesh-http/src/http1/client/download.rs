@@ -59,7 +59,8 @@ where
     pub(super) fn new(
         state: Box<ConnState<IO>>, request: InFlightRequest<B, IO>, response: &ParsedResponse,
     ) -> Self {
-        let is_early = request.key.owner.is_some() && !request.upload.writer.ended && response.keep_alive;
+        let is_early =
+            request.key.owner.is_some() && !request.upload.writer.ended && response.keep_alive;
         Self {
             _reserved: is_early.then(|| request.client.0.reserve(&request.key)),
             state,
@@ -82,7 +83,8 @@ where
     /// Returns the connection to the pool, if the request was fully sent and the connection is
     /// reusable.
     pub(super) fn finish_now(self) {
-        if self.keep_alive && self.request.upload.writer.ended && !self.request.upload.write_failed {
+        if self.keep_alive && self.request.upload.writer.ended && !self.request.upload.write_failed
+        {
             self.request.client.0.put(self.request.key, self.state, self.keep_alive_timeout);
         }
     }
@@ -147,7 +149,9 @@ where
     B: Body + Send + 'static,
     IO: Transport,
 {
-    fn poll_part(&self, _exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(
+        &self, _exchange_id: u64, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>> {
         let mut slot = self.lock();
         let Some(download) = slot.as_mut() else { return Poll::Ready(None) };
         if download.uploader.is_none() {

@@ -97,7 +97,8 @@ impl<IO: Transport> IdlePool<IO> {
             }
             let IdleConnection { mut state, idle_timeout, .. } = idle.pop()?;
             // A connection with unsolicited bytes or at EOF cannot be reused.
-            if age < idle_timeout && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
+            if age < idle_timeout
+                && state.poll_read(&mut Context::from_waker(Waker::noop())).is_pending()
             {
                 return Some(state);
             }

@@ -80,7 +80,8 @@ where
     ) -> StreamAttempt<B> {
         let stream = StreamGuard { conn, id };
         let response_head = poll_fn(|cx| {
-            if let Poll::Ready(Err(UploadError::Body(reason))) = self.upload.poll(&stream.conn, id, cx)
+            if let Poll::Ready(Err(UploadError::Body(reason))) =
+                self.upload.poll(&stream.conn, id, cx)
             {
                 return Poll::Ready(Err(UploadError::Body(reason)));
             }
@@ -120,7 +121,11 @@ where
             let id = stream.id.into();
             let upload = Some(self.upload).filter(|upload| !upload.is_done());
             let (was_uploading, upload) = (upload.is_some(), Mutex::new(upload));
-            RecvBody::new(Arc::new(StreamResponseSource { stream, was_uploading, upload }), id, None)
+            RecvBody::new(
+                Arc::new(StreamResponseSource { stream, was_uploading, upload }),
+                id,
+                None,
+            )
         })
     }
 }
@@ -158,7 +163,9 @@ impl<B> RecvSource for StreamResponseSource<B>
 where
     B: Body + Send + 'static,
 {
-    fn poll_part(&self, _exchange_id: u64, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
+    fn poll_part(
+        &self, _exchange_id: u64, cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Part, BodyError>>> {
         let StreamGuard { conn, id } = &self.stream;
         let mut slot = self.upload();
         if let Some(upload) = slot.as_mut()

@@ -31,7 +31,8 @@ impl H2State {
             return self.on_header_block(stream, bytes, end_stream, stream_error);
         }
         let bytes = BytesMut::from(bytes);
-        self.block = Some(PartialHeaderBlock { stream, bytes, frames: 1, end_stream, stream_error });
+        self.block =
+            Some(PartialHeaderBlock { stream, bytes, frames: 1, end_stream, stream_error });
         Ok(())
     }
 
@@ -46,7 +47,10 @@ impl H2State {
         // CVE-2024-30255: a block that will be discarded for its size must still end.
         let max_bytes = 2 * self.limits.header_bytes;
         if block.frames > max_bytes / HEADER_FRAME_AVERAGE_MIN || block.bytes.len() > max_bytes {
-            return Err(H2Error::connection(H2ErrorCode::EnhanceYourCalm, "header block is too large"));
+            return Err(H2Error::connection(
+                H2ErrorCode::EnhanceYourCalm,
+                "header block is too large",
+            ));
         }
         match self.block.take_if(|_| end_headers) {
             Some(block) => {
@@ -176,7 +180,8 @@ impl H2State {
             self.flood_guard.credit_message();
         }
         // Padding counts as consumed immediately, and data when it is read.
-        stream.incoming.consumed += flow_len.saturating_sub(u32::try_from(data.len()).unwrap_or(flow_len));
+        stream.incoming.consumed +=
+            flow_len.saturating_sub(u32::try_from(data.len()).unwrap_or(flow_len));
         take_data(id, stream, data, flow_len, end, read_buffer)
     }
 
@@ -270,7 +275,8 @@ impl H2State {
 }
 
 fn take_data(
-    id: u32, stream: &mut H2Stream, data: &[u8], flow_len: u32, end: bool, read_buffer: Option<&Bytes>,
+    id: u32, stream: &mut H2Stream, data: &[u8], flow_len: u32, end: bool,
+    read_buffer: Option<&Bytes>,
 ) -> Result<(), H2Error> {
     let stream_error = |code, reason| Err(H2Error::stream(id, code, reason));
     let incoming = &mut stream.incoming;
@@ -282,7 +288,10 @@ fn take_data(
     }
     incoming.window -= i64::from(flow_len);
     if incoming.window < 0 {
-        return stream_error(H2ErrorCode::FlowControl, "DATA exceeds the stream's flow-control window");
+        return stream_error(
+            H2ErrorCode::FlowControl,
+            "DATA exceeds the stream's flow-control window",
+        );
     }
     if let Some(left) = &mut incoming.remaining_length {
         match left.checked_sub(data.len() as u64) {

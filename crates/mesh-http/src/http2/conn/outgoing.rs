@@ -236,10 +236,12 @@ impl H2State {
         let incoming = &stream.incoming;
         // If all declared data has arrived, END_STREAM is in transit, so avoid a reset. Some
         // clients treat one as a failure even after a complete response.
-        let fully_received = incoming.ended || (code == H2ErrorCode::NoError && incoming.remaining_length == Some(0));
+        let fully_received = incoming.ended
+            || (code == H2ErrorCode::NoError && incoming.remaining_length == Some(0));
         let reset = stream.gone.is_none() && !(stream.send_ended && fully_received);
         // More frames may be in transit.
-        let expects_more_frames = if stream.gone.is_some() { !stream.reset_by_peer } else { !incoming.ended };
+        let expects_more_frames =
+            if stream.gone.is_some() { !stream.reset_by_peer } else { !incoming.ended };
         let locally_closed = reset || expects_more_frames;
         if reset && self.close_reason.is_none() {
             self.out.put(|out| frame::put_reset(out, id, code));
@@ -280,8 +282,12 @@ impl H2State {
             let stalled = stream.stalled_since.filter(|_| stream.gone.is_none());
             stalled.is_some_and(|since| now.duration_since(since) >= max_stall)
         };
-        let ids: Vec<u32> =
-            self.streams.iter().filter(|(_, stream)| has_timed_out(stream)).map(|(id, _)| *id).collect();
+        let ids: Vec<u32> = self
+            .streams
+            .iter()
+            .filter(|(_, stream)| has_timed_out(stream))
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
             self.reset(id, H2ErrorCode::Cancel, StreamGone::Reset(H2ErrorCode::Cancel));
         }

@@ -15,7 +15,11 @@ impl H2State {
         self.out.put(|out| frame::put_goaway(out, last_stream_id, code, reason));
         self.end(
             ConnEnd::ProtocolError,
-            if self.role == Role::Client { StreamGone::Malformed(reason) } else { StreamGone::Closed },
+            if self.role == Role::Client {
+                StreamGone::Malformed(reason)
+            } else {
+                StreamGone::Closed
+            },
         );
     }
 
@@ -64,7 +68,8 @@ impl H2State {
             let last_stream_id = if self.role == Role::Server { self.last_stream_id } else { 0 };
             self.goaway = GoAwayState::After(last_stream_id);
             if self.preface != PrefaceState::Preface {
-                self.out.put(|out| frame::put_goaway(out, last_stream_id, H2ErrorCode::NoError, ""));
+                self.out
+                    .put(|out| frame::put_goaway(out, last_stream_id, H2ErrorCode::NoError, ""));
             }
         }
     }
@@ -74,7 +79,9 @@ impl H2State {
         matches!(self.goaway, GoAwayState::After(_) | GoAwayState::Received)
     }
 
-    pub(super) fn on_goaway(&mut self, last_stream_id: u32, code: H2ErrorCode) -> Result<(), H2Error> {
+    pub(super) fn on_goaway(
+        &mut self, last_stream_id: u32, code: H2ErrorCode,
+    ) -> Result<(), H2Error> {
         self.flood_guard.charge_frame()?;
         if self.role == Role::Server {
             return Ok(());

@@ -254,7 +254,7 @@ async fn long_draining_connections_do_not_block_new_ones() {
     let mut answers = Vec::new();
     for n in 0..=APP_CONNECTIONS_MAX {
         let answer = send(&client, app, post("/a", TestBody::empty())).await;
-        answers.push(answer.unwrap_or_else(|error| panic!("call {n}: {why}")));
+        answers.push(answer.unwrap_or_else(|error| panic!("call {n}: {error}")));
     }
 }
 
@@ -302,7 +302,7 @@ async fn hung_application_is_not_redialled() {
     let reason = send().await.unwrap_err();
     assert!(
         matches!(reason, SendError::Connect { .. }),
-        "the request that waits out the handshake gets the error: {why:?}"
+        "the request that waits out the handshake gets the error: {reason:?}"
     );
     assert_eq!(connections.load(Ordering::SeqCst), 1);
 }
@@ -352,8 +352,8 @@ async fn unprocessed_requests_are_reported_as_connect_errors() {
     ] {
         let request = post("/a", VariedBody::new(3, None));
         let reason = send(&client, app, request).await.unwrap_err();
-        assert_eq!(matches!(reason, SendError::Connect { .. }), unseen, "{what}: {why:?}");
-        assert_eq!(matches!(reason, SendError::Closed), !unseen, "{what}: {why:?}");
+        assert_eq!(matches!(reason, SendError::Connect { .. }), unseen, "{what}: {reason:?}");
+        assert_eq!(matches!(reason, SendError::Closed), !unseen, "{what}: {reason:?}");
     }
 }
 
@@ -378,7 +378,7 @@ async fn smuggling_ambiguous_responses_are_errors() {
     for (what, sent) in cases {
         let app = raw_app(sent, false).await;
         let reason = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
-        assert!(matches!(reason, SendError::Answer(_)), "{what}: {why:?}");
+        assert!(matches!(reason, SendError::Answer(_)), "{what}: {reason:?}");
     }
     let bodies = [
         ("short", ok(&[("content-length", "5")]), data_of(1, b"abc", true)),
@@ -418,7 +418,7 @@ async fn h2_protocol_violation_by_application_closes_connection() {
     ] {
         let app = raw_app(sent, false).await;
         let reason = send(&client, app, post("/a", VariedBody::new(3, None))).await.unwrap_err();
-        assert!(matches!(reason, SendError::Answer(_)), "{what}: {why:?}");
+        assert!(matches!(reason, SendError::Answer(_)), "{what}: {reason:?}");
     }
 }
 

@@ -26,7 +26,10 @@ async fn assert_flood_is_stopped(what: &str, begin: &[u8], again: impl Fn(u32) -
     client.send(&flood).await;
     let (seen, served) = client.rest().await;
     let last = seen.last();
-    assert!(matches!(last, Some(ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm))), "{what}: {last:?}");
+    assert!(
+        matches!(last, Some(ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm))),
+        "{what}: {last:?}"
+    );
     assert_eq!((served, app.running()), (Served::Refused, 0), "{what}");
     let answers = seen.iter().filter(|seen| !matches!(seen, ReceivedFrame::GoAway(..))).count();
     // The burst allowance plus one second of refill.
@@ -57,7 +60,10 @@ async fn cve_2023_44487_rapid_reset_of_running_requests() {
     start_and_cancel(&mut client, Duration::from_millis(1), 50).await;
     let app = Arc::clone(&client.app);
     let (seen, served) = client.rest().await;
-    assert!(matches!(seen.last(), Some(ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm))), "{seen:?}");
+    assert!(
+        matches!(seen.last(), Some(ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm))),
+        "{seen:?}"
+    );
     assert_eq!((served, app.running()), (Served::Refused, 0));
     let (calls, most) = (app.begun.load(Ordering::SeqCst), usize::try_from(RESETS_MAX).unwrap());
     // Add the refill of under 100 ms, and the streams that were open.
@@ -257,7 +263,10 @@ async fn slow_headers_and_idle_connections_time_out() {
         client.send(sent).await;
         let (seen, served) = client.rest().await;
         assert_eq!((seen.len(), served), (1, Served::Refused), "{what}");
-        assert!(matches!(seen[0], ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm)), "{what}: {seen:?}");
+        assert!(
+            matches!(seen[0], ReceivedFrame::GoAway(_, H2ErrorCode::EnhanceYourCalm)),
+            "{what}: {seen:?}"
+        );
     }
     for sent in [&b"PRI * HT"[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         let mut client = Client::silent(config);

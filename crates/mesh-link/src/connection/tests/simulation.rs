@@ -265,7 +265,8 @@ impl Simulation {
             assert!(connection.unread <= connection.limits.unread_max);
             let active = connection.streams.values().filter(|s| s.active).count();
             assert_eq!(connection.active as usize, active);
-            let bulk = connection.streams.values().filter(|s| s.active && s.bulk_detector.is_bulk).count();
+            let bulk =
+                connection.streams.values().filter(|s| s.active && s.bulk_detector.is_bulk).count();
             assert_eq!(connection.bulk as usize, bulk);
         }
     }

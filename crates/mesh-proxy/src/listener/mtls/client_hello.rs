@@ -54,7 +54,11 @@ impl HelloReader {
                 if alert.write_all(&mut bytes).is_err() || bytes.is_empty() {
                     bytes = self::alert(DECODE_ERROR);
                 }
-                Err(BadHello { reason: HandshakeFailure::from_tls_error(&error), error, alert: bytes })
+                Err(BadHello {
+                    reason: HandshakeFailure::from_tls_error(&error),
+                    error,
+                    alert: bytes,
+                })
             }
         }
     }

@@ -144,24 +144,27 @@ impl TlsAcceptorState {
         &self, worker: &Worker, mut stream: TcpStream, from: SocketAddr,
     ) -> Option<AuthenticatedPeer> {
         let deadline = Instant::now() + worker.shared.limits.handshake;
-        let (accepted, hello_bytes) = match timeout_at(deadline, read_client_hello(&mut stream)).await {
-            Ok(Ok(hello)) => hello,
-            Ok(Err(ReadHelloError::Io(error))) => {
-                self.record_rejection(worker, from, HandshakeFailure::PeerClosed, &error);
-                return None;
-            }
-            Ok(Err(ReadHelloError::Bad(BadHello { reason, error, alert }))) => {
-                self.record_rejection(worker, from, reason, &tls::describe(&error));
-                close_with_alert(stream, &alert).await;
-                return None;
-            }
-            Err(elapsed) => {
-                self.record_rejection(worker, from, HandshakeFailure::Timeout, &elapsed);
-                close_with_alert(stream, &alert(USER_CANCELED)).await;
-                return None;
-            }
-        };
-        match timeout_at(deadline, Box::pin(self.finish_handshake(stream, accepted, hello_bytes))).await {
+        let (accepted, hello_bytes) =
+            match timeout_at(deadline, read_client_hello(&mut stream)).await {
+                Ok(Ok(hello)) => hello,
+                Ok(Err(ReadHelloError::Io(error))) => {
+                    self.record_rejection(worker, from, HandshakeFailure::PeerClosed, &error);
+                    return None;
+                }
+                Ok(Err(ReadHelloError::Bad(BadHello { reason, error, alert }))) => {
+                    self.record_rejection(worker, from, reason, &tls::describe(&error));
+                    close_with_alert(stream, &alert).await;
+                    return None;
+                }
+                Err(elapsed) => {
+                    self.record_rejection(worker, from, HandshakeFailure::Timeout, &elapsed);
+                    close_with_alert(stream, &alert(USER_CANCELED)).await;
+                    return None;
+                }
+            };
+        match timeout_at(deadline, Box::pin(self.finish_handshake(stream, accepted, hello_bytes)))
+            .await
+        {
             Ok(Ok(authenticated)) => Some(authenticated),
             Ok(Err((error, io))) => {
                 self.record_rejection(
@@ -214,7 +217,8 @@ impl TlsAcceptorState {
 
     /// Counts a rejected handshake and logs it occasionally.
     pub(crate) fn record_rejection(
-        &self, worker: &Worker, from: SocketAddr, reason: HandshakeFailure, error: &dyn fmt::Display,
+        &self, worker: &Worker, from: SocketAddr, reason: HandshakeFailure,
+        error: &dyn fmt::Display,
     ) {
         worker.recorder.metrics.handshake_refused(reason.as_str());
         tracing::debug!(%from, why = reason.as_str(), %error, "handshake refused");

@@ -35,7 +35,10 @@ impl AddressIndex {
         }
         let services = build_index(snapshot);
         let found = services.get(&address).cloned();
-        self.0.store(Some(Arc::new(CachedAddresses { snapshot: Arc::downgrade(snapshot), services })));
+        self.0.store(Some(Arc::new(CachedAddresses {
+            snapshot: Arc::downgrade(snapshot),
+            services,
+        })));
         found
     }
 }
@@ -54,8 +57,12 @@ fn build_index(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
         add(dial.at.ip(), dial.at.port(), &dial.service);
     }
     for (service, endpoints) in &snapshot.endpoints {
-        let Some((ip, routes)) = endpoints.address.zip(snapshot.routes.get(service)) else { continue };
-        virtual_ip::ports(endpoints, routes).into_iter().for_each(|port| add(ip.into(), port, service));
+        let Some((ip, routes)) = endpoints.address.zip(snapshot.routes.get(service)) else {
+            continue;
+        };
+        virtual_ip::ports(endpoints, routes)
+            .into_iter()
+            .for_each(|port| add(ip.into(), port, service));
     }
     for usable in [true, false] {
         for (service, endpoints) in &snapshot.endpoints {

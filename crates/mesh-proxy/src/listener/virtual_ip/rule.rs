@@ -22,6 +22,7 @@ pub(crate) fn rule_probe_address(first_port: u16) -> SocketAddrV4 {
 
 /// Returns whether the rule is active.
 pub(super) async fn is_rule_active(probe_address: SocketAddrV4) -> bool {
-    let result = timeout(REDIRECT_PROBE_TIMEOUT, TcpStream::connect(SocketAddr::V4(probe_address))).await;
+    let result =
+        timeout(REDIRECT_PROBE_TIMEOUT, TcpStream::connect(SocketAddr::V4(probe_address))).await;
     result.is_ok_and(|connected| connected.is_ok())
 }

@@ -51,7 +51,8 @@ impl MetricCache {
     /// cached result of `log_prefix` for these labels.
     pub(super) fn count_request(
         &self, metrics: &ProxyMetrics, key: &RequestLabelsRef<'_>,
-        (duration, flow): (Duration, Option<&Flow<'_>>), log_prefix: impl FnOnce() -> Option<Arc<str>>,
+        (duration, flow): (Duration, Option<&Flow<'_>>),
+        log_prefix: impl FnOnce() -> Option<Arc<str>>,
     ) -> (Option<Arc<FlowCounters>>, Option<Arc<str>>) {
         let hash = self.hasher.hash_one(key);
         let mut tables = self.lock();
@@ -72,7 +73,8 @@ impl MetricCache {
         if requests.len() >= KNOWN_CALLS_MAX {
             requests.clear();
         }
-        let handles = RequestHandles { labels: key, count, latency, log_prefix: log_prefix.clone() };
+        let handles =
+            RequestHandles { labels: key, count, latency, log_prefix: log_prefix.clone() };
         let rehash =
             |cached: &RequestHandles| self.hasher.hash_one(RequestLabelsRef::of(&cached.labels));
         requests.insert_unique(hash, handles, rehash);

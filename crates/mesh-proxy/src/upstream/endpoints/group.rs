@@ -76,7 +76,8 @@ impl EndpointGroup {
         let in_subset =
             |e: &Endpoint| params.subset.is_none_or(|subset| e.subsets.contains(subset));
         let all = params.endpoints.endpoints.iter().enumerate();
-        let (mut members, mut tiers, mut local_zone_count) = (Vec::new(), [Vec::new(), Vec::new()], 0);
+        let (mut members, mut tiers, mut local_zone_count) =
+            (Vec::new(), [Vec::new(), Vec::new()], 0);
         for (endpoint_index, endpoint) in all.filter(|(_, endpoint)| in_subset(endpoint)) {
             let number = u32::try_from(members.len()).unwrap_or(u32::MAX);
             let load = load(endpoint);
@@ -94,13 +95,16 @@ impl EndpointGroup {
                 EndpointState::Suspect => tiers[1].push(number),
                 EndpointState::Critical | EndpointState::Draining | EndpointState::Gone => {}
             }
-            local_zone_count += usize::from(is_local_zone && endpoint.state != EndpointState::Draining);
+            local_zone_count +=
+                usize::from(is_local_zone && endpoint.state != EndpointState::Draining);
         }
-        let is_other_zone = |at: &u32| members.get(*at as usize).is_some_and(|member| !member.in_local_zone);
+        let is_other_zone =
+            |at: &u32| members.get(*at as usize).is_some_and(|member| !member.in_local_zone);
         let mut usable = if tiers[1].is_empty() { Vec::new() } else { tiers.concat() };
         tiers.iter_mut().chain([&mut usable]).for_each(|tier| tier.sort_by_key(is_other_zone));
-        let ages =
-            || tiers.iter().flatten().filter_map(|at| Some(members.get(*at as usize)?.usable_since_ns));
+        let ages = || {
+            tiers.iter().flatten().filter_map(|at| Some(members.get(*at as usize)?.usable_since_ns))
+        };
         let youngest_ns = ages().max().filter(|youngest| ages().min() != Some(*youngest));
         Self {
             source: Arc::clone(params.endpoints),
@@ -175,21 +179,28 @@ impl EndpointGroup {
         let pool = self.select_zone(pool, context);
         let window_ns = self.window_ns(context.balance, context.now_ns);
         let in_slow_start = window_ns > 0;
-        let ramp =
-            |member: &GroupMember| ramp(context.now_ns.saturating_sub(member.usable_since_ns), window_ns);
+        let ramp = |member: &GroupMember| {
+            ramp(context.now_ns.saturating_sub(member.usable_since_ns), window_ns)
+        };
         let member = |index: usize| self.members.get(*pool.get(index)? as usize);
         if let Some(table) = self.table(&context.balance.by, tables) {
-            let max =
-                if in_slow_start { max_of(pool.len(), |i| member(i).map_or(0.0, ramp)) } else { 1.0 };
+            let max = if in_slow_start {
+                max_of(pool.len(), |i| member(i).map_or(0.0, ramp))
+            } else {
+                1.0
+            };
             return self.choose_by_key(&table, pool, context, |member| ramp(member) / max);
         }
-        let effective_weight = |index: usize| member(index).map_or(0.0, |m| f64::from(m.weight) * ramp(m));
+        let effective_weight =
+            |index: usize| member(index).map_or(0.0, |m| f64::from(m.weight) * ramp(m));
         let is_even = self.equal_weights && !in_slow_start;
         let max = if is_even { 1.0 } else { max_of(pool.len(), effective_weight) };
         let share = |index: usize| if is_even { 1.0 } else { effective_weight(index) / max };
         let cheaper = |cost: &dyn Fn(usize) -> Cost| match is_even {
             true => choice::cheaper(pool.len(), context.draw, cost),
-            false => choice::cheaper_by_share(pool.len(), (context.point, context.draw), share, cost),
+            false => {
+                choice::cheaper_by_share(pool.len(), (context.point, context.draw), share, cost)
+            }
         };
         let index = match context.balance.by {
             Balancer::Ewma => cheaper(&|index| {
@@ -222,14 +233,18 @@ impl EndpointGroup {
     /// appeared together or the newest has reached its full weight.
     fn window_ns(&self, balance: &Balance, now_ns: u64) -> u64 {
         let window_ns = balance.slow_start_ms.map_or(0, |ms| ms.saturating_mul(1_000_000));
-        let in_slow_start = self.youngest_ns.is_some_and(|it| now_ns < it.saturating_add(window_ns));
+        let in_slow_start =
+            self.youngest_ns.is_some_and(|it| now_ns < it.saturating_add(window_ns));
         if in_slow_start { window_ns } else { 0 }
     }
 
     /// Returns either the members of `pool` in the local zone or those in other zones.
     fn select_zone<'p>(&self, pool: &'p [u32], context: &PickContext<'_>) -> &'p [u32] {
-        let Some(locality) = context.balance.locality.filter(|_| !context.in_panic_mode) else { return pool };
-        let is_local_zone = |at: &u32| self.members.get(*at as usize).is_some_and(|member| member.in_local_zone);
+        let Some(locality) = context.balance.locality.filter(|_| !context.in_panic_mode) else {
+            return pool;
+        };
+        let is_local_zone =
+            |at: &u32| self.members.get(*at as usize).is_some_and(|member| member.in_local_zone);
         let (near, far) = pool.split_at(pool.partition_point(is_local_zone));
         let eligible = context.local_zone_count.unwrap_or(near.len());
         let staying = locality::staying(eligible, self.local_zone_count, locality.spill_percent);
@@ -240,7 +255,8 @@ impl EndpointGroup {
 
     /// Returns the number of members of `pool` in the local zone.
     pub(super) fn count_in_local_zone(&self, pool: &[u32]) -> usize {
-        let is_local_zone = |at: &&u32| self.members.get(**at as usize).is_some_and(|member| member.in_local_zone);
+        let is_local_zone =
+            |at: &&u32| self.members.get(**at as usize).is_some_and(|member| member.in_local_zone);
         pool.iter().filter(is_local_zone).count()
     }
 

@@ -223,7 +223,9 @@ impl InFlight {
     pub(crate) fn record_not_sent(&self) {
         self.done(false);
         let until = (self.origin.elapsed() + REFUSED_COOLDOWN).as_nanos();
-        self.load.refusing_until_ns.store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.load
+            .refusing_until_ns
+            .store(u64::try_from(until).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Records that the mesh itself rejected the caller, which says nothing about the endpoint.

@@ -189,8 +189,11 @@ fn key_maps_to_same_external_address_on_all_hosts() {
             some.iter_mut().for_each(|one| one.node = node.parse().unwrap());
             let (endpoints, all) = (endpoints(), service_endpoints(some));
             let pick = |key| {
-                let choice =
-                    PickParams { is_external: is_outside, key: Some(key), ..pick_params(&all, &balance) };
+                let choice = PickParams {
+                    is_external: is_outside,
+                    key: Some(key),
+                    ..pick_params(&all, &balance)
+                };
                 endpoints.pick(&choice, &[], None).unwrap().instance.clone()
             };
             (0..200).map(split_mix).map(pick).collect::<Vec<_>>()
@@ -304,8 +307,15 @@ fn slow_start_ramps_up_hash_keys() {
             let picked = (0..10_000_u64).filter(|key| {
                 let (balance, key, panics) = (&balance, Some(split_mix(*key)), false);
                 let now_ns = came + after * SECOND;
-                let asked =
-                    PickContext { balance, key, draw: 0, point: 0.0, now_ns, in_panic_mode: panics, local_zone_count: None };
+                let asked = PickContext {
+                    balance,
+                    key,
+                    draw: 0,
+                    point: 0.0,
+                    now_ns,
+                    in_panic_mode: panics,
+                    local_zone_count: None,
+                };
                 group.choose(group.tiers(50)[0], &asked, &tables) == Some(2)
             });
             picked.count() as f64
@@ -338,7 +348,15 @@ fn slow_start_ramps_up_traffic_share() {
             let picked = (0..10_000_u64).filter(|turn| {
                 let (draw, point) = (split_mix(*turn), unit(turn.wrapping_mul(GOLDEN)));
                 let (balance, key, panics) = (&balance, None, false);
-                let asked = PickContext { balance, key, draw, point, now_ns, in_panic_mode: panics, local_zone_count: None };
+                let asked = PickContext {
+                    balance,
+                    key,
+                    draw,
+                    point,
+                    now_ns,
+                    in_panic_mode: panics,
+                    local_zone_count: None,
+                };
                 group.choose(tier, &asked, &tables) == Some(2)
             });
             picked.count() as f64 / 10_000.0

@@ -81,7 +81,9 @@ impl ExternalResolver {
         let now = Instant::now();
         let mut all = self.lock();
         match all.get_mut(service).filter(|found| found.hosts == hosts) {
-            Some(found) if now < found.expires_at => CacheLookup::Fresh(Arc::clone(&found.endpoints)),
+            Some(found) if now < found.expires_at => {
+                CacheLookup::Fresh(Arc::clone(&found.endpoints))
+            }
             Some(found) if now < found.expires_at + RESOLVE_INTERVAL => {
                 // Extend the entry, so that one caller refreshes it while the others keep using it.
                 found.expires_at = now + RESOLVE_TIMEOUT;
@@ -130,8 +132,8 @@ impl ExternalResolver {
         let results = join_all(look_up).await;
         let result = self.store_results(service, hosts, node, results);
         let failed = result.as_ref().err();
-        let failed =
-            failed.map(|reason| (Instant::now(), hosts.to_vec(), reason.kind(), reason.to_string()));
+        let failed = failed
+            .map(|reason| (Instant::now(), hosts.to_vec(), reason.kind(), reason.to_string()));
         lock(&self.lookups).entry(service.clone()).or_default().last_failure = failed;
         result
     }
@@ -157,7 +159,7 @@ impl ExternalResolver {
                 // Keep the previous addresses, because nothing indicates that they are wrong.
                 let last = previous.map(|found| found.addresses_of(host)).unwrap_or_default();
                 tracing::warn!(%service, %host, why = %cause, known = last.len(), "cannot resolve an external host");
-                error = Some(io::Error::new(cause.kind(), format!("{host}: {why}")));
+                error = Some(io::Error::new(cause.kind(), format!("{host}: {cause}")));
                 last
             });
             all.extend(addresses.into_iter().map(|address| (address, host)));
@@ -172,7 +174,8 @@ impl ExternalResolver {
         let same = previous.map(|found| &found.endpoints).filter(|last| ***last == endpoints);
         let endpoints = same.map_or_else(|| Arc::new(endpoints), Arc::clone);
         let (hosts, expires_at) = (hosts.to_vec(), Instant::now() + ttl);
-        let found = Resolution { hosts, expires_at, endpoints: Arc::clone(&endpoints), endpoint_hosts };
+        let found =
+            Resolution { hosts, expires_at, endpoints: Arc::clone(&endpoints), endpoint_hosts };
         names.insert(service.clone(), found);
         Ok(endpoints)
     }
@@ -225,7 +228,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Resolution {
     fn addresses_of(&self, host: &ExternalHost) -> Vec<SocketAddr> {
         let endpoints = self.endpoints.endpoints.iter().zip(&self.endpoint_hosts);
-        endpoints.filter(|(_, endpoint_host)| *endpoint_host == host).map(|(endpoint, _)| endpoint.address).collect()
+        endpoints
+            .filter(|(_, endpoint_host)| *endpoint_host == host)
+            .map(|(endpoint, _)| endpoint.address)
+            .collect()
     }
 }
 
@@ -318,7 +324,11 @@ mod tests {
     }
 
     fn addresses(endpoints: &ServiceEndpoints) -> Vec<String> {
-        endpoints.endpoints.iter().map(|endpoint| format!("{} {}", endpoint.instance, endpoint.address)).collect()
+        endpoints
+            .endpoints
+            .iter()
+            .map(|endpoint| format!("{} {}", endpoint.instance, endpoint.address))
+            .collect()
     }
 
     #[test]
@@ -326,7 +336,8 @@ mod tests {
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let hosts = hosts(&["a.example:443", "b.example:443"]);
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "192.0.2.7:443"];
-        let mut all: Vec<_> = all.iter().map(|endpoint| (endpoint.parse().unwrap(), &hosts[0])).collect();
+        let mut all: Vec<_> =
+            all.iter().map(|endpoint| (endpoint.parse().unwrap(), &hosts[0])).collect();
         all.push(("192.0.2.7:443".parse().unwrap(), &hosts[1]));
         let (found, endpoint_hosts) = build_endpoints(&service, &node, all.clone());
         let want = [

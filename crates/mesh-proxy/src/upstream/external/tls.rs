@@ -72,11 +72,14 @@ impl ExternalTrust {
             return Ok(config);
         }
         let ca_error = |error: &dyn std::fmt::Display| {
-            io::Error::other(format!("CA certificates in {}: {why}", ca.display()))
+            io::Error::other(format!("CA certificates in {}: {error}", ca.display()))
         };
         let mut pem = Vec::new();
         let file = tokio::fs::File::open(ca).await.map_err(|error| ca_error(&error))?;
-        file.take(CA_BUNDLE_BYTES_MAX).read_to_end(&mut pem).await.map_err(|error| ca_error(&error))?;
+        file.take(CA_BUNDLE_BYTES_MAX)
+            .read_to_end(&mut pem)
+            .await
+            .map_err(|error| ca_error(&error))?;
         let mut roots = RootCertStore::empty();
         // A system bundle may contain a few certificates that cannot be parsed.
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
@@ -84,7 +87,8 @@ impl ExternalTrust {
             return Err(ca_error(&"no usable certificate found"));
         }
         let builder = ClientConfig::builder_with_provider(mesh_net::tls::provider());
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| ca_error(&error))?;
+        let builder =
+            builder.with_safe_default_protocol_versions().map_err(|error| ca_error(&error))?;
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = alpn.map(<[u8]>::to_vec).into_iter().collect();
         let config = Arc::new(config);

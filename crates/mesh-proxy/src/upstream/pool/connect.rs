@@ -39,7 +39,7 @@ impl WorkerLinks {
         let ConnectParams { key, svid, slot, reason: error } = params;
         let failed = |error: String| {
             tracing::debug!(peer = %key.address, destination = %key.destination, why = error, "link failed");
-            RequestError::Connect(format!("{}: {why}", key.address))
+            RequestError::Connect(format!("{}: {error}", key.address))
         };
         let pool = &self.pool;
         let permit =
@@ -120,7 +120,9 @@ impl LinkSupervisor {
             let now = mesh_net::clock::now();
             match lifetime.stage(now) {
                 LinkStage::Expired => return,
-                LinkStage::Draining => self.pool.retire(&self.slot, &self.pooled, RetireReason::Aged),
+                LinkStage::Draining => {
+                    self.pool.retire(&self.slot, &self.pooled, RetireReason::Aged)
+                }
                 LinkStage::Aging => self.mark_aging(),
                 LinkStage::Serving => {}
             }

@@ -54,7 +54,8 @@ impl LinkLifetime {
         // be the only one available.
         let margin = (left / 5).min(millis(LINK_MARGIN_MAX));
         let age = millis(age_max);
-        let jitter = |range: u64| range / 1000 * (random % 1000) + range % 1000 * (random % 1000) / 1000;
+        let jitter =
+            |range: u64| range / 1000 * (random % 1000) + range % 1000 * (random % 1000) / 1000;
         let serving_ms = match role {
             Role::Client => {
                 let latest = (left - margin).min(age / 8 * 7);

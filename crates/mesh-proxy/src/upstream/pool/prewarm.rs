@@ -65,20 +65,23 @@ struct PlannedLink {
 /// Replacements come first and do not count against the limit. After that, every service gets one
 /// agent before any gets a second, most recently used first, until there are `max_links` links in total.
 fn plan(
-    targets: &[WarmTarget], slots: &[SlotStatus], known: &HashSet<LinkKey>, recent_window: Duration,
-    max_links: usize,
+    targets: &[WarmTarget], slots: &[SlotStatus], known: &HashSet<LinkKey>,
+    recent_window: Duration, max_links: usize,
 ) -> Vec<PlannedLink> {
-    let is_recent = |since_last_use: Option<Duration>| since_last_use.is_some_and(|ago| ago < recent_window);
+    let is_recent =
+        |since_last_use: Option<Duration>| since_last_use.is_some_and(|ago| ago < recent_window);
     let mut by_key: BTreeMap<&LinkKey, Vec<&SlotStatus>> = BTreeMap::new();
     for entry in slots {
         by_key.entry(&entry.key).or_default().push(entry);
     }
     let is_target = |key: &LinkKey| {
-        let same_pair =
-            |target: &&WarmTarget| target.source == key.source && target.destination == key.destination;
+        let same_pair = |target: &&WarmTarget| {
+            target.source == key.source && target.destination == key.destination
+        };
         targets.iter().filter(same_pair).any(|target| target.agents.contains(&key.address))
     };
-    let needs_replacement = |entry: &&SlotStatus| entry.open > 0 && entry.open == entry.aging && !entry.blocked;
+    let needs_replacement =
+        |entry: &&SlotStatus| entry.open > 0 && entry.open == entry.aging && !entry.blocked;
     let mut planned: Vec<PlannedLink> = slots
         .iter()
         .filter(needs_replacement)
@@ -149,8 +152,11 @@ async fn keep_warm(pools: &[Arc<WorkerLinks>], config: &ConfigStore) {
                 spread = false;
             }
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
-            let reason =
-                if planned.replaces.is_some() { OpenReason::Replacement } else { OpenReason::Prewarm };
+            let reason = if planned.replaces.is_some() {
+                OpenReason::Replacement
+            } else {
+                OpenReason::Prewarm
+            };
             let worker = planned.replaces.unwrap_or_else(|| home_worker(&planned.key, pools.len()));
             let slot = pool.slot(worker, &planned.key);
             pools[worker].open_link_in_background(&planned.key, &svid, &slot, reason, Some(permit));
@@ -178,7 +184,9 @@ fn needs_retry(entry: &SlotStatus) -> bool {
 fn update_known_keys(known: &mut HashSet<LinkKey>, targets: &[WarmTarget], slots: &[SlotStatus]) {
     let target_keys: HashSet<_> = targets
         .iter()
-        .flat_map(|target| target.agents.iter().map(move |a| (&target.source, &target.destination, a)))
+        .flat_map(|target| {
+            target.agents.iter().map(move |a| (&target.source, &target.destination, a))
+        })
         .collect();
     known.extend(slots.iter().filter(|entry| entry.open > 0).map(|entry| entry.key.clone()));
     known.retain(|key| target_keys.contains(&(&key.source, &key.destination, &key.address)));
@@ -204,7 +212,8 @@ fn warm_targets(
         }
     }
     for entry in slots {
-        let (Some(since_last_use), Some((_, service))) = (entry.since_last_use, entry.key.destination.as_service())
+        let (Some(since_last_use), Some((_, service))) =
+            (entry.since_last_use, entry.key.destination.as_service())
         else {
             continue;
         };

@@ -236,16 +236,21 @@ impl LinkPool {
         &self, slot: &LinkSlot, link: LinkClient, permit: &LinkPermit,
     ) -> Arc<PooledLink> {
         let (used, aging) = (AtomicU64::new(self.now()), AtomicBool::new(false));
-        let pooled = Arc::new(PooledLink { link, last_used: used, aging, permit: Arc::downgrade(permit) });
+        let pooled =
+            Arc::new(PooledLink { link, last_used: used, aging, permit: Arc::downgrade(permit) });
         let mut state = slot.state();
         (state.failures, state.retry_at, state.borrowed) = (0, 0, (0, 0));
-        let is_replaced =
-            |pooled: &Arc<PooledLink>| pooled.aging.load(Ordering::Relaxed) || !pooled.link.load().open;
+        let is_replaced = |pooled: &Arc<PooledLink>| {
+            pooled.aging.load(Ordering::Relaxed) || !pooled.link.load().open
+        };
         let (old, fresh): (Vec<_>, Vec<_>) = state.links.drain(..).partition(is_replaced);
         state.links = fresh;
         // If there is another link, the new one is the second choice.
         state.links.push(Arc::clone(&pooled));
-        debug_assert!(state.links.len() <= LINKS_PER_KEY_MAX, "a key never has more than two links");
+        debug_assert!(
+            state.links.len() <= LINKS_PER_KEY_MAX,
+            "a key never has more than two links"
+        );
         drop(state);
         for pooled in old {
             pooled.link.close_gracefully();
@@ -301,7 +306,8 @@ impl LinkPool {
 
     /// Retires every link of `worker` for which `unwanted` returns `true`.
     pub(super) fn retire_all(
-        &self, worker: usize, reason: RetireReason, unwanted: impl Fn(&LinkKey, &PooledLink) -> bool,
+        &self, worker: usize, reason: RetireReason,
+        unwanted: impl Fn(&LinkKey, &PooledLink) -> bool,
     ) {
         let slots: Vec<_> = lock(&self.tables[worker])
             .iter()
@@ -403,7 +409,8 @@ impl LinkSlot {
         state.opening = false;
         if !succeeded {
             let pause = WARM_RETRY.saturating_mul(1 << state.failures.min(16)).min(WARM_RETRY_MAX);
-            state.retry_at = now.saturating_add(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
+            state.retry_at =
+                now.saturating_add(u64::try_from(pause.as_millis()).unwrap_or(u64::MAX));
             state.failures = state.failures.saturating_add(1);
         }
     }
@@ -411,20 +418,24 @@ impl LinkSlot {
     /// Returns the number of links that accept streams and are not due for replacement.
     pub(super) fn fresh_links(&self) -> usize {
         let state = self.state();
-        let is_fresh =
-            |pooled: &&Arc<PooledLink>| !pooled.aging.load(Ordering::Relaxed) && pooled.link.load().open;
+        let is_fresh = |pooled: &&Arc<PooledLink>| {
+            !pooled.aging.load(Ordering::Relaxed) && pooled.link.load().open
+        };
         state.links.iter().filter(is_fresh).count()
     }
 
     fn status(&self, key: &LinkKey, worker: usize, now: u64) -> SlotStatus {
         let state = self.state();
-        let aging = state.links.iter().filter(|pooled| pooled.aging.load(Ordering::Relaxed)).count();
+        let aging =
+            state.links.iter().filter(|pooled| pooled.aging.load(Ordering::Relaxed)).count();
         SlotStatus {
             key: key.clone(),
             worker,
             open: state.links.len(),
             aging,
-            since_last_use: state.last_used.map(|used| Duration::from_millis(now.saturating_sub(used))),
+            since_last_use: state
+                .last_used
+                .map(|used| Duration::from_millis(now.saturating_sub(used))),
             blocked: state.opening || now < state.retry_at,
         }
     }

@@ -167,10 +167,11 @@ impl ServiceResilience {
         let circuit = circuit_settings(resilience)?;
         let ConcurrencyLimit { total: all, awaiting_headers } =
             self.limiter.limit(&circuit, protocol, resilience.adaptive);
-        let (count, limit) = match awaiting_headers.filter(|awaiting_headers| *awaiting_headers < all) {
-            Some(awaiting_headers) => (&self.limiter.awaiting_headers, awaiting_headers),
-            None => (&self.limiter.in_flight, all),
-        };
+        let (count, limit) =
+            match awaiting_headers.filter(|awaiting_headers| *awaiting_headers < all) {
+                Some(awaiting_headers) => (&self.limiter.awaiting_headers, awaiting_headers),
+                None => (&self.limiter.in_flight, all),
+            };
         Some((count.load(Ordering::Relaxed), limit))
     }
 
@@ -227,7 +228,8 @@ impl ConcurrencyLimiter {
         let decrement = |left: u32| {
             if left == CIRCUIT_CLOSED { Some(CIRCUIT_CLOSED) } else { left.checked_sub(1) }
         };
-        let before = self.gate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok()?;
+        let before =
+            self.gate.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).ok()?;
         Some(before != CIRCUIT_CLOSED)
     }
 
@@ -238,7 +240,9 @@ impl ConcurrencyLimiter {
             let increment = |counter: u32| (counter < limit).then(|| counter + 1);
             counter.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_ok()
         };
-        let Some(awaiting_headers) = limit.awaiting_headers else { return try_increment(&self.in_flight, limit.total) };
+        let Some(awaiting_headers) = limit.awaiting_headers else {
+            return try_increment(&self.in_flight, limit.total);
+        };
         loop {
             if !try_increment(&self.awaiting_headers, awaiting_headers) {
                 return false;
@@ -363,7 +367,9 @@ impl Drop for Permit {
 impl PermitLatency {
     fn micros(self) -> u64 {
         match self {
-            Self::Pending(started_at) => u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX),
+            Self::Pending(started_at) => {
+                u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
+            }
             Self::Micros(us) => us,
         }
     }

@@ -51,8 +51,10 @@ impl ResilienceRegistry {
             }
             keep
         });
-        let all: Vec<_> =
-            services.iter().map(|(service, resilience)| (service.clone(), Arc::clone(resilience))).collect();
+        let all: Vec<_> = services
+            .iter()
+            .map(|(service, resilience)| (service.clone(), Arc::clone(resilience)))
+            .collect();
         drop(services);
         let (default_circuit, mut ejected_count) = (Circuit::default(), 0);
         for (service, resilience) in all {
@@ -68,7 +70,8 @@ impl ResilienceRegistry {
                 .filter(|endpoint| policy.outlier.is_some() && endpoint.state.usable())
                 .collect();
             let outlier = policy.outlier.as_deref().copied().unwrap_or_default();
-            let service_ejected = self.evaluate_outliers(&service, &resilience, outlier, &usable, now_ms);
+            let service_ejected =
+                self.evaluate_outliers(&service, &resilience, outlier, &usable, now_ms);
             resilience.ejected_count.store(service_ejected, Ordering::Relaxed);
             ejected_count += service_ejected;
         }
@@ -76,10 +79,12 @@ impl ResilienceRegistry {
     }
 
     fn evaluate_circuit(
-        &self, service: &ServiceName, resilience: &ServiceResilience, circuit: &Circuit, now_ms: u64,
+        &self, service: &ServiceName, resilience: &ServiceResilience, circuit: &Circuit,
+        now_ms: u64,
     ) {
         let (calls, probes, sample) = resilience.take_counts();
-        let mut evaluator_state = resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut evaluator_state =
+            resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
         evaluator_state.add(sample, now_ms);
         let EvaluatorState { breaker, limit, .. } = &mut *evaluator_state;
         let before = breaker.state();

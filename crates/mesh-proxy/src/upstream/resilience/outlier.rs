@@ -131,10 +131,11 @@ pub(crate) struct OutlierAttempt {
 }
 
 impl OutlierAttempt {
-    pub(super) fn new(stats: Arc<EndpointStats>, policy: Outlier, wake_evaluator: Arc<Notify>) -> Self {
+    pub(super) fn new(
+        stats: Arc<EndpointStats>, policy: Outlier, wake_evaluator: Arc<Notify>,
+    ) -> Self {
         let relaxed = Ordering::Relaxed;
-        let is_probe =
-            stats.state.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
+        let is_probe = stats.state.compare_exchange(PROBING, EJECTED, relaxed, relaxed).is_ok();
         Self { stats, policy, is_probe, wake_evaluator }
     }
 
@@ -161,7 +162,9 @@ impl OutlierAttempt {
         let Self { stats, policy, is_probe, wake_evaluator } = self;
         let good = outcome.is_good();
         if is_probe {
-            stats.probe_result.store(if good { PROBE_PASSED } else { PROBE_FAILED }, Ordering::Relaxed);
+            stats
+                .probe_result
+                .store(if good { PROBE_PASSED } else { PROBE_FAILED }, Ordering::Relaxed);
             return wake_evaluator.notify_one();
         }
         stats.calls.fetch_add(1, Ordering::Relaxed);

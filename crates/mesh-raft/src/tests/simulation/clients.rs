@@ -97,7 +97,7 @@ impl Clients {
     pub(super) async fn read_all(&self, server: &Server) -> Result<(), String> {
         for key in 0..REGISTERS as usize {
             let read = self.read(server, key).await;
-            read.map_err(|error| format!("{} fails the final read: {why}", server.0.name()))?;
+            read.map_err(|error| format!("{} fails the final read: {error}", server.0.name()))?;
         }
         Ok(())
     }

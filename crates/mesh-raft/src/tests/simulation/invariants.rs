@@ -96,7 +96,7 @@ impl Ledger {
                 _ = changed.changed() => {}
                 reason = &mut failed => {
                     if !may_fail.load(Ordering::Relaxed) {
-                        self.record_violation(format!("{} failed: {why}", node.name()));
+                        self.record_violation(format!("{} failed: {reason}", node.name()));
                     }
                     return;
                 }

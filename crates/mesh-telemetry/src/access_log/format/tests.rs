@@ -149,7 +149,8 @@ fn client_input_cannot_end_line_or_field() {
             LineFraming::SyslogStream,
             LineFraming::Journal,
         ] {
-            let framer = Framer { format: format.clone(), framing: wrap, node: "web-7".parse().unwrap() };
+            let framer =
+                Framer { format: format.clone(), framing: wrap, node: "web-7".parse().unwrap() };
             let is_line = format == LineFormat::Json && wrap == LineFraming::Line;
             let keeps = if is_line { QueueMode::Line } else { QueueMode::Values };
             let frames = framer.frames(&mut batch_with_mode(HOSTILE, HOSTILE, keeps));

@@ -59,7 +59,7 @@ fn http_needs_a_protocol() {
     let reason = format!("service.a (y:1) has protocol = \"tcp\", {tail}");
     assert_eq!(
         check_messages(&[("x", rule), ("y", tcp)]),
-        [format!("x:1:1: deny.a/r has HTTP matches, but {why}")]
+        [format!("x:1:1: deny.a/r has HTTP matches, but {reason}")]
     );
     for protocol in ["http", "http2", "grpc"] {
         let service = format!("[service.a]\nprotocol = \"{protocol}\"");
@@ -76,7 +76,7 @@ fn request_limits_need_http_protocol() {
     }
     for looks in ["http = [{}]", "key = [\"route\"]", "key = [\"identity\", \"header:x\"]"] {
         let reason = format!("service.a declares no protocol and is opaque tcp, {tail}");
-        let want = format!("x:1:1: limit.a/r inspects requests, but {why}");
+        let want = format!("x:1:1: limit.a/r inspects requests, but {reason}");
         assert_eq!(check_messages(&[("x", &limit(looks))]), [want], "{looks}");
         let http = "[service.a]\nprotocol = \"http\"";
         assert_eq!(check_messages(&[("x", &limit(looks)), ("y", http)]), [""; 0]);

@@ -35,7 +35,14 @@ fn want(destination: &str, used: Option<u64>, agents: &[u8]) -> WarmTarget {
 fn slot_status(
     key: LinkKey, worker: usize, (open, aging): (usize, usize), used: Option<u64>,
 ) -> SlotStatus {
-    SlotStatus { key, worker, open, aging, since_last_use: used.map(Duration::from_secs), blocked: false }
+    SlotStatus {
+        key,
+        worker,
+        open,
+        aging,
+        since_last_use: used.map(Duration::from_secs),
+        blocked: false,
+    }
 }
 
 fn waiting(key: LinkKey) -> SlotStatus {
@@ -141,7 +148,8 @@ fn failed_attempt_is_retried_while_aging_link_still_serves() {
         ("it serves, a second one failed", (1, 0), true, false),
     ];
     for (name, links, waits, want) in cases {
-        let entry = SlotStatus { blocked: waits, ..slot_status(key("orders", 1), 0, links, Some(5)) };
+        let entry =
+            SlotStatus { blocked: waits, ..slot_status(key("orders", 1), 0, links, Some(5)) };
         assert_eq!(needs_retry(&entry), want, "{name}");
     }
 }
