@@ -171,7 +171,7 @@ impl ResponseWriter {
                 Some(_) => {}
                 None => match u16::try_from(self.bytes.len()) {
                     Ok(offset) if offset < POINTERS_END => {
-                        drop(self.name_offsets.insert(rest.to_owned(), offset))
+                        self.name_offsets.insert(rest.to_owned(), offset);
                     }
                     Ok(_) | Err(_) => {}
                 },

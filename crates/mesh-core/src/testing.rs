@@ -234,6 +234,7 @@ impl World {
     }
 
     /// Creates an initialized world that denies by default.
+    #[expect(clippy::new_without_default, reason = "`blank` is as much a default as this")]
     pub fn new() -> Self {
         Self::with_access(AccessMode::Enforce)
     }

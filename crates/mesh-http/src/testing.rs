@@ -173,6 +173,7 @@ pub async fn collect<B: Body>(mut body: B) -> Result<CollectedBody, B::Error> {
 pub static FUTURE_CACHE: crate::http1::FutureCache = crate::http1::FutureCache::new();
 
 impl<'a> FromIterator<(&'a str, &'a str)> for Fields {
+    #[allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     fn from_iter<I: IntoIterator<Item = (&'a str, &'a str)>>(fields: I) -> Self {
         let mut all = Self::new();
         for (name, value) in fields {
