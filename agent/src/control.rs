@@ -9,14 +9,12 @@
 
 pub(crate) mod advertise;
 pub mod cache;
-mod drains;
 mod queries;
 pub mod register;
 pub mod session;
 pub(crate) mod stream;
 pub mod subscriptions;
 
-pub(crate) use drains::DrainTracker;
 pub(crate) use queries::QueryContext;
 
 pub(crate) use crate::api_clients::ApiClients;

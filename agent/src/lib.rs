@@ -32,6 +32,7 @@ pub mod identity;
 pub mod control;
 
 mod dns;
+mod drains;
 
 mod flows;
 

@@ -27,10 +27,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, InterceptOthers};
+use crate::control::ApiClients;
 use crate::control::cache::Cache;
 use crate::control::stream::LeaveSignal;
-use crate::control::{ApiClients, DrainTracker};
 use crate::dns::NameTracker;
+use crate::drains::DrainTracker;
 use crate::error::RunError;
 use crate::flows::{Outbox, PlaintextFlows};
 use crate::health::Report;

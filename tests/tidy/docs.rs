@@ -287,7 +287,7 @@ fn every_metric_is_in_the_tables() {
     for text in sources {
         let text = text.split("#[cfg(test)]").next().unwrap_or_default();
         registered.extend(quoted_after(text, ".register("));
-        registered.extend(quoted_after(text, "gauge(&mut encoder,"));
+        registered.extend(quoted_after(text, "&mut encoder,"));
         registered.extend(quoted_after(text, "encode_descriptor("));
     }
     assert!(registered.len() > 60, "{registered:?}");

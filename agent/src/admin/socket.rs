@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts;
-use crate::control::DrainTracker;
+use crate::drains::DrainTracker;
 use crate::flows::PlaintextFlows;
 use crate::flows::plaintext::PlainReport;
 use crate::health::HealthUpdate;

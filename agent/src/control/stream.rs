@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::queries::{ActiveQueries, QueryContext};
 use super::session::{ProtocolError, Session, SessionEvent};
-use super::{ApiClients, DrainTracker, subscriptions};
+use super::{ApiClients, subscriptions};
+use crate::drains::DrainTracker;
 use crate::flows::Outbox;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 use crate::registry::HostState;

@@ -209,7 +209,7 @@ fn start(host: &Host) -> Running {
     let (words, _) = mpsc::channel(1);
     let here = Arc::new(|_: &_, port| u64::from(port == 8080));
     let carried = crate::hot_restart::InFlightCounts { local: here, predecessor: None };
-    let (host, drains) = (state.subscribe(), crate::control::DrainTracker::default());
+    let (host, drains) = (state.subscribe(), crate::drains::DrainTracker::default());
     let (handover, plain) = (Handover::default(), Arc::default());
     let identity = Box::new(|service: &_| Err(format!("{service} has none")));
     let service = SocketService {

@@ -18,8 +18,7 @@ pub use headers::{
     is_target, is_value, name, split,
 };
 use http::{Method, StatusCode, Version};
-
-use crate::http1::Upgrade;
+use upgrade::Upgrade;
 
 /// An HTTP request.
 #[derive(Clone, Debug)]

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::connection::Chunk;
 use crate::error::{Code, LinkError};
-use crate::handle::{RecvHalf, SendHalf};
+use crate::half::{RecvHalf, SendHalf};
 
 /// A body that arrives over the link. Unread data applies backpressure only to its own sender.
 ///
@@ -20,7 +20,7 @@ pub struct LinkBody {
 }
 
 impl LinkBody {
-    pub fn new(half: RecvHalf) -> Self {
+    pub(crate) fn new(half: RecvHalf) -> Self {
         Self { half }
     }
 
@@ -87,7 +87,7 @@ pub enum SendBodyError<E> {
 }
 
 impl BodySink {
-    pub fn new(half: SendHalf) -> Self {
+    pub(crate) fn new(half: SendHalf) -> Self {
         Self { half }
     }
 

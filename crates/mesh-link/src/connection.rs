@@ -22,8 +22,8 @@ use mesh_http::message::{Fields, Fifo};
 use crate::error::{Code, LinkError};
 use crate::frame::{Decoder, Frame};
 use crate::head::Open;
-use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, Limits, PENDING_OUTPUT_MAX, PINGS_MAX};
-use crate::settings::Settings;
+use crate::limits::{BUSY_STREAMS_MAX, HEADS_MAX, PENDING_OUTPUT_MAX, PINGS_MAX};
+use crate::settings::{Limits, Settings};
 use crate::stream::{SendTail, Stream};
 
 /// The local side of a link. Only clients open streams.

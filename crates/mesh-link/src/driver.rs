@@ -15,12 +15,12 @@ use tokio::time::{Instant, Sleep};
 
 use crate::connection::{Connection, Role};
 use crate::error::LinkError;
-use crate::handle::{LinkClient, LinkServer};
 use crate::limits::{
-    CLOSE_TIMEOUT, IDLE_WAKE_INTERVAL, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, Limits,
-    READ_PER_TURN, WRITES_PER_TURN,
+    CLOSE_TIMEOUT, IDLE_WAKE_INTERVAL, LINGER_BYTES_MAX, LINGER_READ_COST_MIN, READ_PER_TURN,
+    WRITES_PER_TURN,
 };
 use crate::output::Slices;
+use crate::settings::Limits;
 
 /// The configuration of a link.
 #[derive(Clone, Copy, Debug)]
@@ -50,19 +50,8 @@ impl Default for Config {
     }
 }
 
-/// Starts the client side of a link on `io`. Spawn the driver, which ends when the link does.
-pub fn client<IO>(io: IO, config: Config) -> (LinkClient, Driver<IO>) {
-    let (shared, driver) = start(io, Role::Client, config);
-    (LinkClient::new(shared), driver)
-}
-
-/// Starts the server side of a link on `io`. Spawn the driver, which ends when the link does.
-pub fn server<IO>(io: IO, config: Config) -> (LinkServer, Driver<IO>) {
-    let (shared, driver) = start(io, Role::Server, config);
-    (LinkServer::new(shared), driver)
-}
-
-fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>) {
+/// Creates the shared state of a link on `io`, and its driver.
+pub(crate) fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>) {
     let connection = Connection::new(role, config.limits);
     let state = Mutex::new(LockedState { connection, driver_waker: None });
     let shared = Arc::new(SharedLink { state });
@@ -85,7 +74,7 @@ fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>
 
 /// The state shared by the handles and the driver.
 #[derive(Debug)]
-pub struct SharedLink {
+pub(crate) struct SharedLink {
     state: Mutex<LockedState>,
 }
 

@@ -9,12 +9,25 @@ use bytes::Bytes;
 use mesh_http::message::{Body, Part};
 
 use crate::body::{BodySink, LinkBody, SendBodyError};
-use crate::connection::Load;
-use crate::driver::SharedLink;
+use crate::connection::{Load, Role};
+use crate::driver::{Config, Driver, SharedLink, start};
 use crate::error::{Code, LinkError};
+use crate::half::{RecvHalf, SendHalf, halves};
 use crate::head::{Open, Opening, RequestHead, ResponseHead, TcpOpen};
 use crate::limits::INLINE_BODY_MAX;
 use crate::tcp::LinkStream;
+
+/// Starts the client side of a link on `io`. Spawn the driver, which ends when the link does.
+pub fn client<IO>(io: IO, config: Config) -> (LinkClient, Driver<IO>) {
+    let (shared, driver) = start(io, Role::Client, config);
+    (LinkClient::new(shared), driver)
+}
+
+/// Starts the server side of a link on `io`. Spawn the driver, which ends when the link does.
+pub fn server<IO>(io: IO, config: Config) -> (LinkServer, Driver<IO>) {
+    let (shared, driver) = start(io, Role::Server, config);
+    (LinkServer::new(shared), driver)
+}
 
 /// The client side of a link. Clones share it. When the last one is dropped, the link accepts no
 /// new streams and closes once the open ones have finished.
@@ -31,7 +44,7 @@ impl Drop for ClientOwner {
 }
 
 impl LinkClient {
-    pub fn new(shared: Arc<SharedLink>) -> Self {
+    pub(crate) fn new(shared: Arc<SharedLink>) -> Self {
         Self(Arc::new(ClientOwner(shared)))
     }
 
@@ -124,7 +137,7 @@ impl Drop for ServerOwner {
 }
 
 impl LinkServer {
-    pub fn new(shared: Arc<SharedLink>) -> Self {
+    pub(crate) fn new(shared: Arc<SharedLink>) -> Self {
         Self(Arc::new(ServerOwner(shared)))
     }
 
@@ -318,50 +331,6 @@ impl Future for ResponseFuture {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.poll_final(cx, drop)
-    }
-}
-
-/// The sending half of a stream. Dropping it before it is finished resets the stream.
-#[derive(Debug)]
-pub struct SendHalf {
-    pub(crate) shared: Arc<SharedLink>,
-    pub(crate) id: u32,
-}
-
-/// The receiving half of a stream.
-#[derive(Debug)]
-pub struct RecvHalf {
-    pub(crate) shared: Arc<SharedLink>,
-    pub(crate) id: u32,
-}
-
-fn halves(shared: &Arc<SharedLink>, id: u32) -> (SendHalf, RecvHalf) {
-    (SendHalf { shared: Arc::clone(shared), id }, RecvHalf { shared: Arc::clone(shared), id })
-}
-
-impl SendHalf {
-    pub(crate) fn reset(&self, code: Code) {
-        self.shared.with(|connection| connection.reset(self.id, code));
-    }
-
-    pub(crate) fn break_off(&self) {
-        self.shared.with(|connection| connection.break_off(self.id, Code::BROKEN));
-    }
-
-    pub(crate) fn poll_failed(&self, cx: &Context<'_>) -> Poll<LinkError> {
-        self.shared.with(|connection| connection.poll_failed(self.id, cx))
-    }
-}
-
-impl Drop for SendHalf {
-    fn drop(&mut self) {
-        self.shared.with(|connection| connection.release_send(self.id));
-    }
-}
-
-impl Drop for RecvHalf {
-    fn drop(&mut self) {
-        self.shared.with(|connection| connection.release_recv(self.id));
     }
 }
 

@@ -10,6 +10,7 @@ mod connection;
 mod driver;
 mod error;
 mod frame;
+mod half;
 mod handle;
 mod head;
 mod limits;
@@ -22,15 +23,14 @@ pub mod tls;
 
 pub use body::{BodySink, LinkBody, SendBodyError};
 pub use connection::{Chunk, Connection, Load, Role};
-pub use driver::{Config, Driver, client, server};
+pub use driver::{Config, Driver};
 pub use error::{Code, LinkError};
 pub use frame::{Decoder, Frame, HEADER};
-pub use handle::{Incoming, LinkClient, LinkServer, Responder, ResponseFuture};
+pub use handle::{Incoming, LinkClient, LinkServer, Responder, ResponseFuture, client, server};
 pub use head::{Open, RequestHead, ResponseHead, Target, TcpOpen};
-pub use limits::Limits;
 pub use output::{Output, Slices};
 pub use read_buffer::ReadAhead;
-pub use settings::Settings;
+pub use settings::{Limits, Settings};
 pub use tcp::LinkStream;
 
 /// The link's ALPN protocol name. A new major version gets a new name.

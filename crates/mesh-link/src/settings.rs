@@ -1,9 +1,93 @@
-//! The SETTINGS frame, which each side sends first to announce its receive limits.
+//! The configurable limits of one side, and the SETTINGS frame that announces them to the peer.
+
+use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 
 use crate::error::LinkError;
 use crate::limits::{BLOCK_MAX, ENTRIES_MAX, WINDOW_MAX};
+
+/// The limits that one side enforces and announces. The defaults suit agents within one datacenter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// A stream's initial receive window, in bytes.
+    pub stream_window: u32,
+    /// The maximum window of a stream whose reader keeps up.
+    pub stream_window_max: u32,
+    /// The connection's receive window, shared by all streams.
+    pub connection_window: u32,
+    /// Maximum unread bytes across all streams, including those that may be in transit. Reaching it
+    /// stalls the whole link, as a last resort to limit memory.
+    pub unread_max: u32,
+    /// Maximum payload of a DATA frame. With its header, the default fills one TLS record.
+    pub data_max: u32,
+    /// Maximum payload of an OPEN, HEAD or TRAILERS frame.
+    pub head_max: u32,
+    /// Maximum number of fields in a head or in trailers.
+    pub headers_max: u32,
+    /// Maximum number of concurrent streams.
+    pub streams_max: u32,
+    /// Maximum number of streams that the peer opened and this side has not accepted yet. Further
+    /// ones are refused.
+    pub backlog_max: usize,
+    /// The size of a stream's send queue. It shrinks while very many streams are open, and grows up
+    /// to `write_batch` if the peer has granted the credit.
+    pub send_queue: usize,
+    /// The bytes batched for one write to the transport, give or take one frame.
+    pub write_batch: usize,
+    /// Maximum number of frames without progress per `quiet_period`.
+    pub quiet_max: u32,
+    /// The period for `quiet_max` and `resets_max`.
+    pub quiet_period: Duration,
+    /// A stream that the peer cancels within this time of opening counts as a rapid reset.
+    pub rapid_reset: Duration,
+    /// Maximum number of rapid resets per `quiet_period`. It is high because callers with short
+    /// timeouts cancel often when an application hangs, which must not end other requests.
+    pub resets_max: u32,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            stream_window: Settings::FLOOR.stream_window,
+            stream_window_max: 2 << 20,
+            connection_window: 4 << 20,
+            // Enough for more than 1,000 paused streams of one client.
+            unread_max: 64 << 20,
+            data_max: Settings::FLOOR.data_max,
+            head_max: Settings::FLOOR.head_max,
+            // The HTTP server's limit, plus the headers that agents add.
+            headers_max: Settings::CEILING.headers_max,
+            // Each TCP connection is a stream, and a worker has at most two links to a host.
+            streams_max: 16_384,
+            // The acceptor may share its thread with the reader, so a burst must not cause
+            // refusals.
+            backlog_max: 16_384,
+            send_queue: 64 << 10,
+            write_batch: 256 << 10,
+            quiet_max: 1000,
+            quiet_period: Duration::from_secs(10),
+            rapid_reset: Duration::from_millis(100),
+            resets_max: 50_000,
+        }
+    }
+}
+
+impl Limits {
+    /// Returns the settings that this side announces, clamped to the protocol's ranges.
+    pub fn settings(&self) -> Settings {
+        Settings {
+            minor: Settings::MINOR,
+            stream_window: self.stream_window,
+            connection_window: self.connection_window,
+            data_max: self.data_max,
+            head_max: self.head_max,
+            headers_max: self.headers_max,
+            streams_max: self.streams_max,
+        }
+        .clamped()
+    }
+}
 
 /// The receive limits of one side. `Settings::FLOOR` applies until the peer's settings arrive.
 /// Neither side may announce less, so the first request does not have to wait a round trip.

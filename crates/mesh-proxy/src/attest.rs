@@ -103,12 +103,12 @@ impl Callers {
     /// microseconds in total, which is cheaper than switching threads. Only the first caller from a
     /// new cgroup costs more, because the directories of the rules' units are rescanned, subject to
     /// a budget.
-    pub fn identify_inline(&self, accepted: impl AsFd) -> Caller {
+    pub(crate) fn identify_inline(&self, accepted: impl AsFd) -> Caller {
         self.identify(accepted.as_fd(), None)
     }
 
     /// Like `identify_inline`, for a redirected connection whose original destination is `original_dst`.
-    pub fn identify_redirected_inline(
+    pub(crate) fn identify_redirected_inline(
         &self, accepted: impl AsFd, original_dst: SocketAddr,
     ) -> Caller {
         self.identify(accepted.as_fd(), Some(original_dst))

@@ -28,7 +28,7 @@ impl<IO: Transport> Raw<IO> {
         Raw { io: change(self.io), buffered: self.buffered }
     }
 
-    pub fn with_buffered(io: IO, buffered: BytesMut) -> Self {
+    pub(crate) fn with_buffered(io: IO, buffered: BytesMut) -> Self {
         // An empty `Bytes` would keep its buffer alive.
         let buffered = if buffered.is_empty() { Bytes::new() } else { buffered.freeze() };
         Self { io, buffered }

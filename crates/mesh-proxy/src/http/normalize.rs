@@ -213,16 +213,30 @@ fn request_host<'a>(
     Ok(target.or(host).unwrap_or_default())
 }
 
+/// A request that passed normalization.
+#[cfg(feature = "fuzzing")]
+#[derive(Debug)]
+pub struct Admitted {
+    /// The path that is matched, authorized, logged and forwarded.
+    pub path: String,
+    /// The path with its query.
+    pub path_and_query: String,
+    /// The host used for routing.
+    pub host: String,
+    /// The value forwarded as Host.
+    pub authority: String,
+}
+
 /// Returns the canonical form of a valid request, under a policy that matches on paths and methods.
 #[cfg(feature = "fuzzing")]
-pub fn fuzz_admit<B>(request: &Request<B>) -> Option<crate::fuzzing::Admitted> {
+pub fn fuzz_admit<B>(request: &Request<B>) -> Option<Admitted> {
     let mut copy = Request::new(request.method.clone(), request.target.clone(), ());
     (copy.version, copy.fields) = (request.version, request.fields.clone());
     let ValidatedTarget { target, authority, canonical } =
         validate_request(&mut copy, None).ok()?;
     path::canonical(path_of(&target)).ok().filter(|_| is_plain_method(request.method.as_str()))?;
     let authority = canonical.authority().map_or(authority, str::to_owned);
-    Some(crate::fuzzing::Admitted {
+    Some(Admitted {
         path: canonical.path(&target).to_owned(),
         host: host_of(&authority).into_owned(),
         path_and_query: canonical.target(&target),

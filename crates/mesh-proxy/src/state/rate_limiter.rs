@@ -131,7 +131,7 @@ impl Limiter {
     }
 
     /// Returns the status of `limit` for display.
-    pub fn limit_status(&self, limit: &CompiledLimit) -> RateLimitState {
+    pub(crate) fn limit_status(&self, limit: &CompiledLimit) -> RateLimitState {
         let state = self.state_for(&limit.id);
         let state = lock(&state);
         let share = state.quota.filter(|_| matches!(limit.scope, LimitScope::Mesh(_)));

@@ -81,20 +81,30 @@ const DECODE_ERROR: u8 = 50;
 /// The handshake is abandoned for a reason unrelated to a protocol failure (RFC 8446 §6.1).
 pub(crate) const USER_CANCELED: u8 = 90;
 
+/// A parsed ClientHello.
+#[cfg(feature = "fuzzing")]
+#[derive(Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The requested service.
+    pub name: Option<String>,
+    /// The protocols offered.
+    pub protocols: Option<Vec<Vec<u8>>>,
+    /// The number of bytes consumed until the ClientHello was complete.
+    pub consumed: usize,
+}
+
 /// Feeds `bytes` to a `HelloReader`, `step` bytes at a time. Returns the server name and ALPN
 /// protocols of a complete ClientHello, or `None` if more input is needed.
 ///
 /// # Errors
 /// Returns the alert to send if the input is not a valid ClientHello.
 #[cfg(feature = "fuzzing")]
-pub fn fuzz_client_hello(
-    bytes: &[u8], step: usize,
-) -> Result<Option<crate::fuzzing::Hello>, Vec<u8>> {
+pub fn fuzz_client_hello(bytes: &[u8], step: usize) -> Result<Option<Hello>, Vec<u8>> {
     let mut reader = HelloReader::new();
     for part in bytes.chunks(step.clamp(1, HELLO_READ_SIZE)) {
         if let Some(accepted) = reader.feed(part).map_err(|bad| bad.alert)? {
             let hello = accepted.client_hello();
-            return Ok(Some(crate::fuzzing::Hello {
+            return Ok(Some(Hello {
                 name: hello.server_name().map(str::to_owned),
                 protocols: hello.alpn().map(|all| all.map(<[u8]>::to_vec).collect()),
                 consumed: reader.consumed,
