@@ -74,7 +74,7 @@ fn every_dependency_is_documented_and_used() {
 }
 
 #[test]
-fn what_architecture_names_exists() {
+fn files_and_tests_named_in_the_docs_exist() {
     let dirs = ["crates", "meshd", "agent", "cli", "tests"];
     let sources = dirs.iter().flat_map(|dir| files(&root().join(dir), "rs"));
     let sources: Vec<(String, String)> =
@@ -93,15 +93,20 @@ fn what_architecture_names_exists() {
         assert!(absent.is_empty(), "{name} names files that do not exist: {absent:?}");
     }
 
-    let (prose, _) = split_fences(&read(invariants));
-    let named: Vec<&str> = spans(&prose).filter_map(function).collect();
-    assert!(named.len() > 30, "only {} functions are named: {named:?}", named.len());
-    let absent: Vec<_> = named.into_iter().filter(|name| !is_there(&sources, name)).collect();
-    assert!(absent.is_empty(), "{invariants} names functions that do not exist: {absent:?}");
+    let testing = read("docs/internals/testing.md");
+    let (_, coverage) = testing.split_once("### Fault coverage").unwrap();
+    let (coverage, _) = coverage.split_once("\n## ").unwrap();
+    for (page, text) in [(invariants, read(invariants).as_str()), ("testing.md", coverage)] {
+        let (prose, _) = split_fences(text);
+        let named: Vec<&str> = spans(&prose).filter_map(function).collect();
+        assert!(named.len() > 30, "only {} functions are named: {named:?}", named.len());
+        let absent: Vec<_> = named.into_iter().filter(|name| !is_defined(&sources, name)).collect();
+        assert!(absent.is_empty(), "{page} names functions that do not exist: {absent:?}");
+    }
 }
 
-/// Returns the function that a code span names, such as `Outcome::revision`, `a_test_of_many_words`
-/// or `s_area_*`.
+/// Returns the function that a code span names, such as `Outcome::revision`, `idle_link_is_closed` or
+/// `cve_*`.
 fn function(span: &str) -> Option<&str> {
     let name = span.rsplit("::").next().unwrap_or(span);
     let plain = name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
@@ -110,7 +115,7 @@ fn function(span: &str) -> Option<&str> {
     (named && (plain || family)).then_some(name)
 }
 
-fn is_there(sources: &[(String, String)], name: &str) -> bool {
+fn is_defined(sources: &[(String, String)], name: &str) -> bool {
     let needle = match name.strip_suffix('*') {
         Some(start) => format!("fn {start}"),
         None => format!("fn {name}("),
