@@ -113,7 +113,7 @@ pub fn step(
     for (record, stats) in endpoints {
         *record = match record.state {
             EjectionState::In => {
-                let next = record.with_stats(policy, now_ms, stats);
+                let next = record.with_stats(stats);
                 match next.ejection_reason(policy, stats).filter(|_| ejected_count < max_ejected) {
                     Some(reason) => {
                         ejected_count += 1;
@@ -145,11 +145,10 @@ pub fn step(
 }
 
 impl OutlierRecord {
-    fn with_stats(self, policy: &Outlier, now_ms: u64, stats: &IntervalStats) -> Self {
-        let interval_ended = now_ms.saturating_sub(self.since_ms) >= policy.interval_ms;
-        // The last requests of an interval count toward that interval.
-        let fresh = interval_ended && self.calls >= policy.success_calls;
-        let (calls, good) = if fresh { (0, 0) } else { (self.calls, self.good) };
+    /// Adds `stats` to the current interval, even if that has just ended. `decay_ejections` starts
+    /// the next interval once the sums have been judged.
+    fn with_stats(self, stats: &IntervalStats) -> Self {
+        let Self { calls, good, .. } = self;
         let good = good.saturating_add(stats.good);
         // Late failures of requests from an earlier interval count as requests of this one.
         let calls =

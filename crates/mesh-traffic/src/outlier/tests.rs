@@ -81,6 +81,22 @@ fn ejection_time_grows_and_one_probe_restores() {
 }
 
 #[test]
+fn last_requests_are_judged_with_their_interval() {
+    let rate = Outlier { success_percent: 80, success_calls: 10, ..policy() };
+    let stats = |calls, good| IntervalStats { calls, good, ..NO_TRAFFIC };
+    let cases = [
+        ("10 of 19 succeeded", stats(10, 10), stats(9, 0), true),
+        ("100 of 110 succeeded", stats(100, 100), stats(10, 0), false),
+    ];
+    for (name, earlier, last, ejected) in cases {
+        let record = step_once(&rate, OutlierRecord::default(), 9_900, earlier);
+        let record = step_once(&rate, record, 10_000, last);
+        assert_eq!(record.fault().is_some(), ejected, "{name}");
+        assert_eq!((record.calls, record.good), (0, 0), "{name}: the next interval starts empty");
+    }
+}
+
+#[test]
 fn abandoned_probe_is_repeated() {
     let record =
         OutlierRecord { state: EjectionState::Trial { until_ms: 50 }, ..OutlierRecord::default() };
