@@ -27,7 +27,7 @@ use std::time::Duration;
 use aggregate::FlowTable;
 pub(crate) use bootstrap::{CALL as ALL, SOON};
 use bytes::Bytes;
-use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1};
+use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1, OTHER, Verdict, Wire};
 use mesh_core::name::{NodeName, ServerName, ServiceName};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
@@ -184,10 +184,13 @@ fn may_report(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
             service.zip(policy).is_some_and(|(service, policy)| policy.allows(&service))
         }
     };
-    // A source that is unknown, or too rare to be listed separately, is not an identity that the
-    // agent could impersonate.
-    let is_unidentified = |name: &str| matches!(name, "unknown" | mesh_core::flow::OTHER);
-    hosts(&key.dst) || hosts(&key.src) || is_unidentified(&key.src)
+    // An agent rejects local callers that it cannot identify, whichever service they call.
+    let is_rejected_locally = key.src == "unknown"
+        && key.wire == Wire::Nowhere
+        && matches!(key.verdict, Verdict::Denied | Verdict::Undecided)
+        && !key.flags.is_empty();
+    let is_catch_all = key.src == OTHER && key.dst == OTHER;
+    hosts(&key.dst) || hosts(&key.src) || is_rejected_locally || is_catch_all
 }
 
 /// Persists flows and replicates them to the other servers, until `stop`.

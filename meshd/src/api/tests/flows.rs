@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mesh_core::flow::{FlowReport1, FlowsTaken1, Gap};
+use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1, Gap, OTHER, Verdict, Wire};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{AgentHello1, ToAgent, ToServer};
 use mesh_core::time::UnixMillis;
@@ -128,5 +128,29 @@ async fn flows_survive_restart_and_are_filtered_by_role() {
         assert_eq!(calls(&world.with_role(role).await).await, want, "{glob}");
     }
     assert_eq!(calls(&world.with_role(Role::Viewer).await).await, 5);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unidentified_sources_cannot_forge_traffic_to_other_hosts() {
+    let world = TestServer::new().await;
+    let node = world.enrol("web-7", &["web"]).await;
+    let rejected = FlowKey {
+        verdict: Verdict::Denied,
+        flags: "caller_no_service".to_owned(),
+        wire: Wire::Nowhere,
+        ..flow("unknown", "/")
+    };
+    let flows = vec![
+        (FlowKey { dst: "web".to_owned(), ..flow("unknown", "/") }, sums(1)),
+        (rejected, sums(2)),
+        (flow("web", "/").anybody(), sums(4)),
+        (flow("unknown", "/"), sums(100)),
+        (FlowKey { wire: Wire::Plain, ..flow("unknown", "/") }, sums(200)),
+        (flow(OTHER, "/"), sums(400)),
+    ];
+    let report = FlowReport1 { flows, ..report(1, clock::now()) };
+    send_report(&mut stream(&node.client).await, report).await;
+    assert_eq!(calls(&world.admin).await, 7);
     world.stop().await;
 }
