@@ -1,12 +1,20 @@
 //! Prints command results as tables or JSON.
+//!
+//! Everything printed through this module is escaped, so that no text from a user can control the
+//! terminal. A value that must also stay on one line goes through `sanitize` first.
 
 use std::io::Write;
 
 use clap::ValueEnum;
 use comfy_table::{Cell, ContentArrangement, Table, presets};
+use mesh_net::escape;
 use serde::Serialize;
 
 use crate::error::CliError;
+
+const GREEN: &str = "\u{1b}[32m";
+const RED: &str = "\u{1b}[31m";
+const RESET: &str = "\u{1b}[0m";
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -44,7 +52,7 @@ impl Output {
     ) -> Result<(), CliError> {
         match self.format {
             Format::Table => line(&text()),
-            Format::Json => line(&json(value)?),
+            Format::Json => json_line(serde_json::to_string_pretty(value)),
         }
     }
 }
@@ -60,9 +68,7 @@ impl Output {
     ) -> Result<(), CliError> {
         match self.format {
             Format::Table => text().map_or(Ok(()), |text| line(&text)),
-            Format::Json => line(
-                &serde_json::to_string(value).map_err(|error| CliError::Output(error.into()))?,
-            ),
+            Format::Json => json_line(serde_json::to_string(value)),
         }
     }
 }
@@ -70,7 +76,7 @@ impl Output {
 /// Prints `text` and a newline to standard output. Colors are stripped unless the output supports
 /// them.
 pub(crate) fn line(text: &str) -> Result<(), CliError> {
-    let mut out = anstream::stdout().lock();
+    let (text, mut out) = (printable(text), anstream::stdout().lock());
     let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     write!(out, "{text}{end}").and_then(|()| out.flush()).map_err(CliError::Output)
 }
@@ -78,11 +84,25 @@ pub(crate) fn line(text: &str) -> Result<(), CliError> {
 /// Prints `text` to standard error. Used for progress and hints, never for results.
 pub fn note(text: &str) {
     // Standard error may be closed, which must not affect the result.
-    let _ = writeln!(anstream::stderr().lock(), "{text}");
+    let _ = writeln!(anstream::stderr().lock(), "{}", printable(text));
 }
 
-fn json<T: Serialize + ?Sized>(value: &T) -> Result<String, CliError> {
-    serde_json::to_string_pretty(value).map_err(|error| CliError::Output(error.into()))
+fn json_line(encoded: serde_json::Result<String>) -> Result<(), CliError> {
+    line(&escape::json(&encoded.map_err(|error| CliError::Output(error.into()))?))
+}
+
+/// Escapes the hidden characters in `text`, except line breaks, tabs and this module's colors.
+pub(crate) fn printable(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for (at, character) in text.char_indices() {
+        let is_kept = |kept: &&str| text.get(at..).is_some_and(|rest| rest.starts_with(*kept));
+        if character.is_control() && ["\n", "\r\n", "\t", GREEN, RED, RESET].iter().any(is_kept) {
+            out.push(character);
+        } else {
+            escape::push_escaped(&mut out, character);
+        }
+    }
+    out
 }
 
 /// Formats a borderless table whose columns are two spaces apart.
@@ -100,19 +120,19 @@ pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>
     lines.join("\n")
 }
 
-/// Replaces the control characters in `text`, so that untrusted text cannot control the terminal.
+/// Makes untrusted `text` one line: replaces control characters, and escapes other hidden ones.
 pub(crate) fn sanitize(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { char::REPLACEMENT_CHARACTER } else { c }).collect()
+    escape::one_line(&text.replace(char::is_control, "\u{fffd}"))
 }
 
 /// Colors `text` green.
 pub(crate) fn green(text: &str) -> String {
-    format!("\u{1b}[32m{text}\u{1b}[0m")
+    format!("{GREEN}{text}{RESET}")
 }
 
 /// Colors `text` red.
 pub(crate) fn red(text: &str) -> String {
-    format!("\u{1b}[31m{text}\u{1b}[0m")
+    format!("{RED}{text}{RESET}")
 }
 
 #[cfg(test)]
@@ -124,5 +144,13 @@ mod tests {
         let rows = [vec!["a\u{1b}[2J".to_owned(), "1".to_owned()], vec!["bb".into(), "é".into()]];
         let want = "NAME   N\na\u{fffd}[2J  1\nbb     é";
         assert_eq!(table(&["NAME", "N"], rows), want);
+    }
+
+    #[test]
+    fn only_layout_and_colors_are_printed_raw() {
+        let layout = format!("{}\tü\r\n{}\n", green("ok"), red("fail"));
+        assert_eq!(printable(&layout), layout);
+        assert_eq!(printable("a\u{202e}b\u{1b}[2J\u{7}\rc"), r"a\u202eb\u001b[2J\u0007\rc");
+        assert_eq!(sanitize("a\u{202e}\nb"), "a\\u202e\u{fffd}b");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Body;
 
@@ -32,11 +32,19 @@ where
     B: Body<Error: Into<Box<dyn Error + Send + Sync>>>,
 {
     let announced = body.size_hint().exact();
-    let bytes = Limited::new(body, max).collect().await?.to_bytes();
+    let mut body = std::pin::pin!(Limited::new(body, max));
+    // Copy each frame. Keeping it would also keep the read buffer that it points into, so a body
+    // sent in tiny frames could hold thousands of times its size.
+    let mut bytes: Vec<u8> = Vec::new();
+    while let Some(frame) = body.frame().await {
+        if let Ok(data) = frame?.into_data() {
+            bytes.put(data);
+        }
+    }
     let found = bytes.len() as u64;
     match announced.filter(|announced| *announced != found) {
         Some(announced) => Err(TruncatedBody { found, announced }.into()),
-        None => Ok(bytes),
+        None => Ok(bytes.into()),
     }
 }
 

@@ -18,6 +18,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
+use crate::escape::push_escaped;
 use crate::limits::journal::{LINE_BYTES_MAX, SEND_WITHIN};
 
 /// The socket for systemd-journald's "Native Journal Protocol".
@@ -160,16 +161,13 @@ impl Visit for JournalLine {
     }
 }
 
-/// A writer that escapes control characters.
+/// A writer that escapes hidden characters.
 struct OneLine<'a>(&'a mut String);
 
 impl Write for OneLine<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for c in text.chars() {
-            match c.is_control() {
-                true => self.0.extend(c.escape_default()),
-                false => self.0.push(c),
-            }
+            push_escaped(self.0, c);
         }
         Ok(())
     }

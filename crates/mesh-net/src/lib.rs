@@ -30,6 +30,10 @@ mod journal;
 
 pub mod log_buffer;
 
+pub mod log_throttle;
+
+pub mod escape;
+
 pub mod otlp;
 
 pub mod report;
@@ -39,6 +43,10 @@ pub mod metrics;
 pub mod notify;
 
 pub mod listeners;
+
+pub mod fair_pool;
+
+pub mod peer;
 
 pub mod tasks;
 

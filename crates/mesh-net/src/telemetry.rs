@@ -9,13 +9,15 @@ use std::str::FromStr;
 use serde::Deserialize;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FmtContext;
-use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultFields, FormatEvent, FormatFields, Writer};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use crate::escape;
 use crate::journal::{Journal, Stderr, priority};
 use crate::log_buffer::MakeBufferWriter;
 
@@ -92,6 +94,7 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
         // If the journal's socket is unavailable, lines still reach it through standard error.
         if let Ok(journal) = Journal::open() {
             let buffer_layer = tracing_subscriber::fmt::layer()
+                .fmt_fields(EscapedFields)
                 .with_writer(MakeBufferWriter)
                 .with_ansi(false)
                 .without_time();
@@ -106,14 +109,18 @@ pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
         .with_ansi(std::io::stderr().is_terminal());
     match (format, to_journal) {
         (LogFormat::Json, true) => {
-            lines.json().flatten_event(true).map_event_format(WithPriority).finish().try_init()
+            let lines = lines.json().flatten_event(true).map_event_format(EscapedJson);
+            lines.map_event_format(WithPriority).finish().try_init()
         }
-        (LogFormat::Json, false) => lines.json().flatten_event(true).finish().try_init(),
+        (LogFormat::Json, false) => {
+            lines.json().flatten_event(true).map_event_format(EscapedJson).finish().try_init()
+        }
         // The journal adds its own timestamps.
         (LogFormat::Text, true) => {
-            lines.without_time().map_event_format(WithPriority).finish().try_init()
+            let lines = lines.fmt_fields(EscapedFields).without_time();
+            lines.map_event_format(WithPriority).finish().try_init()
         }
-        (LogFormat::Text, false) => lines.finish().try_init(),
+        (LogFormat::Text, false) => lines.fmt_fields(EscapedFields).finish().try_init(),
     }
     .map_err(TelemetryError::Init)
 }
@@ -140,6 +147,37 @@ where
     ) -> fmt::Result {
         write!(writer, "<{}>", priority(*event.metadata().level()))?;
         self.0.format_event(context, writer, event)
+    }
+}
+
+/// Formats an event's message and fields as one line of text, whatever they contain.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(
+        &self, mut writer: Writer<'writer>, fields: R,
+    ) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::one_line(&text))
+    }
+}
+
+/// Escapes the hidden characters that a JSON formatter leaves in its strings.
+struct EscapedJson<F>(F);
+
+impl<F, S, N> FormatEvent<S, N> for EscapedJson<F>
+where
+    F: FormatEvent<S, N>,
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut line = String::new();
+        self.0.format_event(context, Writer::new(&mut line), event)?;
+        writer.write_str(&escape::json(&line))
     }
 }
 
@@ -255,6 +293,25 @@ mod tests {
         let starts: Vec<&str> = text.lines().filter_map(|line| line.get(..3)).collect();
         assert_eq!(starts, ["<4>", "<3>"], "{text}");
         assert!(!is_journal(io::stdin()), "JOURNAL_STREAM does not name standard input");
+    }
+
+    #[test]
+    fn logged_text_cannot_forge_a_line() {
+        let (lines, hostile) = (Lines::default(), "a\u{1b}[31m\r\nFORGED\u{202e}");
+        let log = || tracing::warn!(file = %hostile, "cannot read {hostile}");
+        let builder = || {
+            let writer = lines.clone();
+            tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false)
+        };
+        tracing::subscriber::with_default(builder().fmt_fields(EscapedFields).finish(), log);
+        let json = builder().json().flatten_event(true).map_event_format(EscapedJson);
+        tracing::subscriber::with_default(json.finish(), log);
+        let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        let found: Vec<&str> = text.lines().collect();
+        assert_eq!(found.len(), 2, "{text}");
+        assert!(found.iter().all(|line| !line.contains(escape::is_hidden)), "{text}");
+        assert!(found[0].ends_with(r"file=a\u001b[31m\r\nFORGED\u202e"), "{text}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(found[1]).unwrap()["file"], hostile);
     }
 
     #[test]

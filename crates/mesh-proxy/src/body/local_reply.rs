@@ -2,6 +2,7 @@
 
 use http::StatusCode;
 use mesh_http::message::{Response, is_value, name};
+use mesh_net::escape::one_line;
 
 use super::ProxyBody;
 use crate::error::{ERROR_HEADER, RULE_HEADER, RequestError};
@@ -18,7 +19,8 @@ impl RequestError {
 
     /// Builds the HTTP error response.
     pub(crate) fn response(&self) -> Response<ProxyBody> {
-        let body = ProxyBody::from_bytes(format!("mesh: {self}\n"));
+        // The message may quote policy or the request.
+        let body = ProxyBody::from_bytes(format!("mesh: {}\n", one_line(&self.to_string())));
         let mut response = Response::new(self.status(), body);
         response.fields.set(name::CONTENT_TYPE, b"text/plain; charset=utf-8");
         response.fields.set(ERROR_HEADER, self.code().as_bytes());
@@ -49,4 +51,22 @@ fn grpc_reply(error: &RequestError) -> Response<ProxyBody> {
     response.fields.set_number("grpc-status", grpc::status(error).into());
     response.fields.set("grpc-message", grpc::percent_encode(&format!("mesh: {error}")).as_bytes());
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use mesh_http::message::{Body, Part};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn error_body_is_one_line_of_text() {
+        let mut body = RequestError::Connect("a\u{1b}[31m\nFORGED".to_owned()).response().body;
+        let Some(Ok(Part::Data(text))) = poll_fn(|cx| body.poll_part(cx)).await else {
+            panic!("the response has no body");
+        };
+        assert_eq!(text, "mesh: cannot connect to a\\u001b[31m\\nFORGED\n");
+    }
 }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use mesh_core::attribute::{Attribute, Kind};
 use mesh_core::time::TimestampFormatter;
+use mesh_net::escape::is_hidden;
 
 use super::entry::{EntryValue, QueuedEntry};
 use super::json::JsonLine;
@@ -168,16 +169,6 @@ pub(super) fn escape(text: &str, line: &mut String) {
             plain => line.push(plain),
         }
     }
-}
-
-/// Returns whether `character` is a C0 or C1 control, a line or paragraph separator, a
-/// bidirectional control or a zero-width character.
-fn is_hidden(character: char) -> bool {
-    character.is_control()
-        || matches!(character,
-            '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-            | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
-            | '\u{e0000}'..='\u{e007f}')
 }
 
 /// Parses `json`, or a template such as `%{src} -> %{dst} %{code}`.
