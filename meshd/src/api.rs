@@ -10,7 +10,9 @@ mod attempt_limit;
 mod audit;
 mod auth;
 mod backup;
+mod body_budget;
 mod ca;
+mod caller_key;
 mod diagnostics;
 mod dispatch;
 mod enrol;
@@ -42,7 +44,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter};
-use error::{Failure, FailureKind};
+use error::{Failure, FailureKind, excerpt};
 pub(crate) use listen::{Listener, serve};
 use mesh_core::api::{
     ApiError, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER, ROUTES, RouteId, RouteSpec,
@@ -101,13 +103,14 @@ pub(crate) fn router(server: &Arc<Server>) -> Router {
     let (missing, wrong) = (Arc::clone(server), Arc::clone(server));
     router
         .fallback(move |request: Request<Body>| {
-            let message = format!("no route {}", request.uri().path());
+            let message = format!("no route {}", excerpt(request.uri().path()));
             let failure = Failure::new(FailureKind::NotFound, "no_route", message);
             std::future::ready(build_response(&missing, &request_id(), Err(failure)))
         })
         .method_not_allowed_fallback(move |request: Request<Body>| {
-            let message =
-                format!("method {} is not allowed on {}", request.method(), request.uri().path());
+            let (method, path) =
+                (excerpt(request.method().as_str()), excerpt(request.uri().path()));
+            let message = format!("method {method} is not allowed on {path}");
             let failure = Failure::new(FailureKind::MethodNotAllowed, "wrong_method", message);
             std::future::ready(build_response(&wrong, &request_id(), Err(failure)))
         })

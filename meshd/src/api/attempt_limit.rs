@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use mesh_net::peer::network;
 use tokio::sync::Semaphore;
 
 use super::error::{Failure, FailureKind};
@@ -46,7 +47,7 @@ impl Budgets {
     pub(super) fn take_guess(&self, address: IpAddr) -> Result<(), Failure> {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
-        let address = canonical(address);
+        let address = network(address);
         if !guesses.is_below_limit(&address, 0) || guesses.total >= guesses.total_max {
             return Err(self.retry_next_minute(too_many_attempts()));
         }
@@ -58,7 +59,7 @@ impl Budgets {
     pub(super) fn refund_guess(&self, address: IpAddr) {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
-        guesses.uncount(&canonical(address));
+        guesses.uncount(&network(address));
     }
 
     /// Checks that a client at `address` with a correct secret may use it. Guesses from other
@@ -69,7 +70,7 @@ impl Budgets {
     pub(super) fn check_not_locked_out(&self, address: IpAddr) -> Result<(), Failure> {
         let (now, mut guesses) = (self.minute(), lock(&self.guesses));
         guesses.roll(now);
-        match guesses.is_below_limit(&canonical(address), 0) {
+        match guesses.is_below_limit(&network(address), 0) {
             true => Ok(()),
             false => Err(self.retry_next_minute(too_many_attempts())),
         }
@@ -155,18 +156,6 @@ fn too_many_attempts() -> Failure {
     Failure::new(FailureKind::TooManyRequests, "too_many_attempts", text)
 }
 
-/// Returns the rate-limit key of an address. IPv6 addresses are reduced to their /64, because one
-/// host can own all of it.
-pub(super) fn canonical(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V4(v4) => v4.into(),
-        IpAddr::V6(v6) => {
-            let [a, b, c, d, ..] = v6.segments();
-            std::net::Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0).into()
-        }
-    }
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -216,7 +205,7 @@ mod tests {
         ];
         for (a, b, same) in pairs {
             let (a, b): (IpAddr, IpAddr) = (a.parse().unwrap(), b.parse().unwrap());
-            assert_eq!(canonical(a) == canonical(b), same, "{a} {b}");
+            assert_eq!(network(a) == network(b), same, "{a} {b}");
         }
     }
 }

@@ -4,10 +4,14 @@ use axum::http::StatusCode;
 use mesh_core::api::RouteSpec;
 use mesh_core::command::Rejected;
 use mesh_core::name::RequestId;
+use mesh_net::log_throttle::LogThrottle;
 use mesh_raft::{BackupError, ProposeError, ReadError};
 
 use crate::ca::{CsrError, IssueError, StageError};
 use crate::credentials::IssuerError;
+
+/// The number of characters of a request's path or query that an error repeats.
+const EXCERPT_CHARS_MAX: usize = 200;
 
 /// The class of an API error, which determines its HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,29 +111,54 @@ impl Failure {
         Self::from(Rejected::NotInitialised)
     }
 
+    /// Logs the failure. Callers can cause refusals at will, so those beyond a few per minute are
+    /// only counted, and logged at debug level. Each kind has its own allowance, so that strangers
+    /// cannot hide the denials of known callers.
     pub(super) fn log(&self, spec: &RouteSpec, request_id: &RequestId) {
+        static RATE_LIMITED: LogThrottle = LogThrottle::per_minute(1);
+        static UNAUTHENTICATED: LogThrottle = LogThrottle::per_minute(20);
+        static FORBIDDEN: LogThrottle = LogThrottle::per_minute(20);
+        static UNAVAILABLE: LogThrottle = LogThrottle::per_minute(20);
         let Self { kind, code, message: reason, field: _, retry_after: _ } = self;
         let (route, request_id) = (spec.path, request_id.as_str());
-        match kind {
+        let allowed = match kind {
             FailureKind::OutcomeUnknown | FailureKind::Internal => {
                 tracing::error!(route, request_id, code, why = reason, "a request failed");
+                return;
             }
-            FailureKind::Unauthenticated
-            | FailureKind::Forbidden
-            | FailureKind::TooManyRequests
-            | FailureKind::Unavailable => {
-                tracing::info!(route, request_id, code, why = reason, "a request was refused");
-            }
+            FailureKind::TooManyRequests => RATE_LIMITED.allow(),
+            FailureKind::Unauthenticated => UNAUTHENTICATED.allow(),
+            FailureKind::Forbidden => FORBIDDEN.allow(),
+            FailureKind::Unavailable => UNAVAILABLE.allow(),
             FailureKind::Invalid
             | FailureKind::NotFound
             | FailureKind::MethodNotAllowed
             | FailureKind::RequestTimeout
             | FailureKind::Conflict
-            | FailureKind::TooLarge => {
-                tracing::debug!(route, request_id, code, why = reason, "a request was refused");
-            }
+            | FailureKind::TooLarge => None,
+        };
+        if let Some(suppressed) = allowed {
+            tracing::info!(
+                route,
+                request_id,
+                code,
+                why = reason,
+                suppressed,
+                "a request was refused"
+            );
+        } else {
+            tracing::debug!(route, request_id, code, why = reason, "a request was refused");
         }
     }
+}
+
+/// Returns as much of a client's `text` as an error may repeat.
+pub(super) fn excerpt(text: &str) -> String {
+    let mut excerpt: String = text.chars().take(EXCERPT_CHARS_MAX).collect();
+    if excerpt.len() < text.len() {
+        excerpt.push_str("...");
+    }
+    excerpt
 }
 
 impl From<ProposeError> for Failure {

@@ -1,26 +1,33 @@
 //! The API listener: TLS, HTTP/1.1 and HTTP/2 with resource limits, and graceful shutdown.
+//!
+//! No client can lock others out. Where a limit is reached, the client with the most connections
+//! loses one. Clients are told apart by their certificate or token, or else by their network.
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{SocketAddr, TcpListener as StdListener};
+use std::net::{IpAddr, SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::{Request, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use mesh_core::identity::CaRole;
+use mesh_core::trust::Principal;
+use mesh_net::fair_pool::{FairPool, Slot};
 use mesh_net::listeners::{Listeners, Listening};
+use mesh_net::log_throttle::LogThrottle;
+use mesh_net::peer::network;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::{ClientAuth, Resolver, SvidSource, TrustStore, describe, server_config};
 use mesh_net::write_batch::CoalescingStream;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -28,6 +35,8 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+use super::auth::authenticate;
+use super::caller_key::CallerKey;
 use super::{Peer, Server, router};
 use crate::bind::ListenError;
 
@@ -38,6 +47,12 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 const HANDSHAKES_AT_ONCE: usize = 64;
 const HANDSHAKE_COUNTED: Duration = Duration::from_millis(100);
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(1_500);
+/// Networks with more unfinished handshakes than this share half of `HANDSHAKES_AT_ONCE`.
+const HANDSHAKES_PER_NETWORK: usize = 8;
+/// At the connection limit, a certificate with more connections than this loses one.
+const CONNECTIONS_PER_CERTIFICATE: usize = 64;
+/// How long a new connection waits for the one that was evicted for it to close.
+const EVICTION_WAIT_MAX: Duration = Duration::from_millis(100);
 const HEADER_MAX: Duration = Duration::from_secs(10);
 /// Clients without a certificate may hold at most one in this many connections, so that agents
 /// always find a slot.
@@ -95,10 +110,18 @@ pub(crate) async fn serve(
         server: Arc::clone(&server),
         acceptor,
         handshakes: Semaphore::new(HANDSHAKES_AT_ONCE),
-        unauthenticated: Semaphore::new((connections_max / ANONYMOUS_SHARE).max(1)),
+        crowded_handshakes: Semaphore::new(HANDSHAKES_AT_ONCE / 2),
+        // The connection limit bounds these two pools.
+        handshaking: FairPool::new("unfinished API handshakes (limits.connections)", usize::MAX),
+        with_certificate: FairPool::new("API connections (limits.connections)", usize::MAX),
+        without_certificate: FairPool::new(
+            "API connections without a certificate (a quarter of limits.connections)",
+            connections_max / ANONYMOUS_SHARE,
+        ),
         routes: router(&server),
         draining: draining.clone(),
     });
+    let (accept_errors, refusals) = (LogThrottle::per_minute(1), LogThrottle::per_minute(1));
     let mut connections = JoinSet::new();
     loop {
         // All branches are cancel safe.
@@ -110,21 +133,27 @@ pub(crate) async fn serve(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the API listener cannot accept a connection");
+                if let Some(suppressed) = accept_errors.allow() {
+                    tracing::warn!(%error, suppressed, "the API listener cannot accept a connection");
+                }
                 // Most likely out of file descriptors. Wait for some to close.
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        let Ok(permit) = Arc::clone(&connection_permits).try_acquire_owned() else {
+        let Some(permit) = shared.make_room(&connection_permits).await else {
             server.metrics.connections_refused.inc();
+            if let Some(suppressed) = refusals.allow() {
+                tracing::warn!(%address, suppressed, "refused an API connection: limits.connections is reached");
+            }
             continue;
         };
+        let slot = shared.admit(&shared.handshaking, network(address.ip()));
         let (shared, gauge) = (Arc::clone(&shared), server.metrics.connections.clone());
         gauge.inc();
         connections.spawn(async move {
             let _permit = permit;
-            if let Err(cause) = serve_api_connection(stream, address, &shared).await {
+            if let Err(cause) = serve_api_connection(stream, address, slot, &shared).await {
                 tracing::debug!(%address, why = cause, "a connection to the API ended");
             }
             gauge.dec();
@@ -145,20 +174,52 @@ struct ListenerShared {
     acceptor: TlsAcceptor,
     /// Permits for concurrent TLS handshakes.
     handshakes: Semaphore,
-    /// Permits for connections without a client certificate.
-    unauthenticated: Semaphore,
+    /// Permits that a network with many unfinished handshakes needs in addition.
+    crowded_handshakes: Semaphore,
+    /// Every connection is in one of these three pools.
+    handshaking: FairPool<IpAddr>,
+    with_certificate: FairPool<CallerKey>,
+    without_certificate: FairPool<CallerKey>,
     routes: Router,
     /// Cancelled when the listener starts to drain.
     draining: CancellationToken,
 }
 
+impl ListenerShared {
+    /// Takes one of `permits` for a new connection. If none is free, evicts a connection of a
+    /// client that has far too many, or else an unfinished handshake.
+    async fn make_room(&self, permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = Arc::clone(permits).try_acquire_owned() {
+            return Some(permit);
+        }
+        let has_evicted = self.with_certificate.evict_above(CONNECTIONS_PER_CERTIFICATE)
+            || self.handshaking.evict_above(0);
+        if !has_evicted {
+            return None;
+        }
+        timeout(EVICTION_WAIT_MAX, Arc::clone(permits).acquire_owned()).await.ok()?.ok()
+    }
+
+    /// Gives `owner` a slot in `pool`. Its eviction counts as a refused connection.
+    fn admit<K: Ord + Clone + std::fmt::Debug>(&self, pool: &FairPool<K>, owner: K) -> Slot<K> {
+        let refused = self.server.metrics.connections_refused.clone();
+        pool.admit_with(owner, move || {
+            refused.inc();
+        })
+    }
+}
+
 async fn serve_api_connection(
-    stream: TcpStream, address: SocketAddr, shared: &ListenerShared,
+    stream: TcpStream, address: SocketAddr, handshake_slot: Slot<IpAddr>, shared: &ListenerShared,
 ) -> Result<(), String> {
-    let ListenerShared { server, acceptor, handshakes, unauthenticated, routes, draining } = shared;
+    let server = &shared.server;
     stream.set_nodelay(true).map_err(|e| describe(&e))?;
     let on_rejected = |reason: &str| server.events.record_certificate_rejection(address, reason);
-    let stream = tls_handshake(stream, acceptor, handshakes, on_rejected).await?;
+    let stream = tokio::select! {
+        stream = tls_handshake(stream, address, shared, on_rejected) => stream?,
+        () = handshake_slot.evicted() => return Err(EVICTED.to_owned()),
+    };
+    drop(handshake_slot);
     let identity = server.node.trust().peer(stream.get_ref().1.peer_certificates());
     let identity = identity.map_err(|e| describe(&e))?;
     let denied = identity
@@ -167,20 +228,34 @@ async fn serve_api_connection(
     if let Some(denied) = denied {
         on_rejected(&format!("the certificate of {} is on the deny list", denied.id));
     }
-    let is_authenticated = identity.is_some();
-    let _permit = match unauthenticated.try_acquire() {
-        _ if is_authenticated => None,
-        Ok(permit) => Some(permit),
-        Err(_) => {
-            server.metrics.connections_refused.inc();
-            return Err("too many connections without a certificate".to_owned());
-        }
+    let pool = match identity {
+        Some(_) => &shared.with_certificate,
+        None => &shared.without_certificate,
     };
     let peer = Peer { address, identity };
-    let request_count = AtomicUsize::new(0);
+    let principal = authenticate(server, None, Some(&peer)).unwrap_or(Principal::Anonymous);
+    let slot = shared.admit(pool, CallerKey::of(&principal, address.ip()));
+    tokio::select! {
+        ended = serve_requests(stream, &peer, &slot, shared) => ended,
+        () = slot.evicted() => Err(EVICTED.to_owned()),
+    }
+}
+
+/// Serves requests until the connection ends. It counts for the first valid token that it presents.
+async fn serve_requests(
+    stream: TlsStream<TcpStream>, peer: &Peer, slot: &Slot<CallerKey>, shared: &ListenerShared,
+) -> Result<(), String> {
+    let ListenerShared { server, routes, draining, .. } = shared;
+    let is_authenticated = peer.identity.is_some();
+    let (request_count, has_token) = (AtomicUsize::new(0), AtomicBool::new(false));
     let builder = connection_builder(&stream);
     let service = service_fn(|request: Request<Incoming>| {
         request_count.fetch_add(1, Ordering::Relaxed);
+        let token = request.headers().get(header::AUTHORIZATION);
+        let token = token.filter(|_| !has_token.load(Ordering::Relaxed));
+        let principal = token.and_then(|token| authenticate(server, Some(token), None).ok());
+        has_token.fetch_or(principal.is_some(), Ordering::Relaxed);
+        slot.touch(principal.map(|principal| CallerKey::of(&principal, peer.address.ip())));
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(peer.clone());
         routes.clone().oneshot(request)
@@ -216,11 +291,21 @@ async fn wait_until_idle(request_count: &AtomicUsize) {
 /// handshake finishes quickly; if all started at once, all might time out and be retried. `on_rejected`
 /// is called for an invalid certificate.
 async fn tls_handshake(
-    stream: TcpStream, acceptor: &TlsAcceptor, handshakes: &Semaphore, on_rejected: impl Fn(&str),
+    stream: TcpStream, address: SocketAddr, shared: &ListenerShared, on_rejected: impl Fn(&str),
 ) -> Result<TlsStream<TcpStream>, String> {
-    let permit = timeout(HANDSHAKE_WAIT_MAX, handshakes.acquire()).await;
+    // A silent client takes no permit.
+    let spoke = timeout(HANDSHAKE_MAX, stream.readable()).await;
+    spoke
+        .map_err(|_| format!("no handshake within {HANDSHAKE_MAX:?}"))?
+        .map_err(|e| describe(&e))?;
+    let is_crowded = shared.handshaking.held_by(&network(address.ip())) > HANDSHAKES_PER_NETWORK;
+    let acquire = async {
+        let extra = if is_crowded { Some(shared.crowded_handshakes.acquire().await) } else { None };
+        (extra, shared.handshakes.acquire().await)
+    };
+    let permit = timeout(HANDSHAKE_WAIT_MAX, acquire).await;
     let permit = permit.map_err(|_| format!("no handshake slot within {HANDSHAKE_WAIT_MAX:?}"))?;
-    let handshake = timeout(HANDSHAKE_MAX, acceptor.accept(stream));
+    let handshake = timeout(HANDSHAKE_MAX, shared.acceptor.accept(stream));
     tokio::pin!(handshake);
     // A slow client gives up its permit, so that it does not hold up other handshakes.
     let early_result = timeout(HANDSHAKE_COUNTED, handshake.as_mut()).await;
@@ -271,5 +356,6 @@ fn connection_builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
 /// The certificate roles that the API accepts. A service certificate is authenticated but has no
 /// permissions yet.
 const ACCEPTED_ROLES: [CaRole; 4] = CaRole::ALL;
+const EVICTED: &str = "evicted to make room for another connection";
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";

@@ -7,22 +7,25 @@ use mesh_core::api::{LoginInfo, LoginRequest};
 use mesh_core::command::CommandKind;
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::limits::LOGIN_MS_MAX;
-use mesh_core::name::TokenId;
+use mesh_core::name::{OperatorName, TokenId};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
-use mesh_core::trust::{Login, Principal};
+use mesh_core::trust::{Login, Principal, Role};
 use mesh_net::clock;
 
 use super::HandlerResponse;
 use super::auth::access_denied;
 use super::enrol::{catch_up, check_clock, leaf_response};
-use super::error::Failure;
+use super::error::{Failure, FailureKind};
 use super::read::mesh;
 use super::request::ApiRequest;
 use crate::ca::{CsrKey, Leaf};
 
 /// The minimum lifetime of an operator's certificate.
 const LOGIN_SECONDS_MIN: u64 = 60;
+
+/// The name that only an admin's login may have, because logs would pass it off as an admin.
+const ADMIN_NAME: &str = "admin";
 
 /// Issues an operator certificate. It is signed first and becomes usable once the login is
 /// recorded.
@@ -38,6 +41,7 @@ pub(super) async fn login(request: &ApiRequest) -> Result<HandlerResponse, Failu
     let Principal::Token { id: token, role } = &request.principal else {
         return Err(access_denied(&request.principal, request.spec.permission));
     };
+    check_name(&operator, role)?;
     let key = CsrKey::from_pem(&csr_pem)?;
     request.server.attempt_limits.take_issue(&format!("token {token}"), 0)?;
     let (state, now) = (request.server.node.state(), clock::now());
@@ -52,6 +56,17 @@ pub(super) async fn login(request: &ApiRequest) -> Result<HandlerResponse, Failu
     catch_up(request, revision).await;
     tracing::info!(%id, by = %request.principal, serial = leaf.serial, "an operator logged in");
     leaf_response(&state, &leaf)
+}
+
+/// Checks that a token with `role` may log in as `operator`.
+fn check_name(operator: &OperatorName, role: &Role) -> Result<(), Failure> {
+    if *role == Role::Admin || operator.as_str() != ADMIN_NAME {
+        return Ok(());
+    }
+    let text = format!(
+        "the name {ADMIN_NAME:?} is reserved for admin tokens: choose another with `mesh login --name NAME`"
+    );
+    Err(Failure::new(FailureKind::Forbidden, "forbidden", text))
 }
 
 /// Returns the requested lifetime, capped at the remaining lifetime of the token.

@@ -10,7 +10,8 @@ use mesh_core::limits::NODES_MAX;
 use mesh_core::name::NodeName;
 use mesh_core::trust::Principal;
 
-use super::attempt_limit::canonical;
+use super::body_budget::BodyBudget;
+use super::caller_key::CallerKey;
 use super::error::{Failure, FailureKind};
 
 /// The request burst allowed per caller, and the interval between requests beyond that.
@@ -27,29 +28,6 @@ const NAME_EVERY: Duration = Duration::from_secs(60);
 pub(super) const WATCHES_EACH_MAX: usize = 256;
 pub(super) const WATCH_RETRY_SECONDS: u64 = 5;
 
-/// The key that identifies a caller: a principal, or the network of an unauthenticated client.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum CallerKey {
-    Principal(String),
-    Network(IpAddr),
-}
-
-impl CallerKey {
-    fn of(principal: &Principal, address: IpAddr) -> Self {
-        match principal {
-            Principal::Anonymous => Self::Network(canonical(address)),
-            Principal::Server(_)
-            | Principal::Node(_)
-            | Principal::ExpiredNode(_)
-            | Principal::Service(_) => Self::Principal(principal.to_string()),
-            // All logins made with one token share that token's limit.
-            Principal::Token { id: token, .. } | Principal::Operator { token, .. } => {
-                Self::Principal(format!("token:{token}"))
-            }
-        }
-    }
-}
-
 /// The recent API usage of every caller on this server. State kind: *ephemeral*.
 #[derive(Debug)]
 pub(crate) struct CallerRateLimits {
@@ -57,6 +35,7 @@ pub(crate) struct CallerRateLimits {
     requests: Mutex<RequestRateLimiter>,
     names: Mutex<NewNameRateLimiter>,
     watches: Mutex<HashMap<CallerKey, usize>>,
+    pub(super) bodies: BodyBudget,
 }
 
 /// The theoretical arrival time per caller, as in the generic cell rate algorithm (ITU-T I.371). A
@@ -76,7 +55,7 @@ struct NewNameRateLimiter(HashMap<NodeName, Duration>);
 impl CallerRateLimits {
     pub(crate) fn new() -> Self {
         let (requests, names, watches) = Default::default();
-        Self { started_at: Instant::now(), requests, names, watches }
+        Self { started_at: Instant::now(), requests, names, watches, bodies: BodyBudget::default() }
     }
 
     /// Counts a request from `principal` at `address`.

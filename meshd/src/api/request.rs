@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::Query as Pairs;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri, Version, header};
@@ -25,7 +25,8 @@ use mesh_raft::ProposeError;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::error::{Failure, FailureKind};
+use super::body_budget::BodyPermit;
+use super::error::{Failure, FailureKind, excerpt};
 use super::{Peer, Server};
 
 const JOIN_BYTES_MAX: usize = 64 << 10;
@@ -51,6 +52,8 @@ pub(super) struct ApiRequest {
     /// The value of the `{name}` path parameter.
     path_param: Option<String>,
     body: Bytes,
+    /// Accounts for the memory of `body`. Work that can outlive the request must hold a clone.
+    pub(super) body_permit: Option<Arc<BodyPermit>>,
 }
 
 /// The query parameters. Each route accepts a subset.
@@ -93,16 +96,20 @@ impl ApiRequest {
         head: &Parts, body: Body,
     ) -> Result<(Self, Option<Body>), Failure> {
         let query = Query::read(spec, &head.uri)?;
+        let peer = head.extensions.get::<Peer>().cloned();
+        let mut body_permit = None;
         let (body, stream) = match spec.request {
             Kinds::None => (Bytes::new(), None),
             Kinds::Stream => (Bytes::new(), Some(body)),
             Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary => {
+                let (address, bytes) = (address_of(peer.as_ref()), expected_bytes(spec.id, &body));
+                let permit = server.rate_limits.bodies.reserve(&principal, address, bytes)?;
+                body_permit = permit.map(Arc::new);
                 (read_body(spec.id, body).await?, None)
             }
         };
         let (server, version) = (Arc::clone(server), head.version);
         let path_param = path_parameter(spec.path, head.uri.path());
-        let peer = head.extensions.get::<Peer>().cloned();
         let authorization = head.headers.get(header::AUTHORIZATION).cloned();
         let accept = head.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accept = accept.unwrap_or_default().to_owned();
@@ -121,6 +128,7 @@ impl ApiRequest {
             query,
             path_param,
             body,
+            body_permit,
         };
         Ok((request, stream))
     }
@@ -190,10 +198,12 @@ impl Query {
         for (name, value) in pairs {
             if !allowed_parameters(spec).contains(&name.as_str()) {
                 let allowed = allowed_parameters(spec).join(", ");
+                let name = excerpt(&name);
                 let text = format!("unknown parameter {name:?}, expected one of: {allowed}");
                 return Err(Failure::field(&name, text));
             }
             let invalid = |expected: &str| {
+                let value = excerpt(&value);
                 Failure::field(&name, format!("{name} is {value:?}, expected {expected}"))
             };
             match name.as_str() {
@@ -258,7 +268,7 @@ pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
         true => vec!["index", "wait", "stale", "consistent"],
         false => Vec::new(),
     };
-    allowed.extend((spec.id == RouteId::Agents).then_some("stale"));
+    allowed.extend(matches!(spec.id, RouteId::Agents | RouteId::Ca).then_some("stale"));
     allowed.extend((spec.id == RouteId::Health).then_some("passing"));
     let audit: &[&str] = &["after", "limit", "of"];
     allowed.extend(if spec.id == RouteId::Audit { audit } else { &[] });
@@ -334,6 +344,12 @@ fn body_max(id: RouteId) -> usize {
     }
 }
 
+/// Returns how many bytes reading `body` can take: its declared length, or else the route's limit.
+fn expected_bytes(id: RouteId, body: &Body) -> usize {
+    let declared = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
+    declared.unwrap_or(usize::MAX).min(body_max(id))
+}
+
 async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     let max = body_max(id);
     let limit = if id == RouteId::RestoreSnapshot { RESTORE_WAIT } else { BODY_WAIT };
@@ -346,7 +362,11 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     })?;
     collected.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
-            let text = format!("the body has over {max} bytes, expected at most {max}");
+            let mut text = format!("the body has over {max} bytes, expected at most {max}");
+            if id == RouteId::ApplyPolicy {
+                let files_max = POLICY_APPLY_BYTES_MAX >> 20;
+                text.push_str(&format!(" as JSON, for at most {files_max} MiB of policy files"));
+            }
             return Failure::new(FailureKind::TooLarge, "too_large", text);
         }
         Failure::new(
@@ -404,6 +424,10 @@ mod tests {
             assert_eq!(failure.kind, FailureKind::Invalid, "{text}");
         }
         assert!(query(RouteId::Status, "stale").is_err());
+        assert!(query(RouteId::Ca, "stale").unwrap().stale);
+        for long in ["x".repeat(9_000), format!("wait={}", "x".repeat(9_000))] {
+            assert!(query(RouteId::Health, &long).unwrap_err().message.len() < 400);
+        }
     }
 
     #[test]

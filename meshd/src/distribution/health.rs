@@ -16,6 +16,7 @@ use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{HealthReport1, Left1};
 use mesh_core::trust::Principal;
+use mesh_net::log_throttle::LogThrottle;
 use mesh_raft::ProposeError;
 
 use super::acks;
@@ -34,7 +35,10 @@ impl AgentStream<'_> {
         let accepted: BTreeMap<_, _> = valid.collect();
         if accepted.len() < total {
             let (node, dropped) = (&self.caller.node, total - accepted.len());
-            tracing::warn!(%node, dropped, "dropped health reports that exceed the size limits");
+            static THROTTLE: LogThrottle = LogThrottle::per_minute(10);
+            if let Some(suppressed) = THROTTLE.allow() {
+                tracing::warn!(%node, dropped, suppressed, "dropped health reports that exceed the size limits");
+            }
         }
         health.extend(accepted);
         if health.len() > INSTANCES_PER_NODE_MAX {

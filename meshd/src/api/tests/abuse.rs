@@ -12,13 +12,15 @@ use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{AgentHello1, ToServer};
 use mesh_core::time::UnixMillis;
-use mesh_core::trust::{CertDer, SealedKey};
+use mesh_core::trust::{CertDer, Principal, Role, SealedKey};
 use mesh_net::client::{Consistency, ReadOptions, Trust, Wait};
 use mesh_net::tls::PeerIdentity;
 use mesh_net::{clock, csr, stream};
 use mesh_raft::encode_backup;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
+use super::raw_client::{TestCredentials, raw_request};
 use super::world::{TestServer, config, init_options};
 use crate::bootstrap::init::init;
 use crate::distribution::{self, Caller};
@@ -58,18 +60,44 @@ async fn anonymous_clients_cannot_exhaust_connections() {
     config.limits.connections = 16;
     let world = TestServer::start(dir, config).await;
     let node = world.enrol("web-7", &["orders"]).await;
+    let (connections, options) = (&world.server.metrics.connections, ReadOptions::default());
     let strangers: Vec<_> = (0..24).map(|_| world.client().build().unwrap()).collect();
-    let mut served = 0;
     for stranger in &strangers {
-        served += usize::from(stranger.bundle(ReadOptions::default()).await.is_ok());
+        stranger.bundle(options).await.expect("an idle stranger makes room");
     }
-    assert!((1..=4).contains(&served), "{served} hold a connection");
-    assert!(world.server.metrics.connections_refused.get() > 0);
+    until("a quarter of the connections is left", async || connections.get() <= 4).await;
+    assert!(world.server.metrics.connections_refused.get() >= 20);
+    // These never start a handshake.
+    let mut silent = Vec::new();
+    for _ in 0..64 {
+        silent.push(TcpStream::connect(&world.address).await.unwrap());
+    }
+    world.with_role(Role::Viewer).await.services(options).await.unwrap();
     node.register(&["orders"]).await.unwrap();
-    drop(strangers);
-    let free =
-        async || world.client().build().unwrap().bundle(ReadOptions::default()).await.is_ok();
-    until("connection slots are free again", free).await;
+    drop(silent);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_bodies_are_charged_to_their_caller() {
+    let world = TestServer::new().await;
+    let (budget, home) = (&world.server.rate_limits.bodies, [127, 0, 0, 1].into());
+    let reserve = || budget.reserve(&Principal::Anonymous, home, 64 << 10).ok();
+    let held: Vec<_> = std::iter::from_fn(reserve).collect();
+    let anonymous = TestCredentials::default();
+    let enrol = async || raw_request(&world, &anonymous, "POST", "/v1/enrol", "{}").await.0;
+    assert_eq!(enrol().await, 429);
+    drop(held);
+    assert_eq!(enrol().await, 400);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn errors_do_not_repeat_long_paths() {
+    let (world, path) = (TestServer::new().await, format!("/{}", "x".repeat(30_000)));
+    let (status, _, body) =
+        raw_request(&world, &TestCredentials::default(), "GET", &path, "").await;
+    assert!(status == 404 && body.len() < 500, "{status}, {} bytes", body.len());
     world.stop().await;
 }
 

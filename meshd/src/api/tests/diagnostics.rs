@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use super::cluster::until;
 use super::forward::{caught_up, error_parts, leader_and_follower, stop_both};
 use super::world::TestServer;
+use crate::api::schema;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -45,6 +46,12 @@ fn view(node: &str) -> ProxyView {
         circuits: Vec::new(),
         names: Vec::new(),
     }
+}
+
+#[test]
+fn proxy_view_matches_its_schema() {
+    let value = serde_json::to_value(view("web-7")).unwrap();
+    schema::check(&value, &schema::body("ProxyView"), "ProxyView").unwrap();
 }
 
 fn tapped_call(path: &str) -> TappedCall {
