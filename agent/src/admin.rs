@@ -1,4 +1,7 @@
 //! The admin listener, which serves readiness, metrics, config and status to this host only.
+//!
+//! Every local user can connect. Responses therefore hold no header values, and users share the
+//! connection limit fairly.
 
 pub mod socket;
 
@@ -14,11 +17,16 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use mesh_net::fair_pool::FairPool;
+use mesh_net::log_throttle::LogThrottle;
 use mesh_net::metrics::{self, Format, MetricsEncodeError, MetricsResponse};
+use mesh_net::peer::local_user;
+use mesh_net::report;
 use mesh_proxy::Exemplars;
 use mesh_proxy::state::config_store::ConfigStore;
 use prometheus_client::registry::Registry;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +36,8 @@ use crate::metrics::ControlMetrics;
 use crate::status::StatusRegistry;
 
 const CONNECTIONS_MAX: usize = 64;
+/// The number of responses that are rendered at once, each on a thread of the blocking pool.
+const RENDERS_MAX: usize = 4;
 const CONNECTION: Duration = Duration::from_secs(300);
 const HEAD: Duration = Duration::from_secs(10);
 const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -47,18 +57,25 @@ pub(crate) struct Admin {
 
 /// Serves requests until `shutdown`. Owns the connection tasks.
 pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: CancellationToken) {
+    let slots = FairPool::new("connections to the admin listener", CONNECTIONS_MAX);
+    let renders = Arc::new(Semaphore::new(RENDERS_MAX));
+    let accept_errors = LogThrottle::per_minute(1);
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: accept and join_next take one item or none.
         tokio::select! {
             () = shutdown.cancelled() => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+            accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(serve_connection(stream, admin.clone()));
+                    let slot = slots.admit(local_user(&stream));
+                    let serving = serve_connection(stream, admin.clone(), renders.clone());
+                    connections.spawn(async move { slot.run(serving).await });
                 }
                 Err(error) => {
-                    tracing::warn!("cannot accept on the admin listener: {error}");
+                    if let Some(suppressed) = accept_errors.allow() {
+                        tracing::warn!(suppressed, "cannot accept on the admin listener: {error}");
+                    }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
@@ -67,13 +84,19 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>, shutdown: Ca
     connections.shutdown().await;
 }
 
-async fn serve_connection(stream: TcpStream, admin: Arc<Admin>) {
+async fn serve_connection(stream: TcpStream, admin: Arc<Admin>, renders: Arc<Semaphore>) {
     let service = service_fn(|request: Request<Incoming>| {
         let (admin, request) = (admin.clone(), request.map(drop));
-        // Use the blocking pool: merging many applications' metrics takes a while, and this runtime
-        // also serves DNS.
-        let response = tokio::task::spawn_blocking(move || admin.respond(&request));
+        let renders = renders.clone();
         async move {
+            let permit = renders.acquire_owned().await;
+            // Use the blocking pool: merging many applications' metrics takes a while, and this
+            // runtime also serves DNS. The task holds the permit, because it outlives a client that
+            // disconnects.
+            let response = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
+                admin.respond(&request)
+            });
             let failed = |reason| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n"));
             Ok::<_, Infallible>(response.await.unwrap_or_else(failed))
         }
@@ -105,8 +128,8 @@ impl Admin {
                 Err(error) => text(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
             },
             "/metrics" => self.metrics(request.headers()),
-            "/status" => json(&self.status_registry.status()),
-            "/config" => json(&*self.config_store.load()),
+            "/status" => json(serde_json::to_string_pretty(&self.status_registry.status())),
+            "/config" => json(report::json(&*self.config_store.load())),
             _ => {
                 let known = "expected /ready, /metrics, /status or /config\n";
                 text(StatusCode::NOT_FOUND, known.to_owned())
@@ -162,9 +185,11 @@ fn is_local(headers: &HeaderMap) -> bool {
         || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-fn json(value: &impl serde::Serialize) -> Response<Full<Bytes>> {
-    match serde_json::to_string_pretty(value) {
-        Ok(body) => with_type(StatusCode::OK, "application/json", body + "\n"),
+fn json(encoded: serde_json::Result<String>) -> Response<Full<Bytes>> {
+    match encoded {
+        Ok(body) => {
+            with_type(StatusCode::OK, "application/json", mesh_net::escape::json(&body) + "\n")
+        }
         Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
@@ -189,9 +214,13 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
     use http_body_util::BodyExt;
+    use mesh_core::name::ServiceName;
+    use mesh_core::policy::{Field, Origin, RouteActions, RouteMatch};
+    use mesh_core::resource::{CompiledRoute, ServiceRoutes};
     use mesh_core::revision::Revision;
     use mesh_core::time::UnixMillis;
     use mesh_proxy::testing::empty;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
@@ -245,6 +274,63 @@ mod tests {
         let (_, metrics) = get(&admin, "/metrics").await;
         assert!(metrics.ends_with("# EOF\n") && metrics.contains("mesh_agent_connected 0"));
         assert_eq!(get(&admin, "/other").await.0, StatusCode::NOT_FOUND);
+    }
+
+    #[tokio::test]
+    async fn config_has_header_names_but_no_values() {
+        let (mut snapshot, mut steering) = (empty(), RouteActions::default());
+        steering.headers.request.set.push(Field::new("x-tenant", "made-up-key").unwrap());
+        let route = CompiledRoute {
+            index: 0,
+            matches: RouteMatch::default(),
+            backends: Vec::new(),
+            timeout_ms: 1,
+            resilience: Default::default(),
+            steering,
+            origin: Origin::default(),
+        };
+        let service: ServiceName = "orders".parse().unwrap();
+        let routes = ServiceRoutes {
+            id: snapshot.host.service_id(&service),
+            service: service.clone(),
+            revision: snapshot.revision,
+            protocol: None,
+            timeout_ms: 1,
+            connect_timeout_ms: 1,
+            balance: Default::default(),
+            resilience: Default::default(),
+            fault: None,
+            trace: None,
+            path_allows: Default::default(),
+            origin: None,
+            version: 1,
+            routes: vec![route],
+            outside: None,
+        };
+        snapshot.routes.insert(service, Arc::new(routes));
+        let admin = Admin { config_store: ConfigStore::new(snapshot), ..admin() };
+        let (_, config) = get(&admin, "/config").await;
+        assert!(config.contains("x-tenant") && !config.contains("made-up-key"), "{config}");
+    }
+
+    #[tokio::test]
+    async fn idle_connections_do_not_lock_out_a_scraper() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(1024).unwrap();
+        let (address, shutdown) = (listener.local_addr().unwrap(), CancellationToken::new());
+        let serving = tokio::spawn(serve(listener, Arc::new(admin()), shutdown.clone()));
+        let mut idle = Vec::new();
+        for _ in 0..3 * CONNECTIONS_MAX {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let mut scraper = TcpStream::connect(address).await.unwrap();
+        scraper.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+        let mut status_line = [0; 12];
+        timeout(HEAD, scraper.read_exact(&mut status_line)).await.unwrap().unwrap();
+        assert_eq!(&status_line, b"HTTP/1.1 200");
+        shutdown.cancel();
+        serving.await.unwrap();
     }
 
     #[test]

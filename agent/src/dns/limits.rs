@@ -21,7 +21,7 @@ pub(crate) const NEGATIVE_TTL_SECONDS: u32 = 5;
 pub(crate) const INSTANCES_MAX: usize = 512;
 /// Maximum number of UDP queries in flight. Further ones are dropped, and clients retry them.
 pub(crate) const WAITING_MAX: usize = 256 + FORWARDS_MAX;
-/// Maximum number of TCP connections. Further ones wait to be accepted.
+/// Maximum number of TCP connections. Beyond it, the user with the most loses its oldest one.
 pub(crate) const CONNECTIONS_MAX: usize = 256;
 /// Maximum number of queries waiting for a first lookup. It is below both of the limits above.
 pub(crate) const FIRST_USES_MAX: usize = 128;

@@ -5,7 +5,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener as StdTcp, UdpSocket as StdUdp};
 use std::sync::Arc;
 
+use mesh_net::fair_pool::FairPool;
 use mesh_net::listeners::{Listeners, Listening};
+use mesh_net::log_throttle::LogThrottle;
+use mesh_net::peer::local_user;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
@@ -57,6 +60,7 @@ fn bind(
 
 async fn serve_udp(handler: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocket) -> Infallible {
     let socket = Arc::new(socket);
+    let errors = LogThrottle::per_minute(1);
     let mut in_flight = JoinSet::new();
     let mut buffer = vec![0; QUERY_BYTES_MAX];
     loop {
@@ -68,7 +72,9 @@ async fn serve_udp(handler: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocke
         let (len, from) = match received {
             Ok(received) => received,
             Err(error) => {
-                tracing::warn!(%error, "cannot receive DNS queries");
+                if let Some(suppressed) = errors.allow() {
+                    tracing::warn!(%error, suppressed, "cannot receive DNS queries");
+                }
                 sleep(FAILED_PAUSE).await;
                 continue;
             }
@@ -92,24 +98,30 @@ async fn serve_udp(handler: Arc<QueryHandler>, zone: Arc<Zone>, socket: UdpSocke
 async fn serve_tcp(
     handler: Arc<QueryHandler>, zone: Arc<Zone>, listener: TcpListener,
 ) -> Infallible {
+    let slots = FairPool::new("DNS connections", CONNECTIONS_MAX);
+    let errors = LogThrottle::per_minute(1);
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: each branch takes one connection, one task, or nothing.
         let accepted = tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
+            accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
             Ok((stream, from)) => {
                 let (handler, zone) = (handler.clone(), zone.clone());
+                let slot = slots.admit(local_user(&stream));
                 connections.spawn(async move {
-                    if let Err(error) = serve_connection(&handler, &zone, stream, from.ip()).await {
+                    let serving = serve_connection(&handler, &zone, stream, from.ip());
+                    if let Some(Err(error)) = slot.run(serving).await {
                         tracing::debug!(%error, "DNS connection closed");
                     }
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept DNS connections");
+                if let Some(suppressed) = errors.allow() {
+                    tracing::warn!(%error, suppressed, "cannot accept DNS connections");
+                }
                 sleep(FAILED_PAUSE).await;
             }
         }

@@ -18,6 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
+use crate::connection::non_service::NonServiceLimit;
 use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
 use crate::listener::explicit::{self, ListenerState};
@@ -192,6 +193,7 @@ fn shared_state(deps: &ProxyDeps) -> Shared {
         overload: OverloadState::default(),
         metrics_renderer: deps.page.clone(),
         local_callers: deps.local_callers,
+        non_service_limit: NonServiceLimit::new(deps.local_callers, deps.limits.connections_max),
         dns_zone: deps.dns_zone.clone(),
         limits: deps.limits,
         bound_apps: Arc::default(),

@@ -24,6 +24,7 @@ mod recorder;
 mod resilience;
 mod route_actions;
 mod smuggling;
+mod starvation;
 mod tcp_connections;
 mod tls;
 mod traces;

@@ -21,6 +21,7 @@ use self::route_state::RouteState;
 use self::task_pool::StreamTaskPool;
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits};
+use crate::connection::non_service::NonServiceLimit;
 use crate::connection::tracker::{AuthzCheck, ConnectionTracker, Registration};
 use crate::state::config_store::{ActiveConfig, ConfigStore};
 use crate::state::identities::Identities;
@@ -48,6 +49,7 @@ pub(crate) struct Shared {
     pub(crate) overload: OverloadState,
     pub(crate) metrics_renderer: MetricsRenderer,
     pub(crate) local_callers: LocalCallers,
+    pub(crate) non_service_limit: NonServiceLimit,
     pub(crate) dns_zone: String,
     pub(crate) limits: ProxyLimits,
     /// Application connections that are bound to one client connection. They are shared because

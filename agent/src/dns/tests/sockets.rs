@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::*;
-use crate::dns::limits::WAITING_MAX;
+use crate::dns::limits::{CONNECTIONS_MAX, TCP_IDLE_TIMEOUT, WAITING_MAX};
 use crate::dns::server::serve;
 
 const SOON: Duration = Duration::from_secs(10);
@@ -80,6 +80,20 @@ async fn unknown_names_do_not_starve_known_ones() {
     let mut buffer = [0; 512];
     let len = timeout(SOON, known.recv(&mut buffer)).await.expect("an answer").unwrap();
     assert_eq!(reader::read(&buffer[..len]).records[0], ["orders.mesh 30 A 127.64.0.1"]);
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_lock_out_a_query() {
+    let (address, _serving) = server([127, 78, 0, 41]).await;
+    let mut idle = Vec::new();
+    for _ in 0..CONNECTIONS_MAX + 8 {
+        idle.push(TcpStream::connect(address).await.unwrap());
+    }
+    let query = question("orders.mesh", kind::A, None);
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(&[&(query.len() as u16).to_be_bytes(), &query[..]].concat()).await.unwrap();
+    let length = timeout(TCP_IDLE_TIMEOUT / 2, stream.read_u16()).await;
+    assert!(length.expect("a response before the idle connections time out").unwrap() > 0);
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread::available_parallelism;
 
+use mesh_net::log_throttle::LogThrottle;
 use mesh_sys::sock_diag::{Diag, DiagError, SocketInfo, TcpState};
 use rustix::net::sockopt::socket_cookie;
 use rustix::net::{getpeername, getsockname};
@@ -62,7 +63,14 @@ impl SockDiagPool {
         &self, lookup: impl FnOnce(&mut Diag) -> Result<Result<T, UnknownReason>, DiagError>,
     ) -> Result<T, UnknownReason> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
-            tracing::warn!(error, "cannot identify the caller: sock_diag query failed");
+            static THROTTLE: LogThrottle = LogThrottle::per_minute(1);
+            if let Some(suppressed) = THROTTLE.allow() {
+                tracing::warn!(
+                    error,
+                    suppressed,
+                    "cannot identify the caller: sock_diag query failed"
+                );
+            }
             UnknownReason::Kernel
         };
         let mut slot = self.socket();

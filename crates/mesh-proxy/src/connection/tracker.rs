@@ -16,6 +16,7 @@ use mesh_core::route::RouteRequest;
 use mesh_core::trust::Bundle;
 use mesh_http::http1::protocols;
 use mesh_http::message::{Fields, Target};
+use mesh_net::fair_pool::Slot;
 use mesh_net::tls::{PeerIdentity, TrustStore};
 use tokio::sync::Notify;
 
@@ -93,6 +94,8 @@ pub(crate) struct InboundRequest {
 struct TrackedConnection {
     check: AuthzCheck,
     close: CloseSignal,
+    /// The slot of a caller that is no service. Boxed, because few connections have one.
+    slot: Option<Box<Slot<Option<u32>>>>,
 }
 
 /// The inputs that connections are authorized against. Holding them keeps their addresses from
@@ -147,7 +150,7 @@ impl ConnectionTracker {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let close = CloseSignal::default();
         self.links.fetch_add(check.link_count(), Ordering::Relaxed);
-        self.lock().insert(id, TrackedConnection { check, close: close.clone() });
+        self.lock().insert(id, TrackedConnection { check, close: close.clone(), slot: None });
         Registration { id, connections: Arc::clone(self), close }
     }
 
@@ -336,11 +339,18 @@ impl Registration {
         {
             Some(check) => {
                 connections.links.fetch_add(check.link_count(), Ordering::Relaxed);
-                open.insert(id, TrackedConnection { check, close: close.clone() });
+                open.insert(id, TrackedConnection { check, close: close.clone(), slot: None });
             }
             None => close.close(),
         }
         Self { id, connections, close }
+    }
+
+    /// Keeps `slot` for as long as the connection is registered.
+    pub(crate) fn hold(&self, slot: Slot<Option<u32>>) {
+        if let Some(entry) = self.connections.lock().get_mut(&self.id) {
+            entry.slot.replace(Box::new(slot));
+        }
     }
 
     /// Replaces the check once more is known about the connection.

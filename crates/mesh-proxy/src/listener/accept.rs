@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mesh_net::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -132,7 +133,10 @@ impl AcceptLoop {
                     self.dispatch(worker_index, stream, peer_addr, guard, serve.clone());
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
+                    static THROTTLE: LogThrottle = LogThrottle::per_minute(1);
+                    if let Some(suppressed) = THROTTLE.allow() {
+                        tracing::warn!(%error, suppressed, "cannot accept a connection");
+                    }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }

@@ -4,7 +4,7 @@ pub(crate) mod client_hello;
 pub(crate) mod handshake;
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use handshake::{AuthenticatedPeer, HandshakeFailure, InboundSession, TlsAcceptorState};
@@ -12,6 +12,8 @@ use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
 use mesh_link::LinkServer;
 use mesh_link::tls::Session;
+use mesh_net::fair_pool::{FairPool, Slot};
+use mesh_net::peer::network;
 use mesh_net::tls::{self, ClientAuth, Resolver, TlsError};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -57,9 +59,13 @@ pub(crate) fn serve(
     workers: &[Arc<Worker>], listener: &TcpListener, acceptor: TlsAcceptor,
 ) -> io::Result<()> {
     let acceptor_state = Arc::new(TlsAcceptorState::new(acceptor));
-    let serve = move |worker: Arc<Worker>, stream, from| {
+    // Anyone can start a handshake, so half of the connections are kept for authenticated peers.
+    let handshakes_max = workers[0].shared.limits.connections_max / 2;
+    let handshakes = Arc::new(FairPool::new("unfinished inbound TLS handshakes", handshakes_max));
+    let serve = move |worker: Arc<Worker>, stream, from: SocketAddr| {
+        let slot = handshakes.admit(network(from.ip()));
         let registration = worker.connections.register(AuthzCheck::Opening);
-        serve_connection(worker, stream, from, Arc::clone(&acceptor_state), registration)
+        serve_connection(worker, stream, from, Arc::clone(&acceptor_state), registration, slot)
     };
     accept::accept(workers, listener, ConnectionSpread::Even, &workers[0].shared.closing, serve)
 }
@@ -67,15 +73,17 @@ pub(crate) fn serve(
 async fn serve_connection(
     worker: Arc<Worker>, stream: TcpStream, from: SocketAddr,
     acceptor_state: Arc<TlsAcceptorState>, registration: Registration,
+    handshake_slot: Slot<IpAddr>,
 ) {
     if let Err(error) = pool::configure_link_socket(&stream) {
         tracing::debug!(%from, %error, "connection ended before its handshake");
         return;
     }
     // Boxed, so that the connection does not hold the handshake's memory for its whole life.
-    let Some(authenticated) = Box::pin(acceptor_state.accept(&worker, stream, from)).await else {
-        return;
-    };
+    let handshake =
+        Box::pin(handshake_slot.run(acceptor_state.accept(&worker, stream, from))).await;
+    drop(handshake_slot);
+    let Some(authenticated) = handshake.flatten() else { return };
     let AuthenticatedPeer { session, name, peer } = authenticated;
     if let InboundSession::Plain(tls) = &session
         && let Err(error) = pool::configure_client_socket(tls.get_ref().0.get_ref())

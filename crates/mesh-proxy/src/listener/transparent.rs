@@ -197,6 +197,7 @@ impl TransparentShared {
             return refuse(&worker, &stream, Some(destination), RejectReason::Loop);
         }
         if let Some(target) = self.addresses.find(&worker.load(), destination) {
+            worker.shared.non_service_limit.count(&caller, &registration);
             let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
             return serve_target(worker, stream, source, target, registration).await;
         }

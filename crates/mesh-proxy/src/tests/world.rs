@@ -66,12 +66,15 @@ pub(super) struct Setup {
     pub(super) life: i64,
     /// The value of `ProxyLimits::idle`.
     pub(super) idle: Duration,
+    /// The connection limit of each listener.
+    pub(super) connections_max: usize,
 }
 
 impl Default for Setup {
     fn default() -> Self {
         let (local_callers, links) = (LocalCallers::Deny, LinkLimits::default());
-        Self { local_callers, links, life: 24 * 3600, idle: ProxyLimits::default().idle }
+        let ProxyLimits { idle, connections_max, .. } = ProxyLimits::default();
+        Self { local_callers, links, life: 24 * 3600, idle, connections_max }
     }
 }
 
@@ -219,6 +222,7 @@ async fn agent(ca: &TestCa, node: &str, services: &[&str], setup: Setup) -> Agen
             drain: Duration::from_secs(2),
             links: setup.links,
             idle: setup.idle,
+            connections_max: setup.connections_max,
             ..ProxyLimits::default()
         },
         workers: 2,

@@ -3,6 +3,7 @@
 //! A connection is reused only under the `PoolKey` that it was opened for, only after a complete
 //! request and response, and only well before the application would close it.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -119,10 +120,17 @@ impl<IO: Transport> IdlePool<IO> {
         let idle_timeout = safe.map_or(max_idle, |safe| safe.min(max_idle));
         let mut pool = self.lock();
         if key.owner.is_some() && pool.len() >= APP_BOUND_MAX && !pool.contains_key(&key) {
-            return tracing::warn!(
-                application = %key.address,
-                "closing an NTLM or Negotiate connection: {APP_BOUND_MAX} clients already have one"
-            );
+            // Clients can cause this at will, so log it less and less often.
+            static CLOSED: AtomicU64 = AtomicU64::new(0);
+            let closed = CLOSED.fetch_add(1, Ordering::Relaxed) + 1;
+            if closed.is_power_of_two() {
+                tracing::warn!(
+                    application = %key.address,
+                    closed,
+                    "closing an NTLM or Negotiate connection: {APP_BOUND_MAX} clients already have one"
+                );
+            }
+            return;
         }
         let idle = pool.entry(key).or_default();
         if idle.len() < APP_IDLE_MAX {
