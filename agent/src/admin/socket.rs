@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use mesh_core::api::ProxyView;
 use mesh_core::name::{InstanceId, ServiceName};
+use mesh_net::fair_pool::FairPool;
 use mesh_net::listeners::{Listeners, Listening};
+use mesh_net::log_throttle::LogThrottle;
 use peer::{PeerCredentials, SocketOwner};
 use serde::{Deserialize, Serialize};
 use tokio::io::{
@@ -34,7 +36,9 @@ use crate::identity::ExportedIdentity;
 use crate::registry::{HostCommand, HostProblem, HostState, OutOfServiceChange};
 use crate::status::StatusRegistry;
 
-const SOCKET_CONNECTIONS_MAX: usize = 32;
+const SOCKET_CONNECTIONS_MAX: usize = 64;
+/// How many of them users other than root and the agent's own may hold together.
+const SOCKET_GROUP_CONNECTIONS_MAX: usize = 32;
 const LINE_BYTES_MAX: u64 = 4 << 20;
 const SOCKET_IDLE: Duration = Duration::from_secs(60);
 const SOCKET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -213,6 +217,8 @@ pub(crate) async fn serve(
     let service = Arc::new(service);
     let owner =
         SocketOwner { uid: rustix::process::geteuid().as_raw(), gid: accounts::group_id(GROUP) };
+    let slots = FairPool::new("connections to the agent's socket", SOCKET_GROUP_CONNECTIONS_MAX);
+    let accept_errors = LogThrottle::per_minute(1);
     let mut connections = JoinSet::new();
     loop {
         // Cancel safe: accept and join_next take one item or none.
@@ -221,10 +227,21 @@ pub(crate) async fn serve(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < SOCKET_CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(serve_connection(stream, service.clone(), owner));
+                    let user = stream.peer_cred().ok().map(|cred| cred.uid());
+                    let serving = serve_connection(stream, service.clone(), owner);
+                    if user.is_some_and(|uid| uid == 0 || uid == owner.uid) {
+                        connections.spawn(serving);
+                    } else {
+                        let slot = slots.admit(user);
+                        connections.spawn(async move {
+                            slot.run(serving).await;
+                        });
+                    }
                 }
                 Err(error) => {
-                    tracing::warn!("cannot accept on the agent's socket: {error}");
+                    if let Some(suppressed) = accept_errors.allow() {
+                        tracing::warn!(suppressed, "cannot accept on the agent's socket: {error}");
+                    }
                     tokio::time::sleep(SOCKET_ACCEPT_PAUSE).await;
                 }
             },

@@ -273,6 +273,7 @@ impl Loader {
 fn find_conflict(state: &HostState, path: &Path, file: &InstanceFile) -> Option<HostProblem> {
     if let Some(first) = state.instances.get(&file.id) {
         let (id, line, other) = (&file.id, file.origin.line, &first.file.origin);
+        let other = mesh_net::escape::one_line(&other.to_string());
         let message = format!(
             "line {line}: instance.{id} is declared twice, first at {other}, which takes precedence"
         );

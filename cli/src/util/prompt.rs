@@ -11,7 +11,7 @@ pub(crate) fn confirm(text: &str, declined_message: &str) -> Result<(), CliError
         let hint = "pass --yes to continue without a prompt";
         return Err(CliError::Usage(format!("{text}\n  hint: {hint}")));
     }
-    let mut err = std::io::stderr().lock();
+    let (text, mut err) = (crate::output::printable(text), std::io::stderr().lock());
     let prompted = write!(err, "{text}\nType yes to continue: ").and_then(|()| err.flush());
     let mut answer = String::new();
     let read = prompted.and_then(|()| input.read_line(&mut answer));

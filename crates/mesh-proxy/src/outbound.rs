@@ -84,7 +84,7 @@ pub(crate) fn serve_by_host(
     worker: Arc<Worker>, stream: TcpStream, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = worker.identify(&stream, None);
+        let source = worker.identify(&stream, None, &registration);
         ServeFuture(Box::pin(serve_http(worker, stream, source, TargetMode::ByHost, registration)))
     }))
 }
@@ -95,7 +95,7 @@ pub(crate) fn serve_explicit(
     registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = worker.identify(&stream, Some(&upstream));
+        let source = worker.identify(&stream, Some(&upstream), &registration);
         serve_target(worker, stream, source, upstream.target.clone(), registration).await
     }))
 }
@@ -105,7 +105,7 @@ pub(crate) fn serve_virtual_ip(
     worker: Arc<Worker>, stream: TcpStream, target: ServiceName, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = worker.identify(&stream, None);
+        let source = worker.identify(&stream, None, &registration);
         serve_target(worker, stream, source, target, registration).await
     }))
 }
@@ -304,7 +304,7 @@ impl Service for LocalConnection {
 impl Worker {
     /// Identifies the caller on `stream` by asking the kernel, before any data is read.
     fn identify(
-        &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>,
+        &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>, registration: &Registration,
     ) -> Result<CallerIdentity, RequestError> {
         let identified = match upstream {
             // The port alone identifies the caller, because the service specifies neither a unit
@@ -312,6 +312,7 @@ impl Worker {
             Some(upstream) if !upstream.exclusive => self.identity_of_service(&upstream.source),
             _ => {
                 let caller = self.shared.callers.identify_inline(stream);
+                self.shared.non_service_limit.count(&caller, registration);
                 self.identity_of_caller(caller, upstream.map(|upstream| &upstream.source))
             }
         };

@@ -88,7 +88,10 @@ async fn apply_change(
         return Err(Failure::field("confirm_seconds", text));
     }
     let (principal, task_state) = (request.principal.clone(), Arc::clone(&state));
+    let body_permit = request.body_permit.clone();
     let prepare = move || {
+        // This task runs on if the client disconnects.
+        let _body_permit = body_permit;
         let change = change(&task_state)?;
         let diff = validate_change(&task_state, &change, &principal)?;
         size_check::check(&task_state, &change, &principal)?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};
-use mesh_core::unit::UnitPath;
+use mesh_core::unit::{InvalidUnit, UnitPath};
 use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::SocketLister;
@@ -38,6 +38,11 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         true => args.unit.clone(),
         false => format!("{}.service", args.unit),
     };
+    // The name becomes part of a path and of the drop-in, so do not rely on systemctl to check it.
+    if let Err(error @ InvalidUnit::Char { .. }) = unit.trim_start_matches('/').parse::<UnitPath>()
+    {
+        return Err(CliError::Usage(error.to_string()));
+    }
     let (changes, legacy) = match args.undo {
         true => (generated_files(&unit, &args)?, None),
         false => (plan(&unit, &args).await?, legacy_drop_in(&unit, &args)?),

@@ -41,6 +41,7 @@ impl Diagnostic {
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, line, column, message, .. } = self;
+        let file = file.replace(char::is_control, "\u{fffd}");
         writeln!(f, "{file}:{line}:{column}: {message}")?;
         // A control character could move the terminal's cursor, and a tab would misalign the caret.
         let plain = |c: char| match c {
