@@ -1,6 +1,12 @@
 //! Warnings about policy that is valid but probably not what its author meant.
 
+mod coverage;
+mod matches;
+mod overlap;
+
 use std::collections::BTreeSet;
+
+use overlap::OverlapFinder;
 
 use super::stripped_headers::stripped_header_warnings_except;
 use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
@@ -11,7 +17,10 @@ pub fn lint<'a>(
     objects: impl Iterator<Item = &'a PolicyObject>,
     context: impl Iterator<Item = &'a PolicyObject>,
 ) -> impl Iterator<Item = String> {
+    let context: Vec<&PolicyObject> = context.collect();
+    let mut overlaps = OverlapFinder::new(&context);
     let behind_proxies: BTreeSet<_> = context
+        .into_iter()
         .filter_map(|object| match object {
             PolicyObject::Options(service_options)
                 if !service_options.options.trusted_proxies.is_empty() =>
@@ -29,6 +38,8 @@ pub fn lint<'a>(
             .chain(unused(object))
             .chain(get_without_head(object))
             .chain(case_sensitive(object))
+            .chain(matches::warnings(object))
+            .chain(overlaps.warnings(object))
     })
 }
 
@@ -74,6 +85,99 @@ fn case_sensitive(object: &PolicyObject) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use crate::testing::file;
+
+    /// Asserts that `text` gives one warning that contains `expected`, or none.
+    fn assert_warning(text: &str, expected: Option<&str>) {
+        let objects = file("a.toml", text).objects;
+        let warnings: Vec<_> = super::lint(objects.iter(), objects.iter()).collect();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{text}: {warnings:?}");
+        let is_right = warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part));
+        assert!(is_right, "{text}: {warnings:?}");
+    }
+
+    #[test]
+    fn match_that_misses_its_requests_is_reported() {
+        let cases = [
+            ("allow", "path = '/api/*'", Some("write path_prefix = \"/api/\"")),
+            ("deny", "path = '/api/*'", None),
+            ("deny", "path = '/a/*/b'", Some("not a wildcard")),
+            ("deny", "path_prefix = '/admin*'", Some("not a wildcard")),
+            ("deny", "path = '/users/:id'", Some("not a parameter")),
+            ("deny", "path = '/v1/jobs:cancel'", None),
+            ("deny", "path_regex = '^/debug'", Some("whole path")),
+            ("deny", "path_regex = '^/debug$'", None),
+            ("deny", "path_regex = '^/debug(/.*)?'", None),
+            ("deny", r"path_regex = '\.php$'", Some("whole path")),
+            ("deny", r"path_regex = '.*\.php'", None),
+            ("deny", "path_regex = '/admin/*'", Some("write /.*")),
+            ("deny", "methods = ['DELTE']", Some("did you mean \"DELETE\"")),
+            ("deny", "methods = ['ANY']", Some("leave methods out")),
+            ("deny", "methods = ['DELETE', 'PROPFIND', 'PURGE', 'REINDEX']", None),
+        ];
+        for (kind, http, expected) in cases {
+            assert_warning(&format!("[[{kind}.a]]\nfrom = ['*']\nhttp = [{{ {http} }}]"), expected);
+        }
+    }
+
+    #[test]
+    fn shadowed_route_is_reported() {
+        let cases = [
+            ("", "path = '/a'", true),
+            ("path = '/a'", "", false),
+            ("path_prefix = '/a'", "path_prefix = '/a/b', methods = ['PUT']", true),
+            ("path_prefix = '/a'", "path_prefix = '/ab'", false),
+            ("path_regex = '/a.*'", "path = '/ab'", true),
+            ("methods = ['PUT']", "methods = ['PUT', 'POST']", false),
+            ("header.x.present = true", "header.x = '1'", true),
+            ("header.x = '1'", "header.x = { exact = '1', ignore_case = true }", false),
+            ("query.x = '1'", "query.x = '2'", false),
+            ("from = ['web']", "from = ['web@dc2']", true),
+            ("from = ['web']", "", false),
+        ];
+        for (first, second, is_shadowed) in cases {
+            let route =
+                |keys: &str| format!("[[service.a.route]]\nto = [{{}}]\nmatch = {{ {keys} }}\n");
+            let expected = "a.toml:4: service.a has a route that is never used";
+            assert_warning(&(route(first) + &route(second)), is_shadowed.then_some(expected));
+        }
+    }
+
+    #[test]
+    fn allow_cancelled_by_deny_is_reported() {
+        let cases = [
+            ("from = ['web']", "from = ['*']", true),
+            ("from = ['web', 'job']", "from = ['web']", false),
+            ("from = ['web', 'job']", "from = ['web']\n[[deny.a]]\nfrom = ['job']", true),
+            ("from = ['web']", "from = ['web@dc2']", false),
+            ("from = ['web']", "from = ['*']\nmode = 'audit'", false),
+            ("from = ['web']", "from = ['*']\nhttp = [{ path_prefix = '/a' }]", false),
+            (
+                "from = ['web']\nhttp = [{ path = '/a/b' }]",
+                "from = ['*']\nhttp = [{ path = '/a/*' }]",
+                true,
+            ),
+        ];
+        for (allow, deny, is_cancelled) in cases {
+            let text = format!("[[allow.a]]\nname = 'r'\n{allow}\n[[deny.a]]\n{deny}");
+            assert_warning(&text, is_cancelled.then_some("a.toml:1: allow.a/r allows nothing"));
+        }
+    }
+
+    #[test]
+    fn route_cycle_is_reported_for_each_service_in_it() {
+        let route = |from: &str, to: &str, path: &str| {
+            format!(
+                "[[service.{from}.route]]\nto = [{{ service = '{to}' }}]\nmatch.path = '{path}'\n"
+            )
+        };
+        let chain = route("a", "b", "/") + &route("b", "c", "/");
+        assert_warning(&chain, None);
+        assert_warning(&(chain.clone() + &route("c", "a", "/other")), None);
+        let objects = file("a.toml", &(chain + &route("c", "a", "/"))).objects;
+        let warnings: Vec<_> = super::lint(objects.iter(), objects.iter()).collect();
+        assert_eq!(warnings.len(), 3, "{warnings:?}");
+        assert!(warnings[0].contains("cycle (a -> b -> c -> a)"), "{warnings:?}");
+    }
 
     #[test]
     fn deny_bypassable_by_method_or_case_is_reported() {

@@ -1,6 +1,6 @@
 //! Warnings about policy settings that have no effect.
 
-use super::{Origin, PolicyObject, Resilience};
+use super::{Origin, PolicyObject, Resilience, Route, ServicePolicy};
 use crate::tomltext::format_duration;
 
 /// Returns a warning for each setting of `object` that has no effect: HTTP settings on a TCP
@@ -28,7 +28,34 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
             given.map(|(key, _)| format!("{origin}: {id} has a route with {key}, {HTTP_ONLY}")),
         );
     }
+    if is_http {
+        warnings.extend(unreachable_per_try_timeouts(policy));
+    }
     warnings
+}
+
+/// Returns a warning for each `per_try_timeout` that is longer than the timeout of the request.
+fn unreachable_per_try_timeouts(policy: &ServicePolicy) -> Vec<String> {
+    let default_ms = policy.protocol.unwrap_or_default().default_timeout_ms();
+    let service_ms = policy.timeout_ms.unwrap_or(default_ms);
+    let timeout_of = |route: &Route| route.timeout_ms.unwrap_or(service_ms);
+    let warning = |origin: &Origin, per_try_ms: Option<u64>, timeout_ms: u64| {
+        let per_try = format_duration(per_try_ms.filter(|ms| *ms > timeout_ms)?);
+        Some(format!(
+            "{origin}: service.{} has per_try_timeout = \"{per_try}\", but timeout ends the whole \
+             request after \"{}\": lower per_try_timeout or raise timeout",
+            policy.service,
+            format_duration(timeout_ms)
+        ))
+    };
+    // The service's value has an effect if any route that inherits it waits long enough.
+    let heirs = policy.routes.iter().filter(|route| route.resilience.per_try_timeout_ms.is_none());
+    let longest_ms = heirs.map(timeout_of).fold(service_ms, u64::max);
+    let of_routes = policy.routes.iter().filter_map(|route| {
+        warning(&route.origin, route.resilience.per_try_timeout_ms, timeout_of(route))
+    });
+    let of_service = warning(&policy.origin, policy.resilience.per_try_timeout_ms, longest_ms);
+    of_service.into_iter().chain(of_routes).collect()
 }
 
 /// Returns a warning for each duration that exceeds its own maximum.
@@ -80,6 +107,13 @@ mod tests {
             ),
             (of(tcp, &route("retry = {}\nidle_timeout = \"1h\"")), None),
             (of(tcp, "outlier = { eject = \"10m\" }"), None),
+            (of(http, "timeout = '5s'\nper_try_timeout = '5s'"), None),
+            (of(http, "per_try_timeout = '20s'"), Some("a.toml:1: service.a has per_try_timeout")),
+            (of(http, &format!("per_try_timeout = '20s'\n{}", route("timeout = '1m'"))), None),
+            (
+                of(http, &route("timeout = '1s'\nper_try_timeout = '2s'")),
+                Some("a.toml:3: service.a has per_try_timeout = \"2s\", but timeout ends"),
+            ),
             (
                 of(tcp, "outlier = { eject = \"10m\", max_eject = \"5m\" }"),
                 Some("a.toml:1: service.a has eject = \"10m\", but max_eject caps it at \"5m\""),

@@ -1,0 +1,77 @@
+//! Decides whether one match covers another, that is, matches every request that the other does.
+//!
+//! The answer is `false` when that is not certain, so a warning that is based on it is never wrong.
+
+use crate::policy::{
+    HeaderMatch, HttpMatch, Method, PathMatch, QueryMatch, RouteMatch, Source, ValueMatch,
+};
+
+/// Returns whether the route match `outer` covers `inner`.
+pub(super) fn covers_route(outer: &RouteMatch, inner: &RouteMatch) -> bool {
+    let has_parameter = |wanted: &QueryMatch| {
+        let mut given = inner.query.iter();
+        given.any(|given| given.name == wanted.name && covers_value(&wanted.value, &given.value))
+    };
+    // In a route, `*` does not match a SPIFFE ID of another trust domain.
+    let is_covered = |caller: &Source| match caller {
+        Source::Spiffe(_) => outer.from.contains(caller),
+        Source::Any | Source::Service { .. } | Source::Node(_) => {
+            covers_caller(&outer.from, caller)
+        }
+    };
+    covers_methods(&outer.methods, &inner.methods)
+        && covers_path(&outer.path, &inner.path)
+        && covers_headers(&outer.headers, &inner.headers)
+        && outer.query.iter().all(has_parameter)
+        && (outer.from.is_empty() || (!inner.from.is_empty() && inner.from.iter().all(is_covered)))
+}
+
+/// Returns whether the request match `outer` covers `inner`.
+pub(super) fn covers_request(outer: &HttpMatch, inner: &HttpMatch) -> bool {
+    covers_methods(&outer.methods, &inner.methods)
+        && covers_path(&outer.path, &inner.path)
+        && covers_headers(&outer.headers, &inner.headers)
+}
+
+/// Returns whether one of the callers in `outer` covers `inner`.
+pub(super) fn covers_caller(outer: &[Source], inner: &Source) -> bool {
+    outer.iter().any(|outer| match (outer, inner) {
+        (Source::Any, _) => true,
+        (Source::Service { service, dc: None }, Source::Service { service: other, .. }) => {
+            service == other
+        }
+        _ => outer == inner,
+    })
+}
+
+fn covers_methods(outer: &[Method], inner: &[Method]) -> bool {
+    outer.is_empty() || (!inner.is_empty() && inner.iter().all(|method| outer.contains(method)))
+}
+
+fn covers_path(outer: &PathMatch, inner: &PathMatch) -> bool {
+    match (outer, inner) {
+        (PathMatch::Any, _) => true,
+        (PathMatch::Prefix(prefix), _) if prefix == "/" => true,
+        (_, PathMatch::Exact(path)) | (PathMatch::Prefix(_), PathMatch::Prefix(path)) => {
+            outer.matches(path)
+        }
+        _ => outer == inner,
+    }
+}
+
+fn covers_headers(outer: &[HeaderMatch], inner: &[HeaderMatch]) -> bool {
+    outer.iter().all(|wanted| {
+        let mut given = inner.iter();
+        given.any(|given| given.name == wanted.name && covers_value(&wanted.value, &given.value))
+    })
+}
+
+fn covers_value(outer: &ValueMatch, inner: &ValueMatch) -> bool {
+    match (outer, inner) {
+        (ValueMatch::Present, _) => true,
+        (_, ValueMatch::Exact { text, ignore_case: false }) => {
+            outer.decides(text.as_bytes()) == Some(true)
+        }
+        _ => outer == inner,
+    }
+}

@@ -1,0 +1,85 @@
+//! Warnings about matches that are written for another proxy or contain a typo, and therefore miss
+//! the requests that they are meant for.
+
+use crate::policy::{Method, Origin, PathMatch, PolicyObject};
+use crate::tomltext::nearest;
+
+/// The methods of RFC 9110 and RFC 5789.
+const COMMON_METHODS: [&str; 9] =
+    ["get", "head", "post", "put", "delete", "connect", "options", "trace", "patch"];
+
+/// Returns a warning for each suspicious path and method in `object`.
+pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut check = |origin: &Origin, path: &PathMatch, methods: &[Method]| {
+        let problems =
+            path_problem(path).into_iter().chain(methods.iter().filter_map(method_problem));
+        warnings.extend(problems.map(|problem| format!("{origin}: {} has {problem}", object.id())));
+    };
+    match object {
+        PolicyObject::Service(policy) => {
+            for route in &policy.routes {
+                check(&route.origin, &route.matches.path, &route.matches.methods);
+            }
+        }
+        PolicyObject::Rule(rule) => {
+            rule.http.iter().for_each(|http| check(&rule.origin, &http.path, &http.methods));
+        }
+        PolicyObject::Limit(limit) => {
+            limit.http.iter().for_each(|http| check(&limit.origin, &http.path, &http.methods));
+        }
+        PolicyObject::External(_) | PolicyObject::Options(_) => {}
+    }
+    warnings
+}
+
+fn path_problem(path: &PathMatch) -> Option<String> {
+    match path {
+        PathMatch::Any => None,
+        PathMatch::Exact(path) | PathMatch::Prefix(path) => literal_problem(path),
+        PathMatch::Regex(pattern) => regex_problem(pattern.as_str()),
+    }
+}
+
+fn literal_problem(path: &str) -> Option<String> {
+    let stem = path.trim_end_matches('*');
+    let problem = if path.contains('*') && stem.ends_with('/') && !stem.contains('*') {
+        format!("'*' is not a wildcard: write path_prefix = {stem:?}")
+    } else if path.contains('*') {
+        "'*' is not a wildcard: use path_regex, with [^/]* or .* in its place".to_owned()
+    } else {
+        let name = path.split('/').find(|segment| segment.len() > 1 && segment.starts_with(':'))?;
+        format!("{name:?} is not a parameter: use path_regex, with [^/]+ in its place")
+    };
+    Some(format!("the path {path:?}, in which {problem}"))
+}
+
+/// Recognizes globs, and patterns that are written to search a path rather than match all of it.
+fn regex_problem(pattern: &str) -> Option<String> {
+    let body = pattern.trim_start_matches("(?i)");
+    let start = body.trim_start_matches('^');
+    let starts_mid_path =
+        start.starts_with(|c: char| c.is_ascii_alphanumeric()) || start.starts_with("\\.");
+    let ends_mid_path =
+        body.starts_with('^') && body.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
+    let problem = if body.ends_with("/*") {
+        "in which /* matches only slashes: write /.* for the paths below"
+    } else if starts_mid_path {
+        "which must match the whole path from its first slash: begin it with .*"
+    } else if ends_mid_path {
+        "which must match the whole path: end it with .* for a prefix, or with $ for this path alone"
+    } else {
+        return None;
+    };
+    Some(format!("path_regex = {pattern:?}, {problem}"))
+}
+
+/// Applications may define their own methods, so only a near miss of a common one is reported.
+fn method_problem(method: &Method) -> Option<String> {
+    if matches!(method.as_str(), "ANY" | "ALL") {
+        return Some(format!("the method \"{method}\": to match every method, leave methods out"));
+    }
+    let meant = nearest(method.as_str(), &COMMON_METHODS)?.to_ascii_uppercase();
+    (meant != method.as_str())
+        .then(|| format!("the unknown method \"{method}\": did you mean {meant:?}?"))
+}
