@@ -18,6 +18,7 @@ use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
 use super::{DeclaredInstance, HostCommand, HostProblem, HostState};
 use crate::registry::Exec;
+use crate::registry::validate::{find_unread_files, precedence};
 
 const FILES_MAX: usize = 1024;
 const PROBLEMS_MAX: usize = 100;
@@ -87,7 +88,7 @@ impl Loader {
     /// Reads the current declarations. Blocks on disk I/O.
     pub fn scan(&mut self) -> HostState {
         let mut problems = Vec::new();
-        let mut paths = Vec::new();
+        let mut paths: Vec<PathBuf> = Vec::new();
         for dir in self.dirs() {
             match list(&dir) {
                 Ok(found) => {
@@ -107,6 +108,10 @@ impl Loader {
                 }
             }
         }
+        problems.extend(find_unread_files(&self.services_dir, &self.socket_dir));
+        // The administrator's files win over those added over the socket.
+        let rank = |path: &Path| path.starts_with(&self.socket_dir);
+        paths.sort_by(|a, b| (rank(a), precedence(a)).cmp(&(rank(b), precedence(b))));
         self.loaded.retain(|path, _| paths.contains(path));
         for path in paths.iter().take(FILES_MAX) {
             self.load(path);
@@ -270,7 +275,9 @@ impl Loader {
 }
 
 /// Returns the reason why `file` cannot be added to `state`, if any.
-fn find_conflict(state: &HostState, path: &Path, file: &InstanceFile) -> Option<HostProblem> {
+pub(super) fn find_conflict(
+    state: &HostState, path: &Path, file: &InstanceFile,
+) -> Option<HostProblem> {
     if let Some(first) = state.instances.get(&file.id) {
         let (id, line, other) = (&file.id, file.origin.line, &first.file.origin);
         let message = format!(
@@ -291,7 +298,7 @@ fn find_conflict(state: &HostState, path: &Path, file: &InstanceFile) -> Option<
 
 /// Assigns each listen address to the first instance that declares it. Later instances lose only
 /// that listener.
-fn take_listens(
+pub(super) fn take_listens(
     listens: &mut BTreeMap<SocketAddr, InstanceId>, path: &Path, file: &mut InstanceFile,
 ) -> Vec<HostProblem> {
     let mut problems = Vec::new();
@@ -331,7 +338,7 @@ fn parse(
     read.map_err(|diagnostics| diagnostics.iter().map(|d| problem(path, d.to_string())).collect())
 }
 
-/// Lists the host files in `dir` by name. Hidden files, which editors create, are skipped.
+/// Lists the host files in `dir`. Hidden files, which editors create, are skipped.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -341,7 +348,6 @@ fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
             paths.push(path);
         }
     }
-    paths.sort();
     Ok(paths)
 }
 
@@ -384,6 +390,6 @@ fn is_root_only_dir(dir: &Path) -> bool {
     fs::metadata(dir).is_ok_and(|meta| is_root_only(&meta))
 }
 
-fn problem(path: &Path, message: String) -> HostProblem {
+pub(super) fn problem(path: &Path, message: String) -> HostProblem {
     HostProblem { file: path.display().to_string(), message }
 }

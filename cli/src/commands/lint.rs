@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::sanitize;
-use crate::util::files::{CheckedFiles, check_any, collect};
+use crate::util::files::{CheckedFiles, check_any, collect_with_warnings};
 
 /// The output of `mesh lint -o json`.
 #[derive(Serialize)]
@@ -23,7 +23,9 @@ struct LintReport<'a> {
 
 /// Checks files without a server.
 pub(crate) fn run(context: &Context, paths: &[PathBuf]) -> Result<(), CliError> {
-    let checked = check_any(&collect(paths)?);
+    let (files, skipped) = collect_with_warnings(paths)?;
+    let mut checked = check_any(&files);
+    checked.warnings.extend(skipped);
     let report = LintReport {
         ok: checked.errors.is_empty(),
         policy_files: checked.policy.len(),

@@ -1,10 +1,13 @@
 //! Finds, reads and checks the TOML files named on the command line.
 
+mod host_dirs;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use mesh_agent::registry::validate::{MISNAMED, is_misnamed};
 use mesh_core::hostfile;
 use mesh_core::limits::{
     DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILE_BYTES_MAX, POLICY_FILES_MAX,
@@ -14,6 +17,7 @@ use mesh_core::policy::{PolicyFile, lint};
 
 use super::input::{is_stdin, read_stdin};
 use crate::error::CliError;
+use crate::output::{note, sanitize};
 
 const DEPTH_MAX: usize = 16;
 
@@ -31,13 +35,26 @@ pub(crate) struct InputFile {
 /// Reads all files that `paths` name. A path is a file, a directory that is searched recursively
 /// for `*.toml`, or `-`.
 ///
-/// Hidden files and directories are skipped, and symlinks to directories are not followed.
+/// Hidden files and directories are skipped. A symlink to a directory and a configuration file with
+/// another extension are skipped with a warning on standard error.
 ///
 /// # Errors
 /// Returns a `CliError` if a file cannot be read, a limit is exceeded, or two files have the same
 /// name.
 pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<InputFile>, CliError> {
-    let mut found = BTreeMap::new();
+    let (files, warnings) = collect_with_warnings(paths)?;
+    warnings.iter().for_each(|text| note(&format!("warning: {}", sanitize(text))));
+    Ok(files)
+}
+
+/// Like `collect`, but returns the warnings instead of printing them.
+///
+/// # Errors
+/// Fails like `collect`.
+pub(crate) fn collect_with_warnings(
+    paths: &[PathBuf],
+) -> Result<(Vec<InputFile>, Vec<String>), CliError> {
+    let (mut found, mut warnings) = (BTreeMap::new(), Vec::new());
     for path in paths {
         if is_stdin(path) {
             for file in split(read_stdin(POLICY_FILE_BYTES_MAX as u64)?) {
@@ -47,7 +64,7 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<InputFile>, CliError> {
         }
         let meta = std::fs::metadata(path).map_err(|error| CliError::file("read", path, error))?;
         if meta.is_dir() {
-            walk(&mut found, path, "", 0)?;
+            walk(&mut found, &mut warnings, path, "", 0)?;
         } else {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             add(&mut found, read(path, name)?)?;
@@ -62,7 +79,9 @@ pub(crate) fn collect(paths: &[PathBuf]) -> Result<Vec<InputFile>, CliError> {
         let max = POLICY_APPLY_BYTES_MAX;
         return Err(CliError::Refused(format!("{bytes} bytes of files, expected at most {max}")));
     }
-    Ok(found.into_values().collect())
+    warnings.sort();
+    warnings.truncate(DIAGNOSTICS_MAX);
+    Ok((found.into_values().collect(), warnings))
 }
 
 /// Reads a daemon's configuration file. Returns an empty string if it does not exist.
@@ -78,7 +97,10 @@ pub(crate) fn read_config_or_empty(path: &Path) -> Result<String, CliError> {
 
 /// Returns whether a configuration file contains only comments, like the packaged default.
 pub(crate) fn sets_nothing(text: &str) -> bool {
-    text.lines().map(str::trim_start).all(|line| line.is_empty() || line.starts_with('#'))
+    strip_bom(text)
+        .lines()
+        .map(str::trim_start)
+        .all(|line| line.is_empty() || line.starts_with('#'))
 }
 
 /// Returns the separator line that starts the file `name` in a multi-file text, as printed by `mesh
@@ -92,7 +114,7 @@ pub(crate) fn file_separator(name: &str) -> String {
 fn split(bytes: Vec<u8>) -> Vec<InputFile> {
     let path = |name: &str| PathBuf::from(format!("({name})"));
     let text = match String::from_utf8(bytes) {
-        Ok(text) if text.starts_with(MARK) => text,
+        Ok(text) if strip_bom(&text).starts_with(MARK) => text,
         // Invalid contents, including invalid UTF-8, are reported by the parser.
         Ok(text) => {
             return vec![InputFile {
@@ -111,7 +133,7 @@ fn split(bytes: Vec<u8>) -> Vec<InputFile> {
         }
     };
     let mut files: Vec<InputFile> = Vec::new();
-    for line in text.split_inclusive('\n') {
+    for line in strip_bom(&text).split_inclusive('\n') {
         let separator_name =
             line.trim_end().strip_prefix(MARK).and_then(|line| line.strip_suffix(" <=="));
         if let Some(name) = separator_name {
@@ -125,7 +147,8 @@ fn split(bytes: Vec<u8>) -> Vec<InputFile> {
 }
 
 fn walk(
-    found: &mut BTreeMap<String, InputFile>, dir: &Path, prefix: &str, depth: usize,
+    found: &mut BTreeMap<String, InputFile>, warnings: &mut Vec<String>, dir: &Path, prefix: &str,
+    depth: usize,
 ) -> Result<(), CliError> {
     if depth > DEPTH_MAX {
         return Err(CliError::file("read", dir, format!("more than {DEPTH_MAX} levels deep")));
@@ -141,9 +164,18 @@ fn walk(
         }
         let relative_name = format!("{prefix}{name}");
         if kind.is_dir() {
-            walk(found, &path, &format!("{relative_name}/"), depth + 1)?;
-        } else if name.ends_with(".toml") && path.is_file() {
+            walk(found, warnings, &path, &format!("{relative_name}/"), depth + 1)?;
+        } else if path.is_dir() {
+            let reason = "symlinks to directories are not followed: pass it as an argument";
+            warnings.push(format!("{}: {reason}", path.display()));
+        } else if name.ends_with(".toml") {
+            if !path.is_file() {
+                let reason = "it is a broken symlink, or not a regular file";
+                return Err(CliError::file("read", &path, reason));
+            }
             add(found, read(&path, relative_name)?)?;
+        } else if is_misnamed(&path) {
+            warnings.push(format!("{}: {MISNAMED}", path.display()));
         }
     }
     Ok(())
@@ -211,18 +243,22 @@ pub(crate) fn with_local_paths(text: &str, files: &[InputFile]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Checks policy and host files individually, then the policy files together. A file's first table
-/// determines its kind.
+/// Checks policy and host files individually, then the policy files together and the host files of
+/// each directory together. Outside of a `services.d`, a file's first table determines its kind.
 pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
     let mut checked = CheckedFiles::default();
+    let mut host_files = Vec::new();
     for file in files {
-        if !is_host_file(&file.bytes) {
+        if !is_host_file(&file.bytes) && !host_dirs::is_in_services_dir(file) {
             parse_policy(file, &mut checked);
             continue;
         }
         checked.host_files += 1;
         match hostfile::parse_bytes(&file.path.display().to_string(), &file.bytes) {
-            Ok(instances) => checked.instances += instances.len(),
+            Ok(instances) => {
+                checked.instances += instances.len();
+                host_files.push((file, instances));
+            }
             Err(errors) => checked.errors.extend(errors),
         }
     }
@@ -230,6 +266,7 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
     let objects = || checked.policy.iter().flat_map(|file| &file.objects);
     let warnings = lint(objects(), objects()).take(DIAGNOSTICS_MAX);
     checked.warnings = warnings.map(|warning| with_local_paths(&warning, files)).collect();
+    host_dirs::check(&host_files, &mut checked);
     checked
 }
 
@@ -266,9 +303,13 @@ fn at_path(mut diagnostic: Diagnostic, file: &InputFile) -> Diagnostic {
 /// Returns whether the first table in the file is an instance. Also works on invalid TOML.
 fn is_host_file(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
-    let header = text.lines().map(str::trim_start).find(|line| line.starts_with('['));
+    let header = strip_bom(&text).lines().map(str::trim_start).find(|line| line.starts_with('['));
     let name = header.map(|line| line.trim_start_matches('[').trim_start());
     name.is_some_and(|name| name.starts_with("instance"))
+}
+
+fn strip_bom(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
 }
 
 /// The separator is a comment, so that a multi-file text is still TOML.
@@ -394,6 +435,7 @@ mod tests {
         let cases = [
             ("# x\n[instance.web]\n", true),
             ("[[instance.web.check]]\n", true),
+            ("\u{feff}[instance.web]\n", true),
             ("[ instance . web ]\n", true),
             ("[service.web]\n[instance.web]\n", false),
             ("[[allow.web]]", false),
@@ -402,6 +444,45 @@ mod tests {
         for (text, want) in cases {
             assert_eq!(is_host_file(text.as_bytes()), want, "{text:?}");
         }
+    }
+
+    #[test]
+    fn skipped_files_are_reported() {
+        let dir = tree(&[("p/a.toml", ""), ("p/b.tml", ""), ("p/notes.md", ""), ("q/c.toml", "")]);
+        let at = |name: &str| dir.path().join(name);
+        std::os::unix::fs::symlink(at("q"), at("p/link")).unwrap();
+        let (files, warnings) = collect_with_warnings(&[at("p")]).unwrap();
+        assert_eq!((files.len(), warnings.len()), (1, 2), "{warnings:?}");
+        assert!(warnings[0].contains("b.tml: ") && warnings[1].contains("link: "), "{warnings:?}");
+        std::os::unix::fs::symlink(at("gone"), at("p/d.toml")).unwrap();
+        assert!(collect(&[at("p")]).unwrap_err().to_string().contains("broken symlink"));
+    }
+
+    #[test]
+    fn lint_reports_what_the_agent_reports() {
+        let instance = |id: &str| {
+            let upstreams = "upstreams = [{ service = 'db', listen = '127.0.0.1:9100' }]";
+            format!("[instance.{id}]\nservice = 'web'\nport = 80\n{upstreams}\n")
+        };
+        let (one, two) = (instance("one"), instance("two"));
+        // The second file, its text, and the error if there is one.
+        let cases = [
+            ("services.d/b.toml", one.as_str(), Some("b.toml:1:1: instance.one is declared twice")),
+            ("services.d/b.toml", two.as_str(), Some("is taken by instance.one")),
+            ("services.d/team/b.toml", two.as_str(), Some("does not read subdirectories")),
+            ("services.d/b.toml", "[service.web]", Some("belong in policy")),
+            ("other-host/services.d/b.toml", one.as_str(), None),
+        ];
+        for (name, text, want) in cases {
+            let dir = tree(&[("services.d/a.toml", &one), (name, text)]);
+            let checked = check_any(&collect(&[dir.path().to_owned()]).unwrap());
+            let errors: Vec<String> = checked.errors.iter().map(ToString::to_string).collect();
+            assert_eq!(errors.len(), usize::from(want.is_some()), "{name}: {errors:?}");
+            assert!(want.is_none_or(|want| errors[0].contains(want)), "{name}: {errors:?}");
+        }
+        let dir = tree(&[("host-1.toml", &one), ("host-2.toml", &one)]);
+        let checked = check_any(&collect(&[dir.path().to_owned()]).unwrap());
+        assert_eq!((checked.errors.len(), checked.warnings.len()), (0, 1), "{checked:?}");
     }
 
     #[test]
