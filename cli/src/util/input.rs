@@ -25,7 +25,7 @@ pub(crate) fn read_stdin(max: u64) -> Result<Vec<u8>, CliError> {
     Ok(bytes)
 }
 
-/// Reads a text file, or standard input for `-`.
+/// Reads a text file, or standard input for `-`, without its byte order mark.
 pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
     let max = POLICY_APPLY_BYTES_MAX as u64;
     let bytes = if is_stdin(path) {
@@ -34,5 +34,7 @@ pub(crate) fn read_text(path: &Path) -> Result<String, CliError> {
         files::read_bounded(path, max)
             .map_err(|error| CliError::Refused(mesh_net::telemetry::Chain(&error).to_string()))?
     };
-    String::from_utf8(bytes).map_err(|_| CliError::file("read", path, "it is not UTF-8"))
+    let text =
+        String::from_utf8(bytes).map_err(|_| CliError::file("read", path, "it is not UTF-8"))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }

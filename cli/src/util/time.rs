@@ -76,7 +76,7 @@ mod tests {
             ("1 h", None),
             ("1w", None),
             ("99999999999999999999s", None),
-            ("1.5h", None),
+            ("1.5h", Some(5_400_000)),
             ("1µs", None),
         ];
         for (text, want) in cases {

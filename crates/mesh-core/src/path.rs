@@ -52,7 +52,7 @@ pub enum PathError {
     #[error("path does not start with '/'")]
     Relative,
     /// A byte that is not allowed in a path.
-    #[error("path has {:?} at byte {at}, which is refused in paths", char::from(*found))]
+    #[error("path has {} at byte {at}, which is refused in paths", describe_byte(*found))]
     Byte {
         /// The byte found.
         found: u8,
@@ -85,6 +85,14 @@ pub enum PathError {
     /// A `..` at the root.
     #[error("path uses '..' to go above the root")]
     AboveRoot,
+}
+
+/// Describes a byte for an error message. A byte above 0x7F is only a part of a character.
+fn describe_byte(byte: u8) -> String {
+    match byte.is_ascii() {
+        true => format!("{:?}", char::from(byte)),
+        false => format!("the non-ASCII byte 0x{byte:02X}"),
+    }
 }
 
 /// Path spellings that applications interpret differently. A service receives them only if its

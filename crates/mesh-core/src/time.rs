@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use crate::compat::time_aliases::*;
+use crate::quantity::{scale_decimal, split_number};
 
 /// Milliseconds since the Unix epoch, as stamped by the proposing server.
 #[derive(
@@ -118,25 +119,34 @@ fn civil(days: u64) -> (u64, u64, u64) {
     (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 
-/// Duration units and their length in milliseconds, shortest first.
-pub(crate) const DURATION_UNITS: [(&str, u64); 5] =
-    [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+/// Returns the length of a time unit such as `s` or `min`, in milliseconds.
+pub(crate) fn unit_millis(unit: &str) -> Option<u64> {
+    match unit {
+        "ms" => Some(1),
+        "s" | "sec" | "secs" | "second" | "seconds" => Some(1_000),
+        "m" | "min" | "mins" | "minute" | "minutes" => Some(60_000),
+        "h" | "hr" | "hrs" | "hour" | "hours" => Some(3_600_000),
+        "d" | "day" | "days" => Some(86_400_000),
+        _ => None,
+    }
+}
 
-/// Parses a duration such as `250ms`, `90s`, `1h30m` or `30d` into milliseconds.
+/// Parses a duration such as `250ms`, `1.5s`, `1h30m` or `30d` into milliseconds. Every file, flag
+/// and query parameter uses this parser.
 ///
-/// A duration is one or more whole numbers, each followed by a unit, which are added up. Returns
-/// `None` for any other input and on overflow.
+/// A duration is one or more numbers, each followed by a unit, which are added up. Returns `None`
+/// for any other input, for a fraction of a millisecond, and on overflow.
 pub fn parse_millis(text: &str) -> Option<u64> {
     let (mut rest, mut total) = (text, 0_u64);
     loop {
-        let (digits, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        // `ms` precedes `m` in the table, so the longer unit matches first.
-        let (unit, scale) = DURATION_UNITS.iter().find(|(unit, _)| tail.starts_with(unit))?;
-        total = total.checked_add(digits.parse::<u64>().ok()?.checked_mul(*scale)?)?;
-        rest = tail.strip_prefix(unit)?;
-        if rest.is_empty() {
+        let (number, tail) = split_number(rest);
+        let (unit, next) =
+            tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
+        total = total.checked_add(scale_decimal(number, unit_millis(unit)?)?)?;
+        if next.is_empty() {
             return Some(total);
         }
+        rest = next;
     }
 }
 
@@ -153,12 +163,16 @@ mod tests {
             ("1m5ms", 60_005),
             ("1h30m", 5_400_000),
             ("30d", 2_592_000_000),
+            ("1.5s", 1_500),
+            ("0.25h", 900_000),
+            ("1min30sec", 90_000),
+            ("2hours", 7_200_000),
             ("18446744073709551615ms", u64::MAX),
         ];
         for (text, millis) in valid {
             assert_eq!(parse_millis(text), Some(millis), "{text}");
         }
-        let malformed = ["", "10", "h", "1h30", "1hm", "1min", "+1s", "1 h", "1.5h", "1µs", "1S"];
+        let malformed = ["", "10", "h", "1h30", "1hm", "0.5ms", "+1s", "1 h", "1.s", "1µs", "1S"];
         let overflowing = ["18446744073709551615s", "18446744073709551615ms1ms"];
         for text in malformed.into_iter().chain(overflowing) {
             assert_eq!(parse_millis(text), None, "{text}");

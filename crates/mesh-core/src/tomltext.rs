@@ -5,6 +5,7 @@ mod diagnostic;
 mod meta;
 mod origin;
 mod syntax;
+mod table_limit;
 mod value;
 mod walk;
 mod write;
@@ -13,14 +14,13 @@ pub use diagnostic::Diagnostic;
 pub use meta::Meta;
 pub use origin::Origin;
 pub(crate) use value::{Table, Value, format_duration};
-pub(crate) use walk::{Keys, TomlReader};
+pub(crate) use walk::{Keys, TomlReader, nearest, strip_bom};
 pub(crate) use write::{inline, key, list, string};
 
 /// Decodes `bytes` as UTF-8 and calls `read` on the text.
 ///
 /// # Errors
-/// Returns the diagnostics of `read`, or one for an oversized file, a byte order mark or the first
-/// invalid byte.
+/// Returns the diagnostics of `read`, or one for an oversized file or the first invalid byte.
 pub(crate) fn from_bytes<T>(
     file: &str, bytes: &[u8], read: impl FnOnce(&str, &str) -> Result<T, Vec<Diagnostic>>,
 ) -> Result<T, Vec<Diagnostic>> {

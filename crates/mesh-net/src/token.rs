@@ -131,9 +131,9 @@ impl fmt::Debug for JoinToken {
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// Wraps `text`, with surrounding whitespace trimmed.
+    /// Wraps `text`, without a byte order mark and surrounding whitespace.
     pub fn new(mut text: String) -> Self {
-        let secret = Self(Zeroizing::new(text.trim().to_owned()));
+        let secret = Self(Zeroizing::new(text.trim_start_matches('\u{feff}').trim().to_owned()));
         text.zeroize();
         secret
     }
@@ -203,6 +203,7 @@ mod tests {
         let shown = format!("{:?} {:?}", token(), Secret::new(" hush\n".to_owned()));
         assert!(!shown.contains("abab") && !shown.contains("hush"), "{shown}");
         assert_eq!(Secret::new(" hush\n".to_owned()).reveal(), "hush");
+        assert_eq!(Secret::new("\u{feff}hush\r\n".to_owned()).reveal(), "hush");
         let error = "mesh1.j.t.secret.ca".parse::<JoinToken>().unwrap_err().to_string();
         assert!(!error.contains("t.secret"), "{error}");
     }

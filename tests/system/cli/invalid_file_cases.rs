@@ -33,12 +33,6 @@ pub(crate) fn toml(head: &str, key: &str, value: &str) -> Vec<Row> {
     let utf16: Vec<u8> = "\u{feff}[a]".encode_utf16().flat_map(u16::to_le_bytes).collect();
     vec![
         row("50 MB", vec![b'#'; 50 << 20], "1:1", &["more than 1048576 bytes", "at most"]),
-        row(
-            "a byte order mark",
-            joined(&[b"\xef\xbb\xbf", &line(&good)]),
-            "1:1",
-            &["starts with a byte order mark", "expected UTF-8 without one"],
-        ),
         row("UTF-16", utf16, "1:1", &["byte 0xff is not UTF-8", "expected a text file in UTF-8"]),
         row(
             "a byte that is not UTF-8",

@@ -6,6 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::Source;
+use crate::quantity::{SIZE_UNITS, parse_size};
+use crate::time::unit_millis;
 
 /// `fault = { abort, delay, bandwidth, from }`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,9 +172,6 @@ impl From<Percent> for u32 {
     }
 }
 
-const UNITS: [(&str, u64); 4] =
-    [("GiB/s", 1 << 30), ("MiB/s", 1 << 20), ("KiB/s", 1 << 10), ("B/s", 1)];
-
 impl Bandwidth {
     /// Returns the rate in bytes per second, which is at least one.
     pub fn bytes_per_second(self) -> u64 {
@@ -185,10 +184,8 @@ impl FromStr for Bandwidth {
 
     fn from_str(text: &str) -> Result<Self, InvalidShare> {
         let parse = || {
-            let unit_at = text.find(|c: char| !c.is_ascii_digit())?;
-            let (digits, unit) = text.split_at(unit_at);
-            let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit)?;
-            digits.parse::<u64>().ok()?.checked_mul(*scale).filter(|bytes| *bytes > 0)
+            let (size, unit) = text.split_once('/')?;
+            parse_size(size).filter(|bytes| *bytes > 0 && unit_millis(unit) == Some(1000))
         };
         parse().map(Self).ok_or_else(|| InvalidShare::Bandwidth(text.to_owned()))
     }
@@ -197,8 +194,8 @@ impl FromStr for Bandwidth {
 impl fmt::Display for Bandwidth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fits = |(_, scale): &&(&str, u64)| self.0.is_multiple_of(*scale);
-        let (unit, scale) = UNITS.iter().find(fits).unwrap_or(&("B/s", 1));
-        write!(f, "{}{unit}", self.0 / scale)
+        let (unit, scale) = SIZE_UNITS.iter().find(fits).unwrap_or(&("B", 1));
+        write!(f, "{}{unit}/s", self.0 / scale)
     }
 }
 

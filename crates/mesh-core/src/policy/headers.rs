@@ -26,7 +26,7 @@ pub struct Field {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidField {
     /// Not a header name.
-    #[error("header name is {0:?}, expected lower case letters, digits and '-'")]
+    #[error("header name is {0:?}, expected letters, digits and '-'")]
     Name(String),
     /// The header is reserved for the mesh or for a single connection.
     #[error("header {name:?} may not be changed: {why}")]

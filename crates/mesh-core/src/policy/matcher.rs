@@ -39,7 +39,7 @@ pub enum InvalidMatch {
         expected: String,
     },
     /// Not a header name.
-    #[error("header name is {0:?}, expected lower case letters, digits and '-'")]
+    #[error("header name is {0:?}, expected letters, digits and '-'")]
     HeaderName(String),
     /// Not a header value.
     #[error("header value is {0:?}, expected visible ASCII, at most 1024 bytes")]

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{HeaderMatch, HttpMatch, Origin};
 use crate::limits::RATE_COUNT_MAX;
 use crate::name::{RuleName, ServiceName};
+use crate::time::unit_millis;
 
 /// The stable ID of a rate limit, such as `limit.orders/api`. Unnamed limits get a generated name,
 /// as rules do.
@@ -48,7 +49,7 @@ pub enum InvalidLimit {
     )]
     Rate(String),
     /// Not a key.
-    #[error("key is {0:?}, expected \"identity\", \"route\" or \"header:NAME\" in lower case")]
+    #[error("key is {0:?}, expected \"identity\", \"route\" or \"header:NAME\"")]
     Key(String),
 }
 
@@ -89,7 +90,9 @@ impl FromStr for Rate {
     fn from_str(text: &str) -> Result<Self, InvalidLimit> {
         let parse = || {
             let (count, unit) = text.split_once('/')?;
-            let (_, seconds) = RATE_UNITS.iter().find(|(name, _)| *name == unit)?;
+            let millis = unit_millis(unit)?;
+            let (_, seconds) =
+                RATE_UNITS.iter().find(|(_, seconds)| u64::from(*seconds) * 1000 == millis)?;
             // The integer parser would accept `+1`.
             let digits = count.bytes().all(|byte| byte.is_ascii_digit());
             let count = count.parse().ok().filter(|_| digits)?;
@@ -129,8 +132,8 @@ impl FromStr for LimitKey {
             "identity" => Ok(Self::Identity),
             "route" => Ok(Self::Route),
             _ => {
-                let name = text.strip_prefix("header:").ok_or_else(invalid)?;
-                HeaderMatch::new(name, "").map(|m| Self::Header(m.name)).map_err(|_| invalid())
+                let name = text.strip_prefix("header:").ok_or_else(invalid)?.to_ascii_lowercase();
+                HeaderMatch::new(&name, "").map(|m| Self::Header(m.name)).map_err(|_| invalid())
             }
         }
     }
@@ -249,9 +252,20 @@ mod tests {
             assert!((rate.per_second() - per_second).abs() < 1e-9, "{text}");
             assert_eq!(rate.to_string(), text);
         }
-        for text in
-            ["", "0/s", "1000001/s", "+1/s", "-1/s", "1", "1/", "/s", "1/d", "1/s ", "1.5/s"]
-        {
+        for text in [
+            "",
+            "0/s",
+            "1000001/s",
+            "+1/s",
+            "-1/s",
+            "1",
+            "1/",
+            "/s",
+            "1/d",
+            "1/ms",
+            "1/s ",
+            "1.5/s",
+        ] {
             assert_eq!(text.parse::<Rate>(), Err(InvalidLimit::Rate(text.to_owned())));
         }
     }
@@ -261,7 +275,7 @@ mod tests {
         for text in ["identity", "route", "header:x-user"] {
             assert_eq!(text.parse::<LimitKey>().unwrap().to_string(), text);
         }
-        for text in ["", "header", "header:", "header:X-User", "path", "Identity"] {
+        for text in ["", "header", "header:", "header:x user", "path", "Identity"] {
             assert!(text.parse::<LimitKey>().is_err(), "{text}");
         }
         let id: LimitId = "limit.orders/api".parse().unwrap();

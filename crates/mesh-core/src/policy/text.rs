@@ -2,6 +2,9 @@
 //!
 //! `parse` validates one file and `check` validates all files together; an apply needs both.
 //! Parsing the output of `print` gives the same objects, apart from their origins.
+//!
+//! Values have several spellings in text, but only one in the parsed objects and in `print`. Servers
+//! and agents exchange the objects, so an older release never has to decode a newer spelling.
 
 mod balance;
 mod check;
@@ -15,6 +18,7 @@ mod resilience;
 mod route_action;
 mod rule;
 mod service;
+mod values;
 
 pub use check::{check, check_proposed};
 pub use options::option_keys;
@@ -24,7 +28,7 @@ pub use rule::content_name;
 
 use super::{PolicyFile, PolicyObject};
 pub use crate::tomltext::Diagnostic;
-use crate::tomltext::{Keys, Table, TomlReader, from_bytes};
+use crate::tomltext::{Keys, Table, TomlReader, from_bytes, strip_bom};
 
 const TOP: Keys =
     Keys { known: &["service", "allow", "deny", "limit", "external"], reserved: &["defaults"] };
@@ -38,7 +42,7 @@ const TOP: Keys =
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
 pub fn parse(name: &str, text: &str) -> Result<PolicyFile, Vec<Diagnostic>> {
     let objects = TomlReader::read(name, text, objects)?;
-    Ok(PolicyFile { name: name.to_owned(), text: text.to_owned(), objects })
+    Ok(PolicyFile { name: name.to_owned(), text: strip_bom(text).to_owned(), objects })
 }
 
 /// Like `parse`, for bytes that may not be UTF-8.

@@ -1,26 +1,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
 use super::diagnostic::LineIndex;
-use super::value::parse_duration;
 use super::walk::nearest;
 use super::*;
 use crate::limits::POLICY_FILE_BYTES_MAX;
+use crate::time::parse_millis;
 
 #[test]
-fn durations_are_digits_and_one_unit() {
-    let good = [("250ms", 250), ("2s", 2_000), ("1m", 60_000), ("1h", 3_600_000), ("0s", 0)];
-    for (text, ms) in good {
-        assert_eq!(parse_duration(text), Some(ms), "{text}");
-    }
-    for bad in
-        ["", "2", "s", "2 s", " 2s", "2s ", "+2s", "-2s", "1.5s", "2S", "1m30s", "2d", "１s", "2µs"]
-    {
-        assert_eq!(parse_duration(bad), None, "{bad:?}");
-    }
-    assert_eq!(parse_duration("99999999999999999999s"), None);
-    assert_eq!(parse_duration("18446744073709551615h"), None);
+fn printed_durations_have_one_unit_and_round_trip() {
     for ms in [0, 1, 999, 1_000, 1_001, 59_000, 60_000, 61_000, 90_000, 3_600_000, 7_200_000] {
-        assert_eq!(parse_duration(&format_duration(ms)), Some(ms));
+        assert_eq!(parse_millis(&format_duration(ms)), Some(ms));
     }
     assert_eq!(format_duration(90_000), "90s");
 }
@@ -69,6 +58,20 @@ fn bytes_must_be_utf8_of_bounded_length() {
         let want = "file has more than 1048576 bytes, expected at most that";
         assert_eq!(errors[0].message, want, "the reader stopped one byte past the limit");
     }
+}
+
+#[test]
+fn too_many_tables_are_rejected_before_parsing() {
+    let read = |text: &str| TomlReader::read("a", text, |_, root| root.entries.len());
+    let errors = read(&format!("a=[{}]", "{a.a.a.a.a.a.a.a=1},".repeat(50_000))).unwrap_err();
+    assert_eq!(errors.len(), 1);
+    assert!(errors[0].message.starts_with("file has more than 100000 tables"), "{errors:?}");
+    // Strings and comments create no tables.
+    let noise = "{.[".repeat(100_000);
+    assert_eq!(read(&format!("a = '{noise}' # {noise}")), Ok(1));
+    // An ordinary policy file of the maximum size is within the limit.
+    let rule = "[[allow.orders]]\nfrom = [\"web\"]\nhttp = [{ path = \"/a\" }]\n";
+    assert_eq!(read(&rule.repeat(POLICY_FILE_BYTES_MAX / rule.len())), Ok(1));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::walk::{TomlReader, nearest};
-use crate::time::{DURATION_UNITS, parse_millis};
+use crate::time::parse_millis;
 
 /// A TOML value with its span.
 pub(crate) type Value<'t> = Spanned<DeValue<'t>>;
@@ -129,7 +129,7 @@ impl TomlReader<'_> {
     ) -> Option<u64> {
         let expected = "a duration such as \"250ms\", \"2s\" or \"1m\"";
         let text = self.string(label, value, expected)?;
-        let Some(ms) = parse_duration(text) else {
+        let Some(ms) = parse_millis(text) else {
             return self.mismatch(label, value, expected);
         };
         if range.contains(&ms) {
@@ -176,17 +176,10 @@ fn describe(value: &Value<'_>) -> String {
     }
 }
 
-/// The units of policy files and host files: all except days. These files have no compound
-/// durations either, so that an older release can still read them after a downgrade.
-const UNITS: &[(&str, u64)] = DURATION_UNITS.split_at(4).0;
+/// The units that are printed. Release 0.1.0 reads only a whole number with one of these.
+const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)];
 
-/// Parses digits followed by one unit, such as `250ms`, `2s`, `1m` or `1h`, into milliseconds.
-pub(super) fn parse_duration(text: &str) -> Option<u64> {
-    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    parse_millis(text).filter(|_| UNITS.iter().any(|(name, _)| *name == unit))
-}
-
-/// Returns the shortest string that `parse_duration` reads as `ms` milliseconds.
+/// Formats `ms` milliseconds as a whole number of the largest possible unit.
 pub(crate) fn format_duration(ms: u64) -> String {
     let fits = |(_, scale): &&(&str, u64)| ms >= *scale && ms.is_multiple_of(*scale);
     match UNITS.iter().rev().find(fits) {

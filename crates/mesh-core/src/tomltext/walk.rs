@@ -6,6 +6,7 @@ use std::ops::Range;
 use toml::de::DeTable;
 
 use super::diagnostic::LineIndex;
+use super::table_limit::{TABLES_MAX, find_excess_table};
 use super::value::{Table, one_of};
 use super::{Diagnostic, Origin, syntax};
 use crate::limits;
@@ -37,6 +38,22 @@ struct PendingDiagnostic {
 /// are among them.
 const PENDING_DIAGNOSTICS_MAX: usize = 20 * limits::DIAGNOSTICS_MAX;
 
+/// Keys that users know from other proxies, each with the key to suggest instead.
+const SYNONYMS: [(&str, &str); 12] = [
+    ("retries", "retry"),
+    ("retry_policy", "retry"),
+    ("num_retries", "attempts"),
+    ("retry_on", "on"),
+    ("circuit_breaker", "circuit"),
+    ("circuit_breakers", "circuit"),
+    ("outlier_detection", "outlier"),
+    ("load_balancer", "balance"),
+    ("lb_policy", "balance"),
+    ("request_timeout", "timeout"),
+    ("rate_limit", "limit"),
+    ("health_check", "check"),
+];
+
 impl<'t> TomlReader<'t> {
     /// Parses `text` and calls `read` on its root table. The result is returned only if there were
     /// no errors.
@@ -47,8 +64,14 @@ impl<'t> TomlReader<'t> {
         file: &'t str, text: &'t str, read: impl FnOnce(&mut Self, &Table<'_, 't>) -> T,
     ) -> Result<T, Vec<Diagnostic>> {
         precheck_file(file, text, text.len())?;
-        let (root, mut errors) = DeTable::parse_recoverable(text);
+        let text = strip_bom(text);
         let lines = LineIndex::new(file, text);
+        if let Some(at) = find_excess_table(text) {
+            let message = format!("file has more than {TABLES_MAX} tables, expected at most that");
+            let hint = "split it into several files".to_owned();
+            return Err(vec![lines.diagnostic(at..at + 1, message, Some(hint))]);
+        }
+        let (root, mut errors) = DeTable::parse_recoverable(text);
         errors.sort_by_key(|error| error.span().map_or(text.len(), |span| span.start));
         // Later errors are never shown, so skip explaining them.
         let syntax_errors = errors
@@ -108,7 +131,10 @@ impl<'t> TomlReader<'t> {
             let message = format!("{key:?} is not supported in this version");
             return self.error(span, message);
         }
-        let expected = match nearest(key, keys.known) {
+        let synonym =
+            SYNONYMS.iter().find(|(other, ours)| *other == key && keys.known.contains(ours));
+        let suggestion = synonym.map(|(_, ours)| *ours).or_else(|| nearest(key, keys.known));
+        let expected = match suggestion {
             Some(suggestion) => format!("{suggestion:?}"),
             None => one_of(keys.known),
         };
@@ -144,8 +170,12 @@ impl<'t> TomlReader<'t> {
     }
 }
 
-/// Rejects an oversized file or a byte order mark before parsing. `len` is the size of the whole
-/// file.
+/// Removes the byte order mark that some editors write at the start of a file.
+pub(crate) fn strip_bom(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}')
+}
+
+/// Rejects an oversized file before parsing. `len` is the size of the whole file.
 pub(super) fn precheck_file(file: &str, text: &str, len: usize) -> Result<(), Vec<Diagnostic>> {
     let max = limits::POLICY_FILE_BYTES_MAX;
     // File readers stop one byte past the limit, so the real size is unknown.
@@ -153,19 +183,16 @@ pub(super) fn precheck_file(file: &str, text: &str, len: usize) -> Result<(), Ve
         format!("file has more than {max} bytes, expected at most that")
     } else if len > max {
         format!("file has {len} bytes, expected at most {max}")
-    } else if text.starts_with('\u{feff}') {
-        "file starts with a byte order mark, expected UTF-8 without one".to_owned()
     } else {
         return Ok(());
     };
     let plain = |c: &char| *c != '\n' && *c != '\r';
-    let first: String =
-        text.trim_start_matches('\u{feff}').chars().take(200).take_while(plain).collect();
+    let first: String = strip_bom(text).chars().take(200).take_while(plain).collect();
     Err(vec![LineIndex::new(file, &first).diagnostic(0..1, message, None)])
 }
 
 /// Returns the name in `names` that is closest to `text`, if any is close enough.
-pub(super) fn nearest<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
+pub(crate) fn nearest<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
     if text.len() > 64 {
         return None;
     }

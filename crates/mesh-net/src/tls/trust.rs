@@ -221,7 +221,7 @@ pub fn roots_from_pem(pem: &str) -> Result<Vec<CertDer>, TlsError> {
 
 /// Parses all certificates in a PEM text, skipping other sections.
 pub(crate) fn certs_from_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    CertificateDer::pem_slice_iter(pem.as_bytes())
+    CertificateDer::pem_slice_iter(pem.trim_start_matches('\u{feff}').as_bytes())
         .collect::<Result<_, _>>()
         .map_err(|error| TlsError::Pem(error.to_string()))
 }

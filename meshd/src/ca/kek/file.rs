@@ -148,10 +148,13 @@ pub(super) fn read(
 fn decode_key(path: &Path, text: &[u8], passphrase: Option<&Passphrase>) -> Result<Kek, KekError> {
     let path = || path.to_owned();
     let found = text.len();
+    // An editor may have added a byte order mark or changed the line ending.
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+    let text = text.strip_suffix(b"\r\n").unwrap_or(text);
     match (passphrase, passphrase::is_sealed(text)) {
         (None, true) => Err(KekError::Sealed { path: path() }),
         (Some(_), false) => Err(KekError::NotSealed { path: path() }),
-        (None, false) if found > FILE_LEN => Err(KekError::Form { path: path(), found }),
+        (None, false) if text.len() > FILE_LEN => Err(KekError::Form { path: path(), found }),
         (None, false) => parse(text).ok_or_else(|| KekError::Form { path: path(), found }),
         (Some(passphrase), true) => std::str::from_utf8(text)
             .ok()

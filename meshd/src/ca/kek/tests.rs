@@ -92,6 +92,15 @@ fn a_key_inside_the_data_directory_is_refused() {
 }
 
 #[test]
+fn key_file_may_have_byte_order_mark_and_crlf() {
+    let place = KeyDirs::new();
+    let (path, kek) = (place.etc.join("kek"), Kek::generate().unwrap());
+    fs::write(&path, format!("\u{feff}{}\r\n", hex::encode(kek.bytes()))).unwrap();
+    set_mode(&path, 0o600);
+    assert_eq!(Kek::load(&path, &place.data).unwrap().bytes(), kek.bytes());
+}
+
+#[test]
 fn malformed_key_file_is_rejected() {
     let place = KeyDirs::new();
     let path = place.etc.join("kek");

@@ -4,6 +4,7 @@ use std::fmt;
 
 use toml::de::DeValue;
 
+use super::values::whole_percent;
 use crate::policy::{Balance, Balancer, HashKey, Locality};
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, string};
 
@@ -72,7 +73,7 @@ pub(super) fn balance(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Balance
             .and_then(|v| reader.duration("slow_start", v, slow_start)),
         panic_percent: table
             .get("panic")
-            .and_then(|v| percent(reader, "panic", v, 0))
+            .and_then(|v| whole_percent(reader, "panic", v, 0))
             .unwrap_or(Balance::USUAL.panic_percent),
         locality: table.get("locality").and_then(|v| locality(reader, v)),
     }
@@ -100,9 +101,10 @@ fn key(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<HashKey> {
             if let Some(ttl) = table.get("ttl") {
                 reader.error(ttl.span(), "ttl is given, but only cookies have one".to_owned());
             }
-            let lower = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-            let expected = "a header's name in lower case such as \"x-user\"";
-            name(reader, "header", header, expected, lower).map(HashKey::Header)
+            let token = |b: u8| b.is_ascii_alphanumeric() || b == b'-';
+            let expected = "a header's name such as \"x-user\"";
+            let name = name(reader, "header", header, expected, token)?;
+            Some(HashKey::Header(name.to_ascii_lowercase()))
         }
         (None, Some(cookie)) => {
             let expected = "a cookie's name such as \"sid\"";
@@ -137,19 +139,8 @@ fn locality(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Locality> 
             reader.missing(table.span.clone(), message.to_owned());
         }
     }
-    let spill = table.get("spill").and_then(|v| percent(reader, "spill", v, 1));
+    let spill = table.get("spill").and_then(|v| whole_percent(reader, "spill", v, 1));
     Some(Locality { spill_percent: spill.unwrap_or(SPILL_PERCENT) })
-}
-
-/// Parses a percentage string from `min` to 100, such as `70%`.
-fn percent(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, min: u32) -> Option<u32> {
-    let expected = format!("a percentage from \"{min}%\" to \"100%\"");
-    let text = reader.string(key, value, &expected)?;
-    let digits = text.strip_suffix('%').filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
-    match digits.and_then(|digits| digits.parse().ok()) {
-        Some(percent) if (min..=100).contains(&percent) => Some(percent),
-        Some(_) | None => reader.mismatch(key, value, &expected),
-    }
 }
 
 /// Formats the value as TOML, in its shortest form.

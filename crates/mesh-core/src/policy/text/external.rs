@@ -67,7 +67,7 @@ fn tls(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<ExternalTls> {
     let name = text("name", "a host name such as \"api.example.com\"");
     let ca = text("ca", "the path of a file of certificates");
     if let Some((name, span)) = &name
-        && canonical_host(name).ok().is_none_or(|canonical| canonical != *name)
+        && canonical_host(name).ok().is_none_or(|canonical| !canonical.eq_ignore_ascii_case(name))
     {
         let message = format!("name is {name:?}, expected a host name such as \"api.example.com\"");
         reader.error(span.clone(), message);
@@ -77,5 +77,8 @@ fn tls(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<ExternalTls> {
     {
         reader.error(span.clone(), format!("ca is {ca:?}, expected an absolute path"));
     }
-    Some(ExternalTls { name: name.map(|(name, _)| name), ca: ca.map(|(ca, _)| ca) })
+    Some(ExternalTls {
+        name: name.map(|(name, _)| name.to_ascii_lowercase()),
+        ca: ca.map(|(ca, _)| ca),
+    })
 }

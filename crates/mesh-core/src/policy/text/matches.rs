@@ -3,6 +3,7 @@
 use toml::de::DeValue;
 
 use super::rule::sources;
+use super::values::{encode_non_ascii, header_entries};
 use crate::limits::MATCH_PARTS_MAX;
 use crate::policy::{
     HeaderMatch, HttpMatch, InvalidMatch, Method, PathMatch, Pattern, QueryMatch, RouteMatch,
@@ -39,7 +40,7 @@ pub(super) fn read_route_match(
     let table = reader.table("match", value, EXPECTED)?;
     reader.keys(&table, &ROUTE);
     let HttpMatch { methods, path, headers } = request(reader, &table);
-    let query = table.get("query").map(|value| pairs(reader, "query", value, QueryMatch::of));
+    let query = table.get("query").map(|value| query(reader, value));
     let from = table.get("from").map(|value| sources(reader, value));
     let (query, from) = (query.unwrap_or_default(), from.unwrap_or_default());
     Some(RouteMatch { path, methods, headers, query, from })
@@ -48,7 +49,7 @@ pub(super) fn read_route_match(
 fn request(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> HttpMatch {
     let methods = table.get("methods").map(|value| methods(reader, value)).unwrap_or_default();
     let path = path(reader, table);
-    let headers = table.get("header").map(|value| pairs(reader, "header", value, HeaderMatch::of));
+    let headers = table.get("header").map(|value| headers(reader, value));
     HttpMatch { methods, path, headers: headers.unwrap_or_default() }
 }
 
@@ -79,31 +80,76 @@ fn path(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> PathMatch {
             break;
         }
         let text = reader.string(key, value, "a string such as \"/v2\"");
-        let path = text.and_then(|text| reader.accept(value.span(), read(text)));
+        let path = text.and_then(|text| match better_path(key, text) {
+            Some(expected) => reader.mismatch(key, value, &expected),
+            None => reader.accept(value.span(), read(text)),
+        });
         found = Some((key, path.unwrap_or_default()));
     }
     found.map(|(_, path)| path).unwrap_or_default()
 }
 
-/// Parses a table that maps names to value matchers.
-fn pairs<T>(
-    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
-    read: fn(&str, ValueMatch) -> Result<T, InvalidMatch>,
-) -> Vec<T> {
-    let expected = "a table such as { \"x-canary\" = \"1\" }";
-    let Some(table) = reader.table(key, value, expected) else { return Vec::new() };
+/// Returns what to write instead of a path template such as `/users/{id}`, or of a path with
+/// characters outside ASCII.
+fn better_path(key: &str, text: &str) -> Option<String> {
+    if key == "path_regex" {
+        return None;
+    }
+    let is_parameter = |segment: &str| segment.starts_with('{') && segment.ends_with('}');
+    if !text.split('/').any(is_parameter) {
+        return encode_non_ascii(text).map(|path| format!("its canonical form {path:?}"));
+    }
+    let segments = text.split('/').map(|segment| match is_parameter(segment) {
+        true => "[^/]+".to_owned(),
+        false => regex::escape(segment),
+    });
+    let mut pattern = segments.collect::<Vec<_>>().join("/");
+    if key == "path_prefix" {
+        pattern = format!("{}(/.*)?", pattern.trim_end_matches('/'));
+    }
+    Some(format!("a literal path: for parameters, write path_regex = {pattern:?}"))
+}
+
+fn headers(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<HeaderMatch> {
+    let Some(table) = pairs(reader, "header", value) else { return Vec::new() };
+    let mut headers = Vec::new();
+    for (name, span, value) in header_entries(reader, &table) {
+        let Some(mut matcher) = value_match(reader, &format!("header {name:?}"), value) else {
+            continue;
+        };
+        // Policy sees the host in lower case, so any other spelling would never match.
+        if name == "host"
+            && let ValueMatch::Exact { text, .. } | ValueMatch::Prefix { text, .. } = &mut matcher
+        {
+            text.make_ascii_lowercase();
+        }
+        headers.extend(reader.accept(span, HeaderMatch::of(&name, matcher)));
+    }
+    headers
+}
+
+fn query(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<QueryMatch> {
+    let Some(table) = pairs(reader, "query", value) else { return Vec::new() };
+    let mut parameters = Vec::new();
+    for (name, span, value) in table.iter() {
+        if let Some(matcher) = value_match(reader, &format!("query {name:?}"), value) {
+            parameters.extend(reader.accept(span, QueryMatch::of(name, matcher)));
+        }
+    }
+    parameters
+}
+
+/// Reads a table that maps names to value matchers, and checks its size.
+fn pairs<'a, 't>(
+    reader: &mut TomlReader<'_>, key: &str, value: &'a Value<'t>,
+) -> Option<Table<'a, 't>> {
+    let table = reader.table(key, value, "a table such as { \"x-canary\" = \"1\" }")?;
     let count = table.entries.len();
     if count == 0 || count > MATCH_PARTS_MAX {
         let message = format!("{key} has {count} pairs, expected 1 to {MATCH_PARTS_MAX}");
         reader.error(table.span.clone(), message);
     }
-    let mut pairs = Vec::with_capacity(count);
-    for (name, span, value) in table.iter() {
-        if let Some(matcher) = value_match(reader, &format!("{key} {name:?}"), value) {
-            pairs.extend(reader.accept(span, read(name, matcher)));
-        }
-    }
-    pairs
+    Some(table)
 }
 
 /// Parses a value matcher: a string for an exact match, or a table.

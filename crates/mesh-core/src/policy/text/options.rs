@@ -2,6 +2,7 @@
 
 use super::print::print_sources;
 use super::rule::sources_of;
+use super::values::kib;
 use crate::path::Spellings;
 use crate::policy::{ProxyOptions, is_http_upgrade, is_upgrade_protocol};
 use crate::tomltext::{Table, TomlReader, Value, list, string};
@@ -28,7 +29,10 @@ pub(super) fn read(
     }
     options.preserve_header_case = flag(reader, table, "preserve_header_case");
     options.proxy_protocol = flag(reader, table, "proxy_protocol");
-    options.max_header_kib = table.get("max_header_size").and_then(|size| header_kib(reader, size));
+    options.max_header_kib = table.get("max_header_size").and_then(|value| {
+        let range = ProxyOptions::HEADER_KIB_MIN..=ProxyOptions::HEADER_KIB_MAX;
+        kib(reader, "max_header_size", value, range)
+    });
     options.max_concurrent_streams = table.get("max_concurrent_streams").and_then(|value| {
         let range = ProxyOptions::STREAMS_MIN..=ProxyOptions::STREAMS_MAX;
         reader.integer("max_concurrent_streams", value, range)
@@ -39,14 +43,6 @@ pub(super) fn read(
 fn flag(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str) -> bool {
     let Some(value) = table.get(key) else { return false };
     value.get_ref().as_bool().or_else(|| reader.mismatch(key, value, "true or false")) == Some(true)
-}
-
-fn header_kib(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u32> {
-    let (min, max) = (ProxyOptions::HEADER_KIB_MIN, ProxyOptions::HEADER_KIB_MAX);
-    let number = value.get_ref().as_str().and_then(|text| text.strip_suffix("KiB")?.parse().ok());
-    number.filter(|kib| (min..=max).contains(kib)).or_else(|| {
-        reader.mismatch("max_header_size", value, &format!("\"{min}KiB\" to \"{max}KiB\""))
-    })
 }
 
 fn upgrades(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {

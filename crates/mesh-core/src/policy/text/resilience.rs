@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::direct_response;
 use super::service::{STREAM_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, timeout};
+use super::{direct_response, values};
 use crate::limits::{HEDGES_MAX, MATCH_PARTS_MAX, REPLAY_KIB_MAX, RETRIES_MAX};
 use crate::policy::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline, list, string};
@@ -135,7 +135,10 @@ fn conditions(reader: &mut TomlReader<'_>, value: &Value<'_>) -> BTreeSet<RetryO
 }
 
 fn condition(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RetryOn> {
-    let text = reader.string("on", value, "a string such as \"reset\" or \"503\"")?;
+    let text = match value.get_ref().as_integer().filter(|digits| digits.radix() == 10) {
+        Some(digits) => digits.as_str(),
+        None => reader.string("on", value, "a condition such as \"reset\" or 503")?,
+    };
     if let Ok(status @ 400..=599) = text.parse() {
         return Some(RetryOn::Status(status));
     }
@@ -236,31 +239,19 @@ impl DefaultingReader<'_, '_, '_, '_> {
     }
 
     fn percent(&mut self, key: &str, default: u32) -> u32 {
-        self.with_unit(key, "%", 0..=100, default)
+        let value = self.table.get(key);
+        value.and_then(|value| values::whole_percent(self.reader, key, value, 0)).unwrap_or(default)
     }
 
     fn kib(&mut self, key: &str, range: RangeInclusive<u32>, default: u32) -> u32 {
-        self.with_unit(key, "KiB", range, default)
+        let value = self.table.get(key);
+        value.and_then(|value| values::kib(self.reader, key, value, range)).unwrap_or(default)
     }
 
     fn flag(&mut self, key: &str) -> bool {
         let Some(value) = self.table.get(key) else { return false };
         let flag = value.get_ref().as_bool();
         flag.or_else(|| self.reader.mismatch(key, value, "true or false")).unwrap_or_default()
-    }
-
-    /// Parses a number with a unit, such as `20%`.
-    fn with_unit(
-        &mut self, key: &str, unit: &str, range: RangeInclusive<u32>, default: u32,
-    ) -> u32 {
-        let Some(value) = self.table.get(key) else { return default };
-        let expected = format!("\"{}{unit}\" to \"{}{unit}\"", range.start(), range.end());
-        let Some(text) = self.reader.string(key, value, &expected) else { return default };
-        let digits = text.strip_suffix(unit).filter(|d| d.bytes().all(|b| b.is_ascii_digit()));
-        match digits.and_then(|digits| digits.parse().ok()) {
-            Some(number) if range.contains(&number) => number,
-            Some(_) | None => self.reader.mismatch(key, value, &expected).unwrap_or(default),
-        }
     }
 }
 

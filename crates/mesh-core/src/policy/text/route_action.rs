@@ -5,15 +5,15 @@ mod print;
 pub(super) use print::{print_fault, print_fields, print_steering};
 use toml::de::DeValue;
 
-use super::direct_response;
 use super::direct_response::status;
 use super::rule::sources;
+use super::{direct_response, values};
 use crate::limits::{FAULT_DELAY_MS_MAX, MATCH_PARTS_MAX};
 use crate::path::{canonical, host_and_port};
 use crate::policy::{
-    Abort, Cors, Delay, DirectResponse, Fault, Field, FieldChanges, HeaderChanges, Mirror,
-    PathMatch, Percent, Redirect, Respond, Rewrite, RouteActions, Scheme, Throttle, header_name,
-    origin,
+    Abort, Cors, Delay, DirectResponse, Fault, Field, FieldChanges, FieldName, HeaderChanges,
+    Mirror, PathMatch, Percent, Redirect, Respond, Rewrite, RouteActions, Scheme, Throttle,
+    header_name, origin,
 };
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
@@ -111,7 +111,7 @@ fn respond(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Respond> {
     Some(direct_response::read(reader, &table))
 }
 
-/// Parses a canonical host with an optional port.
+/// Parses a host with an optional port into its canonical form.
 fn host(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
     let text = reader.string("host", value, "a string such as \"new.example\"")?;
     let (name, port) = reader.accept(value.span(), host_and_port(text))?;
@@ -119,7 +119,7 @@ fn host(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
         Some(port) => format!("{name}:{port}"),
         None => name.into_owned(),
     };
-    if canonical != text {
+    if !canonical.eq_ignore_ascii_case(text) {
         return reader.mismatch("host", value, &format!("its canonical form {canonical:?}"));
     }
     Some(canonical)
@@ -127,11 +127,14 @@ fn host(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
 
 fn path(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<String> {
     let text = reader.string(key, value, "a string such as \"/v2\"")?;
-    let canonical = reader.accept(value.span(), canonical(text))?;
+    let canonical = match values::encode_non_ascii(text) {
+        Some(encoded) => encoded,
+        None => reader.accept(value.span(), canonical(text))?.into_owned(),
+    };
     if canonical != text {
         return reader.mismatch(key, value, &format!("its canonical form {canonical:?}"));
     }
-    Some(canonical.into_owned())
+    Some(canonical)
 }
 
 fn rewrite(
@@ -170,8 +173,17 @@ fn changes(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> FieldCh
     FieldChanges {
         set: table.get("set").map(|value| fields(reader, "set", value)).unwrap_or_default(),
         add: table.get("add").map(|value| fields(reader, "add", value)).unwrap_or_default(),
-        remove: table.get("remove").map(|v| parsed_list(reader, "remove", v)).unwrap_or_default(),
+        remove: table.get("remove").map(|value| removed_names(reader, value)).unwrap_or_default(),
     }
+}
+
+fn removed_names(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<FieldName> {
+    let items = reader.array("remove", value, "a list of strings", MATCH_PARTS_MAX);
+    let name = |item: &Value<'_>| {
+        let text = reader.string("remove", item, "a string")?;
+        reader.accept(item.span(), text.to_ascii_lowercase().parse::<FieldName>())
+    };
+    items.unwrap_or_default().iter().filter_map(name).collect()
 }
 
 /// Parses a table of headers.
@@ -184,9 +196,9 @@ pub(super) fn fields(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) 
         reader.error(table.span.clone(), message);
     }
     let mut fields = Vec::with_capacity(count);
-    for (name, span, value) in table.iter() {
+    for (name, span, value) in values::header_entries(reader, &table) {
         if let Some(text) = reader.string(&format!("header {name:?}"), value, "a string") {
-            fields.extend(reader.accept(span, Field::new(name, text)));
+            fields.extend(reader.accept(span, Field::new(&name, text)));
         }
     }
     fields
@@ -213,7 +225,7 @@ fn cors(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Cors> {
     let mut origins = Vec::new();
     for item in items.unwrap_or_default() {
         if let Some(text) = reader.string("origin", item, "a string") {
-            origins.extend(reader.accept(item.span(), origin(text)));
+            origins.extend(reader.accept(item.span(), origin(&text.to_ascii_lowercase())));
         }
     }
     let credentials = table.get("credentials").is_some_and(|value| match value.get_ref() {
@@ -249,7 +261,9 @@ fn names(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Strin
     for item in items.unwrap_or_default() {
         match reader.string(key, item, "a string") {
             Some("*") => names.push("*".to_owned()),
-            Some(name) => names.extend(reader.accept(item.span(), header_name(name))),
+            Some(name) => {
+                names.extend(reader.accept(item.span(), header_name(&name.to_ascii_lowercase())));
+            }
             None => {}
         }
     }
@@ -272,15 +286,11 @@ fn mirror(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Mirror> {
 /// Parses the key `percent`, which defaults to 100.
 fn percent(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Percent {
     let Some(value) = table.get("percent") else { return Percent::ALL };
-    let text = match value.get_ref() {
-        DeValue::Integer(digits) if digits.radix() == 10 => digits.as_str(),
-        DeValue::Float(number) => number.as_str(),
-        _ => {
-            let expected = "a number from 0 to 100 such as 0.5";
-            return reader.mismatch("percent", value, expected).unwrap_or(Percent::ALL);
-        }
+    let expected = match value.get_ref() {
+        DeValue::Integer(_) | DeValue::Float(_) => "0 to 100 with at most four decimals",
+        _ => "a number from 0 to 100 such as 0.5",
     };
-    reader.accept(value.span(), text.parse()).unwrap_or(Percent::ALL)
+    values::percent(reader, "percent", value, expected).unwrap_or(Percent::ALL)
 }
 
 /// Parses `{ abort, delay, bandwidth, from }` for a route or a service.

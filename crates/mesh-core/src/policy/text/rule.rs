@@ -6,7 +6,7 @@ use super::print::print_rule;
 use crate::hash::fnv1a;
 use crate::limits::{HTTP_MATCHES_PER_RULE_MAX, RULES_PER_SERVICE_MAX, SOURCES_PER_RULE_MAX};
 use crate::name::{RuleName, ServiceName};
-use crate::policy::{HttpMatch, Mode, PolicyObject, Rule, RuleId, RuleKind, Source};
+use crate::policy::{HttpMatch, Mode, PathMatch, PolicyObject, Rule, RuleId, RuleKind, Source};
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const RULE: Keys = Keys {
@@ -52,7 +52,10 @@ fn rule(
             Vec::new()
         }
     };
-    let http = table.get("http").map(|value| http(reader, value)).unwrap_or_default();
+    let mut http = table.get("http").map(|value| http(reader, value)).unwrap_or_default();
+    if kind == RuleKind::Deny {
+        http.iter_mut().for_each(|matcher| expand_trailing_wildcard(&mut matcher.path));
+    }
     let mode = table.get("mode").and_then(|v| reader.choice("mode", v, &MODES)).unwrap_or_default();
     let named = name_value.is_some();
     let id = RuleId { kind, service: service?, name: name.unwrap_or_else(placeholder_name) };
@@ -63,12 +66,27 @@ fn rule(
     Some(rule)
 }
 
+/// Reads `/admin/*` and `/admin/**` as the prefix `/admin/`.
+///
+/// This is only for deny rules, where a literal star would leave those paths open. In an allow
+/// rule it would grant access that the same text did not grant before, so `lint` warns instead.
+fn expand_trailing_wildcard(path: &mut PathMatch) {
+    let (PathMatch::Exact(text) | PathMatch::Prefix(text)) = &*path else { return };
+    if text.ends_with("/*") || text.ends_with("/**") {
+        *path = PathMatch::Prefix(text.trim_end_matches('*').to_owned());
+    }
+}
+
 pub(super) fn sources(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Source> {
     sources_of(reader, "from", value)
 }
 
 /// Parses the list of callers under `key`.
 pub(super) fn sources_of(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
+    if let Some(caller) = value.get_ref().as_str() {
+        let expected = format!("a list: {key} = [{caller:?}]");
+        return reader.mismatch(key, value, &expected).unwrap_or_default();
+    }
     let Some(items) = reader.array(key, value, FROM, SOURCES_PER_RULE_MAX) else {
         return Vec::new();
     };
@@ -91,7 +109,7 @@ fn source(text: &str) -> Result<Source, String> {
     }
     if let Some((scheme, rest)) = text.split_once(':') {
         return match scheme {
-            "node" => rest.parse().map(Source::Node).map_err(to_text),
+            "node" => rest.to_ascii_lowercase().parse().map(Source::Node).map_err(to_text),
             "jwt" | "cidr" => Err(format!(
                 "caller is {text:?}, but {scheme:?} is reserved and not supported in this version"
             )),

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::balance::balance;
 use super::matches::read_route_match;
 use super::route_action::{fault, has_direct_response};
-use super::{PositionedObject, options, resilience, route_action};
+use super::{PositionedObject, options, resilience, route_action, values};
 use crate::limits::{ROUTES_PER_SERVICE_MAX, SUBSETS_PER_SERVICE_MAX, TARGETS_PER_ROUTE_MAX};
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;
@@ -43,7 +43,7 @@ const SERVICE: Keys = Keys {
         "max_header_size",
         "max_concurrent_streams",
     ],
-    reserved: &["limit", "limits", "mirror", "shed"],
+    reserved: &["mirror", "shed"],
 };
 const SUBSET: Keys = Keys { known: &["meta"], reserved: &["balance", "circuit", "timeout"] };
 const ROUTE: Keys = Keys {
@@ -108,8 +108,8 @@ fn service(
     reader: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>,
     path_allows: Spellings,
 ) -> Option<ServicePolicy> {
-    reader.keys(table, &SERVICE);
-    let protocol = table.get("protocol").and_then(|v| reader.choice("protocol", v, &PROTOCOLS));
+    check_keys(reader, table, &SERVICE);
+    let protocol = table.get("protocol").and_then(|value| protocol(reader, value));
     let timeout_ms = timeout(reader, table, "timeout", TIMEOUT_MS_MAX);
     let connect_timeout_ms = timeout(reader, table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX);
     let access = table.get("access").and_then(|v| reader.choice("access", v, &ACCESS));
@@ -135,12 +135,35 @@ fn service(
     })
 }
 
-/// Parses `trace`, a string from `0%` to `100%`.
+/// Checks the keys of a service or a route, where users also look for rate limits.
+fn check_keys(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, keys: &Keys) {
+    for (key, span, _) in table.iter().filter(|(key, _, _)| !keys.known.contains(key)) {
+        if matches!(key, "limit" | "limits" | "rate" | "rate_limit" | "rate_limits" | "ratelimit") {
+            let message = format!("unknown key {key:?}: a rate limit is a table, [[limit.NAME]]");
+            let hint =
+                "write [[limit.NAME]] with the service's name, and rate = \"100/s\" below it";
+            reader.error_with_hint(span, message, Some(hint.to_owned()));
+        } else {
+            reader.unknown(key, span, keys);
+        }
+    }
+}
+
+fn protocol(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Protocol> {
+    let Some(text @ ("https" | "grpcs" | "tls")) = value.get_ref().as_str() else {
+        return reader.choice("protocol", value, &PROTOCOLS);
+    };
+    let message =
+        format!("protocol is {text:?}, expected \"tcp\", \"http\", \"http2\" or \"grpc\"");
+    let hint = "use \"tcp\" if the application serves TLS itself; agents encrypt every protocol \
+                between hosts, and [external.NAME] has tls = true";
+    reader.error_with_hint(value.span(), message, Some(hint.to_owned()));
+    None
+}
+
+/// Parses `trace`, from `0%` to `100%`.
 fn trace_percent(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
-    let text = value.get_ref().as_str().and_then(|text| text.strip_suffix('%'));
-    let expected = "a string from \"0%\" to \"100%\" such as \"5%\"";
-    let percent = text.and_then(|text| text.parse().ok());
-    percent.or_else(|| reader.mismatch("trace", value, expected))
+    values::percent(reader, "trace", value, "a percentage from \"0%\" to \"100%\" such as \"5%\"")
 }
 
 /// Parses `key` as a duration of 1 to `max` milliseconds.
@@ -203,7 +226,7 @@ fn routes(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Route> {
 }
 
 fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
-    reader.keys(table, &ROUTE);
+    check_keys(reader, table, &ROUTE);
     let matches = table.get("match").and_then(|value| read_route_match(reader, value));
     let matches = matches.unwrap_or_default();
     let steering = route_action::read(reader, table, &matches.path);

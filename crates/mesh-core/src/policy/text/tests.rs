@@ -4,6 +4,7 @@ mod check;
 mod errors;
 mod props;
 mod route_action;
+mod spellings;
 
 use super::*;
 use crate::policy::{

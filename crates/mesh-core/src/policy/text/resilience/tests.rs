@@ -91,8 +91,13 @@ fn default_maximum_never_lowers_explicit_value() {
 fn errors_describe_the_problem() {
     let cases = [
         ("retry = { attempts = 11 }", "attempts is 11, expected a number from 0 to 10"),
-        ("retry = { budget = \"101%\" }", "budget is \"101%\", expected \"0%\" to \"100%\""),
-        ("retry = { budget = 20 }", "budget is 20, expected \"0%\" to \"100%\""),
+        (
+            "retry = { budget = \"101%\" }",
+            "budget is \"101%\", expected a percentage from \"0%\" to",
+        ),
+        ("retry = { budget = 0.2 }", "budget is 0.2, expected \"0.2%\" or \"20%\", whichever"),
+        ("retry = { budget = 2.5 }", "budget is 2.5, expected a percentage without decimals"),
+        ("retry = { replay = \"100B\" }", "replay is \"100B\", expected a whole number of KiB"),
         ("retry = { replay = \"2MiB\" }", "replay is \"2MiB\", expected \"0KiB\" to \"1024KiB\""),
         ("retry = { unsafe_methods = 1 }", "unsafe_methods is 1, expected true or false"),
         (

@@ -40,8 +40,8 @@ const CASES: &[(&str, &str)] = &[
         "3:7: tls is 1, expected true, false or a table such as { ca = \"/etc/ssl/own.pem\" }",
     ),
     (
-        "[external.a]\nhosts = [\"a.example:1\"]\ntls = { name = \"A\", ca = \"own.pem\" }",
-        "3:16: name is \"A\", expected a host name such as \"api.example.com\"",
+        "[external.a]\nhosts = [\"a.example:1\"]\ntls = { name = \"a b\", ca = \"own.pem\" }",
+        "3:16: name is \"a b\", expected a host name such as \"api.example.com\"",
     ),
     // Limits.
     (
@@ -66,7 +66,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "[[limit.a]]\nrate = \"1/s\"\nkey = [\"user\"]",
-        "3:8: key is \"user\", expected \"identity\", \"route\" or \"header:NAME\" in lower case",
+        "3:8: key is \"user\", expected \"identity\", \"route\" or \"header:NAME\"",
     ),
     (
         "[limit.a]\nrate = \"1/s\"",
@@ -155,8 +155,8 @@ const CASES: &[(&str, &str)] = &[
         "2:34: key is given, but only by = \"ring_hash\" and \"maglev\" use it",
     ),
     (
-        "[service.a]\nbalance = { by = \"maglev\", key = { header = \"X-User\" } }",
-        "2:45: header is \"X-User\", expected a header's name in lower case such as \"x-user\"",
+        "[service.a]\nbalance = { by = \"maglev\", key = { header = \"x user\" } }",
+        "2:45: header is \"x user\", expected a header's name such as \"x-user\"",
     ),
     (
         "[service.a]\nbalance = { by = \"maglev\", key = { cookie = \"a;b\" } }",
@@ -175,8 +175,8 @@ const CASES: &[(&str, &str)] = &[
         "2:21: panic is \"101%\", expected a percentage from \"0%\" to \"100%\"",
     ),
     (
-        "[service.a]\nbalance = { panic = 50 }",
-        "2:21: panic is 50, expected a percentage from \"0%\" to \"100%\"",
+        "[service.a]\nbalance = { panic = 1 }",
+        "2:21: panic is 1, expected \"1%\" or \"100%\", whichever is meant",
     ),
     (
         "[service.a]\nbalance = { locality = { spill = \"70%\" } }",
@@ -245,8 +245,8 @@ const CASES: &[(&str, &str)] = &[
         "3:18: path is \"/a%2fb\", expected a canonical path (path has '%2F' at byte 2, which is refused in paths)",
     ),
     (
-        "[[service.a.route]]\nto = [{}]\nmatch = { header = { X = \"1\" } }",
-        "3:22: header name is \"X\", expected lower case letters, digits and '-'",
+        "[[service.a.route]]\nto = [{}]\nmatch = { header = { x_a = \"1\" } }",
+        "3:22: header name is \"x_a\", expected letters, digits and '-'",
     ),
     (
         "[[service.a.route]]\nto = [{}]\nmatch = { header = {} }",
@@ -273,10 +273,7 @@ const CASES: &[(&str, &str)] = &[
         "[[allow.a]]\nfrom = []",
         "2:8: from is an empty array, expected at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"",
     ),
-    (
-        "[[allow.a]]\nfrom = \"web\"",
-        "2:8: from is \"web\", expected at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"",
-    ),
+    ("[[allow.a]]\nfrom = \"web\"", "2:8: from is \"web\", expected a list: from = [\"web\"]"),
     (
         "[[allow.a]]\nfrom = [\"b\", 1]",
         "2:14: caller is 1, expected at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"",
@@ -344,7 +341,7 @@ const CASES: &[(&str, &str)] = &[
         "[service.a]\n# \0",
         "2:3: invalid comment character, expected printable characters, found '\\0'",
     ),
-    ("\u{feff}[service.a]", "1:1: file starts with a byte order mark, expected UTF-8 without one"),
+    ("\u{feff}[servce.a]", "1:2: unknown key \"servce\", expected \"service\""),
 ];
 
 fn first_error(text: &str) -> String {
