@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            tracing::error!("cannot start the runtime: {error}");
+            report_fatal(&format!("cannot start the runtime: {error}"));
             return ExitCode::FAILURE;
         }
     };
@@ -56,12 +56,21 @@ fn main() -> ExitCode {
     match runtime.block_on(serve(config, handover, predecessor)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{}", Chain(&error));
+            report_fatal(&Chain(&error).to_string());
             match error {
                 RunError::Enrol(error) if error.wants_token() => ExitCode::from(EXIT_CONFIG),
                 _ => ExitCode::FAILURE,
             }
         }
+    }
+}
+
+/// Logs why the agent exits, or prints it if the log filter would hide it.
+fn report_fatal(message: &str) {
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{message}");
+    } else {
+        eprintln!("mesh-agent: {message}");
     }
 }
 

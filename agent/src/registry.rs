@@ -10,6 +10,7 @@ mod maintenance;
 mod watcher;
 
 pub mod exposed;
+pub mod validate;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

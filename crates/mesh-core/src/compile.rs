@@ -20,9 +20,9 @@ use crate::revision::Revision;
 use crate::state::{MeshState, PolicyOfService};
 
 /// The default request timeout, in milliseconds.
-pub const TIMEOUT_MS_DEFAULT: u64 = 15_000;
+pub const TIMEOUT_MS_DEFAULT: u64 = Protocol::Http.default_timeout_ms();
 /// The default timeout for a gRPC call, in milliseconds. It is the maximum that policy allows.
-pub const GRPC_TIMEOUT_MS_DEFAULT: u64 = 3_600_000;
+pub const GRPC_TIMEOUT_MS_DEFAULT: u64 = Protocol::Grpc.default_timeout_ms();
 /// The default connect timeout, in milliseconds.
 pub const CONNECT_TIMEOUT_MS_DEFAULT: u64 = 2_000;
 

@@ -23,6 +23,8 @@ pub mod identity;
 
 pub mod revision;
 
+mod quantity;
+
 pub mod time;
 
 pub mod hash;

@@ -1,5 +1,7 @@
 //! Logging setup for the daemons, and single-line formatting of error chains.
 
+mod levels;
+
 use std::error::Error;
 use std::fmt;
 use std::io::IsTerminal;
@@ -84,9 +86,22 @@ pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
 pub fn init_at(format: LogFormat, level: &str) -> Result<(), TelemetryError> {
     let found = std::env::var(LEVEL_VARIABLE).ok().filter(|found| !found.is_empty());
     let found = found.unwrap_or_else(|| level.to_owned());
+    let levels::NormalizedFilter { directives, unknown } = levels::normalize(&found);
     let filter = EnvFilter::builder()
-        .parse(expand_targets(&found))
+        .parse(expand_targets(&directives))
         .map_err(|source| TelemetryError::Level { found, source })?;
+    install(format, filter)?;
+    for word in unknown {
+        tracing::warn!(
+            "the log filter has {word:?}, which is not a level and is read as the name of a module: \
+             use error, warn, info, debug or trace"
+        );
+    }
+    Ok(())
+}
+
+/// Installs the global subscriber.
+fn install(format: LogFormat, filter: EnvFilter) -> Result<(), TelemetryError> {
     let to_journal = is_journal(std::io::stderr());
     if to_journal && format == LogFormat::Text {
         // If the journal's socket is unavailable, lines still reach it through standard error.

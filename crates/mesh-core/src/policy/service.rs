@@ -42,6 +42,14 @@ impl Protocol {
         }
     }
 
+    /// Returns the request timeout of a service that sets none, in milliseconds.
+    pub(crate) const fn default_timeout_ms(self) -> u64 {
+        match self {
+            Self::Tcp | Self::Http | Self::Http2 => 15_000,
+            Self::Grpc => 3_600_000,
+        }
+    }
+
     /// Returns whether the proxy parses requests, so that HTTP rules and routes can match.
     pub fn is_http(self) -> bool {
         match self {
