@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, Command};
 
-use crate::config::{Config, ConfigError, SETTINGS};
+use crate::config::{Config, ConfigError, ExtendedConfig, SETTINGS};
 
 /// The default settings file, which `--config` overrides.
 pub const CONFIG_FILE: &str = "/etc/mesh/agent.toml";
@@ -60,6 +60,16 @@ pub fn command() -> Command {
 /// Returns `ArgsError`. For `ArgsError::Usage`, the caller should let clap print the message and
 /// exit.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Config, ArgsError> {
+    read_extended(args, host).map(|(config, _)| config)
+}
+
+/// Like [`read`], but also returns the [`ExtendedConfig`].
+///
+/// # Errors
+/// Same as [`read`].
+pub fn read_extended(
+    args: impl IntoIterator<Item = OsString>, host: &str,
+) -> Result<(Config, ExtendedConfig), ArgsError> {
     let matches = command().try_get_matches_from(args)?;
     let explicit_path = matches.get_one::<String>("config");
     let path = PathBuf::from(explicit_path.map_or(CONFIG_FILE, String::as_str));
@@ -76,7 +86,7 @@ pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Conf
             settings.set(key.name, text.clone());
         }
     }
-    Ok(Config::resolve(&settings, host)?)
+    Ok(Config::resolve_extended(&settings, host)?)
 }
 
 #[cfg(test)]

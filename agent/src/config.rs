@@ -4,7 +4,7 @@
 //! Every setting has one entry in `SETTINGS`.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 use std::time::Duration;
@@ -94,6 +94,14 @@ pub struct Config {
     pub log_format: LogFormat,
 }
 
+/// The settings that are not in [`Config`], which cannot gain fields because users construct it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExtendedConfig {
+    /// The port advertised to other agents. `None` uses the port of `inbound`.
+    pub advertise_port: Option<u16>,
+}
+
 /// How to handle redirected connections whose destination is not a mesh service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InterceptOthers {
@@ -132,7 +140,7 @@ impl Config {
             data_dir,
             services_dir: PathBuf::from("/etc/mesh/services.d"),
             address: None,
-            inbound: SocketAddr::from(([0, 0, 0, 0], 7443)),
+            inbound: SocketAddr::from((Ipv6Addr::UNSPECIFIED, 7443)),
             http: Some(SocketAddr::from(([127, 0, 0, 1], 7380))),
             intercept: Some(SocketAddr::from(([127, 0, 0, 1], intercept::PORT))),
             intercept_others: InterceptOthers::default(),
@@ -161,9 +169,19 @@ impl Config {
     /// # Errors
     /// Reports every setting that is invalid, or required and missing.
     pub fn resolve(settings: &Settings, host: &str) -> Result<Self, ConfigError> {
+        Self::resolve_extended(settings, host).map(|(config, _)| config)
+    }
+
+    /// Like [`Self::resolve`], but also returns the [`ExtendedConfig`].
+    ///
+    /// # Errors
+    /// Same as [`Self::resolve`].
+    pub fn resolve_extended(
+        settings: &Settings, host: &str,
+    ) -> Result<(Self, ExtendedConfig), ConfigError> {
         let mut reader = ConfigReader(settings::Reader::new(settings));
-        let config = reader.config(host);
-        reader.0.finish(config)
+        let (config, extended) = (reader.config(host), reader.extended());
+        reader.0.finish(config.map(|config| (config, extended)))
     }
 
     /// Parses `text`, the contents of the settings file `name`.
@@ -183,7 +201,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESH_AGENT", keys: &KEYS };
 
-const KEYS: [Key; 30] = [
+const KEYS: [Key; 31] = [
     Key::new("node", Kind::Text, "\"web-7\"", "Name of this node [default: the host's name]"),
     Key::new("servers", Kind::List, "[\"ctl-1:7300\"]", "Control servers, as host:port"),
     Key::new("token_file", Kind::Text, "\"/etc/mesh/join.token\"", "File with the join token"),
@@ -201,11 +219,12 @@ const KEYS: [Key; 30] = [
     ),
     Key::new("address", Kind::Text, "\"10.0.0.7\"", "Address advertised to other agents"),
     Key::new(
-        "inbound",
-        Kind::Text,
-        "\"0.0.0.0:7443\"",
-        "Listener for mTLS traffic from other agents",
+        "advertise_port",
+        Kind::Number,
+        "17443",
+        "Port advertised to other agents, behind NAT [default: the port of inbound]",
     ),
+    Key::new("inbound", Kind::Text, "\"[::]:7443\"", "Listener for mTLS traffic from other agents"),
     Key::new(
         "http",
         Kind::Text,
@@ -303,7 +322,8 @@ impl ConfigReader<'_> {
         // The default is the path that `mesh join` writes.
         config.token_file = self.0.path("token_file").or_else(|| Some(JOIN_TOKEN_FILE.into()));
         config.services_dir = self.0.path("services_dir").unwrap_or(config.services_dir);
-        config.address = self.0.value("address", "an address of this host such as", advertised);
+        let expected = "an IP address without a port (see advertise_port) such as";
+        config.address = self.0.value("address", expected, advertised);
         let bind = "an address and port such as";
         config.inbound = self.0.parsed("inbound", bind).unwrap_or(config.inbound);
         let bind = "a loopback address and port, or \"\" for none, such as";
@@ -347,6 +367,11 @@ impl ConfigReader<'_> {
         config.log_format =
             self.0.parsed("log_format", "\"text\" or \"json\" such as").unwrap_or_default();
         Some(config)
+    }
+
+    fn extended(&mut self) -> ExtendedConfig {
+        let expected = "a port from 1 to 65535 such as";
+        ExtendedConfig { advertise_port: self.0.value("advertise_port", expected, port) }
     }
 
     fn servers(&mut self) -> Option<Vec<String>> {
@@ -420,7 +445,8 @@ fn system_ca_bundle() -> PathBuf {
 }
 
 fn advertised(text: &str) -> Option<IpAddr> {
-    text.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast())
+    let ip = text.parse::<IpAddr>().ok()?.to_canonical();
+    (!ip.is_unspecified() && !ip.is_multicast()).then_some(ip)
 }
 
 fn loopback(text: &str) -> Option<Option<SocketAddr>> {
@@ -442,7 +468,11 @@ fn parse_intercept_address(text: &str) -> Option<Option<SocketAddr>> {
 }
 
 fn ports(text: &str) -> Option<BTreeSet<u16>> {
-    text.split(',').map(|port| port.trim().parse::<u16>().ok().filter(|port| *port != 0)).collect()
+    text.split(',').map(port).collect()
+}
+
+fn port(text: &str) -> Option<u16> {
+    text.trim().parse::<u16>().ok().filter(|port| *port != 0)
 }
 
 fn dns_zone(text: &str) -> Option<String> {

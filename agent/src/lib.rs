@@ -47,7 +47,7 @@ mod app_metrics;
 pub mod fuzzing;
 
 pub use error::RunError;
-pub use run::{Deps, run};
+pub use run::{Deps, run, run_extended};
 
 /// An injectable wall clock, so that tests and simulations can supply their own.
 pub type Clock = std::sync::Arc<dyn Fn() -> mesh_core::time::UnixMillis + Send + Sync>;

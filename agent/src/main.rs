@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use mesh_agent::args::{self, ArgsError};
-use mesh_agent::config::Config;
+use mesh_agent::config::{Config, ExtendedConfig};
 use mesh_agent::hot_restart::{Handover, Predecessor, Role};
 use mesh_agent::{Deps, RunError, hot_restart};
 use mesh_net::listeners::Listeners;
@@ -37,8 +37,8 @@ fn main() -> ExitCode {
         ExitCode::from(EXIT_CONFIG)
     };
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let config = match args::read(std::env::args_os(), &host) {
-        Ok(config) => config,
+    let (config, extended) = match args::read_extended(std::env::args_os(), &host) {
+        Ok(settings) => settings,
         Err(ArgsError::Usage(usage)) => usage.exit(),
         Err(error) => return refuse(&error),
     };
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
         }
     };
     let handover = Handover { listeners, launch, asked: Arc::default() };
-    match runtime.block_on(serve(config, handover, predecessor)) {
+    match runtime.block_on(serve(config, extended, handover, predecessor)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{}", Chain(&error));
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
 /// During shutdown, a further SIGINT exits immediately. A further SIGTERM does not, because systemd
 /// sends two to a process that is still draining when the main process has exited.
 async fn serve(
-    config: Config, handover: Handover, predecessor: Option<Predecessor>,
+    config: Config, extended: ExtendedConfig, handover: Handover, predecessor: Option<Predecessor>,
 ) -> Result<(), RunError> {
     let shutdown = CancellationToken::new();
     let reload_requested = Arc::clone(&handover.asked);
@@ -81,7 +81,7 @@ async fn serve(
         handover,
         predecessor,
     };
-    let agent = mesh_agent::run(config, deps);
+    let agent = mesh_agent::run_extended(config, extended, deps);
     tokio::pin!(agent);
     let reloads = forward_reload_signals(&reload_requested);
     tokio::pin!(reloads);

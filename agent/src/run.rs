@@ -26,7 +26,7 @@ use start::{first_address, first_snapshot, lock, take_over};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, InterceptOthers};
+use crate::config::{Config, ExtendedConfig, InterceptOthers};
 use crate::control::cache::Cache;
 use crate::control::stream::LeaveSignal;
 use crate::control::{ApiClients, DrainTracker};
@@ -62,9 +62,19 @@ pub struct Deps {
 ///
 /// # Errors
 /// Returns `RunError` if the agent cannot start or one of its components fails.
-pub async fn run(config: Config, mut deps: Deps) -> Result<(), RunError> {
+pub async fn run(config: Config, deps: Deps) -> Result<(), RunError> {
+    run_extended(config, ExtendedConfig::default(), deps).await
+}
+
+/// Like [`run()`], with the settings of `extended` instead of their defaults.
+///
+/// # Errors
+/// Same as [`run()`].
+pub async fn run_extended(
+    config: Config, extended: ExtendedConfig, mut deps: Deps,
+) -> Result<(), RunError> {
     let predecessor = deps.predecessor.take().map(Arc::new);
-    let result = start(config, deps, predecessor.as_ref()).await;
+    let result = start(config, extended, deps, predecessor.as_ref()).await;
     if let (Err(reason), Some(predecessor)) = (&result, &predecessor) {
         predecessor.refuse(reason);
     }
@@ -72,7 +82,7 @@ pub async fn run(config: Config, mut deps: Deps) -> Result<(), RunError> {
 }
 
 async fn start(
-    config: Config, deps: Deps, predecessor: Option<&Arc<Predecessor>>,
+    config: Config, extended: ExtendedConfig, deps: Deps, predecessor: Option<&Arc<Predecessor>>,
 ) -> Result<(), RunError> {
     let Deps { clock, registry, shutdown, handover, predecessor: _ } = deps;
     let lock = match predecessor {
@@ -82,6 +92,7 @@ async fn start(
     let store = IdentityStore::open(&config.data_dir)?;
     let address = first_address(&config, &store)?;
     let credential = identity::credential(std::env::var_os("CREDENTIALS_DIRECTORY"));
+    let port = extended.advertise_port.unwrap_or(config.inbound.port());
     let join = Join {
         node: &config.node,
         servers: &config.servers,
@@ -89,7 +100,7 @@ async fn start(
         // The address is always known on a host that has yet to join, and is not used on any other.
         address: address.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         // A port that the system assigns is reported later, once it is known.
-        port: Some(config.inbound.port()).filter(|port| *port != 0).unwrap_or(INBOUND_PORT),
+        port: Some(port).filter(|port| *port != 0).unwrap_or(INBOUND_PORT),
     };
     let Some(joined) = shutdown.run_until_cancelled(load_or_enrol(&store, join)).await else {
         return Ok(());
@@ -97,7 +108,8 @@ async fn start(
     let (enrolled, svid) = joined?;
     let generation = generation::next(&config.data_dir);
     let status_registry = StatusRegistry::new(config.node.clone(), generation, clock());
-    let parts = AgentParts::new(config, enrolled, svid, store, Arc::new(status_registry), clock)?;
+    let status_registry = Arc::new(status_registry);
+    let parts = AgentParts::new(config, extended, enrolled, svid, store, status_registry, clock)?;
     let running = RunningAgent::start(parts, address, registry, &handover.listeners).await?;
     running.serve(&ProcessContext { handover, predecessor, lock, shutdown }).await
 }
@@ -105,6 +117,7 @@ async fn start(
 /// The state shared by an agent's tasks.
 struct AgentParts {
     config: Config,
+    extended: ExtendedConfig,
     enrolled: Enrolled,
     store: IdentityStore,
     identities: Arc<Identities>,
@@ -135,8 +148,8 @@ struct TaskChannels {
 
 impl AgentParts {
     fn new(
-        config: Config, enrolled: Enrolled, svid: Svid, store: IdentityStore,
-        status_registry: Arc<StatusRegistry>, clock: Clock,
+        config: Config, extended: ExtendedConfig, enrolled: Enrolled, svid: Svid,
+        store: IdentityStore, status_registry: Arc<StatusRegistry>, clock: Clock,
     ) -> Result<Self, RunError> {
         let (cache, cached) = Cache::open(&config.data_dir, &enrolled.host);
         tracing::info!("{}", cached.note);
@@ -171,6 +184,7 @@ impl AgentParts {
             callers: Arc::new(callers),
             names: Arc::new(NameTracker::open(&config.data_dir)),
             config,
+            extended,
             enrolled,
             store,
             status_registry,

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
+use mesh_net::listeners::Listeners;
 use mesh_net::tls::TlsError;
 use tokio::net::TcpListener;
 
@@ -28,13 +29,14 @@ pub enum ListenError {
     Tls(#[from] TlsError),
 }
 
-/// Binds a port; `what` names it in the error.
+/// Binds a port that closes with this process. `port_name` names it in the error.
 ///
 /// # Errors
 /// [`ListenError::Bind`].
-pub(crate) async fn bind(
+pub(crate) fn bind(
     port_name: &'static str, address: SocketAddr,
 ) -> Result<TcpListener, ListenError> {
     let failed = |source| ListenError::Bind { what: port_name, address, source };
-    TcpListener::bind(address).await.map_err(failed)
+    let listening = Listeners::default().tcp(address).map_err(failed)?;
+    listening.try_clone().and_then(TcpListener::from_std).map_err(failed)
 }

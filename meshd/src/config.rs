@@ -5,7 +5,7 @@
 mod kek;
 mod read;
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -133,9 +133,9 @@ impl Config {
         Self {
             name,
             data_dir,
-            api: SocketAddr::from(([0, 0, 0, 0], API_PORT)),
+            api: SocketAddr::from((Ipv6Addr::UNSPECIFIED, API_PORT)),
             api_address: format!("{host}:{API_PORT}"),
-            raft: SocketAddr::from(([0, 0, 0, 0], RAFT_PORT)),
+            raft: SocketAddr::from((Ipv6Addr::UNSPECIFIED, RAFT_PORT)),
             raft_address: format!("{host}:{RAFT_PORT}"),
             kek: KekSource::File(PathBuf::from("/etc/mesh/kek")),
             kek_passphrase: None,
@@ -184,14 +184,14 @@ pub(crate) static SETTINGS: Table = Table { env: "MESHD", keys: &KEYS };
 const KEYS: [Key; 26] = [
     Key::new("name", Kind::Text, "\"ctl-1\"", "Name of this server [default: the host's name]"),
     Key::new("data_dir", Kind::Text, "\"/var/lib/meshd\"", "Directory for the log, state and keys"),
-    Key::new("api", Kind::Text, "\"0.0.0.0:7300\"", "Listen address of the API"),
+    Key::new("api", Kind::Text, "\"[::]:7300\"", "Listen address of the API"),
     Key::new(
         "api_address",
         Kind::Text,
         "\"ctl-1:7300\"",
         "API address advertised to agents and operators",
     ),
-    Key::new("raft", Kind::Text, "\"0.0.0.0:7301\"", "Listen address for the other servers (Raft)"),
+    Key::new("raft", Kind::Text, "\"[::]:7301\"", "Listen address for the other servers (Raft)"),
     Key::new(
         "raft_address",
         Kind::Text,

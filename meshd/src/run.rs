@@ -104,7 +104,7 @@ pub async fn start(config: Config, deps: Deps) -> Result<Running, RunError> {
         let (data_dir, config) = (data_dir.clone(), config.clone());
         tokio::task::spawn_blocking(move || read_disk(&data_dir, &config)).await??
     };
-    let raft_listener = bind("raft", config.raft).await.map_err(Box::new)?;
+    let raft_listener = bind("raft", config.raft).map_err(Box::new)?;
     let connections = open_files::connections(config.limits.connections, open_files::raise());
     let listener = Listener::bind(config.api, &deps.listeners, &svid, &trust, connections);
     let listener = listener.await.map_err(Box::new)?;

@@ -57,6 +57,20 @@ fn file_overrides_defaults() {
 }
 
 #[test]
+fn advertise_port_is_optional_and_checked() {
+    let port = |line: &str| -> Result<Option<u16>, ConfigError> {
+        let settings = Config::settings("agent.toml", &format!("servers = [\"a:1\"]\n{line}"))?;
+        Ok(Config::resolve_extended(&settings, "web-7")?.1.advertise_port)
+    };
+    assert_eq!(port("").unwrap(), None);
+    assert_eq!(port("advertise_port = 65535").unwrap(), Some(65535));
+    for line in ["advertise_port = 0", "advertise_port = 65536", "address = \"10.0.0.7:17443\""] {
+        let error = port(line).unwrap_err().to_string();
+        assert!(error.contains("advertise_port"), "{line}: {error}");
+    }
+}
+
+#[test]
 fn flags_override_file() {
     let mut settings = Config::settings("agent.toml", GOOD).unwrap();
     settings.set("node", "db-1".to_owned());
@@ -68,7 +82,7 @@ fn flags_override_file() {
     settings.set("inbound", "here".to_owned());
     let error = Config::resolve(&settings, "").unwrap_err().to_string();
     let want = "--inbound or MESH_AGENT_INBOUND: inbound is \"here\", expected an address and port \
-                such as \"0.0.0.0:7443\"";
+                such as \"[::]:7443\"";
     assert_eq!(error, want);
 }
 

@@ -28,14 +28,42 @@ pub(crate) struct AdvertiseAddress {
     address: watch::Sender<Option<IpAddr>>,
     port: u16,
     zone: Option<ZoneName>,
+    /// Whether every server advertises a loopback address, so that no other host is in the mesh.
+    is_single_host: bool,
 }
 
 impl AdvertiseAddress {
-    /// Creates the state for an agent that listens on `port`. `address` is used until another one
-    /// is detected.
-    pub(crate) fn new(config: &Config, address: Option<IpAddr>, port: u16) -> Self {
-        let address = watch::Sender::new(address);
-        Self { detector: AddressDetector::new(config), address, port, zone: config.zone.clone() }
+    /// Creates the state for an agent whose listener is bound to `inbound`. `address` is used until
+    /// another one is detected.
+    pub(crate) fn new(config: &Config, address: Option<IpAddr>, inbound: SocketAddr) -> Self {
+        Self {
+            // The listener may be IPv4 only, although the setting is `[::]`.
+            detector: AddressDetector { inbound, ..AddressDetector::new(config) },
+            address: watch::Sender::new(address),
+            port: inbound.port(),
+            zone: config.zone.clone(),
+            is_single_host: false,
+        }
+    }
+
+    /// Advertises `port`, if there is one, instead of the listener's.
+    pub(crate) fn with_port(self, port: Option<u16>) -> Self {
+        Self { port: port.unwrap_or(self.port), ..self }
+    }
+
+    /// Sets the addresses that the servers advertise.
+    pub(crate) fn with_servers(self, servers: &[String]) -> Self {
+        Self { is_single_host: servers.iter().all(|server| is_loopback_literal(server)), ..self }
+    }
+
+    /// Logs a warning if other hosts cannot use the advertised address. The agent keeps running,
+    /// because its own callers are not affected.
+    pub(crate) fn warn_if_unusable(&self) {
+        let Some(address) = *self.address.borrow() else { return };
+        if let Some(reason) = why_unusable(address, self.detector.inbound, self.is_single_host) {
+            let advertised = SocketAddr::new(address, self.port);
+            tracing::warn!("other hosts cannot reach this agent at {advertised}: {reason}");
+        }
     }
 
     /// Returns a receiver that is notified when the address changes.
@@ -61,8 +89,31 @@ impl AdvertiseAddress {
         if address != before {
             tracing::info!(?before, ?address, "this host's advertise address changed");
             self.address.send_replace(address);
+            self.warn_if_unusable();
         }
         address.map(|address| AddressRequest { address, port: self.port, zone: self.zone.clone() })
+    }
+}
+
+/// Returns why other hosts cannot reach the listener `inbound` at `address`, and how to fix it.
+///
+/// An address that this host does not have is acceptable, because NAT may forward it.
+fn why_unusable(address: IpAddr, inbound: SocketAddr, is_single_host: bool) -> Option<String> {
+    let set_address = "set address in agent.toml to one that they can reach";
+    if address.is_loopback() && !is_single_host {
+        Some(format!("it is a loopback address; {set_address}"))
+    } else if is_ipv6_link_local(address) {
+        Some(format!("it is a link-local address; {set_address}"))
+    } else if address.is_ipv6() && inbound.is_ipv4() {
+        Some(format!(
+            "it is an IPv6 address, but the agent listens on {inbound}; set inbound = \"[::]:{}\" \
+             in agent.toml and restart the agent",
+            inbound.port()
+        ))
+    } else if inbound.ip().is_loopback() && !address.is_loopback() {
+        Some(format!("the agent listens only on {inbound}; change inbound in agent.toml"))
+    } else {
+        None
     }
 }
 
@@ -96,22 +147,45 @@ impl AddressDetector {
         if let Some(address) = self.configured {
             return Ok(address);
         }
-        let (mut tried, mut resolved) = (Vec::new(), false);
-        for server in &self.servers {
-            match address_towards(server, self.inbound) {
-                Ok(Some(address)) => return Ok(address),
-                Ok(None) => {
-                    resolved = true;
-                    let error =
-                        "only reachable over loopback, or only over IPv6 while inbound is IPv4";
-                    tried.push(format!("{server}: {error}"));
+        let cached = self.load_cached().map(Family::of);
+        let mut lookups: Vec<io::Result<Vec<SocketAddr>>> = Vec::new();
+        for family in self.families(cached) {
+            // Whether this family is in use, although it may not lead to a server.
+            let mut is_in_use = false;
+            for (index, server) in self.servers.iter().enumerate() {
+                // Each name is resolved once, and only when it is needed.
+                if index == lookups.len() {
+                    lookups.push(server.to_socket_addrs().map(Iterator::collect));
                 }
-                Err(error) => tried.push(format!("{server}: {error}")),
+                let Some(Ok(targets)) = lookups.get(index) else { continue };
+                if let Some(address) = address_towards(server, targets, family) {
+                    return Ok(address);
+                }
+                is_in_use |= cached == Some(family)
+                    || targets.iter().any(|target| Family::of(target.ip()) == family);
+            }
+            // The server names resolve to this host, or only in the other family.
+            if is_in_use && let Some(address) = family.default_route_address() {
+                return Ok(address);
             }
         }
-        // The server names resolve to this host, so fall back to the default route's source
-        // address.
-        self.default_route_address().filter(|_| resolved).ok_or(tried)
+        let is_resolved = lookups.iter().any(Result::is_ok);
+        let describe = |(server, lookup): (&String, &io::Result<Vec<SocketAddr>>)| match lookup {
+            Ok(_) => format!("{server}: no route from an address that other hosts can reach"),
+            Err(error) => format!("{server}: {error}"),
+        };
+        let fallback = self.default_route_address(cached).filter(|_| is_resolved);
+        fallback.ok_or_else(|| self.servers.iter().zip(&lookups).map(describe).collect())
+    }
+
+    /// Returns the families that the listener accepts, in order of preference. IPv4 is first unless
+    /// the host already advertises IPv6, because some peers may have no IPv6.
+    fn families(&self, current: Option<Family>) -> Vec<Family> {
+        match (self.inbound.is_ipv4(), current) {
+            (true, _) => vec![Family::V4],
+            (false, Some(Family::V6)) => vec![Family::V6, Family::V4],
+            (false, Some(Family::V4) | None) => vec![Family::V4, Family::V6],
+        }
     }
 
     /// Returns the best address that is available without DNS: the configured one, else `known` if
@@ -124,7 +198,7 @@ impl AddressDetector {
             if is_local_address(known) {
                 known
             } else {
-                self.default_route_address().unwrap_or(known)
+                self.default_route_address(Some(Family::of(known))).unwrap_or(known)
             }
         };
         self.configured.or_else(|| known.map(validate))
@@ -160,32 +234,60 @@ impl AddressDetector {
         }
     }
 
-    fn default_route_address(&self) -> Option<IpAddr> {
-        DEFAULT_ROUTE_PROBES
-            .iter()
-            .find_map(|probe| address_towards(probe, self.inbound).ok().flatten())
+    fn default_route_address(&self, current: Option<Family>) -> Option<IpAddr> {
+        self.families(current).into_iter().find_map(Family::default_route_address)
     }
 }
 
-/// Returns the source address for packets to `server`, if other hosts can reach `inbound` there. No
-/// packets are sent.
-///
-/// All resolved addresses are tried, because the Debian and Ubuntu installers map the host's own
-/// name to 127.0.1.1, and IPv6 addresses often come first.
-fn address_towards(server: &str, inbound: SocketAddr) -> io::Result<Option<IpAddr>> {
-    // An explicit loopback server address means that the whole mesh runs on this host.
-    let is_single_host = server.parse::<SocketAddr>().is_ok_and(|server| server.ip().is_loopback());
-    let is_usable = |target: &SocketAddr| target.is_ipv4() || inbound.is_ipv6();
-    let mut last_error = None;
-    for target in server.to_socket_addrs()?.filter(is_usable) {
-        match source_towards(target) {
-            Ok(address) if address.is_unspecified() => {}
-            Ok(address) if address.is_loopback() && !is_single_host => {}
-            Ok(address) => return Ok(Some(address)),
-            Err(error) => last_error = Some(error),
-        }
+/// An IP address family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Family {
+    V4,
+    V6,
+}
+
+impl Family {
+    fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
-    last_error.map_or(Ok(None), Err)
+
+    /// Returns the source address of this family's default route.
+    fn default_route_address(self) -> Option<IpAddr> {
+        // Documentation addresses (RFC 5737, RFC 3849), which only the default route covers.
+        let target = match self {
+            Self::V4 => SocketAddr::from(([192, 0, 2, 1], 7300)),
+            Self::V6 => SocketAddr::from(([0x2001_u16, 0xdb8, 0, 0, 0, 0, 0, 1], 7300)),
+        };
+        source_towards(target).ok().filter(|address| is_routable(*address))
+    }
+}
+
+/// Returns the source address in `family` for packets to `server`, which resolves to `targets`, if
+/// other hosts can reach it. No packets are sent.
+///
+/// All targets are tried, because the Debian and Ubuntu installers map the host's own name to
+/// 127.0.1.1.
+fn address_towards(server: &str, targets: &[SocketAddr], family: Family) -> Option<IpAddr> {
+    // An explicit loopback server address usually means that the whole mesh runs on this host.
+    let allows_loopback = is_loopback_literal(server);
+    targets
+        .iter()
+        .filter(|target| Family::of(target.ip()) == family)
+        .filter_map(|target| source_towards(*target).ok())
+        .find(|address| is_routable(*address) || (allows_loopback && address.is_loopback()))
+}
+
+fn is_loopback_literal(server: &str) -> bool {
+    server.parse::<SocketAddr>().is_ok_and(|server| server.ip().is_loopback())
+}
+
+fn is_routable(address: IpAddr) -> bool {
+    !address.is_unspecified() && !address.is_loopback() && !is_ipv6_link_local(address)
+}
+
+/// Such an address is useless without an interface, which the catalog does not store.
+fn is_ipv6_link_local(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
 }
 
 /// Returns whether `address` belongs to this host, in which case it is its own source address.
@@ -203,9 +305,6 @@ fn source_towards(target: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Documentation addresses (RFC 5737, RFC 3849), which only the default route covers.
-const DEFAULT_ROUTE_PROBES: [&str; 2] = ["192.0.2.1:7300", "[2001:db8::1]:7300"];
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
@@ -217,7 +316,55 @@ mod tests {
 
     fn config(servers: &[&str], data_dir: PathBuf) -> Config {
         let servers = servers.iter().map(|server| (*server).to_owned()).collect();
-        Config::new("web-1".parse().unwrap(), servers, data_dir)
+        let config = Config::new("web-1".parse().unwrap(), servers, data_dir);
+        Config { inbound: SocketAddr::from(([0, 0, 0, 0], 7443)), ..config }
+    }
+
+    #[test]
+    fn dual_stack_host_prefers_ipv4_and_keeps_its_family() {
+        if UdpSocket::bind("[::1]:0").is_err() {
+            return; // This machine has no IPv6.
+        }
+        let (dir, ipv6) = (tempfile::tempdir().unwrap(), "::1".parse::<IpAddr>().unwrap());
+        let detector = |servers: &[&str]| {
+            let inbound = "[::]:7443".parse().unwrap();
+            AddressDetector::new(&Config { inbound, ..config(servers, dir.path().to_owned()) })
+        };
+        assert_eq!(detector(&["[::1]:7300"]).find(), Ok(ipv6), "the only family");
+        let both = detector(&["[::1]:7300", "127.0.0.1:7300"]);
+        assert_eq!(both.find(), Ok(LOOPBACK));
+        both.store_cached(ipv6);
+        assert_eq!(both.find(), Ok(ipv6), "it already advertises IPv6");
+    }
+
+    #[test]
+    fn unusable_addresses_are_explained() {
+        let cases = [
+            ("10.0.0.7", "[::]:7443", false, None),
+            ("fd00::7", "[::]:7443", false, None),
+            ("203.0.113.7", "10.0.0.7:7443", false, None),
+            ("127.0.0.1", "127.0.0.1:7443", true, None),
+            ("127.0.0.1", "[::]:7443", false, Some("loopback")),
+            ("::1", "[::]:7443", false, Some("loopback")),
+            ("fe80::7", "[::]:7443", false, Some("link-local")),
+            ("fd00::7", "0.0.0.0:9443", false, Some("set inbound = \"[::]:9443\"")),
+            ("10.0.0.7", "127.0.0.1:7443", true, Some("listens only on 127.0.0.1:7443")),
+        ];
+        for (address, inbound, is_single_host, want) in cases {
+            let found =
+                why_unusable(address.parse().unwrap(), inbound.parse().unwrap(), is_single_host);
+            assert_eq!(found.is_some(), want.is_some(), "{address} on {inbound}: {found:?}");
+            let found = found.unwrap_or_default();
+            assert!(found.contains(want.unwrap_or_default()), "{address}: {found}");
+        }
+    }
+
+    #[tokio::test]
+    async fn configured_address_and_port_are_advertised() {
+        let config = Config { address: Some(GONE), ..config(&["ctl-1:port"], "/nowhere".into()) };
+        let advertise = AdvertiseAddress::new(&config, None, config.inbound).with_port(Some(17443));
+        let request = advertise.refresh(&mut false).await.unwrap();
+        assert_eq!((request.address, request.port), (GONE, 17443));
     }
 
     #[test]
@@ -266,8 +413,8 @@ mod tests {
     #[tokio::test]
     async fn undetected_address_is_not_advertised() {
         let dir = tempfile::tempdir().unwrap();
-        let place =
-            AdvertiseAddress::new(&config(&["ctl-1:port"], dir.path().to_owned()), None, 7443);
+        let config = config(&["ctl-1:port"], dir.path().to_owned());
+        let place = AdvertiseAddress::new(&config, None, config.inbound);
         let mut is_detected = false;
         assert_eq!(place.refresh(&mut is_detected).await, None);
         assert!(!is_detected, "detection must be retried");
@@ -277,7 +424,7 @@ mod tests {
     async fn changed_address_is_advertised() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(&["127.0.0.1:7300"], dir.path().to_owned());
-        let mut place = AdvertiseAddress::new(&config, Some(GONE), 7443);
+        let mut place = AdvertiseAddress::new(&config, Some(GONE), config.inbound);
         let (seen, mut is_detected) = (place.address(), true);
         let told = place.refresh(&mut is_detected).await.unwrap();
         assert_eq!((told.address, told.port, *seen.borrow()), (LOOPBACK, 7443, Some(LOOPBACK)));

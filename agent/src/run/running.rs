@@ -130,10 +130,13 @@ impl RunningAgent {
         let proxy = mesh_proxy::start(deps).await?;
         parts.status_registry.update(|status| status.listening = true);
 
-        let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound().port());
+        let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound())
+            .with_port(parts.extended.advertise_port)
+            .with_servers(&parts.enrolled.servers);
+        advertise.warn_if_unusable();
         let files = HostFileHandles::new(loader);
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
-        let settings = format!("{:#?}\n", parts.config);
+        let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
         let query_context = QueryContext { admin: admin.clone(), viewer: proxy.viewer(), settings };
         Ok(Self {
             proxy_tasks: parts.spawn_proxy_support(

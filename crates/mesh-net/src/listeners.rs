@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Deref;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, getsockname, listen, socket_with,
     sockopt,
@@ -133,9 +134,30 @@ impl Listeners {
 
     /// Listens on `address`. Like all sockets created here, it is non-blocking.
     ///
+    /// `[::]` accepts both IPv6 and IPv4, and falls back to `0.0.0.0` on a kernel without IPv6.
+    /// Pass the address of each accepted connection through [`canonical`].
+    ///
     /// # Errors
     /// Returns the kernel's error.
     pub fn tcp(&self, address: SocketAddr) -> io::Result<Listening<TcpListener>> {
+        if address.ip() != Ipv6Addr::UNSPECIFIED {
+            return self.tcp_exactly(address);
+        }
+        let ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
+        if self.lock().is_shared_with_predecessor(&ListenAddress::Tcp(ipv4)) {
+            tracing::info!("listening on {ipv4} like the previous process; restart to add IPv6");
+            return self.tcp_exactly(ipv4);
+        }
+        match self.tcp_exactly(address) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {
+                tracing::info!("listening on {ipv4}, because this host has no IPv6");
+                self.tcp_exactly(ipv4)
+            }
+            result => result,
+        }
+    }
+
+    fn tcp_exactly(&self, address: SocketAddr) -> io::Result<Listening<TcpListener>> {
         self.listen(ListenAddress::Tcp(address), || {
             let socket = new_socket(address, SocketType::STREAM)?;
             // Allow binding while an earlier process's connections are in TIME_WAIT. A live
@@ -291,6 +313,12 @@ impl Listeners {
 }
 
 impl ListenersState {
+    /// Returns whether the socket at `listen_address` comes from a process that is still running,
+    /// as in a hot restart. Its port cannot be bound again.
+    fn is_shared_with_predecessor(&self, listen_address: &ListenAddress) -> bool {
+        self.fd_store == FdStore::Deferred && self.inherited.contains_key(listen_address)
+    }
+
     /// Returns the sockets to add to systemd's store, and those to remove from it.
     fn pending_store_changes(&self) -> (Vec<(ListenAddress, OwnedFd)>, Vec<ListenAddress>) {
         if self.fd_store != FdStore::Systemd {
@@ -379,6 +407,13 @@ impl ListenAddress {
     }
 }
 
+/// Converts the IPv4-mapped address by which a dual-stack listener reports an IPv4 peer, such as
+/// `[::ffff:10.0.0.7]:4000`, to `10.0.0.7:4000`. Other addresses are unchanged.
+pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+    address.set_ip(address.ip().to_canonical());
+    address
+}
+
 /// Retries `make` until the address is free, because systemd closes its copies shortly after being
 /// notified.
 fn retry_until_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
@@ -395,7 +430,12 @@ fn retry_until_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedF
 
 fn new_socket(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    Ok(socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?)
+    let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    if address.ip() == Ipv6Addr::UNSPECIFIED {
+        // The default depends on the sysctl net.ipv6.bindv6only.
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    Ok(socket)
 }
 
 /// Returns the number of file descriptors that systemd passed to this process.

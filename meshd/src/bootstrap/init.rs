@@ -231,7 +231,7 @@ async fn commit(
         };
         tokio::task::spawn_blocking(read).await??
     };
-    let listener = bind("raft", config.raft).await.map_err(Box::new)?;
+    let listener = bind("raft", config.raft).map_err(Box::new)?;
     let mut parts = parts(config, data_dir, identity.clone(), listener, &svid, &trust);
     parts.options.level = options.level;
     let node = Node::open(Start::Init, parts).await.map_err(Box::new)?;

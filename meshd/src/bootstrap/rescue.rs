@@ -4,7 +4,7 @@
 //! Anyone who can read that key can also read the key-encryption key, so this grants no new
 //! privilege. The operation is recorded in the audit log.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenPurpose};
@@ -70,14 +70,13 @@ pub async fn admin_token(
     }
 }
 
-/// Returns the address at which this host can connect to `listener`.
+/// Returns the address at which this host can connect to `listener`. A wildcard listener always
+/// accepts IPv4, whereas `::1` does not exist on a host with IPv6 disabled.
 fn connect_address(listener: SocketAddr) -> SocketAddr {
-    let ip = match listener.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
-    SocketAddr::new(ip, listener.port())
+    match listener.ip().is_unspecified() {
+        true => (Ipv4Addr::LOCALHOST, listener.port()).into(),
+        false => listener,
+    }
 }
 
 #[cfg(test)]
@@ -90,7 +89,7 @@ mod tests {
     fn wildcard_listener_is_reached_over_loopback() {
         let cases = [
             ("0.0.0.0:7300", "127.0.0.1:7300"),
-            ("[::]:7300", "[::1]:7300"),
+            ("[::]:7300", "127.0.0.1:7300"),
             ("10.0.0.1:7300", "10.0.0.1:7300"),
         ];
         for (listener, want) in cases {

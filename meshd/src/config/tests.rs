@@ -19,7 +19,7 @@ fn an_empty_file_gives_the_defaults() {
 #[test]
 fn uncommented_sample_is_a_valid_settings_file() {
     let sample = Config::sample();
-    assert!(sample.contains("\n#api = \"0.0.0.0:7300\"\n"), "{sample}");
+    assert!(sample.contains("\n#api = \"[::]:7300\"\n"), "{sample}");
     let lines = sample.lines().map(|line| match line.strip_prefix('#') {
         Some(set) if !set.starts_with(' ') => set,
         Some(_) | None => line,

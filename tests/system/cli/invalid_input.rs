@@ -193,7 +193,7 @@ fn server_reports_port_in_use(mesh: &mut Mesh) {
 fn agent_reports_port_in_use(mesh: &mut Mesh) {
     let host = mesh.net.host("n1").clone();
     let ports = [
-        ("0.0.0.0:7443", "change inbound in agent.toml"),
+        ("[::]:7443", "change inbound in agent.toml"),
         ("127.0.0.1:7302", "change admin in agent.toml"),
         ("127.0.0.1:7380", "change http in agent.toml"),
         ("127.0.0.1:15001", "change intercept in agent.toml"),

@@ -159,3 +159,51 @@ fn fd_names_are_valid_for_systemd() {
     }
     assert_eq!(ListenAddress::Unix("x".repeat(500).into()).name().len(), NAME_BYTES_MAX);
 }
+
+#[test]
+fn ipv6_wildcard_accepts_both_families() {
+    let listener = Listeners::default().tcp("[::]:0".parse().unwrap()).unwrap();
+    listener.set_nonblocking(false).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
+    for ip in [Some("127.0.0.1"), has_ipv6.then_some("::1")].into_iter().flatten() {
+        let client = TcpStream::connect((ip, port)).unwrap();
+        let (_stream, peer) = listener.accept().unwrap();
+        assert_eq!(canonical(peer), client.local_addr().unwrap(), "client at {ip}");
+    }
+}
+
+#[test]
+fn canonical_changes_only_mapped_addresses() {
+    let cases = [
+        ("[::ffff:10.0.0.7]:4000", "10.0.0.7:4000"),
+        ("10.0.0.7:4000", "10.0.0.7:4000"),
+        ("[::1]:4000", "[::1]:4000"),
+        ("[fe80::1%2]:4000", "[fe80::1%2]:4000"),
+    ];
+    for (address, want) in cases {
+        assert_eq!(canonical(address.parse().unwrap()).to_string(), want);
+    }
+}
+
+/// Earlier releases listen on `0.0.0.0` by default.
+#[test]
+fn hot_restart_keeps_an_ipv4_wildcard_socket() {
+    let ipv4 = TcpListener::bind("0.0.0.0:0").unwrap();
+    let address = ipv4.local_addr().unwrap();
+    let successor = Listeners::of_successor();
+    successor.adopt(vec![ipv4.try_clone().unwrap().into()]);
+    let listener = successor.tcp((Ipv6Addr::UNSPECIFIED, address.port()).into()).unwrap();
+    assert_eq!(listener.local_addr().unwrap(), address);
+}
+
+#[test]
+fn restart_replaces_an_ipv4_wildcard_socket() {
+    let ipv4 = TcpListener::bind("0.0.0.0:0").unwrap();
+    let port = ipv4.local_addr().unwrap().port();
+    let next = process_inheriting(vec![ipv4.into()]);
+    let listener = next.tcp((Ipv6Addr::UNSPECIFIED, port).into()).unwrap();
+    let has_ipv6 = TcpListener::bind("[::]:0").is_ok();
+    assert_eq!(listener.local_addr().unwrap().is_ipv6(), has_ipv6);
+    TcpStream::connect(("127.0.0.1", port)).unwrap();
+}
