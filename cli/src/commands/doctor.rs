@@ -9,5 +9,6 @@ mod dns;
 mod facts;
 mod render;
 mod run;
+mod virtual_ips;
 
 pub(crate) use run::run;

@@ -1,4 +1,4 @@
-//! Runs `nft`. The mesh owns one nftables table and never touches any other.
+//! Runs `nft`. The mesh touches only its own nftables tables.
 
 use mesh_core::intercept::{TABLE, Table};
 use mesh_core::unit::UnitPath;

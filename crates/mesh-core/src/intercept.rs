@@ -12,7 +12,7 @@ mod text;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
-pub use nftables::{TABLE, register_unit_script, unit_set, units_of};
+pub use nftables::{TABLE, register_unit_script, unit_set, units_of, virtual_ip_script};
 pub use rules::{Caller, Verdict};
 pub use text::parse;
 

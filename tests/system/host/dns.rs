@@ -185,6 +185,26 @@ fn interception_serves_names_whose_port_is_taken() {
     assert!(metrics.contains("reason=\"unknown_name\""), "{metrics}");
     intercept("undo");
     wait_for_stdout("the agent", "port 80 is taken by a process of this host", told);
+    default_rule_resolves_conflict(&names);
+}
+
+/// Installs the rule of `mesh-virtual-ips.service` on a host whose port 80 is taken.
+fn default_rule_resolves_conflict(names: &DnsFixture) {
+    let (mesh, dir) = (binary("mesh"), &names.mesh.agent("front").dir);
+    let config = dir.join("agent.toml");
+    let doctor = || names.run(0, path(&mesh), &["doctor", "dns", "--agent-config", path(&config)]);
+    let report = doctor();
+    assert!(report.code == Some(1) && report.stdout.contains("port 80 is taken"), "{report:?}");
+    let net = |action: &str| {
+        let args = ["net", action, "--only", "virtual-ips", "--etc", path(dir)];
+        names.run(0, path(&mesh), &args).good()
+    };
+    net("up");
+    wait_for_stdout("curl", "/svc/web  200", || names.curl(WEB, "http://orders.mesh/by-default"));
+    wait_for_stdout("the doctor", "no other program conflicts", doctor);
+    net("down");
+    let rules = names.run(0, "nft", &["list", "ruleset"]).good().stdout;
+    assert!(!rules.contains("mesh"), "{rules}");
 }
 
 /// Runs the doctor with a correct `/etc/resolv.conf`, and with one that names a server unaware of

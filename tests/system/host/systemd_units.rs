@@ -31,7 +31,10 @@ fn units_are_valid_and_least_privileged() {
         if name.ends_with(".service") {
             services += 1;
             let mut judge = Command::new("systemd-analyze");
-            let is_network = matches!(name, "mesh-net.service" | "mesh-names.service");
+            let is_network = matches!(
+                name,
+                "mesh-net.service" | "mesh-names.service" | "mesh-virtual-ips.service"
+            );
             let most = if is_network { NETWORK_EXPOSURE_MAX } else { EXPOSURE_MAX };
             judge.args(["security", "--offline=true", "--no-pager", "--threshold", most]);
             judge.arg(path(&file));
@@ -42,9 +45,10 @@ fn units_are_valid_and_least_privileged() {
                 text.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
             let may = match name {
                 "mesh-agent.service" => "CAP_NET_BIND_SERVICE",
-                "mesh-net.service" | "mesh-names.service" | "mesh-net-count.service" => {
-                    "CAP_NET_ADMIN"
-                }
+                "mesh-net.service"
+                | "mesh-names.service"
+                | "mesh-net-count.service"
+                | "mesh-virtual-ips.service" => "CAP_NET_ADMIN",
                 _ => "",
             };
             assert_eq!(rights.collect::<Vec<_>>(), [may], "{name}");

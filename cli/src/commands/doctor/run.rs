@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::args::{DoctorArgs, Topic};
 use super::checks::{self, Finding, Verdict, agent};
-use super::{collect, render};
+use super::{collect, render, virtual_ips};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -74,6 +74,9 @@ async fn check_node(args: &DoctorArgs, config: &AgentConfig) -> Vec<Finding> {
     if wants(Topic::Dns) {
         let names = collect::names::names(config).await;
         findings.extend(checks::check_dns(&names, args.topic == Some(Topic::Dns)));
+        if let Some(facts) = virtual_ips::collect(config).await {
+            findings.extend(checks::virtual_ips::check_ports(&facts));
+        }
     }
     findings
 }

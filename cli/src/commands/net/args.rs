@@ -94,4 +94,6 @@ pub enum NetPart {
     Rules,
     /// The systemd-resolved configuration
     Names,
+    /// The nftables rule that redirects virtual IPs to the agent; only changed if named
+    VirtualIps,
 }

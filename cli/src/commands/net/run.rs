@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use mesh_core::intercept::virtual_ip_script;
+
 use super::args::{NetArgs, NetCommand, NetPart};
 use crate::error::CliError;
 use crate::interception::agent::AgentSettings;
@@ -14,6 +16,12 @@ use crate::output::{line, note};
 pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
     let state = &args.places.state;
     match args.command {
+        NetCommand::Up { only: Some(NetPart::VirtualIps) } => {
+            virtual_ips_up(&args.places.etc).await
+        }
+        NetCommand::Down { only: Some(NetPart::VirtualIps) } => {
+            nft::load(&virtual_ip_script(None)).await
+        }
         NetCommand::Up { only } => {
             if only != Some(NetPart::Names) {
                 rules_up(state).await?;
@@ -63,6 +71,17 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
         line("the confirmed rules are active")?;
     }
     Ok(())
+}
+
+/// Redirects virtual IPs to the agent, or removes the rule if the agent would not serve them.
+async fn virtual_ips_up(etc: &Path) -> Result<(), CliError> {
+    let agent = AgentSettings::read(etc)?;
+    let ports = agent.intercept_ports.filter(|_| agent.dns.is_some());
+    nft::load(&virtual_ip_script(ports)).await?;
+    line(match ports {
+        Some(_) => "connections to virtual IPs are redirected to the agent",
+        None => "virtual IPs are not redirected: `dns` or `intercept` is off in agent.toml",
+    })
 }
 
 async fn names_up(etc: &Path) -> Result<(), CliError> {

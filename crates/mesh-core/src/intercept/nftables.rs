@@ -6,12 +6,16 @@
 use std::fmt::Display;
 
 use super::rules::{CallerMatch, Rule};
-use super::{Net, Plaintext, Ports, ServicePort, Table};
+use super::{Net, Plaintext, Ports, SSH_PORT, ServicePort, Table};
 use crate::hash::fnv1a;
 use crate::unit::UnitPath;
 
-/// The only nftables table that the mesh owns.
+/// The nftables table that `mesh intercept` manages.
 pub const TABLE: &str = "inet mesh";
+
+/// The table that redirects virtual IPs. It is separate, because it is installed by default and
+/// must not depend on `intercept.toml` or on a confirmation.
+const VIRTUAL_IP_TABLE: &str = "ip mesh_virtual_ips";
 
 /// Sets that record the plaintext callers of service ports, one per address family. They are
 /// limited in size, and entries expire after a day.
@@ -62,7 +66,7 @@ impl Table {
             ];
             lines.extend(self.rules().iter().flat_map(|rule| render_rule(rule, self.agent_ports)));
             out.push_str(&chain("outbound", &lines));
-            out.push_str(&chain("arriving", &self.agent_input_chain()));
+            out.push_str(&chain("arriving", &agent_input_chain(self.agent_ports)));
         }
         if self.doors().next().is_some() {
             out.push_str(CALLERS);
@@ -76,19 +80,6 @@ impl Table {
     pub fn removal() -> String {
         // Declare the table first, because deleting a missing table fails.
         format!("table {TABLE}\ndelete table {TABLE}\n")
-    }
-
-    /// Returns the chain that protects the agent's ports. The agent identifies a caller by its
-    /// source port. If the kernel rewrote that port, another process could own it and be mistaken
-    /// for the caller, so such connections are rejected.
-    fn agent_input_chain(&self) -> Vec<String> {
-        let snat_match = format!("tcp dport {} ct status snat", self.agent_ports);
-        vec![
-            "type filter hook input priority 0; policy accept;".to_owned(),
-            format!("{NOT_SYN} accept"),
-            format!("{snat_match} limit rate 10/minute log prefix \"{SNAT_LOG_PREFIX}\""),
-            format!("{snat_match} reject with tcp reset"),
-        ]
     }
 
     fn inbound_chain(&self) -> Vec<String> {
@@ -125,6 +116,37 @@ impl Table {
         }
         lines
     }
+}
+
+/// Returns a script that atomically replaces the table that redirects connections to virtual IPs to
+/// `agent_ports`. With `None`, the script only deletes it.
+///
+/// The agent then needs no listeners on virtual IPs, which would conflict with programs that listen
+/// on all addresses.
+pub fn virtual_ip_script(agent_ports: Option<Ports>) -> String {
+    let removal = format!("table {VIRTUAL_IP_TABLE}\ndelete table {VIRTUAL_IP_TABLE}\n");
+    let Some(agent_ports) = agent_ports else { return removal };
+    let redirect = [
+        "type nat hook output priority -100; policy accept;".to_owned(),
+        format!("{NOT_SYN} return"),
+        format!("ip daddr {} tcp dport != {SSH_PORT} redirect to :{agent_ports}", Net::NAMES),
+    ];
+    let outbound = chain("outbound", &redirect);
+    let arriving = chain("arriving", &agent_input_chain(agent_ports));
+    format!("{removal}table {VIRTUAL_IP_TABLE} {{\n{outbound}{arriving}}}\n")
+}
+
+/// Returns the chain that protects the agent's ports. The agent identifies a caller by its source
+/// port. If the kernel rewrote that port, another process could own it and be mistaken for the
+/// caller, so such connections are rejected.
+fn agent_input_chain(agent_ports: Ports) -> Vec<String> {
+    let snat_match = format!("tcp dport {agent_ports} ct status snat");
+    vec![
+        "type filter hook input priority 0; policy accept;".to_owned(),
+        format!("{NOT_SYN} accept"),
+        format!("{snat_match} limit rate 10/minute log prefix \"{SNAT_LOG_PREFIX}\""),
+        format!("{snat_match} reject with tcp reset"),
+    ]
 }
 
 /// Returns a script that registers the current cgroup of `unit`, at `path` under /sys/fs/cgroup.

@@ -45,6 +45,20 @@ fn full() -> Table {
 }
 
 #[test]
+fn virtual_ip_script_redirects_all_ports_but_ssh() {
+    let removal = "table ip mesh_virtual_ips\ndelete table ip mesh_virtual_ips\n";
+    assert_eq!(virtual_ip_script(None), removal);
+    let script = virtual_ip_script(ports_from(16001));
+    assert!(script.starts_with(removal), "{script}");
+    for rule in [
+        "ip daddr 127.64.0.0/10 tcp dport != 22 redirect to :16001-16032",
+        "tcp dport 16001-16032 ct status snat reject with tcp reset",
+    ] {
+        assert!(script.contains(rule), "{script}");
+    }
+}
+
+#[test]
 fn every_key_is_read() {
     let settings = parse("intercept.toml", FULL).unwrap();
     assert_eq!(settings.users, ["shop", "1001"]);

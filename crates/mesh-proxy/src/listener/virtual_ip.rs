@@ -7,7 +7,7 @@
 //! that program may start later than the agent. Operators can also exclude ports.
 //!
 //! No listeners are needed if an nftables rule redirects all connections to virtual IPs to the
-//! agent.
+//! agent, as `mesh-virtual-ips.service` does.
 
 mod listening;
 mod rule;
@@ -331,7 +331,7 @@ impl VirtualIpListeners {
         if self.running.len() >= NAMED_LISTENERS_MAX {
             let message =
                 format!("exceeds the limit of {NAMED_LISTENERS_MAX} listeners on virtual IPs");
-            return Err(format!("{message}; `names = true` in intercept.toml needs none"));
+            return Err(format!("{message}; mesh-virtual-ips.service makes them unnecessary"));
         }
         let socket = self.sockets.tcp(socket_addr.into());
         let started = socket.and_then(|socket| start(&self.workers, socket_addr, socket, service));
@@ -363,6 +363,7 @@ impl Drop for VirtualIpListeners {
 
 fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
+        // `mesh doctor` recognizes a conflict by the end of this text.
         io::ErrorKind::AddrInUse => {
             "is taken by a process of this host that listens on all addresses".to_owned()
         }
