@@ -12,7 +12,7 @@ Release:  %{mesh_release}
 Summary:  Command-line tool of a service mesh for hosts with systemd
 License:  Apache-2.0
 Packager: %{mesh_packager}
-Requires: systemd >= 250
+Requires: systemd >= 249
 Requires(post): systemd
 
 %description
@@ -37,7 +37,10 @@ Before starting it, set up the host with "mesh init" or "mesh server join".
 Summary:  Agent and proxy of a service mesh for hosts with systemd
 Requires: mesh >= %{mesh_version}
 Requires: iproute
-Recommends: nftables
+Requires: nftables
+Requires: util-linux
+Recommends: ca-certificates
+Recommends: iputils
 
 %description -n mesh-agent
 The agent registers the services of its host, checks their health, holds
@@ -81,6 +84,8 @@ fi
 
 %post -n mesh-agent
 [ -e /etc/mesh/agent.toml ] || install -D -m 644 /usr/share/mesh-agent/agent.toml /etc/mesh/agent.toml
+# Only on a new install, because the rule turns on connection tracking. It starts with the agent.
+if [ "$1" = 1 ]; then systemctl --quiet --no-reload enable mesh-virtual-ips.service || :; fi
 if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl try-reload-or-restart mesh-agent.service ||
@@ -90,7 +95,7 @@ fi
 
 %preun -n mesh-agent
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
-    systemctl --no-reload disable --now mesh-net.service mesh-names.service || :
+    systemctl --no-reload disable --now mesh-net.service mesh-names.service mesh-virtual-ips.service || :
     systemctl --no-reload disable --now mesh-agent.service || :
 fi
 

@@ -11,9 +11,10 @@ from scenes.newcomer import newcomer
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
 from scenes.sparing import intercepted, locked_out
 from scenes.typed import typed
+from scenes.web_server import port_80
 
 SCENES = [
-    packages, typed, newcomer, playbooks, bootstrap, adopted, calls, told_apart, proposed, intercepted, locked_out, again, no_other_mesh,
+    packages, typed, newcomer, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
     without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     purge, by_rpm, lintian,

@@ -26,7 +26,8 @@ def purge(fleet: Fleet) -> None:
     expect(not units, f"drop-ins of the mesh are left: {units}")
     filtered = fleet.sh("app-1", "nft list ruleset; ip link")
     expect("DOCKER" in filtered and "mesh" not in filtered, f"left in the packet filter, or gone: {filtered}")
-    fleet.sh("ctl-3", "apt-get -qq purge -y meshd; test -e /var/lib/meshd/server.json")
+    said = fleet.sh("ctl-3", "apt-get -qq purge -y meshd 2>&1; test -e /var/lib/meshd/server.json")
+    expect("kept /var/lib/meshd" in said and "kept /etc/mesh/kek" in said, f"purge does not name what it keeps: {said}")
 
 
 def by_rpm(fleet: Fleet) -> None:

@@ -31,6 +31,7 @@ CONTENTS = {
     "mesh-agent": [
         "/usr/lib/systemd/system/mesh-agent.service",
         "/usr/lib/systemd/system/mesh-ready.target",
+        "/usr/lib/systemd/system/mesh-virtual-ips.service",
         "/usr/lib/udev/rules.d/84-mesh.rules",
         "/usr/share/mesh-agent/agent.toml",
         "/usr/share/man/man8/mesh-agent.8.gz",
@@ -69,6 +70,9 @@ def packages(fleet: Fleet) -> None:
     requires = run(["rpm", "-qpR", next(folder.glob("mesh-agent-*.rpm"))]).stdout
     depends = run(["dpkg-deb", "-f", next(folder.glob("mesh-agent_*.deb")), "Depends"]).stdout
     expect("iproute" in requires.split() and "iproute2" in depends, f"mesh-agent needs only {requires} and {depends}")
+    expect("nftables" in requires.split() and "nftables" in depends, f"mesh-agent needs only {requires} and {depends}")
+    # Ubuntu 22.04 has systemd 249.
+    expect("systemd (>= 249)" in depends, f"mesh-agent needs {depends}")
 
 
 def check(folder: pathlib.Path) -> subprocess.Popen:

@@ -1,5 +1,6 @@
 """Interception on hosts that have a packet filter of their own."""
 
+import re
 import time
 
 from fleet import Fleet, eventually, expect
@@ -43,7 +44,8 @@ table inet firewall {
 
 
 def rules(fleet: Fleet, host: str) -> str:
-    return fleet.sh(host, "nft list ruleset")
+    # The table for virtual IPs has its own unit, which is independent of `mesh intercept`.
+    return re.sub(r"(?ms)^table ip mesh_virtual_ips .*?^}\n", "", fleet.sh(host, "nft list ruleset"))
 
 
 def firewall(fleet: Fleet, host: str) -> str:
@@ -80,6 +82,7 @@ def intercepted(fleet: Fleet) -> None:
     for how in ("restart", "reload"):
         fleet.sh("app-1", f"systemctl {how} nftables")
         eventually(f"the rules are back after a {how}", 5, lambda: fleet.sh("app-1", "mesh intercept verify"))
+        eventually("virtual IPs are redirected again", 5, lambda: fleet.sh("app-1", "nft list table ip mesh_virtual_ips"))
         fleet.calls_pass(5)
     # Who has another packet filter stops that service: names have nothing to do with it.
     fleet.sh("app-1", "systemctl stop nftables")
