@@ -58,7 +58,7 @@ pub(crate) async fn serve(
             accepted = listener.accept() => accepted,
         };
         let (stream, address) = match accepted {
-            Ok(accepted) => accepted,
+            Ok((stream, address)) => (stream, mesh_net::listeners::canonical(address)),
             Err(error) => {
                 tracing::warn!(%error, "the Raft port cannot accept a connection");
                 // Most likely out of file descriptors. Wait for some to close.

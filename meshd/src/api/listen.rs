@@ -108,7 +108,7 @@ pub(crate) async fn serve(
             accepted = listener.accept() => accepted,
         };
         let (stream, address) = match accepted {
-            Ok(accepted) => accepted,
+            Ok((stream, address)) => (stream, mesh_net::listeners::canonical(address)),
             Err(error) => {
                 tracing::warn!(%error, "the API listener cannot accept a connection");
                 // Most likely out of file descriptors. Wait for some to close.

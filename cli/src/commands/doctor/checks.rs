@@ -1,6 +1,7 @@
 //! Evaluates the collected facts and suggests fixes. Does no I/O.
 
 pub(super) mod agent;
+pub(super) mod virtual_ips;
 
 use std::time::Duration;
 

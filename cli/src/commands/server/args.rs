@@ -133,10 +133,10 @@ pub struct ServerSettings {
     /// Raft address advertised to the other servers
     #[arg(long, env = "MESH_SERVER_RAFT_ADDRESS", value_name = "HOST:PORT")]
     pub raft_address: Option<String>,
-    /// API listen address [default: 0.0.0.0:7300]
+    /// API listen address [default: [::]:7300]
     #[arg(long, env = "MESH_SERVER_API", value_name = "IP:PORT")]
     pub api: Option<SocketAddr>,
-    /// Raft listen address [default: 0.0.0.0:7301]
+    /// Raft listen address [default: [::]:7301]
     #[arg(long, env = "MESH_SERVER_RAFT", value_name = "IP:PORT")]
     pub raft: Option<SocketAddr>,
     /// Directory for the Raft log, state and keys [default: /var/lib/meshd]

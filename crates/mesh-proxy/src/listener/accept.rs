@@ -127,6 +127,7 @@ impl AcceptLoop {
             };
             match accepted {
                 Ok((stream, peer_addr)) => {
+                    let peer_addr = mesh_net::listeners::canonical(peer_addr);
                     let worker_index = self.choose();
                     let guard = ConnectionGuard::new(&self.open, worker_index, permit);
                     self.dispatch(worker_index, stream, peer_addr, guard, serve.clone());
