@@ -131,7 +131,7 @@ pub(crate) async fn serve(
             accepted = listener.accept() => accepted,
         };
         let (stream, address) = match accepted {
-            Ok(accepted) => accepted,
+            Ok((stream, address)) => (stream, mesh_net::listeners::canonical(address)),
             Err(error) => {
                 if let Some(suppressed) = accept_errors.allow() {
                     tracing::warn!(%error, suppressed, "the API listener cannot accept a connection");
