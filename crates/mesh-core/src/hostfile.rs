@@ -3,13 +3,19 @@
 //! These files are desired state that is local to the host. They must not contain policy
 //! (`[service.NAME]`, `[[allow.NAME]]`), which applies to the whole mesh.
 
+mod bridge;
 mod check;
+mod check_options;
+mod identity;
 mod instance;
+mod options;
 mod print;
 
 use std::net::{IpAddr, SocketAddr};
 
-pub use print::print;
+pub use identity::{IdentityConflict, identity_conflicts};
+pub use options::{Bridge, CheckOptions, InstanceDefinition, InstanceOptions};
+pub use print::{print, print_definitions};
 use serde::{Deserialize, Serialize};
 
 use crate::intercept::Plaintext;
@@ -26,7 +32,7 @@ pub struct InstanceFile {
     pub id: InstanceId,
     /// The service that it belongs to.
     pub service: ServiceName,
-    /// The port that it listens on. Never 0.
+    /// The port that it listens on, or 0 if it only calls other services.
     pub port: u16,
     /// Its load balancing weight (1 to 1000, default 100).
     pub weight: u32,
@@ -51,6 +57,13 @@ pub struct InstanceFile {
     pub metrics: Option<MetricsFile>,
 }
 
+impl InstanceFile {
+    /// Returns whether the instance has no port and only calls other services.
+    pub fn is_client_only(&self) -> bool {
+        self.port == 0
+    }
+}
+
 /// `metrics`: an instance's metrics endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -67,8 +80,8 @@ pub struct MetricsFile {
 pub struct UpstreamFile {
     /// The upstream service.
     pub service: ServiceName,
-    /// The loopback address on which the agent listens for this upstream. With `None`, the service
-    /// is reached through DNS.
+    /// The address on which the agent listens for this upstream: a loopback address, or one on the
+    /// instance's `Bridge`. With `None`, the service is reached through DNS.
     pub listen: Option<SocketAddr>,
     /// An address that the application dials for this upstream and that nftables redirects. It is
     /// not the address of an instance but, for example, that of a load balancer.
@@ -131,8 +144,28 @@ const TOP: Keys = Keys { known: &["instance"], reserved: &[] };
 ///
 /// # Errors
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, in source order.
-pub fn parse(name: &str, text: &str) -> Result<Vec<InstanceFile>, Vec<Diagnostic>> {
+pub fn parse_definitions(
+    name: &str, text: &str,
+) -> Result<Vec<InstanceDefinition>, Vec<Diagnostic>> {
     TomlReader::read(name, text, read)
+}
+
+/// Like `parse_definitions`, for bytes that may not be UTF-8.
+///
+/// # Errors
+/// Fails like `parse_definitions`, and also if `bytes` is not UTF-8.
+pub fn parse_definitions_bytes(
+    name: &str, bytes: &[u8],
+) -> Result<Vec<InstanceDefinition>, Vec<Diagnostic>> {
+    from_bytes(name, bytes, parse_definitions)
+}
+
+/// Like `parse_definitions`, but returns the instances without their `InstanceOptions`.
+///
+/// # Errors
+/// Fails like `parse_definitions`.
+pub fn parse(name: &str, text: &str) -> Result<Vec<InstanceFile>, Vec<Diagnostic>> {
+    Ok(parse_definitions(name, text)?.into_iter().map(|definition| definition.file).collect())
 }
 
 /// Like `parse`, for bytes that may not be UTF-8.
@@ -143,7 +176,7 @@ pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<Vec<InstanceFile>, Vec<Di
     from_bytes(name, bytes, parse)
 }
 
-fn read(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceFile> {
+fn read(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceDefinition> {
     let mut instances = Vec::new();
     for (key, span, value) in root.iter() {
         match key {

@@ -1,15 +1,18 @@
 //! Parses `[[instance.NAME.check]]`.
 
-use super::{CheckFile, CheckKind};
+use std::collections::BTreeMap;
+
+use super::check_options::check_options;
+use super::{CheckFile, CheckKind, CheckOptions};
 use crate::limits::{CHECKS_PER_INSTANCE_MAX, EXEC_WORDS_MAX};
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration};
 
 const CHECK: Keys = Keys {
     known: &[
         "http", "tcp", "grpc", "exec", "ttl", "unit", "alias", "interval", "timeout", "rise",
-        "fall",
+        "fall", "port", "header", "tls",
     ],
-    reserved: &["header", "method", "port", "status"],
+    reserved: &["method", "status"],
 };
 const KINDS: [&str; 7] = ["http", "tcp", "grpc", "exec", "ttl", "unit", "alias"];
 const KIND_TEXT: &str = "one of http = \"/health\", tcp = true, grpc = true, \
@@ -29,20 +32,25 @@ const GRPC_NAME_BYTES_MAX: usize = 255;
 const TTL_MS_MIN: u64 = 1_000;
 const TTL_MS_MAX: u64 = 24 * 3_600_000;
 
-/// Parses the checks of an instance.
+/// Parses the checks of an instance, and the options of those that have any, by index.
 pub(super) fn checks(
     reader: &mut TomlReader<'_>, table_name: &str, value: &Value<'_>,
-) -> Vec<CheckFile> {
+) -> (Vec<CheckFile>, BTreeMap<usize, CheckOptions>) {
     let expected = format!("checks, each written [[{table_name}.check]]");
     let Some(items) = reader.array("check", value, &expected, CHECKS_PER_INSTANCE_MAX) else {
-        return Vec::new();
+        return (Vec::new(), BTreeMap::new());
     };
-    let mut checks = Vec::with_capacity(items.len());
+    let (mut checks, mut all_options) = (Vec::with_capacity(items.len()), BTreeMap::new());
     for item in items {
         let Some(table) = reader.table("check", item, &expected) else { continue };
-        checks.extend(check(reader, &table));
+        let Some(check) = check(reader, &table) else { continue };
+        let options = check_options(reader, &table, &check.kind);
+        if options != CheckOptions::default() {
+            all_options.insert(checks.len(), options);
+        }
+        checks.push(check);
     }
-    checks
+    (checks, all_options)
 }
 
 fn check(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<CheckFile> {

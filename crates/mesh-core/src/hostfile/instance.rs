@@ -6,8 +6,12 @@ use std::ops::Range;
 
 use toml::de::DeValue;
 
+use super::bridge::{BRIDGE_TEXT, bridge};
 use super::check::{checks, path};
-use super::{CheckFile, CheckKind, InstanceFile, MetricsFile, UpstreamFile};
+use super::{
+    CheckFile, CheckKind, InstanceDefinition, InstanceFile, InstanceOptions, MetricsFile,
+    UpstreamFile,
+};
 use crate::catalog::InstanceSpec;
 use crate::intercept::Plaintext;
 use crate::limits::{INSTANCE_WEIGHT_MAX, INSTANCES_PER_NODE_MAX, UPSTREAMS_MAX};
@@ -28,9 +32,14 @@ const INSTANCE: Keys = Keys {
         "check",
         "plaintext",
         "metrics",
+        "public",
+        "calls_as",
+        "bridge",
     ],
     reserved: &["drain", "ports", "protocol", "tags"],
 };
+/// The keys that have no effect on an instance without a port.
+const PORT_KEYS: [&str; 6] = ["address", "weight", "check", "plaintext", "public", "calls_as"];
 const METRICS: Keys = Keys { known: &["port", "path"], reserved: &[] };
 pub(super) const METRICS_PATH: &str = "/metrics";
 const UPSTREAM: Keys =
@@ -39,10 +48,10 @@ const UPSTREAM: Keys =
 const UPSTREAM_TEXT: &str = "\"db\" or { service = \"db\", listen = \"127.0.0.1:9001\" }";
 const UNIT_TEXT: &str =
     "a unit such as \"web.service\", or its path such as \"/system.slice/web.service\"";
-const USER_TEXT: &str = "a user's name such as \"web\"";
+const USER_TEXT: &str = "a user's name such as \"web\", or a UID";
 
 /// Parses the tables under `instance`, in source order.
-pub(super) fn instances(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<InstanceFile> {
+pub(super) fn instances(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<InstanceDefinition> {
     let expected = "a table for each instance, written [instance.NAME]";
     let Some(tables) = reader.table("instance", value, expected) else { return Vec::new() };
     if tables.entries.len() > INSTANCES_PER_NODE_MAX {
@@ -68,27 +77,38 @@ pub(super) fn instances(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<I
 fn instance(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, id: Option<InstanceId>,
     listens: &mut ListenAddresses,
-) -> Option<InstanceFile> {
+) -> Option<InstanceDefinition> {
     reader.keys(table, &INSTANCE);
     let service: Option<ServiceName> = required(reader, table_name, table, "service", "\"web\"")
         .and_then(|v| reader.parsed("service", v, "a service's name such as \"web\""));
-    let port = required(reader, table_name, table, "port", "8080")
-        .and_then(|v| reader.integer("port", v, 1..=u32::from(u16::MAX)))
-        .and_then(|port| u16::try_from(port).ok());
+    let port = table.get("port").map_or(Some(0), |v| port(reader, v));
     let weight =
         table.get("weight").and_then(|v| reader.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
     let address = table.get("address").and_then(|v| address(reader, v));
     let unit = table.get("unit").and_then(|v| text(reader, "unit", v, UNIT_TEXT, is_unit));
-    let user = table.get("user").and_then(|v| text(reader, "user", v, USER_TEXT, is_user));
+    let user = table.get("user").and_then(|v| user(reader, v));
     let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
-    let upstreams = table.get("upstreams").map(|v| upstreams(reader, v, listens));
-    let checks = table.get("check").map(|v| checks(reader, table_name, v)).unwrap_or_default();
+    let has_bridge = table.get("bridge").is_some();
+    let upstreams = table
+        .get("upstreams")
+        .map(|v| upstreams(reader, v, listens, has_bridge))
+        .unwrap_or_default();
+    let (checks, check_options) =
+        table.get("check").map(|v| checks(reader, table_name, v)).unwrap_or_default();
     let plaintext =
         table.get("plaintext").and_then(|v| reader.choice("plaintext", v, &Plaintext::ALL));
     let metrics = table.get("metrics").and_then(|v| metrics(reader, v));
+    let options = InstanceOptions {
+        public: table.get("public").and_then(|v| public(reader, v, plaintext)).unwrap_or(false),
+        calls_as: calls_as(reader, table, service.as_ref()),
+        bridge: table.get("bridge").and_then(|v| bridge(reader, v, &upstreams)),
+        checks: check_options,
+    };
     validate_checks(reader, table_name, table, id.as_ref(), &checks);
     let port = port?;
-    Some(InstanceFile {
+    let metrics = metrics
+        .map(|(metrics_port, path)| MetricsFile { port: metrics_port.unwrap_or(port), path });
+    let file = InstanceFile {
         id: id?,
         service: service?,
         port,
@@ -97,23 +117,82 @@ fn instance(
         unit,
         user,
         meta,
-        upstreams: upstreams.unwrap_or_default(),
+        upstreams,
         checks,
         origin: reader.origin(&table.span),
         plaintext,
-        metrics: metrics
-            .map(|(metrics_port, path)| MetricsFile { port: metrics_port.unwrap_or(port), path }),
-    })
+        metrics,
+    };
+    if file.is_client_only() {
+        validate_client_only(reader, table_name, table, &file);
+    }
+    Some(InstanceDefinition { file, options })
+}
+
+/// Validates an instance without a port. It must be able to call, and must have no key that
+/// suggests that the port was forgotten.
+fn validate_client_only(
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, file: &InstanceFile,
+) {
+    let scrapes_own_port = file.metrics.as_ref().is_some_and(|metrics| metrics.port == 0);
+    let needs_port = PORT_KEYS.into_iter().find(|key| table.get(key).is_some());
+    let can_call = has_selector(table) || file.upstreams.iter().any(|one| one.listen.is_some());
+    let hint = match needs_port.or(scrapes_own_port.then_some("metrics")) {
+        Some(key) => format!("{key} needs a port; remove it if the instance only makes calls"),
+        None if can_call => return,
+        None => "an instance that only makes calls needs a unit, a user or an upstream with listen"
+            .to_owned(),
+    };
+    let message = format!("{table_name} has no port, expected such as port = 8080");
+    reader.missing(table.span.clone(), format!("{message} ({hint})"));
+}
+
+/// Returns whether the instance names the unit or the user of its processes.
+fn has_selector(table: &Table<'_, '_>) -> bool {
+    table.get("unit").is_some() || table.get("user").is_some()
+}
+
+fn public(
+    reader: &mut TomlReader<'_>, value: &Value<'_>, plaintext: Option<Plaintext>,
+) -> Option<bool> {
+    let public = boolean(reader, "public", value)?;
+    if public && plaintext == Some(Plaintext::Strict) {
+        let message = "public contradicts plaintext = \"strict\", which blocks clients outside the \
+                       mesh: remove one of them";
+        reader.error(value.span(), message.to_owned());
+    }
+    Some(public)
+}
+
+/// Parses `calls_as`. The instance's `own` service is the default, and gives `None`.
+fn calls_as(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, own: Option<&ServiceName>,
+) -> Option<ServiceName> {
+    let value = table.get("calls_as")?;
+    let service: ServiceName =
+        reader.parsed("calls_as", value, "a service's name such as \"web\"")?;
+    if Some(&service) == own {
+        return None;
+    }
+    if !has_selector(table) {
+        let message = format!("calls_as needs the unit or user that is shared with {service}");
+        reader.missing(value.span(), message);
+    }
+    if let Some(upstreams) = table.get("upstreams") {
+        let message = format!("this instance calls as {service}: move its upstreams to {service}");
+        reader.error(upstreams.span(), message);
+    }
+    Some(service)
 }
 
 /// Parses `metrics` into an optional port and a path.
 fn metrics(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
     let table = reader.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
     reader.keys(&table, &METRICS);
-    let port = table.get("port").and_then(|v| reader.integer("port", v, 1..=u32::from(u16::MAX)));
+    let port = table.get("port").and_then(|v| port(reader, v));
     let path = table.get("path").map(|v| path(reader, "path", v));
     let path = path.unwrap_or_else(|| Some(METRICS_PATH.to_owned()))?;
-    Some((port.and_then(|port| u16::try_from(port).ok()), path))
+    Some((port, path))
 }
 
 /// Validates the checks against the rest of the instance.
@@ -144,7 +223,7 @@ fn validate_checks(
     }
 }
 
-fn required<'a, 't>(
+pub(super) fn required<'a, 't>(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'a, 't>, key: &str, example: &str,
 ) -> Option<&'a Value<'t>> {
     let value = table.get(key);
@@ -155,17 +234,35 @@ fn required<'a, 't>(
     value
 }
 
+pub(super) fn port(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u16> {
+    let port = reader.integer("port", value, 1..=u32::from(u16::MAX))?;
+    u16::try_from(port).ok()
+}
+
+pub(super) fn boolean(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<bool> {
+    value.get_ref().as_bool().or_else(|| reader.mismatch(key, value, "true or false"))
+}
+
+/// Parses a user name, or a UID with or without quotes.
+fn user(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
+    if matches!(value.get_ref(), DeValue::Integer(_)) {
+        // `(uid_t)-1` is not a user.
+        return reader.integer("user", value, 0..=u32::MAX - 1).map(|uid| uid.to_string());
+    }
+    text(reader, "user", value, USER_TEXT, is_user)
+}
+
 fn address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
     let expected = "an address of this host such as \"127.0.0.1\"";
     let text = reader.string("address", value, expected)?;
     match text.parse::<IpAddr>() {
-        Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() && !is_broadcast(ip) => Some(ip),
+        Ok(ip) if is_unicast(ip) => Some(ip),
         Ok(_) | Err(_) => reader.mismatch("address", value, expected),
     }
 }
 
-fn is_broadcast(ip: IpAddr) -> bool {
-    ip == IpAddr::V4(Ipv4Addr::BROADCAST)
+fn is_unicast(ip: IpAddr) -> bool {
+    !ip.is_unspecified() && !ip.is_multicast() && ip != IpAddr::V4(Ipv4Addr::BROADCAST)
 }
 
 fn text(
@@ -188,7 +285,7 @@ fn is_unit(text: &str) -> bool {
 struct ListenAddresses(BTreeMap<SocketAddr, u32>);
 
 fn upstreams(
-    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses, has_bridge: bool,
 ) -> Vec<UpstreamFile> {
     let DeValue::Array(items) = value.get_ref() else {
         let expected = format!("a list of {UPSTREAM_TEXT}");
@@ -202,7 +299,7 @@ fn upstreams(
     }
     let mut upstreams: Vec<UpstreamFile> = Vec::with_capacity(items.len());
     for item in items.iter() {
-        let Some(upstream) = upstream(reader, item, listens) else { continue };
+        let Some(upstream) = upstream(reader, item, listens, has_bridge) else { continue };
         if upstreams.iter().any(|other| other.service == upstream.service) {
             let message = format!("upstream {} is given twice", upstream.service);
             reader.error(item.span(), message);
@@ -213,7 +310,7 @@ fn upstreams(
 }
 
 fn upstream(
-    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses, has_bridge: bool,
 ) -> Option<UpstreamFile> {
     if let DeValue::String(name) = value.get_ref() {
         let service = reader.accept(value.span(), name.parse())?;
@@ -223,7 +320,7 @@ fn upstream(
     reader.keys(&table, &UPSTREAM);
     let service = required(reader, "upstream", &table, "service", "\"db\"")
         .and_then(|v| reader.parsed("service", v, "a service's name such as \"db\""));
-    let listen = table.get("listen").and_then(|v| listen(reader, v, listens));
+    let listen = table.get("listen").and_then(|v| listen(reader, v, listens, has_bridge));
     let at = table.get("at").and_then(|v| redirect_address(reader, v));
     Some(UpstreamFile { service: service?, listen, at })
 }
@@ -241,14 +338,27 @@ fn redirect_address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<So
 }
 
 fn listen(
-    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses,
+    reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses, has_bridge: bool,
 ) -> Option<SocketAddr> {
-    let expected = "a loopback address and port such as \"127.0.0.1:9001\"";
+    let expected = if has_bridge {
+        "the host's IPv4 address on the bridge and a port, such as \"172.18.0.1:9001\""
+    } else {
+        "a loopback address and port such as \"127.0.0.1:9001\""
+    };
     let text = reader.string("listen", value, expected)?;
     let address = match text.parse::<SocketAddr>() {
         // Rebuild the address to drop any IPv6 scope ID.
         Ok(found) if found.ip().is_loopback() && found.port() != 0 => {
             SocketAddr::new(found.ip(), found.port())
+        }
+        Ok(found) if found.is_ipv4() && is_unicast(found.ip()) && found.port() != 0 => {
+            if !has_bridge {
+                let message = format!("listen is {text:?}, expected {expected}");
+                let hint =
+                    format!("for containers on a bridge network, add bridge = {BRIDGE_TEXT}");
+                reader.error_with_hint(value.span(), message, Some(hint));
+            }
+            found
         }
         Ok(_) | Err(_) => return reader.mismatch("listen", value, expected),
     };

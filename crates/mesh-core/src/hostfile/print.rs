@@ -4,24 +4,37 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::check::{FALL, INTERVAL_MS, RISE, default_timeout};
 use super::instance::METRICS_PATH;
-use super::{CheckFile, CheckKind, InstanceFile, UpstreamFile};
+use super::{
+    CheckFile, CheckKind, CheckOptions, InstanceDefinition, InstanceFile, InstanceOptions,
+    UpstreamFile,
+};
 use crate::catalog::InstanceSpec;
 use crate::tomltext::{format_duration, inline, list, string};
 
 /// Serializes `instances` in order, omitting default values.
 ///
 /// The output is deterministic, and parsing it gives the same instances apart from their origin.
-pub fn print(instances: &[InstanceFile]) -> String {
-    let texts: Vec<String> = instances.iter().map(print_instance).collect();
+pub fn print_definitions(instances: &[InstanceDefinition]) -> String {
+    let texts: Vec<String> =
+        instances.iter().map(|one| print_instance(&one.file, &one.options)).collect();
     texts.join("\n")
 }
 
-fn print_instance(instance: &InstanceFile) -> String {
+/// Like `print_definitions`, for instances without options.
+pub fn print(instances: &[InstanceFile]) -> String {
+    let options = InstanceOptions::default();
+    let texts: Vec<String> = instances.iter().map(|one| print_instance(one, &options)).collect();
+    texts.join("\n")
+}
+
+fn print_instance(instance: &InstanceFile, options: &InstanceOptions) -> String {
     let mut lines = vec![
         format!("[instance.{}]", instance.id),
         format!("service = {}", string(instance.service.as_str())),
-        format!("port = {}", instance.port),
     ];
+    if !instance.is_client_only() {
+        lines.push(format!("port = {}", instance.port));
+    }
     if instance.weight != InstanceSpec::WEIGHT {
         lines.push(format!("weight = {}", instance.weight));
     }
@@ -44,11 +57,28 @@ fn print_instance(instance: &InstanceFile) -> String {
         let path = (metrics.path != METRICS_PATH).then(|| ("path", string(&metrics.path)));
         format!("metrics = {}", inline(port.into_iter().chain(path)))
     }));
-    for check in &instance.checks {
+    print_options(&mut lines, options);
+    for (index, check) in instance.checks.iter().enumerate() {
         lines.push(format!("\n[[instance.{}.check]]", instance.id));
         print_check(&mut lines, check);
+        if let Some(options) = options.checks.get(&index) {
+            print_check_options(&mut lines, options);
+        }
     }
     lines.join("\n") + "\n"
+}
+
+fn print_options(lines: &mut Vec<String>, options: &InstanceOptions) {
+    if options.public {
+        lines.push("public = true".to_owned());
+    }
+    if let Some(service) = &options.calls_as {
+        lines.push(format!("calls_as = {}", string(service.as_str())));
+    }
+    if let Some(bridge) = &options.bridge {
+        let (interface, source) = (string(&bridge.interface), string(&bridge.source.to_string()));
+        lines.push(format!("bridge = {}", inline([("interface", interface), ("source", source)])));
+    }
 }
 
 fn print_upstream(upstream: &UpstreamFile) -> String {
@@ -87,4 +117,15 @@ fn print_check(lines: &mut Vec<String>, check: &CheckFile) {
     lines.extend((timeout_ms != default_ms).then(|| format!("timeout = {}", duration(timeout_ms))));
     lines.extend((rise != RISE).then(|| format!("rise = {rise}")));
     lines.extend((fall != FALL).then(|| format!("fall = {fall}")));
+}
+
+fn print_check_options(lines: &mut Vec<String>, options: &CheckOptions) {
+    lines.extend(options.port.map(|port| format!("port = {port}")));
+    if options.tls {
+        lines.push("tls = true".to_owned());
+    }
+    if !options.headers.is_empty() {
+        let headers = options.headers.iter().map(|(name, value)| (name, string(value)));
+        lines.push(format!("header = {}", inline(headers)));
+    }
 }

@@ -172,8 +172,8 @@ const CASES: &[(&str, &str)] = &[
         "unit = \".service\"",
         "4:8: unit is \".service\", expected a unit such as \"web.service\", or its path such as \"/system.slice/web.service\"",
     ),
-    ("user = \"-x\"", "4:8: user is \"-x\", expected a user's name such as \"web\""),
-    ("user = \"a b\"", "4:8: user is \"a b\", expected a user's name such as \"web\""),
+    ("user = \"-x\"", "4:8: user is \"-x\", expected a user's name such as \"web\", or a UID"),
+    ("user = \"a b\"", "4:8: user is \"a b\", expected a user's name such as \"web\", or a UID"),
     ("meta = { v = 1 }", "4:14: meta \"v\" is 1, expected a string such as \"2\""),
     (
         "upstreams = \"db\"",
@@ -283,7 +283,10 @@ const CASES: &[(&str, &str)] = &[
         "[instance.b]\nport = 1",
         "4:1: instance.b has no service, expected such as service = \"web\"",
     ),
-    ("[instance.b]\nservice = \"b\"", "4:1: instance.b has no port, expected such as port = 8080"),
+    (
+        "[instance.b]\nservice = \"b\"",
+        "4:1: instance.b has no port, expected such as port = 8080 (an instance that only makes calls needs a unit, a user or an upstream with listen)",
+    ),
     (
         "[instance.b]\nservice = \"b\"\nport = 0",
         "6:8: port is 0, expected a number from 1 to 65535",
@@ -419,5 +422,84 @@ fn plaintext_and_at_round_trip() {
     ] {
         let shown = parse("a", &text.replace(from, to)).unwrap_err()[0].to_string();
         assert_eq!(shown.lines().next(), Some(format!("a:{want}").as_str()));
+    }
+}
+
+/// A file with every option, as it is printed.
+const OPTIONS: &str = r#"[instance.shop]
+service = "shop"
+port = 8080
+user = "1000"
+upstreams = [{ service = "db", listen = "172.18.0.1:9001" }]
+public = true
+bridge = { interface = "br-shop", source = "172.18.0.0/24" }
+
+[[instance.shop.check]]
+tcp = true
+
+[[instance.shop.check]]
+http = "/health"
+port = 9090
+tls = true
+header = { authorization = "Bearer secret", host = "shop.example" }
+
+[instance.shop-admin]
+service = "shop-admin"
+port = 8081
+user = "1000"
+calls_as = "shop"
+
+[instance.job]
+service = "job"
+user = "job"
+metrics = { port = 9100 }
+"#;
+
+#[test]
+fn options_are_read_and_printed() {
+    let typed = OPTIONS.replace("\"1000\"", "1000").replace("host =", "Host =");
+    let all = parse_definitions("a", &typed).unwrap();
+    assert_eq!(print_definitions(&all), OPTIONS);
+    let [shop, admin, job] = &all[..] else { panic!("{all:?}") };
+    assert!(shop.options.public && !admin.options.public);
+    assert_eq!(shop.options.checks.keys().collect::<Vec<_>>(), [&1]);
+    assert_eq!(admin.options.calls_as.as_ref(), Some(&shop.file.service));
+    assert!(job.file.is_client_only() && !shop.file.is_client_only());
+    assert!(!format!("{all:?}").contains("secret"));
+}
+
+#[test]
+fn invalid_and_ineffective_options_are_rejected() {
+    let cases = [
+        ("user = \"job\"", "user = -1", "user is -1, expected a number from 0 to 4294967294"),
+        ("user = \"job\"", "upstreams = [\"db\"]", "needs a unit, a user or an upstream with"),
+        ("user = \"job\"", "user = \"job\"\nweight = 5", "weight needs a port"),
+        ("{ port = 9100 }", "{}", "metrics needs a port"),
+        ("port = 8081\n", "", "calls_as needs a port"),
+        ("public = true", "public = \"yes\"", "public is \"yes\", expected true or false"),
+        ("public = true", "public = true\nplaintext = \"strict\"", "public contradicts"),
+        ("user = \"1000\"\ncalls_as", "calls_as", "calls_as needs the unit or user"),
+        ("calls_as", "upstreams = [\"db\"]\ncalls_as", "move its upstreams to shop"),
+        ("bridge =", "# bridge =", "hint: for containers on a bridge network, add bridge"),
+        ("172.18.0.1:", "127.0.0.1:", "bridge has no effect"),
+        ("172.18.0.1:", "0.0.0.0:", "expected the host's IPv4 address on the bridge"),
+        ("interface = \"br-shop\", ", "", "bridge has no interface"),
+        (", source = \"172.18.0.0/24\"", "", "bridge has no source"),
+        ("br-shop", "lo", "interface is \"lo\""),
+        ("br-shop", "br-0123456789abc", "at most 15 bytes"),
+        ("172.18.0.0/24", "172.18.0.1/24", "has host bits set"),
+        ("172.18.0.0/24", "fd00::/64", "expected the containers' IPv4 network"),
+        ("tcp = true", "tcp = true\ntls = true", "tls applies only to http checks"),
+        ("tcp = true", "tcp = true\nheader = {}", "header applies only to http checks"),
+        ("tcp = true", "ttl = \"9s\"\nport = 1", "port applies only to http, tcp and grpc"),
+        ("port = 9090", "port = 0", "port is 0"),
+        ("authorization", "HOST", "header host is given twice"),
+        ("authorization", "\"a b\"", "invalid header name"),
+        ("authorization", "Content-Length", "content-length is controlled by the agent"),
+        ("Bearer secret", "a\\r\\nb", "header authorization has an invalid value"),
+    ];
+    for (from, to, want) in cases {
+        let errors = parse("a", &OPTIONS.replace(from, to)).expect_err(want);
+        assert!(errors[0].to_string().contains(want), "{want}: {}", errors[0]);
     }
 }

@@ -1,0 +1,64 @@
+//! The settings of an instance that `InstanceFile` and `CheckFile` have no field for. Those types
+//! are public and can be constructed, so they cannot gain fields.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::InstanceFile;
+use crate::intercept::Net;
+use crate::name::ServiceName;
+
+/// Everything that `[instance.NAME]` declares.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstanceDefinition {
+    /// The instance, its upstreams and its checks.
+    pub file: InstanceFile,
+    /// Its other settings.
+    pub options: InstanceOptions,
+}
+
+/// The optional settings of an instance. They never leave the host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct InstanceOptions {
+    /// Whether clients outside the mesh are meant to reach the instance's port directly.
+    pub public: bool,
+    /// The service that the instance's processes call as, if it is not the instance's own.
+    pub calls_as: Option<ServiceName>,
+    /// The container network that may use the instance's non-loopback upstream ports.
+    pub bridge: Option<Bridge>,
+    /// The options of the checks that have any, by index into `InstanceFile::checks`.
+    pub checks: BTreeMap<usize, CheckOptions>,
+}
+
+/// `bridge`: the connections that are identified as an instance's containers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bridge {
+    /// The network interface that a connection must arrive on.
+    pub interface: String,
+    /// The IPv4 network that its source address must be in.
+    pub source: Net,
+}
+
+/// The optional settings of a check that connects to the instance.
+#[derive(Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckOptions {
+    /// The port to probe instead of the instance's.
+    pub port: Option<u16>,
+    /// The request headers of an `http` check, by lowercase name.
+    pub headers: BTreeMap<String, String>,
+    /// Whether an `http` check uses HTTPS.
+    pub tls: bool,
+}
+
+impl fmt::Debug for CheckOptions {
+    /// Omits the header values, which may be credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CheckOptions")
+            .field("port", &self.port)
+            .field("headers", &self.headers.keys())
+            .field("tls", &self.tls)
+            .finish()
+    }
+}
