@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
 pub use crate::compat::health_aliases::*;
-use crate::registry::{DeclaredInstance, HostState};
+use crate::registry::{DeclaredInstance, HostOptions, HostState};
 
 /// Maximum number of queued probe outcomes.
 const OUTCOMES_MAX: usize = 256;
@@ -88,13 +88,23 @@ fn combined_health(
 ///
 /// Owns its tasks: none is left when it returns after `shutdown`. It should not be dropped earlier.
 pub async fn run(
-    mut sources: Sources, report: watch::Sender<Arc<Report>>, store: HealthStore,
+    sources: Sources, report: watch::Sender<Arc<Report>>, store: HealthStore,
     shutdown: CancellationToken,
+) {
+    let (_sender, options) = watch::channel(Arc::default());
+    run_with_options(sources, options, report, store, shutdown).await;
+}
+
+/// Like `run`, with the ports, headers and TLS settings of the checks in `options`.
+pub(crate) async fn run_with_options(
+    mut sources: Sources, mut options: watch::Receiver<Arc<HostOptions>>,
+    report: watch::Sender<Arc<Report>>, store: HealthStore, shutdown: CancellationToken,
 ) {
     let mut updates = Arc::clone(&sources.words).lock_owned().await;
     let (results, mut outcomes) = mpsc::channel(OUTCOMES_MAX);
     let mut checker = Checker::new(store.load(), results, sources.cgroups.map(Arc::new));
     checker.restored_ttl_times = store.load_ttl_times();
+    checker.options = options.borrow_and_update().clone();
     checker.reconcile(&sources.host.borrow_and_update().clone());
     checker.publish(&report);
     let mut saved = (report.borrow().clone(), checker.ttl_update_times());
@@ -111,6 +121,10 @@ pub async fn run(
                 Ok(()) => checker.reconcile(&sources.host.borrow_and_update().clone()),
                 Err(_) => break,
             },
+            Ok(()) = options.changed() => {
+                checker.options = options.borrow_and_update().clone();
+                checker.reconcile(&sources.host.borrow_and_update().clone());
+            }
             Some(outcome) = outcomes.recv() => checker.record_outcome(outcome),
             Some(update) = updates.recv() => checker.handle_update(update),
             Some(_) = checker.tasks.join_next() => {}

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
 use crate::health::Report;
-use crate::registry::{DeclaredInstance, HostProblem, HostState};
+use crate::registry::{DeclaredInstance, HostOptions, HostProblem, HostState};
 use crate::status::{InstanceLine, StatusRegistry};
 
 /// How often user names are resolved again.
@@ -42,6 +42,7 @@ pub(crate) struct LocalPublisher {
     pub(crate) callers: Arc<Callers>,
     pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     pub(crate) exposed: watch::Receiver<Vec<ExposedPort>>,
 }
@@ -96,6 +97,7 @@ pub(crate) async fn run(
             // Cancel safe: no branch consumes anything.
             let closed = tokio::select! {
                 changed = publisher.host.changed() => changed.is_err(),
+                changed = publisher.options.changed() => changed.is_err(),
                 changed = publisher.health.changed() => changed.is_err(),
                 changed = publisher.exposed.changed() => changed.is_err(),
                 () = sleep(attestation.next_lookup_delay()) => false,
@@ -114,6 +116,9 @@ impl LocalPublisher {
         let host = self.host.borrow_and_update().clone();
         let health = self.health.borrow_and_update().clone();
         let exposed = self.exposed.borrow_and_update().clone();
+        let options = self.options.borrow_and_update().clone();
+        let bridges = options.iter().filter_map(|(id, of)| Some((id.clone(), of.bridge.clone()?)));
+        self.config_store.publish_bridges(bridges.collect());
         self.config_store.publish_local(&hosted(&host, &health));
         self.status_registry.update(|status| {
             status.instances = lines(&host, &health);
@@ -124,8 +129,9 @@ impl LocalPublisher {
     /// Resolves users and applies the rules that identify callers.
     pub(crate) async fn update_caller_rules(&mut self, attestation: &mut AttestationState) {
         let host = self.host.borrow().clone();
+        let options = self.options.borrow().clone();
         attestation.users = resolve_users(&host, &attestation.users).await;
-        let (rules, mut problems) = rules(&host, &attestation.users);
+        let (rules, mut problems) = rules(&host, &options, &attestation.users);
         if rules != attestation.rules {
             self.callers.set_rules(rules.clone());
             attestation.rules = rules;
@@ -156,7 +162,8 @@ pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
             id: id.clone(),
             service: file.service.clone(),
             address: declared.address(),
-            health: health_of(health, id),
+            // The proxy must never pick an instance that has no port.
+            health: if file.is_client_only() { Health::Critical } else { health_of(health, id) },
             exclusive: attested.contains(&file.service),
             upstreams: listeners.collect(),
             dials: dials.collect(),
@@ -252,8 +259,11 @@ fn merge_lookup(
 /// Returns the rules that identify the processes of the host's services, and any problems. Pure.
 ///
 /// An instance with an invalid user or unit gets no rule. It never gets a weaker one than it
-/// declared.
-fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<HostProblem>) {
+/// declared. An instance with `calls_as` gets none either, because the instance that it shares its
+/// processes with has the same one.
+fn rules(
+    host: &HostState, options: &HostOptions, users: &Users,
+) -> (Vec<CallerRule>, Vec<HostProblem>) {
     let (mut rules, mut problems) = (Vec::new(), Vec::new());
     for declared in host.instances.values() {
         let (rule, error) = rule(declared, users);
@@ -261,8 +271,9 @@ fn rules(host: &HostState, users: &Users) -> (Vec<CallerRule>, Vec<HostProblem>)
             let message = format!("instance.{}: {reason}", declared.file.id);
             problems.push(HostProblem { file: declared.source.display().to_string(), message });
         }
+        let calls_as_itself = options.get(&declared.file.id).is_none_or(|of| of.calls_as.is_none());
         match rule {
-            Some(rule) if !rules.contains(&rule) => rules.push(rule),
+            Some(rule) if calls_as_itself && !rules.contains(&rule) => rules.push(rule),
             Some(_) | None => {}
         }
     }
@@ -290,8 +301,10 @@ mod tests {
 
     use std::io::ErrorKind;
 
+    use mesh_core::command::HealthChange;
+
     use super::*;
-    use crate::registry::tests::host;
+    use crate::registry::tests::{host, options};
 
     #[test]
     fn instances_show_their_explicit_ports_and_health() {
@@ -315,12 +328,31 @@ mod tests {
              [instance.d]\nservice = \"d\"\nport = 4\nunit = \"d.service\"\n",
         );
         let users = resolve_users(&host, &Users::new()).await;
-        let (rules, problems) = rules(&host, &users);
+        let (rules, problems) = rules(&host, &HostOptions::new(), &users);
         let services: Vec<&str> = rules.iter().map(|rule| rule.service.as_str()).collect();
         assert_eq!(services, ["a", "d"]);
         assert_eq!(rules[0].uid, Some(Uid::Known(0)));
         assert!(rules[1].unit.is_some());
         assert!(problems[0].message.contains("instance.b"), "{problems:?}");
+    }
+
+    #[test]
+    fn client_only_instance_is_never_picked() {
+        let host = host("[instance.job]\nservice = \"job\"\nuser = \"root\"\n");
+        let passing = HealthChange { health: Health::Passing, checks: BTreeMap::new() };
+        let health = Report::from([("job".parse().unwrap(), passing)]);
+        assert_eq!(hosted(&host, &health)["job"].health, Health::Critical);
+    }
+
+    #[tokio::test]
+    async fn shared_process_has_only_the_stated_identity() {
+        let text = "[instance.admin]\nservice = \"admin\"\nport = 1\nuser = 7\ncalls_as = \"mq\"\n\
+                    [instance.mq]\nservice = \"mq\"\nport = 2\nuser = 7\n";
+        let host = host(text);
+        let users = resolve_users(&host, &Users::new()).await;
+        let (rules, _) = rules(&host, &options(text), &users);
+        let uid = Some(Uid::Known(7));
+        assert_eq!(rules, [CallerRule { service: "mq".parse().unwrap(), unit: None, uid }]);
     }
 
     #[test]
@@ -350,7 +382,7 @@ mod tests {
             let user = merge_lookup(found, &before, since + after);
             assert_eq!(user.missing_since, (!is_found).then_some(since), "{case}");
             let users = Users::from([(name(), user)]);
-            let (rules, problems) = rules(&host, &users);
+            let (rules, problems) = rules(&host, &HostOptions::new(), &users);
             assert_eq!(rules.first().and_then(|rule| rule.uid), want, "{case}");
             assert_eq!(rules.is_empty(), want.is_none(), "{case}");
             assert_eq!(problems.is_empty(), is_found, "{case}");

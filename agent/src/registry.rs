@@ -20,7 +20,7 @@ use std::time::Duration;
 pub use files::Loader;
 pub use maintenance::OutOfServiceChange;
 use mesh_core::catalog::OutOfServiceReason;
-use mesh_core::hostfile::InstanceFile;
+use mesh_core::hostfile::{InstanceFile, InstanceOptions, identity_conflicts};
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
@@ -40,6 +40,10 @@ pub struct HostState {
     /// Errors in the files. The last valid contents of a broken file stay active.
     pub problems: Vec<HostProblem>,
 }
+
+/// The options of the instances in a `HostState`, which as a public type cannot gain a field for
+/// them. They are published just before that state, and can also change without it.
+pub(crate) type HostOptions = BTreeMap<InstanceId, InstanceOptions>;
 
 /// A declared instance, with the privileges of its file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +82,18 @@ impl HostState {
         all.sort();
         all.dedup();
         all
+    }
+
+    /// Returns a problem for each instance whose calls do not get the intended identity.
+    fn identity_problems(&self, options: &HostOptions) -> Vec<HostProblem> {
+        let instances = self.instances.iter();
+        let instances =
+            instances.filter_map(|(id, declared)| Some((&declared.file, options.get(id)?)));
+        let conflicts = identity_conflicts(instances).into_iter();
+        conflicts
+            .filter(|conflict| conflict.breaks_calls)
+            .map(|conflict| HostProblem { file: conflict.origin.file, message: conflict.message })
+            .collect()
     }
 
     /// Returns the resources that this host's agent must subscribe to.
@@ -129,7 +145,16 @@ pub enum HostCommand {
 /// returns the loader for reuse. If the future is dropped, the loader is lost but `commands` stays
 /// usable.
 pub async fn run(
+    loader: Loader, state: watch::Sender<Arc<HostState>>,
+    commands: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>, shutdown: CancellationToken,
+) -> Option<Loader> {
+    run_with_options(loader, state, watch::Sender::default(), commands, shutdown).await
+}
+
+/// Like `run`, and also keeps `options` in sync.
+pub(crate) async fn run_with_options(
     mut loader: Loader, state: watch::Sender<Arc<HostState>>,
+    options: watch::Sender<Arc<HostOptions>>,
     commands: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>, shutdown: CancellationToken,
 ) -> Option<Loader> {
     let mut commands = commands.lock_owned().await;
@@ -168,6 +193,10 @@ pub async fn run(
             return None;
         };
         loader = returned_loader;
+        let scanned_options = loader.options(&scanned);
+        if **options.borrow() != scanned_options {
+            options.send_replace(Arc::new(scanned_options));
+        }
         publish(&state, scanned);
         if let Some(reply) = pending_reply {
             // Reply only after publishing, so that the requester sees its change.

@@ -1,5 +1,6 @@
 //! The agent on its host: health checks, DNS, transparent proxying, draining and hot restart.
 
+pub(crate) mod callers;
 pub(crate) mod config_errors;
 pub(crate) mod dns;
 pub(crate) mod drain;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
-use mesh_core::hostfile::{CheckFile, CheckKind};
+use mesh_core::hostfile::{CheckFile, CheckKind, CheckOptions};
 use mesh_core::name::InstanceId;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
@@ -19,7 +19,7 @@ use super::schedule::{CheckSchedule, ProbeOutcome, ScheduleStart};
 use super::state::{CheckState, ProbeResult, clip};
 use super::store::TtlUpdateTimes;
 use super::{HealthUpdate, Report, combined_health};
-use crate::registry::{DeclaredInstance, HostState};
+use crate::registry::{DeclaredInstance, HostOptions, HostState};
 
 /// How far in the future a TTL update's time may be, in case the clock was set back since.
 const AHEAD_MS_MAX: u64 = 60_000;
@@ -35,6 +35,8 @@ pub(super) struct Checker {
     restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
     /// The TTL update times that belong to `restored`.
     pub(super) restored_ttl_times: TtlUpdateTimes,
+    /// The options that `reconcile` applies.
+    pub(super) options: Arc<HostOptions>,
     permits: Arc<Semaphore>,
     cgroup_root: Option<Arc<PathBuf>>,
     next_run: u64,
@@ -43,6 +45,8 @@ pub(super) struct Checker {
 pub(super) struct InstanceChecks {
     declared: Arc<DeclaredInstance>,
     pub(super) checks: Vec<TrackedCheck>,
+    /// The options that the checks were started with, by index.
+    options: BTreeMap<usize, CheckOptions>,
     /// The invocation of the instance's unit that the check results apply to.
     invocation_id: Option<u64>,
 }
@@ -75,6 +79,7 @@ impl Checker {
             results,
             restored,
             restored_ttl_times,
+            options: Arc::default(),
             permits,
             cgroup_root,
             next_run: 0,
@@ -89,7 +94,10 @@ impl Checker {
             self.stop(&id);
         }
         for (id, declared) in &host.instances {
-            let same = |entry: &InstanceChecks| same_checks(&entry.declared, declared);
+            let options = self.check_options(id);
+            let same = |entry: &InstanceChecks| {
+                same_checks(&entry.declared, declared) && entry.options == options
+            };
             if let Some(entry) = self.instances.get_mut(id).filter(|entry| same(entry)) {
                 let is_back_in_service = !entry.declared.out.is_none() && declared.out.is_none();
                 entry.declared = declared.clone();
@@ -136,29 +144,40 @@ impl Checker {
             let start = updated_at.map_or(ScheduleStart::Now, |updated_at| {
                 ScheduleStart::TtlAge(age(updated_at, clock::now()))
             });
-            let (run, task) = self.schedule(id, declared, check, start);
+            let (run, task) = self.schedule(id, declared, (checks.len(), check), start);
             checks.push(TrackedCheck { name, check: check.clone(), state, updated_at, run, task });
         }
         let invocation_id = self.target(declared).invocation_id();
         let declared = declared.clone();
-        self.instances.insert(id.clone(), InstanceChecks { declared, checks, invocation_id });
+        let options = self.check_options(id);
+        self.instances
+            .insert(id.clone(), InstanceChecks { declared, checks, options, invocation_id });
+    }
+
+    fn check_options(&self, id: &InstanceId) -> BTreeMap<usize, CheckOptions> {
+        self.options.get(id).map(|options| options.checks.clone()).unwrap_or_default()
     }
 
     fn target(&self, declared: &Arc<DeclaredInstance>) -> ProbeTarget {
-        ProbeTarget { declared: declared.clone(), cgroup_root: self.cgroup_root.clone() }
+        ProbeTarget {
+            declared: declared.clone(),
+            cgroup_root: self.cgroup_root.clone(),
+            options: CheckOptions::default(),
+        }
     }
 
-    /// Spawns the task for a check. Returns its run number and abort handle.
+    /// Spawns the task for the check at `index`. Returns its run number and abort handle.
     fn schedule(
-        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>, check: &CheckFile,
-        start: ScheduleStart,
+        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>,
+        (index, check): (usize, &CheckFile), start: ScheduleStart,
     ) -> (u64, AbortHandle) {
         self.next_run += 1;
+        let options = self.check_options(id).remove(&index).unwrap_or_default();
         let schedule = CheckSchedule {
             instance: id.clone(),
             run: self.next_run,
             check: check.clone(),
-            target: self.target(declared),
+            target: ProbeTarget { options, ..self.target(declared) },
             start,
             permits: self.permits.clone(),
             results: self.results.clone(),
@@ -190,7 +209,7 @@ impl Checker {
             ));
         }
         for (index, check) in checks {
-            let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Now);
+            let (run, task) = self.schedule(id, &declared, (index, &check), ScheduleStart::Now);
             let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
             let Some(tracked) = entry else { continue };
             tracked.task.abort();
@@ -251,7 +270,7 @@ impl Checker {
         let checks: Vec<_> =
             checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
         for (index, check) in checks {
-            let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Started);
+            let (run, task) = self.schedule(id, &declared, (index, &check), ScheduleStart::Started);
             let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
             let Some(tracked) = entry else { continue };
             tracked.task.abort();

@@ -3,6 +3,7 @@
 mod exec;
 mod grpc;
 mod http;
+mod tls;
 mod unit;
 
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::hostfile::{CheckFile, CheckKind};
+use mesh_core::hostfile::{CheckFile, CheckKind, CheckOptions};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -26,6 +27,8 @@ pub(super) struct ProbeTarget {
     pub(super) declared: Arc<DeclaredInstance>,
     /// The cgroup v2 mount point, if there is one.
     pub(super) cgroup_root: Option<Arc<PathBuf>>,
+    /// The port, headers and TLS setting of the check.
+    pub(super) options: CheckOptions,
 }
 
 impl ProbeTarget {
@@ -43,9 +46,10 @@ impl ProbeTarget {
 /// Finishes within the check's timeout. Cancel safe: a running command is killed.
 pub(super) async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResult {
     let limit = Duration::from_millis(check.timeout_ms);
-    let (address, file) = (target.declared.address(), &target.declared.file);
+    let (file, options) = (&target.declared.file, &target.options);
+    let address = SocketAddr::new(file.address, options.port.unwrap_or(file.port));
     let result = match &check.kind {
-        CheckKind::Http(path) => with_timeout(limit, http::get(address, path)).await,
+        CheckKind::Http(path) => with_timeout(limit, http::get(address, path, options)).await,
         CheckKind::Tcp => with_timeout(limit, connect(address)).await,
         CheckKind::Grpc(service) => with_timeout(limit, grpc::check(address, service)).await,
         CheckKind::Exec(argv) => match target.declared.exec {

@@ -88,6 +88,33 @@ async fn health_follows_checks_and_host_files() {
     assert!(kept.contains_key(&id("a")) && kept.contains_key(&id("b")));
 }
 
+#[tokio::test]
+async fn changing_only_the_port_of_a_check_restarts_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let up = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let text = |port: u16| {
+        format!(
+            "[instance.a]\nservice = \"a\"\nport = 1\n\
+             check = [{{ tcp = true, port = {port}, interval = \"100ms\", fall = 1 }}]\n"
+        )
+    };
+    let options = |port: u16| Arc::new(crate::registry::tests::options(&text(port)));
+    let (_hosts, host) = watch::channel(host(&text(1)));
+    let (options_tx, options_rx) = watch::channel(options(up.local_addr().unwrap().port()));
+    let (report, mut seen) = watch::channel(Arc::default());
+    let (_updates, updates) = mpsc::channel(1);
+    let words = Arc::new(tokio::sync::Mutex::new(updates));
+    let (store, shutdown) = (HealthStore::new(dir.path()), CancellationToken::new());
+    let sources = Sources { host, words, cgroups: None };
+    let task = tokio::spawn(run_with_options(sources, options_rx, report, store, shutdown.clone()));
+
+    until(&mut seen, "a", Some(Health::Passing)).await;
+    options_tx.send(options(1)).unwrap();
+    until(&mut seen, "a", Some(Health::Critical)).await;
+    shutdown.cancel();
+    timeout(Duration::from_secs(5), task).await.unwrap().unwrap();
+}
+
 #[test]
 fn initial_health_is_restored_from_disk() {
     let dir = tempfile::tempdir().unwrap();

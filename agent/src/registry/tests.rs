@@ -37,6 +37,11 @@ pub(crate) fn host(text: &str) -> HostState {
     HostState { instances: declared.collect(), problems: vec![] }
 }
 
+pub(crate) fn options(text: &str) -> HostOptions {
+    let definitions = hostfile::parse_definitions("test.toml", text).unwrap();
+    definitions.into_iter().map(|one| (one.file.id, one.options)).collect()
+}
+
 struct Host {
     services: TempDir,
     data: TempDir,
@@ -181,6 +186,49 @@ fn exec_checks_require_root_owned_file() {
     let state = host.loader().scan();
     assert_eq!(state.instances["web-1"].exec, Exec::Refused);
     assert!(state.problems[0].message.contains("exec checks run only from files"), "{state:?}");
+}
+
+#[test]
+fn last_good_copy_keeps_its_own_privileges_after_a_restart() {
+    let text = format!("{WEB}check = [{{ exec = [\"/bin/true\"] }}]\n");
+    let host = Host::new(&[]);
+    fs::set_permissions(host.services.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let restart_with = |text: &str, mode: u32| {
+        host.write("a.toml", text);
+        fs::set_permissions(host.path("a.toml"), fs::Permissions::from_mode(mode)).unwrap();
+        host.loader().scan().instances["web-1"].exec
+    };
+    let protected =
+        if rustix::process::geteuid().is_root() { Exec::Allowed } else { Exec::Refused };
+    assert_eq!(restart_with(&text, 0o644), protected);
+    assert_eq!(restart_with("[broken", 0o666), protected, "root wrote the copy");
+    assert_eq!(restart_with(&text, 0o666), Exec::Refused);
+    assert_eq!(restart_with("[broken", 0o644), Exec::Refused, "anyone could have written the copy");
+}
+
+#[test]
+fn options_survive_a_broken_file_and_the_socket() {
+    let host = Host::new(&[("a.toml", &format!("{WEB}public = true\n"))]);
+    let (reply, _receiver) = oneshot::channel();
+    let add = HostCommand::Add { text: format!("{DB}public = true\n"), reply };
+    host.loader().execute(add).send();
+    host.write("a.toml", "[broken");
+    let mut loader = host.loader();
+    let state = loader.scan();
+    let options = loader.options(&state);
+    assert!(options["web-1"].public && options["db-1"].public, "{options:?}");
+}
+
+#[test]
+fn ambiguous_caller_is_a_problem_until_its_identity_is_stated() {
+    let web = format!("{WEB}user = \"app\"\nupstreams = [\"cache\"]\n");
+    let db = format!("{DB}user = \"app\"\n");
+    let host = Host::new(&[("a.toml", &web), ("b.toml", &db)]);
+    let state = host.loader().scan();
+    assert_eq!(names(&state), ["db-1", "web-1"], "both can still be called");
+    assert!(state.problems[0].message.contains("add calls_as = \"web\""), "{state:?}");
+    host.write("b.toml", &format!("{db}calls_as = \"web\"\n"));
+    assert_eq!(host.loader().scan().problems, []);
 }
 
 #[test]

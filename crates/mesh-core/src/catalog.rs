@@ -228,7 +228,8 @@ pub struct InstanceSpec {
     pub id: InstanceId,
     /// The service that it belongs to.
     pub service: ServiceName,
-    /// The port that it listens on locally. Callers never connect to it directly.
+    /// The port that it listens on locally, or 0 if it only calls other services. Callers never
+    /// connect to it directly.
     pub port: u16,
     /// Its load balancing weight, from 1 to 1000.
     pub weight: u32,
@@ -313,8 +314,11 @@ pub struct HealthChange {
 /// Why an instance cannot be registered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum InvalidInstance {
-    /// The port is 0.
-    #[error("instance {0}: port is 0, expected 1 to 65535")]
+    /// The port is 0, and the mesh does not support client-only instances yet.
+    #[error(
+        "instance {0}: port is 0, expected 1 to 65535; upgrade all servers to register an \
+         instance without a port"
+    )]
     Port(InstanceId),
     /// The weight is out of range.
     #[error("instance {0}: weight is {1}, expected 1 to {max}", max = limits::INSTANCE_WEIGHT_MAX)]
@@ -337,12 +341,26 @@ impl InstanceSpec {
     /// The default weight.
     pub const WEIGHT: u32 = 100;
 
-    /// Validates the spec against all limits.
+    /// The feature level that introduced instances without a port.
+    pub const CLIENT_ONLY_LEVEL: u32 = 4;
+
+    /// Returns whether the instance has no port and only calls other services. It entitles its node
+    /// to the service's certificate, but is never an endpoint.
+    pub fn is_client_only(&self) -> bool {
+        self.port == 0
+    }
+
+    /// Validates the spec of an instance with a port against all limits.
     ///
     /// # Errors
     /// Returns the first violation found.
     pub fn check(&self) -> Result<(), InvalidInstance> {
-        if self.port == 0 {
+        self.check_at_level(1)
+    }
+
+    /// Like `check`, for a mesh at `feature_level`, which may allow an instance without a port.
+    pub(crate) fn check_at_level(&self, feature_level: u32) -> Result<(), InvalidInstance> {
+        if self.is_client_only() && feature_level < Self::CLIENT_ONLY_LEVEL {
             return Err(InvalidInstance::Port(self.id.clone()));
         }
         if !(1..=limits::INSTANCE_WEIGHT_MAX).contains(&self.weight) {

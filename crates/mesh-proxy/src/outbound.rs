@@ -4,6 +4,7 @@
 //! which endpoint.
 
 mod attempt_log;
+pub(crate) mod bridge;
 mod connect;
 mod downgrade;
 mod exchange;
@@ -24,6 +25,7 @@ mod upload_timeout;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use mesh_core::hostfile::Bridge;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
@@ -307,6 +309,13 @@ impl Worker {
         &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>,
     ) -> Result<CallerIdentity, RequestError> {
         let identified = match upstream {
+            Some(ExplicitUpstream { source, bridge: Some(network), .. }) => {
+                if bridge::is_from_container(stream, network) {
+                    self.identity_of_service(source)
+                } else {
+                    Err(RequestError::PortOfOtherService(source.to_string()))
+                }
+            }
             // The port alone identifies the caller, because the service specifies neither a unit
             // nor a user.
             Some(upstream) if !upstream.exclusive => self.identity_of_service(&upstream.source),
@@ -405,6 +414,8 @@ pub(crate) struct ExplicitUpstream {
     pub(crate) source: ServiceName,
     /// Whether only callers identified as `source` may use the port.
     pub(crate) exclusive: bool,
+    /// The container network that identifies callers instead, if the port is not on loopback.
+    pub(crate) bridge: Option<Bridge>,
     /// The destination service.
     pub(crate) target: ServiceName,
 }

@@ -3,35 +3,54 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use http::{Request, StatusCode, header};
+use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use mesh_core::hostfile::CheckOptions;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::health::probe::BODY_BYTES_MAX;
+use crate::health::probe::{BODY_BYTES_MAX, tls};
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// Requests `path` from `address`. A 2xx status passes. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
-pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, String> {
+pub(super) async fn get(
+    address: SocketAddr, path: &str, options: &CheckOptions,
+) -> Result<String, String> {
+    let mut headers = options.headers.clone();
+    let host = headers.remove("host").unwrap_or_else(|| address.to_string());
+    headers.entry("user-agent".to_owned()).or_insert_with(|| "mesh-agent".to_owned());
+    let request = Request::get(path).header("host", host.as_str()).header("connection", "close");
+    let request = headers
+        .into_iter()
+        .fold(request, |request, (name, value)| request.header(name, value))
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| format!("cannot build a request for {path}: {error}"))?;
     let stream = TcpStream::connect(address)
         .await
         .map_err(|error| format!("cannot connect to {address}: {error}"))?;
+    if !options.tls {
+        return send(stream, address, request).await;
+    }
+    let stream = tls::handshake(stream, &host)
+        .await
+        .map_err(|error| format!("TLS handshake with {address} failed: {error}"))?;
+    send(stream, address, request).await
+}
+
+async fn send<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: S, address: SocketAddr, request: Request<Empty<Bytes>>,
+) -> Result<String, String> {
     let (mut sender, connection) = http1::Builder::new()
         .max_buf_size(HEAD_BYTES_MAX)
         .handshake(TokioIo::new(stream))
         .await
         .map_err(|error| format!("HTTP handshake with {address} failed: {error}"))?;
-    let request = Request::get(path)
-        .header(header::HOST, address.to_string())
-        .header(header::USER_AGENT, "mesh-agent")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| format!("cannot build a request for {path}: {error}"))?;
     let exchange = async {
         let response = sender.send_request(request).await;
         let response = response.map_err(|error| format!("no response from {address}: {error}"))?;
@@ -42,10 +61,9 @@ pub(super) async fn get(address: SocketAddr, path: &str) -> Result<String, Strin
     // neither outlives the probe.
     tokio::select! {
         outcome = &mut exchange => outcome,
-        ended = connection => match ended {
-            Ok(()) => exchange.await,
-            Err(error) => Err(format!("no response from {address}: {error}")),
-        },
+        // A response counts even if the connection then fails, as it does when a TLS server closes
+        // it without close_notify.
+        _ = connection => exchange.await,
     }
 }
 

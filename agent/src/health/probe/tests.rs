@@ -2,8 +2,15 @@
 
 use std::time::Instant;
 
+use mesh_core::hostfile::{InstanceDefinition, parse_definitions};
+use mesh_net::testing::TestCa;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::version::{TLS12, TLS13};
 
 use super::*;
 
@@ -11,10 +18,12 @@ use super::*;
 fn target(address: SocketAddr, exec: Exec, more: &str) -> ProbeTarget {
     let (ip, port) = (address.ip(), address.port());
     let text = format!("[instance.a]\nservice = \"a\"\naddress = \"{ip}\"\nport = {port}\n{more}");
-    let file = mesh_core::hostfile::parse("a.toml", &text).unwrap().remove(0);
+    let InstanceDefinition { file, mut options } =
+        parse_definitions("a.toml", &text).unwrap().remove(0);
+    let options = options.checks.remove(&0).unwrap_or_default();
     let declared =
         DeclaredInstance { file, source: "a.toml".into(), exec, out: Default::default() };
-    ProbeTarget { declared: Arc::new(declared), cgroup_root: None }
+    ProbeTarget { declared: Arc::new(declared), cgroup_root: None, options }
 }
 
 fn check(kind: CheckKind, timeout_ms: u64) -> CheckFile {
@@ -57,6 +66,55 @@ async fn http_passes_on_2xx_only() {
     assert!(!other.good, "{other:?}");
     let silent = get("").await;
     assert_eq!(silent, ProbeResult { good: false, output: "no response within 500ms".to_owned() });
+}
+
+#[tokio::test]
+async fn https_check_uses_its_own_port_and_headers() {
+    let ca = TestCa::new("example.org");
+    let leaf = ca.leaf(&ca.service_id("shop"), |_| {});
+    for version in [&TLS12, &TLS13] {
+        let chain = CertificateDer::pem_slice_iter(leaf.chain_pem.as_bytes()).flatten().collect();
+        let config = ServerConfig::builder_with_provider(mesh_net::tls::provider())
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(chain, PrivateKeyDer::Pkcs8(leaf.key_der.clone().into()))
+            .unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let application = tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await.unwrap();
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(stream.read_u8().await.unwrap().into());
+            }
+            // The response ends with the connection, and there is no close_notify.
+            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n").await.unwrap();
+            stream.flush().await.unwrap();
+            (head, stream.get_ref().1.server_name().map(str::to_owned))
+        });
+        let keys = format!(
+            "[[instance.a.check]]\nhttp = \"/up\"\nport = {port}\ntls = true\n\
+             header = {{ Host = \"shop.example:8443\", X-Api-Key = \"k\" }}\n"
+        );
+        let target = target(SocketAddr::from(([127, 0, 0, 1], 1)), Exec::Refused, &keys);
+        let result = probe(&check(CheckKind::Http("/up".to_owned()), 10_000), &target).await;
+        assert!(result.good, "{version:?}: {result:?}");
+        let (head, sni) = application.await.unwrap();
+        assert_eq!(sni.as_deref(), Some("shop.example"));
+        assert_eq!(head.matches("host:").count(), 1, "{head}");
+        assert!(head.contains("host: shop.example:8443\r\n"), "{head}");
+        assert!(head.contains("x-api-key: k\r\n"), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn https_check_fails_on_a_plaintext_port() {
+    let address = server("HTTP/1.1 400 Bad Request\r\n\r\n").await;
+    let target = target(address, Exec::Refused, "check = [{ http = \"/\", tls = true }]");
+    let result = probe(&check(CheckKind::Http("/".to_owned()), 10_000), &target).await;
+    assert!(!result.good && result.output.starts_with("TLS handshake with"), "{result:?}");
 }
 
 #[tokio::test]

@@ -214,9 +214,9 @@ Examples:
 #[derive(Clone, Debug, Args)]
 pub struct ServiceAddArgs {
     /// Service name
-    #[arg(required_unless_present = "file", requires = "port")]
+    #[arg(required_unless_present = "file")]
     pub service: Option<ServiceName>,
-    /// Port that the application listens on
+    /// Port that the application listens on; omit it for a job that only calls other services
     #[arg(long, env = "MESH_SERVICE_ADD_PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
     /// Instance name, unique on this host [default: the service name]

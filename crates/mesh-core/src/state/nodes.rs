@@ -137,7 +137,7 @@ impl MeshState {
             })
             .collect();
         for spec in changed {
-            spec.check()?;
+            spec.check_at_level(self.feature_level)?;
             self.put_instance(&set.node, &spec);
         }
         Ok(())

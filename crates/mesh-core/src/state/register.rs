@@ -48,7 +48,7 @@ impl MeshState {
         let node = self.node(&sync.node)?;
         let mut ids = BTreeSet::new();
         for spec in &sync.upsert {
-            spec.check()?;
+            spec.check_at_level(self.feature_level)?;
             if !ids.insert(&spec.id) {
                 let (what, name) = ("instance".to_owned(), spec.id.to_string());
                 return Err(Rejected::Exists { what, name });

@@ -6,6 +6,7 @@ mod access;
 mod addresses;
 mod audit;
 mod ca;
+mod client_only;
 mod events;
 mod history;
 mod logins;

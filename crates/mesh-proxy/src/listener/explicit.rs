@@ -7,6 +7,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::hostfile::Bridge;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
@@ -18,7 +19,7 @@ use super::accept;
 use super::accept::ConnectionSpread;
 use crate::connection::tracker::AuthzCheck;
 use crate::outbound;
-use crate::outbound::ExplicitUpstream;
+use crate::outbound::{ExplicitUpstream, bridge};
 use crate::worker::Worker;
 
 /// The delay before retrying a failed bind.
@@ -52,8 +53,10 @@ pub(crate) async fn reconcile_listeners(
     let mut running: BTreeMap<SocketAddr, RunningListener> = BTreeMap::new();
     loop {
         let failed = reconcile(&workers, &listeners, &mut running, &states);
+        // A container runtime may recreate a bridge at any time.
+        let has_bridge = running.values().any(|listener| listener.upstream.bridge.is_some());
         let retry = async {
-            if failed {
+            if failed || has_bridge {
                 tokio::time::sleep(REBIND_PAUSE).await;
             } else {
                 std::future::pending::<()>().await;
@@ -76,7 +79,15 @@ fn reconcile(
     running: &mut BTreeMap<SocketAddr, RunningListener>,
     states: &watch::Sender<Vec<ListenerState>>,
 ) -> bool {
-    let wanted = desired_listeners(&workers[0].load());
+    let wanted = desired_listeners(&workers[0].load(), &workers[0].shared.config.bridges());
+    running.retain(|_, listener| {
+        let is_bound = |network: &Bridge| bridge::is_bound(&*listener.socket, network);
+        let has_interface = listener.upstream.bridge.as_ref().is_none_or(is_bound);
+        if !has_interface {
+            listener.stop.cancel();
+        }
+        has_interface
+    });
     let is_as_wanted = |address: &SocketAddr, running: &RunningListener| {
         wanted.get(address) == Some(&running.upstream)
     };
@@ -105,7 +116,10 @@ fn reconcile(
                 }
                 Err(error) => {
                     tracing::warn!(%address, instance = %upstream.instance, %error, "cannot bind an upstream's port, trying again; is another process on it?");
-                    Some(format!("cannot listen on {address}: {error}"))
+                    let hint = upstream.bridge.as_ref().map(|network| {
+                        format!("; check that {} exists and has this address", network.interface)
+                    });
+                    Some(format!("cannot listen on {address}: {error}{}", hint.unwrap_or_default()))
                 }
             },
         };
@@ -118,15 +132,23 @@ fn reconcile(
 }
 
 /// Returns the explicit ports in the snapshot. If two instances claim one port, the first by name
-/// wins.
-fn desired_listeners(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, ExplicitUpstream> {
+/// wins. A port that is not on loopback is opened only for an instance in `bridges`.
+fn desired_listeners(
+    snapshot: &ProxySnapshot, bridges: &BTreeMap<InstanceId, Bridge>,
+) -> BTreeMap<SocketAddr, ExplicitUpstream> {
     let mut wanted = BTreeMap::new();
     for instance in snapshot.hosted.values() {
         for upstream in &instance.upstreams {
+            let bridge = match bridges.get(&instance.id) {
+                _ if upstream.listen.ip().is_loopback() => None,
+                Some(bridge) => Some(bridge.clone()),
+                None => continue,
+            };
             wanted.entry(upstream.listen).or_insert_with(|| ExplicitUpstream {
                 instance: instance.id.clone(),
                 source: instance.service.clone(),
                 exclusive: instance.exclusive,
+                bridge,
                 target: upstream.service.clone(),
             });
         }
@@ -137,6 +159,9 @@ fn desired_listeners(snapshot: &ProxySnapshot) -> BTreeMap<SocketAddr, ExplicitU
 fn start(
     workers: &[Arc<Worker>], socket: Listening<TcpListener>, upstream: ExplicitUpstream,
 ) -> io::Result<RunningListener> {
+    if let Some(network) = &upstream.bridge {
+        bridge::bind(&socket, network)?;
+    }
     let stop = workers[0].shared.closing.child_token();
     let shared = Arc::new(upstream.clone());
     let serve = move |worker: Arc<Worker>, stream: TcpStream, _| {
