@@ -125,6 +125,7 @@ struct AgentParts {
 /// The channels through which tasks notify each other of changes.
 struct TaskChannels {
     host: watch::Sender<Arc<HostState>>,
+    options: watch::Sender<Arc<crate::registry::HostOptions>>,
     health: watch::Sender<Arc<Report>>,
     exposed: watch::Sender<Vec<mesh_core::stream::ExposedPort>>,
     connected: watch::Sender<u64>,
@@ -190,6 +191,7 @@ impl AgentParts {
             callers: self.callers.clone(),
             status_registry: self.status_registry.clone(),
             host: channels.host.subscribe(),
+            options: channels.options.subscribe(),
             health: channels.health.subscribe(),
             exposed: channels.exposed.subscribe(),
         }
@@ -244,6 +246,7 @@ impl TaskChannels {
         Self {
             host: watch::Sender::new(Arc::new(host)),
             health: watch::Sender::new(Arc::new(health)),
+            options: watch::Sender::default(),
             exposed: watch::Sender::default(),
             connected: watch::Sender::new(0),
             registered: watch::Sender::new(0),

@@ -38,6 +38,9 @@ pub struct ExposurePlan {
 pub fn plan(host: &HostState, advertised: IpAddr) -> ExposurePlan {
     let mut plan = ExposurePlan::default();
     for (id, declared) in &host.instances {
+        if declared.file.is_client_only() {
+            continue;
+        }
         let address = declared.address();
         let port = |address| ExposedPort { instance: id.clone(), address };
         if !address.ip().is_loopback() {

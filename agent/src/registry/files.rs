@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_core::hostfile::{self, CheckKind, InstanceFile};
+use mesh_core::hostfile::{self, CheckKind, InstanceDefinition, InstanceFile};
 use mesh_core::limits::{INSTANCES_PER_NODE_MAX, POLICY_FILE_BYTES_MAX};
 use mesh_core::name::InstanceId;
 use mesh_net::telemetry::Chain;
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
-use super::{DeclaredInstance, HostCommand, HostProblem, HostState};
+use super::{DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
 use crate::registry::Exec;
 
 const FILES_MAX: usize = 1024;
@@ -37,7 +37,7 @@ pub struct Loader {
 #[derive(Clone, Debug)]
 struct LoadedFile {
     stamp: Option<FileStamp>,
-    instances: Vec<InstanceFile>,
+    instances: Vec<InstanceDefinition>,
     exec: Exec,
     problems: Vec<HostProblem>,
 }
@@ -115,7 +115,20 @@ impl Loader {
             let message = format!("{} files, expected at most {FILES_MAX}", paths.len());
             problems.push(problem(&self.services_dir, message));
         }
-        self.merge_files(&paths, problems)
+        let mut state = self.merge_files(&paths, problems);
+        let conflicts = state.identity_problems(&self.options(&state));
+        state.problems.extend(conflicts);
+        state.problems.truncate(PROBLEMS_MAX);
+        state
+    }
+
+    /// Returns the options of the instances in `state`, the result of the latest scan.
+    pub(crate) fn options(&self, state: &HostState) -> HostOptions {
+        let options = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
+            let instances = &self.loaded.get(&declared.source)?.instances;
+            Some((id.clone(), instances.iter().find(|one| one.file.id == *id)?.options.clone()))
+        };
+        state.instances.iter().filter_map(options).collect()
     }
 
     /// Returns the files that were in `dir` when it was last listed successfully. Right after
@@ -140,24 +153,26 @@ impl Loader {
             None if in_services_dir => self.last_good.get(path).unwrap_or_default(),
             None => Vec::new(),
         };
+        // The retained contents keep the privileges that they were read with.
+        let last_exec = || old.map_or_else(|| self.last_good.exec(path), |loaded| loaded.exec);
         let loaded = match read {
             Ok(None) => return,
             Ok(Some((stamp, exec, bytes))) => match parse(path, &bytes, last_valid) {
                 Ok(instances) => {
                     if in_services_dir {
-                        self.last_good.put(path, &bytes);
+                        let has_commands = instances.iter().any(|one| runs_commands(&one.file));
+                        self.last_good.put(path, &bytes, has_commands && exec == Exec::Allowed);
                     }
                     LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() }
                 }
                 Err(problems) => {
-                    // The retained contents keep the privileges that they were read with.
-                    let exec = old.map_or(exec, |loaded| loaded.exec);
+                    let exec = last_exec();
                     LoadedFile { stamp: Some(stamp), instances: last_valid(), exec, problems }
                 }
             },
             Err(error) => {
                 let problems = vec![problem(path, format!("cannot read: {error}"))];
-                let exec = old.map_or(Exec::Refused, |loaded| loaded.exec);
+                let exec = last_exec();
                 LoadedFile { stamp: None, instances: last_valid(), exec, problems }
             }
         };
@@ -170,7 +185,7 @@ impl Loader {
         let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
         for (path, loaded) in paths.iter().filter_map(|path| Some((path, self.loaded.get(path)?))) {
             state.problems.extend(loaded.problems.iter().cloned());
-            for file in &loaded.instances {
+            for InstanceDefinition { file, .. } in &loaded.instances {
                 if let Some(conflict) = find_conflict(&state, path, file) {
                     state.problems.push(conflict);
                     continue;
@@ -188,7 +203,6 @@ impl Loader {
                 state.instances.insert(declared.file.id.clone(), Arc::new(declared));
             }
         }
-        state.problems.truncate(PROBLEMS_MAX);
         state
     }
 
@@ -207,27 +221,27 @@ impl Loader {
     }
 
     fn add(&mut self, text: &str) -> Result<Vec<InstanceId>, String> {
-        let files = hostfile::parse("request", text).map_err(|diagnostics| {
+        let files = hostfile::parse_definitions("request", text).map_err(|diagnostics| {
             diagnostics.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         })?;
         if files.is_empty() {
             return Err("request declares no instance, expected [instance.NAME]".to_owned());
         }
         let state = self.scan();
-        for file in &files {
+        for InstanceDefinition { file, .. } in &files {
             self.may_add(&state, file)?;
         }
-        let new = files.iter().filter(|file| !state.instances.contains_key(&file.id)).count();
+        let new = files.iter().filter(|one| !state.instances.contains_key(&one.file.id)).count();
         if state.instances.len() + new > INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));
         }
         fs::create_dir_all(&self.socket_dir).map_err(|error| self.cannot_write(&error))?;
-        for file in &files {
-            let text = hostfile::print(std::slice::from_ref(file));
+        for definition @ InstanceDefinition { file, .. } in &files {
+            let text = hostfile::print_definitions(std::slice::from_ref(definition));
             mesh_net::files::write_atomic(&self.socket_file(&file.id), text.as_bytes())
                 .map_err(|error| format!("cannot save instance.{}: {}", file.id, Chain(&error)))?;
         }
-        Ok(files.into_iter().map(|file| file.id).collect())
+        Ok(files.into_iter().map(|one| one.file.id).collect())
     }
 
     fn may_add(&self, state: &HostState, file: &InstanceFile) -> Result<(), String> {
@@ -321,13 +335,13 @@ fn runs_commands(file: &InstanceFile) -> bool {
 /// A file that had declarations and is empty was probably truncated by an editor, a full disk or a
 /// power loss, so that is an error.
 fn parse(
-    path: &Path, bytes: &[u8], before: impl Fn() -> Vec<InstanceFile>,
-) -> Result<Vec<InstanceFile>, Vec<HostProblem>> {
+    path: &Path, bytes: &[u8], before: impl Fn() -> Vec<InstanceDefinition>,
+) -> Result<Vec<InstanceDefinition>, Vec<HostProblem>> {
     if bytes.trim_ascii().is_empty() && !before().is_empty() {
         let message = "is empty: to remove its instances, delete the file".to_owned();
         return Err(vec![problem(path, message)]);
     }
-    let read = hostfile::parse_bytes(&path.display().to_string(), bytes);
+    let read = hostfile::parse_definitions_bytes(&path.display().to_string(), bytes);
     read.map_err(|diagnostics| diagnostics.iter().map(|d| problem(path, d.to_string())).collect())
 }
 

@@ -99,8 +99,10 @@ impl RunningAgent {
         let (tracer, spans) = Tracer::new(parts.config.otlp.clone(), &mut registry);
         let mut loader = parts.loader();
         let host = loader.scan();
+        let options = loader.options(&host);
         let store = HealthStore::new(&parts.config.data_dir);
         let channels = TaskChannels::new(health::initial(&host, &store), host);
+        channels.options.send_replace(Arc::new(options));
         let aux_listeners = AuxListeners::open(&parts.config, listeners)?;
         // Apply the host's own config before the first connection is accepted.
         let mut publisher = parts.local(&channels);

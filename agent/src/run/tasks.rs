@@ -230,7 +230,10 @@ impl AgentParts {
             words: files.health_updates_rx.clone(),
             cgroups: cgroup_root,
         };
-        group.spawn("health", |stop| health::run(sources, report, store, stop));
+        let options = channels.options.subscribe();
+        group.spawn("health", |stop| {
+            health::run_with_options(sources, options, report, store, stop)
+        });
         group.spawn("exposed", |stop| exposed::run(host, address, exposed_tx, stop));
         group.spawn("cache", |stop| cache::run(cache, self.config_store.clone(), persisted, stop));
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
@@ -286,9 +289,12 @@ impl AgentParts {
         // There is no loader left if the disk was so slow that the previous task was aborted.
         let loader = idle_loader.unwrap_or_else(|| self.loader());
         let (files, state) = (files.clone(), channels.host.clone());
+        let options = channels.options.clone();
         let mut group = TaskGroup::default();
         group.spawn("host", |stop| async move {
-            let idle_loader = registry::run(loader, state, files.commands_rx.clone(), stop).await;
+            let commands = files.commands_rx.clone();
+            let idle_loader =
+                registry::run_with_options(loader, state, options, commands, stop).await;
             *lock(&files.loader) = idle_loader;
         });
         group

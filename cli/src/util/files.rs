@@ -230,7 +230,23 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
     let objects = || checked.policy.iter().flat_map(|file| &file.objects);
     let warnings = lint(objects(), objects()).take(DIAGNOSTICS_MAX);
     checked.warnings = warnings.map(|warning| with_local_paths(&warning, files)).collect();
+    checked.warnings.extend(identity_warnings(files));
     checked
+}
+
+/// Returns a warning for each instance whose caller identity is ambiguous or differs from the
+/// stated one. The host files of one directory are taken to belong to one host.
+fn identity_warnings(files: &[InputFile]) -> Vec<String> {
+    let mut hosts: BTreeMap<Option<&Path>, Vec<hostfile::InstanceDefinition>> = BTreeMap::new();
+    for file in files.iter().filter(|file| is_host_file(&file.bytes)) {
+        let parsed =
+            hostfile::parse_definitions_bytes(&file.path.display().to_string(), &file.bytes);
+        hosts.entry(file.path.parent()).or_default().extend(parsed.unwrap_or_default());
+    }
+    let conflicts = hosts.values().flat_map(|instances| {
+        hostfile::identity_conflicts(instances.iter().map(|one| (&one.file, &one.options)))
+    });
+    conflicts.map(|one| format!("{}: {}", one.origin, one.message)).take(DIAGNOSTICS_MAX).collect()
 }
 
 fn parse_policy(file: &InputFile, checked: &mut CheckedFiles) {

@@ -147,6 +147,9 @@ pub fn endpoints(state: &MeshState, service: &ServiceName) -> ServiceEndpoints {
 fn endpoint(
     state: &MeshState, policy: Option<&ServicePolicy>, instance: &Instance,
 ) -> Option<Endpoint> {
+    if instance.spec.is_client_only() {
+        return None;
+    }
     let node = state.nodes.get(&instance.node)?;
     let endpoint_state = match (node.liveness, instance.spec.health) {
         // This holds even after the lease expires. An instance that left gracefully does not count

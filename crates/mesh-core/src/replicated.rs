@@ -11,7 +11,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{AuditLog, AuditScope};
-use crate::catalog::{Instance, KeyHash, Node};
+use crate::catalog::{Instance, InstanceSpec, KeyHash, Node};
 use crate::identity::TrustDomain;
 #[cfg(doc)]
 use crate::limits::ADDRESSES_MAX;
@@ -89,6 +89,10 @@ impl MeshState {
         let replaced = self.policy.trial.iter().flat_map(|trial| trial.replaced.values().flatten());
         if self.policy.files.values().chain(replaced).any(|one| one.file.has_options()) {
             return crate::policy::ProxyOptions::LEVEL;
+        }
+        let nodes = self.services.values().flat_map(|service| service.instances.values());
+        if nodes.flat_map(|instances| instances.values()).any(|one| one.spec.is_client_only()) {
+            return InstanceSpec::CLIENT_ONLY_LEVEL;
         }
         if self.access_modified.is_some() {
             return 3;

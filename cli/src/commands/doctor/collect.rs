@@ -187,6 +187,8 @@ fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
     let texts = files.filter_map(|path| read_bounded(&path, POLICY_FILE_BYTES_MAX as u64).ok());
     let instances =
         texts.flat_map(|bytes| mesh_core::hostfile::parse_bytes("", &bytes).unwrap_or_default());
+    // A job without a port is expected to be idle between runs.
+    let instances = instances.filter(|instance| !instance.is_client_only());
     let units = instances.filter_map(|instance| Some((instance.id.to_string(), instance.unit?)));
     units.filter(|(_, unit)| !unit_has_processes(root, unit)).collect()
 }

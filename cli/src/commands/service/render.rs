@@ -88,7 +88,7 @@ pub(crate) fn instances(instances: &[Instance]) -> String {
         vec![
             spec.id.to_string(),
             spec.service.to_string(),
-            spec.port.to_string(),
+            if spec.is_client_only() { "none".to_owned() } else { spec.port.to_string() },
             meta(instance),
             upstreams.join(","),
             spec.health.as_str().to_owned(),
@@ -104,7 +104,11 @@ pub(super) fn host_services(host: &HostServices) -> String {
         vec![
             entry.instance.clone(),
             entry.service.clone(),
-            entry.address.clone(),
+            if entry.address.ends_with(":0") {
+                "client only".to_owned()
+            } else {
+                entry.address.clone()
+            },
             match &entry.out {
                 Some(reason) => sanitize(reason),
                 None => entry.health.clone().unwrap_or_else(|| "unknown".to_owned()),

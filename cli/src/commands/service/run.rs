@@ -77,15 +77,12 @@ async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {
 
 /// Builds the host file that is equivalent to the command-line flags.
 fn host_file(args: &ServiceAddArgs) -> Result<String, CliError> {
-    let missing = || CliError::Usage("expected a service and --port, or --file".to_owned());
+    let missing = || CliError::Usage("expected a service, or --file".to_owned());
     let service = args.service.as_ref().ok_or_else(missing)?;
-    let port = args.port.ok_or_else(missing)?;
     let name = args.name.as_ref().map_or(service.as_str(), |name| name.as_str());
-    let mut lines = vec![
-        format!("[instance.{name}]"),
-        format!("service = {}", quoted(service.as_str())),
-        format!("port = {port}"),
-    ];
+    let mut lines =
+        vec![format!("[instance.{name}]"), format!("service = {}", quoted(service.as_str()))];
+    lines.extend(args.port.map(|port| format!("port = {port}")));
     let address = args.address.map(|address| address.to_string());
     let optional = [("address", &address), ("unit", &args.unit), ("user", &args.user)];
     for (key, value) in optional {
@@ -133,6 +130,12 @@ mod tests {
             Command::Service(ServiceCommand::Add(args)) => args,
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn flags_without_a_port_produce_a_client_only_instance() {
+        let text = host_file(&parse_add_args(&["report", "--user", "report"])).unwrap();
+        assert!(hostfile::parse("command line", &text).unwrap()[0].is_client_only());
     }
 
     #[test]

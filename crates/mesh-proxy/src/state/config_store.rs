@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use mesh_core::hostfile::Bridge;
 use mesh_core::inspect::Inspector;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEndpoints};
@@ -94,6 +95,8 @@ pub struct ConfigStore {
     /// The original state of endpoints that are optimistically treated as usable until a server is
     /// reached.
     original_endpoints: Mutex<Vec<Arc<ServiceEndpoints>>>,
+    /// The container networks of this host's instances.
+    bridges: ArcSwap<BTreeMap<InstanceId, Bridge>>,
 }
 
 impl ConfigStore {
@@ -151,6 +154,7 @@ impl ConfigStore {
             wanted: Mutex::new(BTreeSet::new()),
             wanted_changed: watch::Sender::new(0),
             original_endpoints: Mutex::default(),
+            bridges: ArcSwap::default(),
         })
     }
 
@@ -235,6 +239,18 @@ impl ConfigStore {
         }
         self.update_snapshot(|current| ProxySnapshot { hosted: hosted.clone(), ..current.clone() });
         true
+    }
+
+    /// Publishes the container networks that may use the instances' non-loopback explicit ports.
+    pub fn publish_bridges(&self, bridges: BTreeMap<InstanceId, Bridge>) {
+        if *self.bridges() != bridges {
+            self.bridges.store(Arc::new(bridges));
+            self.generation.send_modify(|generation| *generation += 1);
+        }
+    }
+
+    pub(crate) fn bridges(&self) -> Arc<BTreeMap<InstanceId, Bridge>> {
+        self.bridges.load_full()
     }
 
     fn update_snapshot(&self, change: impl Fn(&ProxySnapshot) -> ProxySnapshot) {
