@@ -139,6 +139,7 @@ struct AgentParts {
 /// The channels through which tasks notify each other of changes.
 struct TaskChannels {
     host: watch::Sender<Arc<HostState>>,
+    options: watch::Sender<Arc<crate::registry::HostOptions>>,
     health: watch::Sender<Arc<Report>>,
     exposed: watch::Sender<Vec<mesh_core::stream::ExposedPort>>,
     connected: watch::Sender<u64>,
@@ -205,6 +206,7 @@ impl AgentParts {
             callers: self.callers.clone(),
             status_registry: self.status_registry.clone(),
             host: channels.host.subscribe(),
+            options: channels.options.subscribe(),
             health: channels.health.subscribe(),
             exposed: channels.exposed.subscribe(),
         }
@@ -259,6 +261,7 @@ impl TaskChannels {
         Self {
             host: watch::Sender::new(Arc::new(host)),
             health: watch::Sender::new(Arc::new(health)),
+            options: watch::Sender::default(),
             exposed: watch::Sender::default(),
             connected: watch::Sender::new(0),
             registered: watch::Sender::new(0),
