@@ -113,6 +113,8 @@ pub enum CommandKind {
         /// The new mode.
         mode: AccessMode,
     },
+    /// Like `RemoveNode1`, but proposed by the node itself.
+    LeaveNode1(NodeName),
 }
 
 impl CommandKind {
@@ -149,6 +151,7 @@ impl CommandKind {
             | Self::AcceptLoss1(_)
             | Self::ForgetNodes1(_) => 2,
             Self::SetAccess1 { .. } => 3,
+            Self::LeaveNode1(_) => 4,
             Self::Asked1(wrapper) => wrapper.kind.level().max(2),
         }
     }
@@ -206,6 +209,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
             CommandKind::Asked1(_) => false,
             kind => may_propose(principal, kind),
         },
+        CommandKind::LeaveNode1(node) => is_own_node(node),
         CommandKind::SetNodeAddress1(set) => is_own_node(&set.node),
         CommandKind::SyncInstances1(sync) => is_own_node(&sync.node),
         CommandKind::SetHealth1(set) => is_own_node(&set.node) || is_server,

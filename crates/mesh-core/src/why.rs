@@ -4,6 +4,7 @@ mod normalize;
 mod route_actions;
 
 use normalize::NormalizedRequest;
+use route_actions::HeaderValues;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{self, AccessRequest, Decision, RuleRef, counts, decide};
@@ -15,8 +16,8 @@ use crate::inspect::{Forward, Inspector, path_of};
 use crate::name::{NodeName, ServiceName, SubsetName};
 use crate::path::PathError;
 use crate::policy::{
-    ExternalHost, ExternalTls, HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin, Protocol,
-    ProxyOptions, Rate, Resilience, RuleKind,
+    ExternalHost, ExternalTls, Fallback, HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin,
+    Protocol, ProxyOptions, Rate, Resilience, RuleKind,
 };
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
@@ -217,6 +218,29 @@ pub enum WhyError {
 /// # Errors
 /// Returns `WhyError` if the mesh is not initialized or the path would be rejected.
 pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError> {
+    explain_request(state, query, HeaderValues::Shown)
+}
+
+/// Like [`why`], but omits the header values that the policy contains, which may be secrets.
+///
+/// # Errors
+/// The same as [`why`].
+pub fn why_without_header_values(
+    state: &MeshState, query: &WhyQuery,
+) -> Result<WhyResponse, WhyError> {
+    let mut response = explain_request(state, query, HeaderValues::Hidden)?;
+    let circuits = response.backends.iter_mut().filter_map(|b| b.guards.circuit.as_mut());
+    for circuit in circuits {
+        if let Some(Fallback::Answer(respond)) = &mut circuit.fallback {
+            respond.headers.clear();
+        }
+    }
+    Ok(response)
+}
+
+fn explain_request(
+    state: &MeshState, query: &WhyQuery, values: HeaderValues,
+) -> Result<WhyResponse, WhyError> {
     let mesh = state.mesh.as_ref().ok_or(WhyError::NotInitialised)?;
     let caller = match &query.from {
         WhyCaller::Service(name) => SpiffeId::service(&mesh.trust_domain, &mesh.datacenter, name),
@@ -239,7 +263,7 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
     });
     let selection = find(&routes, request.as_ref());
     let routed = request
-        .map(|request| route_actions::apply_route_actions(&selection, &routes, &request))
+        .map(|request| route_actions::apply_route_actions(&selection, &routes, &request, values))
         .transpose()?;
     let headers = routed.as_ref().map(|routed| pairs(&routed.headers)).unwrap_or_default();
     let http = normalized.as_ref().zip(routed.as_ref()).map(|(normalized, routed)| HttpRequest {

@@ -177,6 +177,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
             CommandKind::TapDenied1(TapDenied1 { why: "may not look at orders".to_owned() }),
         ),
         ("set_access_1", admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce }),
+        ("leave_node_1", agent("n-1"), CommandKind::LeaveNode1(name("n-1"))),
     ];
     samples.extend(ca_samples());
     samples
@@ -256,6 +257,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::Tap1(_) => "tap_1",
         CommandKind::TapDenied1(_) => "tap_denied_1",
         CommandKind::SetAccess1 { .. } => "set_access_1",
+        CommandKind::LeaveNode1(_) => "leave_node_1",
     }
 }
 

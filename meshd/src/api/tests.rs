@@ -14,6 +14,7 @@ mod forward;
 mod handshakes;
 mod history;
 mod logins;
+mod node_commands;
 mod node_lifecycle;
 mod permission;
 mod policy;

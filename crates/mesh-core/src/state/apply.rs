@@ -80,7 +80,9 @@ impl MeshState {
             CommandKind::RemoveServer1(name) => self.remove_server(name)?,
             CommandKind::SetNodeAddress1(set) => self.set_node_address(set)?,
             CommandKind::SetNodePolicy1 { node, policy } => self.set_node_policy(node, policy)?,
-            CommandKind::RemoveNode1(node) => self.remove_node(node)?,
+            CommandKind::RemoveNode1(node) | CommandKind::LeaveNode1(node) => {
+                self.remove_node(node)?;
+            }
             CommandKind::DrainNode1(drain) => self.drain_node(drain)?,
             CommandKind::AcceptLoss1(accept) => self.accept_loss(accept),
             CommandKind::ForgetNodes1(forget) => self.forget_nodes(forget),

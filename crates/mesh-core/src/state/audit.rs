@@ -179,7 +179,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             let text = |state: &MeshState| audit_format::node(state, node);
             entry_body("set_node_policy", node, text(before), text(after))
         }
-        CommandKind::RemoveNode1(node) => {
+        CommandKind::RemoveNode1(node) | CommandKind::LeaveNode1(node) => {
             entry_body("remove_node", node, audit_format::node(before, node), none())
         }
         CommandKind::DrainNode1(drain) => {

@@ -7,8 +7,8 @@ use crate::compile;
 use crate::name::ServiceName;
 use crate::path::PathError;
 use crate::policy::{
-    DirectResponse, Fault, FieldChanges, HeaderChanges, HttpRequest, Mirror, Protocol, Redirect,
-    Respond, RouteActions, Throttle, preflight,
+    DirectResponse, Fault, Field, FieldChanges, HeaderChanges, HttpRequest, Mirror, Protocol,
+    Redirect, Respond, RouteActions, Throttle, preflight,
 };
 use crate::resource::{CompiledRoute, ServiceRoutes};
 use crate::route::{RouteRequest, RouteSelection};
@@ -18,6 +18,13 @@ use crate::state::MeshState;
 const CALLER: &str = "x-mesh-caller";
 /// The header that marks mirrored requests.
 const MIRROR: &str = "x-mesh-mirror";
+
+/// Whether descriptions include the values that a route gives to headers.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum HeaderValues {
+    Shown,
+    Hidden,
+}
 
 /// A request after its route actions, with a description of each.
 pub(super) struct RoutedRequest {
@@ -34,6 +41,7 @@ pub(super) struct RoutedRequest {
 /// Applies the actions of the route `selection` to `request`.
 pub(super) fn apply_route_actions(
     selection: &RouteSelection<'_>, routes: &ServiceRoutes, request: &RouteRequest<'_>,
+    values: HeaderValues,
 ) -> Result<RoutedRequest, PathError> {
     let (path, headers) = (request.http.path.to_owned(), request.http.headers);
     let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), value.to_vec()));
@@ -47,7 +55,7 @@ pub(super) fn apply_route_actions(
         routed.steps.push(describe_fault(fault, routes.protocol));
     }
     if let RouteSelection::Route(route) = selection {
-        routed.apply_route(route, request)?;
+        routed.apply_route(route, request, values)?;
     }
     // The destination's agent adds the caller header before authorizing.
     routed.headers.push((CALLER.to_owned(), request.caller.to_string().into_bytes()));
@@ -56,7 +64,7 @@ pub(super) fn apply_route_actions(
 
 impl RoutedRequest {
     fn apply_route(
-        &mut self, route: &CompiledRoute, request: &RouteRequest<'_>,
+        &mut self, route: &CompiledRoute, request: &RouteRequest<'_>, values: HeaderValues,
     ) -> Result<(), PathError> {
         let RouteActions { answer, rewrite, headers, cors, mirror: _, fault: _ } = &route.steering;
         if cors.is_some() && preflight(&request.http).is_some() {
@@ -88,7 +96,7 @@ impl RoutedRequest {
         );
         for (what, changes) in [("request headers", request), ("response headers", response)] {
             if !changes.is_empty() {
-                self.steps.push(format!("{what}: {}", describe_header_changes(changes)));
+                self.steps.push(format!("{what}: {}", describe_header_changes(changes, values)));
             }
         }
         if cors.is_some() {
@@ -137,10 +145,14 @@ fn describe_direct_response(response: &DirectResponse, request: &RouteRequest<'_
     }
 }
 
-fn describe_header_changes(changes: &FieldChanges) -> String {
+fn describe_header_changes(changes: &FieldChanges, values: HeaderValues) -> String {
+    let describe = |field: &Field| match values {
+        HeaderValues::Shown => field.to_string(),
+        HeaderValues::Hidden => field.name().to_owned(),
+    };
     let removed = changes.remove.iter().map(|name| format!("remove {}", name.as_str()));
-    let set = changes.set.iter().map(|field| format!("set {field}"));
-    let added = changes.add.iter().map(|field| format!("add {field}"));
+    let set = changes.set.iter().map(|field| format!("set {}", describe(field)));
+    let added = changes.add.iter().map(|field| format!("add {}", describe(field)));
     removed.chain(set).chain(added).collect::<Vec<_>>().join(", ")
 }
 

@@ -484,3 +484,22 @@ to = [{ weight = 9 }, { subset = "new" }]
     let endpoint = &backend.endpoints[0].endpoint;
     assert_eq!((endpoint.weight, endpoint.zone.clone()), (300, Some(name("rack-1"))));
 }
+
+#[test]
+fn header_values_can_be_hidden_without_changing_the_verdict() {
+    let mut world = world();
+    world.host("n-1", "shop-1", "shop", &[]);
+    world.policy("shop.toml", ROUTE_ACTIONS);
+    let query = why_query("web", "shop", Some(("GET", "/old/x?v=1")));
+    let hidden = why_without_header_values(&world.state, &query).unwrap();
+    assert_eq!(hidden.steps[2], "request headers: remove x-any, set x-role");
+    let shown = why(&world.state, &query).unwrap();
+    assert_eq!(WhyResponse { steps: shown.steps.clone(), ..hidden }, shown);
+
+    let fallback = "[service.db]\nprotocol = \"http\"\n\
+        circuit = { fallback = { status = 503, headers = { x-key = \"hunter2\" } } }\n";
+    world.policy("db.toml", fallback);
+    let query = why_query("web", "db", Some(("GET", "/")));
+    assert!(format!("{:?}", why(&world.state, &query)).contains("hunter2"));
+    assert!(!format!("{:?}", why_without_header_values(&world.state, &query)).contains("hunter2"));
+}

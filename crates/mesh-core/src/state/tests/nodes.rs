@@ -209,6 +209,20 @@ fn removing_node_removes_instances_and_revokes_key() {
 }
 
 #[test]
+fn node_removes_only_itself_and_only_from_level_4() {
+    let mut world = world();
+    let leave = || CommandKind::LeaveNode1(name("n-1"));
+    let early = rejected(world.apply(&agent("n-1"), leave()));
+    assert!(matches!(early, Rejected::FeatureLevel { found: 4, .. }), "{early:?}");
+    world.level(4);
+    let other = rejected(world.apply(&agent("n-2"), leave()));
+    assert!(matches!(other, Rejected::Forbidden { .. }), "{other:?}");
+    world.apply_ok(&agent("n-1"), leave());
+    assert!(world.state.nodes.get("n-1").is_none());
+    assert!(world.state.revoked.iter().any(|denied| denied.what == Revoked::Key(key(1))));
+}
+
+#[test]
 fn removing_node_revokes_its_certificates() {
     for (level, denied) in [(1, 1), (2, 2)] {
         let mut world = World::new();

@@ -78,6 +78,8 @@ async fn reads(client: &Client) {
     let _ = client.logins(options).await;
     let _ = client.scrape().await;
     let _ = client.why(&why()).await;
+    let _ = client.node_why(&why()).await;
+    let _ = client.policy_authors().await;
     let _ = client.ca(options).await;
     let _ = client.audit(7, AuditScope::Admins, options).await;
     let _ = client.save_snapshot(&mut Vec::new()).await;
@@ -151,6 +153,7 @@ async fn fleet(client: &Client) {
     let _ = client.set_node_policy(&node, &NodePolicy::default()).await;
     let _ = client.drain_node(&node, &drain).await;
     let _ = client.accept_loss().await;
+    let _ = client.leave_node(&"x".parse().unwrap()).await;
     let _ = client.prune_nodes(&prune).await;
     let _ = client.remove_node(&node).await;
 }
