@@ -1,6 +1,8 @@
 //! The agent's socket, `agent.sock`: line-delimited JSON, with one request or response per line.
 
+mod exec;
 mod instance_ops;
+mod node_ops;
 pub(crate) mod peer;
 
 use std::io;
@@ -12,7 +14,10 @@ use std::time::Duration;
 
 use mesh_core::api::ProxyView;
 use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::why::WhyQuery;
 use mesh_net::listeners::{Listeners, Listening};
+use mesh_proxy::attest::Callers;
+use mesh_proxy::state::config_store::ConfigStore;
 use peer::{PeerCredentials, SocketOwner};
 use serde::{Deserialize, Serialize};
 use tokio::io::{
@@ -25,6 +30,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts;
+use crate::api_clients::ApiClients;
 use crate::control::DrainTracker;
 use crate::flows::PlaintextFlows;
 use crate::flows::plaintext::PlainReport;
@@ -103,6 +109,26 @@ pub enum Request {
     },
     /// Reports the nftables counts of connections that bypassed the agent.
     PlainCalls(PlainReport),
+    /// Logs that a command runs as a local service, and returns the cgroup and user that identify
+    /// it as that service. Only root may request it.
+    Exec {
+        /// The service.
+        service: ServiceName,
+        /// The program, for the log.
+        program: String,
+        /// The user who became root, for the log.
+        #[serde(default)]
+        sudo_user: Option<String>,
+    },
+    /// Lists the services that this node hosts or calls.
+    Catalog,
+    /// Explains a request to a service that this node hosts or calls, without header values.
+    Why {
+        /// The request to explain.
+        query: WhyQuery,
+    },
+    /// Removes this node from the mesh. Only root may request it.
+    Leave,
 }
 
 /// The response to a request. `ok` distinguishes the variants.
@@ -204,6 +230,9 @@ pub(crate) struct SocketService {
     /// Counts connections that bypassed the agent.
     pub(crate) plaintext_flows: Arc<PlaintextFlows>,
     pub(crate) identity: Box<ExportIdentityFn>,
+    pub(crate) callers: Arc<Callers>,
+    pub(crate) config_store: Arc<ConfigStore>,
+    pub(crate) clients: Arc<ApiClients>,
 }
 
 /// Serves requests until `shutdown`. Owns the connection tasks.
@@ -259,18 +288,31 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
             }
         };
         let result = match request {
-            Ok(Request::Certificate { .. }) if peer.uid != 0 && peer.uid != owner.uid => {
-                Err("only root may read a private key".to_owned())
-            }
-            Ok(request) => timeout(SOCKET_RESPONSE_TIMEOUT, service.handle_request(request))
-                .await
-                .unwrap_or_else(|_| Err(format!("timed out after {SOCKET_RESPONSE_TIMEOUT:?}"))),
+            Ok(request) => match authorize_request(&request, peer.uid, owner.uid) {
+                Ok(()) => timeout(SOCKET_RESPONSE_TIMEOUT, service.handle_request(request))
+                    .await
+                    .unwrap_or_else(|_| {
+                        Err(format!("timed out after {SOCKET_RESPONSE_TIMEOUT:?}"))
+                    }),
+                Err(error) => Err(error),
+            },
             Err(cause) => Err(format!("invalid request: {cause}")),
         };
         if send(&mut write, &SocketResponse::of(result)).await.is_err() {
             return;
         }
     }
+}
+
+/// Rejects the requests for which membership of the socket's group is not enough.
+fn authorize_request(request: &Request, uid: u32, agent_uid: u32) -> Result<(), String> {
+    if matches!(request, Request::Certificate { .. }) && uid != 0 && uid != agent_uid {
+        return Err("only root may read a private key".to_owned());
+    }
+    if matches!(request, Request::Exec { .. } | Request::Leave) && uid != 0 {
+        return Err(format!("only root may do this, not user {uid}"));
+    }
+    Ok(())
 }
 
 /// Reads one line. Returns `None` at EOF.
@@ -333,6 +375,12 @@ impl SocketService {
                 self.plaintext_flows.add(&self.host.borrow(), &report);
                 Ok(serde_json::Value::Null)
             }
+            Request::Exec { service, program, sudo_user } => {
+                self.exec(&service, &program, sudo_user.as_deref())
+            }
+            Request::Catalog => self.catalog(),
+            Request::Why { query } => self.why(&query).await,
+            Request::Leave => self.leave().await,
         }
     }
 
@@ -382,3 +430,26 @@ impl SocketService {
 }
 
 const GROUP: &str = "mesh";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn privileged_requests_need_root() {
+        let (root, agent, member) = (0, 900, 1000);
+        let cases = [
+            (r#"{"op":"exec","service":"web","program":"curl"}"#, [true, false, false]),
+            (r#"{"op":"leave"}"#, [true, false, false]),
+            (r#"{"op":"certificate","service":"web"}"#, [true, true, false]),
+            (r#"{"op":"catalog"}"#, [true, true, true]),
+            (r#"{"op":"why","query":{"from":{"service":"web"},"to":"db"}}"#, [true, true, true]),
+        ];
+        for (line, want) in cases {
+            let request: Request = serde_json::from_str(line).unwrap();
+            let got =
+                [root, agent, member].map(|uid| authorize_request(&request, uid, agent).is_ok());
+            assert_eq!(got, want, "{line}");
+        }
+    }
+}

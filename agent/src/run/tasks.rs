@@ -324,6 +324,9 @@ impl AgentParts {
                 in_flight,
                 plaintext_flows: self.plaintext_flows.clone(),
                 handover: handover.clone(),
+                callers: self.callers.clone(),
+                config_store: self.config_store.clone(),
+                clients: self.clients.clone(),
                 identity: Box::new(move |service| {
                     identity::export_identity(&store, &identities, service)
                 }),

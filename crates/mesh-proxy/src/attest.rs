@@ -61,6 +61,18 @@ pub enum CallersError {
     },
 }
 
+/// Returns `configured` if it is in a cgroup v2 tree. Without one, detects the mount point.
+///
+/// # Errors
+/// Returns `CallersError` if the mounts cannot be read or `configured` is something else.
+pub fn find_cgroup_root(configured: Option<PathBuf>) -> Result<Option<PathBuf>, CallersError> {
+    match configured {
+        None => cgroups::find_root().map_err(CallersError::Mounts),
+        Some(root) if cgroups::is_cgroup2(&root).map_err(CallersError::Mounts)? => Ok(Some(root)),
+        Some(root) => Err(CallersError::NotCgroup2 { root }),
+    }
+}
+
 impl Callers {
     /// Creates an attestor that applies `rules` in the calling thread's network namespace.
     ///
@@ -71,11 +83,7 @@ impl Callers {
     /// Returns `CallersError` if the kernel cannot be queried or `cgroup_root` is not a cgroup v2
     /// mount.
     pub fn new(cgroup_root: Option<PathBuf>, rules: Vec<CallerRule>) -> Result<Self, CallersError> {
-        let cgroup_root = match cgroup_root {
-            None => cgroups::find_root().map_err(CallersError::Mounts)?,
-            Some(root) if cgroups::is_cgroup2(&root).map_err(CallersError::Mounts)? => Some(root),
-            Some(root) => return Err(CallersError::NotCgroup2 { root }),
-        };
+        let cgroup_root = find_cgroup_root(cgroup_root)?;
         let sock_diag = SockDiagPool::open().map_err(CallersError::Kernel)?;
         let rule_index = ArcSwap::from_pointee(RuleIndex::new(cgroup_root.as_ref(), rules));
         Ok(Self { sock_diag, cgroup_root, rule_index })
@@ -84,6 +92,11 @@ impl Callers {
     /// Applies `rules` to all connections that are identified after this call.
     pub fn set_rules(&self, rules: Vec<CallerRule>) {
         self.rule_index.store(Arc::new(RuleIndex::new(self.cgroup_root.as_ref(), rules)));
+    }
+
+    /// Returns the active rules.
+    pub fn rules(&self) -> Vec<CallerRule> {
+        self.rule_index.load().rules.clone()
     }
 
     /// Returns the cgroup v2 mount point, if there is one.

@@ -74,6 +74,6 @@ impl SocketService {
     }
 }
 
-fn json(value: &impl Serialize) -> Result<serde_json::Value, String> {
+pub(super) fn json(value: &impl Serialize) -> Result<serde_json::Value, String> {
     serde_json::to_value(value).map_err(|error| error.to_string())
 }

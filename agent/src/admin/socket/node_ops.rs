@@ -1,0 +1,88 @@
+//! Socket requests that let the CLI work on a node without an API token.
+
+use std::time::Duration;
+
+use mesh_core::name::ServiceName;
+use mesh_core::policy::Protocol;
+use mesh_core::why::WhyQuery;
+use mesh_net::client::{Client, ClientError};
+use mesh_net::telemetry::Chain;
+use serde::Serialize;
+
+use super::SocketService;
+use super::instance_ops::json;
+
+/// The timeout for a request to the servers. It is shorter than the socket's own timeout, so that
+/// the cause is reported.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// One entry in the response to `Catalog`.
+#[derive(Debug, Serialize)]
+struct CatalogEntry<'a> {
+    service: &'a ServiceName,
+    protocol: Option<Protocol>,
+    healthy: usize,
+    instances: usize,
+    /// How many of the healthy instances are on this node.
+    healthy_here: usize,
+    hosted: bool,
+    external: bool,
+}
+
+impl SocketService {
+    /// Lists the services in the proxy's configuration. This works without servers.
+    pub(super) fn catalog(&self) -> Result<serde_json::Value, String> {
+        let (snapshot, hosted) = (self.config_store.load(), self.host.borrow().services());
+        let mut entries = Vec::new();
+        for (service, routes) in &snapshot.routes {
+            let endpoints = snapshot
+                .endpoints
+                .get(service)
+                .map(|all| all.endpoints.as_slice())
+                .unwrap_or_default();
+            let healthy = endpoints.iter().filter(|endpoint| endpoint.state.usable());
+            entries.push(CatalogEntry {
+                service,
+                protocol: routes.protocol,
+                healthy: healthy.clone().count(),
+                instances: endpoints.len(),
+                healthy_here: healthy.filter(|one| one.node == snapshot.host.node).count(),
+                hosted: hosted.contains(service),
+                external: routes.outside.is_some(),
+            });
+        }
+        json(&entries)
+    }
+
+    /// Relays `query` to a server, because a calling host does not have the callee's rules.
+    pub(super) async fn why(&self, query: &WhyQuery) -> Result<serde_json::Value, String> {
+        if !self.config_store.load().routes.contains_key(&query.to) {
+            return Err(format!(
+                "this node neither hosts nor calls {}\n  hint: asking about other services needs an API token; pass one with --token-file",
+                query.to
+            ));
+        }
+        let response = self.client().node_why(query).await.map_err(|error| describe(&error))?;
+        json(&response.value)
+    }
+
+    /// Asks the servers to remove this node.
+    pub(super) async fn leave(&self) -> Result<serde_json::Value, String> {
+        let node = self.status_registry.status().node;
+        let response = self.client().leave_node(&node).await.map_err(|error| describe(&error))?;
+        tracing::warn!("this node has left the mesh, because root ran mesh leave");
+        json(&response)
+    }
+
+    fn client(&self) -> Client {
+        self.clients.current().with_timeout(SERVER_TIMEOUT)
+    }
+}
+
+fn describe(error: &ClientError) -> String {
+    let text = Chain(error).to_string();
+    if matches!(error, ClientError::Api { status: 404, .. }) {
+        return format!("{text}; the servers may need an upgrade to do this without an API token");
+    }
+    text
+}
