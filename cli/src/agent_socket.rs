@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use mesh_core::policy::Protocol;
 use mesh_core::time::UnixMillis;
+use mesh_core::why::WhyQuery;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -16,6 +18,8 @@ use tokio::time::timeout;
 
 use crate::error::CliError;
 
+/// The socket of the packaged agent.
+pub(crate) const DEFAULT_SOCKET: &str = "/run/mesh/agent.sock";
 /// Timeout for one request to the agent.
 const DEADLINE: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
@@ -24,7 +28,7 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 #[derive(Clone, Debug, Args)]
 pub struct SocketArgs {
     /// Unix socket of the local agent
-    #[arg(long, env = "MESH_AGENT_SOCKET", default_value = "/run/mesh/agent.sock")]
+    #[arg(long, env = "MESH_AGENT_SOCKET", default_value = DEFAULT_SOCKET)]
     pub socket: PathBuf,
 }
 
@@ -65,6 +69,36 @@ pub(crate) enum AgentRequest {
     Certificate { service: String },
     /// Reports connections that bypass the agent, and the ports on which they are counted.
     PlainCalls { watched: Vec<u16>, calls: Vec<PlaintextConnections> },
+    /// Logs that a command runs as a service, and returns what identifies it as that service.
+    Exec { service: String, program: String, sudo_user: Option<String> },
+    /// Lists the services that this node hosts or calls.
+    Catalog,
+    /// Explains a request to a service that this node hosts or calls.
+    Why { query: WhyQuery },
+    /// Removes this node from the mesh.
+    Leave,
+}
+
+/// One entry in the response to `AgentRequest::Catalog`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CatalogEntry {
+    pub(crate) service: String,
+    pub(crate) protocol: Option<Protocol>,
+    pub(crate) healthy: u64,
+    pub(crate) instances: u64,
+    /// How many of the healthy instances are on this node.
+    pub(crate) healthy_here: u64,
+    /// Whether this node declares the service.
+    pub(crate) hosted: bool,
+    pub(crate) external: bool,
+}
+
+/// The part of the `AgentRequest::Status` response that describes the link to the servers.
+#[derive(Debug, Deserialize)]
+pub(crate) struct AgentConnection {
+    pub(crate) node: String,
+    /// The server that the agent is connected to, if any.
+    pub(crate) server: Option<String>,
 }
 
 /// The response to `AgentRequest::Certificate`. It contains a private key and must not be printed.
@@ -167,10 +201,23 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
         CliError::Unavailable(format!("invalid response from the agent at {socket}: {reason}"))
     };
     let response: AgentResponse = serde_json::from_slice(&line).map_err(invalid_response)?;
+    if response.error.starts_with("invalid request: unknown variant") {
+        let hint = "upgrade mesh-agent, then run `systemctl reload mesh-agent`";
+        return Err(CliError::Refused(format!(
+            "the running agent is too old for this command\n  hint: {hint}"
+        )));
+    }
     if !response.ok {
         return Err(CliError::Refused(response.error));
     }
     serde_json::from_value(response.result).map_err(invalid_response)
+}
+
+/// Returns the local agent's socket if there is one, for commands that have no `--socket` flag.
+pub(crate) fn find_socket() -> Option<PathBuf> {
+    let given = std::env::var_os("MESH_AGENT_SOCKET").filter(|path| !path.is_empty());
+    let path = given.map_or_else(|| PathBuf::from(DEFAULT_SOCKET), PathBuf::from);
+    path.exists().then_some(path)
 }
 
 /// Returns the ID of the process that listens on `socket`, from the kernel's peer credentials.

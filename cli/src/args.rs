@@ -13,6 +13,9 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+pub use crate::commands::exec::ExecArgs;
+pub use crate::commands::leave::LeaveArgs;
+pub use crate::commands::setup::SetupArgs;
 pub use crate::compat::args::*;
 use crate::util::parse::parse_version;
 
@@ -93,6 +96,9 @@ Examples:
     Nodes,
     /// List all services in the mesh and their health
     #[command(after_help = "\
+On a node without an API token, lists the services that the node hosts or calls. That needs root or \
+the group mesh. MESH_AGENT_SOCKET selects another agent.
+
 Examples:
   mesh services
   mesh services -o json")]
@@ -197,6 +203,12 @@ Examples:
 Examples:
   mesh version -o json")]
     Version,
+    /// Run a command as a service of this host, to make a test call
+    Exec(ExecArgs),
+    /// Set up a complete mesh on this one host
+    Setup(SetupArgs),
+    /// Drain this host and remove it from the mesh
+    Leave(LeaveArgs),
 }
 
 /// Parses a command line.

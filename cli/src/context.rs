@@ -2,13 +2,15 @@
 //! file, in that order of precedence.
 
 pub(crate) mod args;
+mod known_servers;
 pub(crate) mod login;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use args::GlobalArgs;
+use known_servers::KnownServers;
 use login::Login;
 use mesh_core::name::TokenId;
 use mesh_net::client::{Client, ClientBuilder, Consistency, ReadOptions, Trust};
@@ -25,12 +27,19 @@ use crate::util::input::{is_stdin, read_stdin, read_text};
 pub const SETTINGS_FILE: &str = "/etc/mesh/cli.toml";
 /// The server address used when none is configured.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7300";
+/// How long a command may be delayed to refresh the list of servers.
+const LEARN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The global options and settings of one CLI invocation.
 #[derive(Debug)]
 pub struct Context {
     args: GlobalArgs,
     settings: Settings,
+    /// `None` unless the server addresses come from the settings file.
+    known_servers: Option<KnownServers>,
+    /// The credentials that the command used, if any. A token from standard input can be read only
+    /// once.
+    used_credentials: OnceLock<Credentials>,
     /// Prints results in the selected format.
     pub output: Output,
 }
@@ -103,7 +112,10 @@ impl Context {
             }
         };
         let output = Output::new(args.output);
-        Ok(Self { args, settings, output })
+        let configured = non_empty(&settings.addr);
+        let known_servers = (non_empty(&args.addr).is_empty() && !configured.is_empty())
+            .then(|| KnownServers::read(&path, configured));
+        Ok(Self { args, settings, known_servers, used_credentials: OnceLock::new(), output })
     }
 
     /// Creates a client with this context's servers and credentials, without connecting yet.
@@ -120,6 +132,12 @@ impl Context {
     /// # Errors
     /// The same as `client`.
     pub fn credentials(&self) -> Result<Credentials, CliError> {
+        let credentials = self.read_credentials()?;
+        self.used_credentials.get_or_init(|| credentials.clone());
+        Ok(credentials)
+    }
+
+    fn read_credentials(&self) -> Result<Credentials, CliError> {
         let path = self.login_path().ok().filter(|_| !self.has_token());
         let login = path.map(|path| Login::read(&path, clock::now())).transpose()?.flatten();
         let Some(login) = login else { return self.by_token() };
@@ -182,18 +200,39 @@ impl Context {
         ReadOptions { consistency, wait: None }
     }
 
-    /// Returns the server addresses. The list is never empty.
+    /// Returns the server addresses. The list is never empty. Addresses from the settings file are
+    /// followed by those of the other servers that earlier commands learned.
     pub fn addresses(&self) -> Vec<String> {
-        let given = |from: &[String]| -> Vec<String> {
-            from.iter()
-                .map(|one| one.trim())
-                .filter(|one| !one.is_empty())
-                .map(Into::into)
-                .collect()
+        if let Some(known) = &self.known_servers {
+            return known.addresses();
+        }
+        let given = non_empty(&self.args.addr);
+        if given.is_empty() { vec![DEFAULT_ADDRESS.to_owned()] } else { given }
+    }
+
+    /// Saves the current list of servers for later commands, if this command used the servers of
+    /// the settings file. A failure is ignored, because the command itself has succeeded.
+    pub(crate) async fn learn_servers(&self) {
+        let Some(known) = &self.known_servers else { return };
+        let Some(credentials) = self.used_credentials.get() else { return };
+        let Ok(client) = credentials.client(known.addresses()) else { return };
+        let listed = tokio::time::timeout(LEARN_TIMEOUT, client.servers(ReadOptions::default()));
+        if let Ok(Ok(servers)) = listed.await {
+            known.save(servers.value.into_iter().map(|server| server.api_address).collect());
+        }
+    }
+
+    /// Returns whether a read should go to the local agent: the user named no server, and has no
+    /// token and no login. A configured token that this user cannot read counts as none.
+    pub(crate) fn prefers_agent(&self) -> bool {
+        let is_denied = |path: &Path| {
+            let opened = std::fs::File::open(path);
+            opened.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
         };
-        let all = [given(&self.args.addr), given(&self.settings.addr)];
-        let first = all.into_iter().find(|all| !all.is_empty());
-        first.unwrap_or_else(|| vec![DEFAULT_ADDRESS.to_owned()])
+        non_empty(&self.args.addr).is_empty()
+            && !self.has_token()
+            && !self.login_path().is_ok_and(|path| path.exists())
+            && self.settings.token_file.as_deref().is_none_or(is_denied)
     }
 
     /// Returns the join token given for this command, which must be of `kind`.
@@ -236,6 +275,19 @@ impl Context {
             _ => Ok(None),
         }
     }
+}
+
+/// Returns the server addresses in the default settings file.
+///
+/// # Errors
+/// Returns a `CliError` if the file cannot be read or does not parse.
+pub(crate) fn configured_addresses() -> Result<Vec<String>, CliError> {
+    let path = Path::new(SETTINGS_FILE);
+    Ok(non_empty(&parse_settings(path, &read_text(path)?)?.addr))
+}
+
+fn non_empty(addresses: &[String]) -> Vec<String> {
+    addresses.iter().map(|one| one.trim()).filter(|one| !one.is_empty()).map(Into::into).collect()
 }
 
 fn parse_settings(path: &Path, text: &str) -> Result<Settings, CliError> {

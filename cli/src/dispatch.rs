@@ -5,9 +5,9 @@ use clap::CommandFactory;
 use crate::args::{Cli, Command};
 use crate::commands::{
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
-    doctor, edges, events, get, init, intercept, join, lint, log, login, logins, logout, man,
-    members, net, node, proxy, revoke, rollback, server, service, show, slow, snapshot, stat,
-    status, tap, token, top, version, wait, why,
+    doctor, edges, events, exec, get, init, intercept, join, leave, lint, log, login, logins,
+    logout, man, members, net, node, proxy, revoke, rollback, server, service, services, setup,
+    show, slow, snapshot, stat, status, tap, token, top, version, wait, why,
 };
 use crate::context::Context;
 use crate::error::CliError;
@@ -18,6 +18,16 @@ use crate::output::line;
 /// # Errors
 /// Returns a `CliError` if the command failed or its result is negative.
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    // These may have deleted the token that they used.
+    let keeps_credentials = !matches!(command, Command::Token(_) | Command::Revoke(_));
+    let result = run_command(context, command).await;
+    if keeps_credentials && matches!(result, Ok(()) | Err(CliError::No)) {
+        context.learn_servers().await;
+    }
+    result
+}
+
+async fn run_command(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
         Command::Init(args) => init::run(context, *args).await,
         Command::Join(args) => join::run(context, args),
@@ -30,7 +40,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Service(command) => service::run(context, command).await,
         Command::Proxy(command) => proxy::run(context, command).await,
         Command::Agent(command) => agent::run(context, command).await,
-        Command::Services => service::run::services(context).await,
+        Command::Services => services::run(context).await,
         Command::Intercept(args) => intercept::run(context, args).await,
         Command::Net(args) => net::run(args).await,
         Command::Node(command) => node::run(context, command).await,
@@ -67,5 +77,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Completions { shell } => line(&completions::completions(shell, Cli::command())),
         Command::Man { dir } => man::run(&dir, Cli::command()),
         Command::Version => version::run(context),
+        Command::Exec(args) => exec::run(args).await,
+        Command::Setup(args) => setup::run(context, args).await,
+        Command::Leave(args) => leave::run(context, args).await,
     }
 }

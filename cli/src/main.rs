@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use mesh_cli::args;
+use mesh_cli::error::CliError;
 use mesh_cli::output::note;
 
 fn main() -> ExitCode {
@@ -20,6 +21,7 @@ fn main() -> ExitCode {
     };
     match runtime.block_on(mesh_cli::run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(CliError::Exited(code)) => ExitCode::from(code),
         Err(error) => {
             if let Some(text) = error.text() {
                 note(&text);

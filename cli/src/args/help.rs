@@ -7,14 +7,14 @@ use clap::{Arg, Command};
 
 /// The headings of `mesh --help` and their commands. clap has no headings for subcommands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Getting started", &["dev", "init", "join"]),
-    ("Services and hosts", &["services", "service", "adopt", "intercept", "agent"]),
+    ("Getting started", &["dev", "setup", "init", "join"]),
+    ("Services and hosts", &["services", "service", "adopt", "intercept", "agent", "leave"]),
     (
         "Policy",
         &["apply", "lint", "get", "delete", "log", "show", "diff", "rollback", "confirm", "wait"],
     ),
     ("Traffic", &["top", "edges", "stat", "tap", "slow", "denied"]),
-    ("Troubleshooting", &["status", "doctor", "why", "proxy", "events", "debug"]),
+    ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
     ("Cluster", &["server", "node", "snapshot"]),
     ("Security", &["access", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),
     ("Other", &["net", "completions", "man"]),

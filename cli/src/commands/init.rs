@@ -9,6 +9,7 @@ use mesh_core::identity::TrustDomain;
 use mesh_core::name::Datacenter;
 use mesh_core::policy::AccessMode;
 use meshd::bootstrap::init::InitOptions;
+use meshd::config::KekSource;
 
 use super::access::Access;
 use super::server::args::ServerSettings;
@@ -73,6 +74,10 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
         meshd::bootstrap::init::init(options).await.map_err(|error| refused_error(&error))?;
     setup.write()?;
     let settings = write_cli_settings(&args.token_out, &api_address)?;
+    let kek = match &setup.config.kek {
+        KekSource::File(path) => path.display().to_string(),
+        KekSource::Credential => "meshd's systemd credential".to_owned(),
+    };
     let value = serde_json::json!({
         "server": setup.config.name,
         "trust_domain": created.trust_domain,
@@ -85,7 +90,7 @@ pub(crate) async fn run(context: &Context, args: InitArgs) -> Result<(), CliErro
     });
     context.output.show(&value, || {
         format!(
-            "{} is the first server of {}\nadmin token: {}, valid until {}; renew it with `mesh token renew`\nCA: {}\nnext: systemctl enable --now meshd\nthen: mesh status{}",
+            "{} is the first server of {}\nadmin token: {}, valid until {}; renew it with `mesh token renew`\nCA: {}\nkey-encryption key: {kek}; keep a copy off this host, because no backup can be restored without it\nnext: systemctl enable --now meshd\nthen: mesh status{}",
             setup.config.name,
             created.trust_domain,
             created.token_file.display(),

@@ -7,7 +7,7 @@ use mesh_net::clock::now;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{sanitize, table};
+use crate::output::{Format, sanitize, table};
 use crate::util::time::relative;
 
 /// The arguments of `mesh log`.
@@ -34,6 +34,15 @@ pub(crate) async fn run(context: &Context, args: LogArgs) -> Result<(), CliError
         log.versions.extend(older.versions);
     }
     log.versions.truncate(limit);
+    if context.output.format() == Format::Table {
+        // Older servers do not have this route. The token IDs are then shown alone.
+        let authors = client.policy_authors().await.unwrap_or_default();
+        for info in &mut log.versions {
+            if let Some(description) = authors.get(&info.by) {
+                info.by = format!("{description} ({})", info.by);
+            }
+        }
+    }
     context.output.show(&log, || render(&log, now()))
 }
 

@@ -4,23 +4,31 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use mesh_core::api::RollbackRequest;
+use mesh_core::api::{PolicyHistory, RollbackRequest};
+use mesh_net::client::ReadOptions;
 
 use super::apply;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::note;
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
+
+/// The value of `RollbackArgs::number` that stands for the version before the active one.
+const PREVIOUS: u64 = u64::MAX;
 
 /// The arguments of `mesh rollback`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
+Without a version, undoes the last change. That may itself be a rollback.
+
 Examples:
+  mesh rollback
   mesh diff v14 v12
   mesh rollback v12 -m 'orders is unreachable' --confirm 5m")]
 pub struct RollbackArgs {
     /// Version to restore, such as 12 or v12
-    #[arg(value_parser = parse_version, value_name = "VERSION")]
+    #[arg(value_parser = parse_target, value_name = "VERSION", default_value = "previous")]
     pub number: u64,
     /// Fail unless this is the current version, such as 14 or v14
     #[arg(long, env = "MESH_ROLLBACK_IF_VERSION", value_parser = parse_version, value_name = "VERSION")]
@@ -38,13 +46,65 @@ pub struct RollbackArgs {
 
 /// Applies the files of an earlier version as a new version.
 pub(crate) async fn run(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
+    let client = context.client()?;
+    let (mut version, mut expected) = (args.number, args.if_version);
+    if version == PREVIOUS {
+        let history = client.policy_versions(u64::MAX, ReadOptions::consistent()).await?.value;
+        version = previous_version(&history)?;
+        // Fail if someone applies another version in the meantime.
+        expected = expected.or(Some(history.version));
+        note(&format!("the version before v{} is v{version}", history.version));
+    }
     let request = RollbackRequest {
-        version: args.number,
-        expected: args.if_version,
+        version,
+        expected,
         dry_run: args.dry_run,
         message: args.message,
         confirm_seconds: args.confirm.map(|time| time.as_secs()),
     };
-    let response = context.client()?.rollback_policy(&request).await?;
+    let response = client.rollback_policy(&request).await?;
     context.output.show(&response, || apply::applied(&response, args.dry_run))
+}
+
+fn parse_target(text: &str) -> Result<u64, String> {
+    if text == "previous" { Ok(PREVIOUS) } else { parse_version(text) }
+}
+
+/// Returns the version that the active one replaced. The empty policy v0 is never the default.
+fn previous_version(history: &PolicyHistory) -> Result<u64, CliError> {
+    let active = history.versions.iter().find(|info| info.version == history.version);
+    active.map(|info| info.since).filter(|since| *since > 0).ok_or_else(|| {
+        CliError::Refused(format!(
+            "policy v{} has no previous version to restore\n  hint: `mesh log` lists the versions, and `mesh delete` removes policy",
+            history.version
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::api::VersionInfo;
+    use mesh_core::revision::Revision;
+    use mesh_core::time::UnixMillis;
+
+    use super::*;
+
+    #[test]
+    fn previous_version_is_the_one_that_was_replaced() {
+        for (version, since, want) in [(13, 12, Some(12)), (13, 8, Some(8)), (1, 0, None)] {
+            let info = VersionInfo {
+                version,
+                since,
+                at: UnixMillis(0),
+                revision: Revision::ZERO,
+                by: String::new(),
+                message: String::new(),
+                added: Vec::new(),
+                changed: Vec::new(),
+                removed: Vec::new(),
+            };
+            let history = PolicyHistory { version, confirm_until: None, versions: vec![info] };
+            assert_eq!(previous_version(&history).ok(), want, "v{version} since v{since}");
+        }
+    }
 }

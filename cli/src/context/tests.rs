@@ -122,3 +122,19 @@ fn token_in_use_reports_its_source_file() {
         assert_eq!((id.as_str(), found.as_ref()), ("t-1", want), "{words:?}");
     }
 }
+
+#[test]
+fn agent_is_preferred_only_without_credentials_and_addresses() {
+    let (_dir, none) = settings("addr = [\"ctl-1:7300\"]\n");
+    let (_other, missing) = settings("token_file = \"/nowhere/admin.token\"\n");
+    let cases: [(&[&str], bool); 5] = [
+        (&["--settings", &none, "--login-file", "/nowhere"], true),
+        (&["--settings", &none, "--login-file", "/nowhere", "--addr", "a:1"], false),
+        (&["--settings", &none, "--login-file", "/nowhere", "--token", "x"], false),
+        (&["--settings", &none, "--login-file", &none], false),
+        (&["--settings", &missing, "--login-file", "/nowhere"], false),
+    ];
+    for (words, want) in cases {
+        assert_eq!(context(words).unwrap().prefers_agent(), want, "{words:?}");
+    }
+}

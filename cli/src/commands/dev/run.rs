@@ -242,13 +242,15 @@ impl DevMesh {
     }
 }
 
-/// Returns an `export PATH` line if this executable's directory is not on the path.
+/// Returns an `export PATH` line that makes `mesh` this executable in any shell.
+///
+/// This process's own `PATH` says little about that of another shell, so the line is omitted only
+/// for an installed executable.
 fn path_hint() -> String {
-    let folder = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.to_owned()));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    match folder {
-        Some(folder) if !std::env::split_paths(&path).any(|known| known == folder) => {
-            format!("  export PATH={}:$PATH\n", folder.display())
+    let dir = std::env::current_exe().ok().and_then(|exe| Some(exe.parent()?.to_owned()));
+    match dir.map(|dir| dir.display().to_string()) {
+        Some(dir) if !["/usr/bin", "/usr/local/bin"].contains(&dir.as_str()) => {
+            format!("  export PATH='{}':\"$PATH\"\n", dir.replace('\'', "'\\''"))
         }
         Some(_) | None => String::new(),
     }

@@ -12,7 +12,7 @@ use mesh_net::clock::now;
 use tokio::time::sleep;
 
 use super::args::EventsArgs;
-use super::render;
+use super::render::Columns;
 use crate::commands::status::run::STATUS_TIMEOUT;
 use crate::context::Context;
 use crate::error::CliError;
@@ -29,9 +29,13 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), CliEr
     let since = u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX);
     let since = UnixMillis(now().0.saturating_sub(since));
     let mut sources = EventSources::discover(context).await?;
+    let mut columns = Columns::default();
     loop {
-        for event in sources.next().await?.iter().filter(|event| event.at >= since) {
-            context.output.line(event, || Some(render::event(event)))?;
+        let mut events = sources.next().await?;
+        events.retain(|event| event.at >= since);
+        events.iter().for_each(|event| columns.fit(event));
+        for event in &events {
+            context.output.line(event, || Some(columns.format(event)))?;
         }
         if !args.follow {
             return Ok(());

@@ -18,10 +18,16 @@ use crate::util::input::{is_stdin, read_stdin};
 use crate::util::prompt::confirm;
 use crate::util::time::relative;
 
+const KEK_REMINDER: &str = "note: restoring this backup needs the key-encryption key (by default /etc/mesh/kek on a server), which it does not contain; store that separately";
+
 /// Runs `mesh snapshot`.
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), CliError> {
     match command {
-        SnapshotCommand::Save { file } => save(context, &file).await,
+        SnapshotCommand::Save { file } => {
+            save(context, &file).await?;
+            note(KEK_REMINDER);
+            Ok(())
+        }
         SnapshotCommand::Restore { file, yes } => restore(context, &file, yes).await,
         SnapshotCommand::Inspect { file } => inspect(context, &file),
     }

@@ -47,6 +47,8 @@ pub(super) struct Model {
     pub(super) is_typing: bool,
     /// Whether updates are paused.
     pub(super) is_paused: bool,
+    /// Whether the help replaces the table.
+    pub(super) shows_help: bool,
     /// The index of the selected row.
     pub(super) selected: usize,
     /// The drill-down stack. Only traffic that belongs to the last entry is shown.
@@ -193,8 +195,12 @@ impl Model {
             self.type_filter(key);
             return Next::Draw;
         }
+        if std::mem::take(&mut self.shows_help) {
+            return Next::Draw;
+        }
         match key {
             KeyCode::Char('q') => return Next::Quit,
+            KeyCode::Char('?') => self.shows_help = true,
             KeyCode::Up | KeyCode::Char('k') => self.selected = self.selected.saturating_sub(1),
             KeyCode::Down | KeyCode::Char('j') => self.selected += 1,
             KeyCode::PageUp => self.selected = self.selected.saturating_sub(PAGE_ROWS),

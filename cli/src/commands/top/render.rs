@@ -18,6 +18,24 @@ const NUMBER_WIDTH: u16 = 9;
 const NUMBER_HEADERS: [&str; 5] = ["RATE", "FAILED", "REFUSED", "P50", "P99"];
 /// Marks the selected row.
 const SELECTED: &str = "> ";
+/// The screen that `?` shows.
+const HELP: &str = "\
+mesh top: press any key to return
+
+  up, down, k, j    Select a row; also page up, page down, home and end
+  enter, right      Open the selected row
+  esc, left         Go back
+  1, 2, 3, tab      Group by service, by caller or by route
+  /                 Filter by name
+  s                 Sort by the next column
+  r                 Reverse the order
+  space             Hold or resume updates
+  q, ctrl-c         Quit
+
+  RATE              Requests and connections per second
+  FAILED            The share that failed
+  REFUSED           The share that a rule denied or a rate limit rejected
+  P50, P99          The median and the 99th percentile of the latency";
 
 /// Everything that one frame shows.
 pub(super) struct Screen<'a> {
@@ -33,6 +51,10 @@ impl Screen<'_> {
     /// Draws the title, the table and the key legend.
     pub(super) fn draw(&self, frame: &mut Frame<'_>) {
         let Self { model, rows, .. } = *self;
+        if model.shows_help {
+            let area = frame.area();
+            return frame.render_widget(widgets::Paragraph::new(HELP), area);
+        }
         let heights = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)];
         let [top, body, bottom] = Layout::vertical(heights).areas(frame.area());
         let title = title(model, rows, self.window.known_ms());
@@ -146,7 +168,7 @@ fn numbers(traffic: &Traffic, window_ms: u64) -> [String; 5] {
 fn footer_line(model: &Model) -> String {
     let keys = match model.is_typing {
         true => "type part of a name   enter apply   esc clear",
-        false => "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",
+        false => "enter open  esc back  1-3 view  / filter  s sort  space hold  ? help  q quit",
     };
     keys.to_owned()
 }

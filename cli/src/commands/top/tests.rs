@@ -91,7 +91,7 @@ fn services_fill_a_screen_of_any_size() {
         "  SERVICE                               RATE   FAILED  REFUSED      P50      P99",
         "> orders                              56.0/s    1.8 %    8.9 %   1.3 ms   1.5 ms",
         "  payments                            10.0/s        -        -   1.3 ms   1.5 ms",
-        "enter open  esc back  1-3 view  / filter  s sort  r reverse  space hold  q quit",
+        "enter open  esc back  1-3 view  / filter  s sort  space hold  ? help  q quit",
     ];
     assert_eq!(texts(&lines), want);
     for size in [(200, 60), (30, 5), (10, 2), (1, 1)] {
@@ -160,4 +160,12 @@ fn stale_data_is_marked_and_quit_keys_exit() {
     for key in [key('q'), KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL)] {
         assert_eq!(Model::default().press(key, &[]), Next::Quit);
     }
+}
+
+#[test]
+fn question_mark_shows_help_until_the_next_key() {
+    let (_, help) = press_keys("?", (80, 24));
+    assert_eq!(texts(&help)[0], "mesh top: press any key to return");
+    assert_eq!(press_keys("?s", (80, 24)).1, press_keys("", (80, 24)).1);
+    assert_eq!(press_keys("/?", (80, 24)).0.filter, "?");
 }

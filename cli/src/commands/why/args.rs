@@ -10,6 +10,9 @@ use mesh_core::why::WhyCaller;
 Exits with 0 if the request would be allowed, and with 1 if it would be denied or has no endpoint \
 to serve it.
 
+On a node without an API token, asks through the local agent about requests from or to that node, \
+and omits header values. That needs root or the group mesh. MESH_AGENT_SOCKET selects another agent.
+
 Examples:
   mesh why web db
   mesh why web orders GET /v2/items -H 'x-canary: 1'

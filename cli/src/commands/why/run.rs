@@ -1,9 +1,10 @@
 //! Runs `mesh why`.
 
-use mesh_core::why::{WhyHttp, WhyQuery};
+use mesh_core::why::{WhyHttp, WhyQuery, WhyResponse};
 
 use super::args::WhyArgs;
 use super::render;
+use crate::agent_socket::{AgentRequest, find_socket, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{green, red};
@@ -16,7 +17,10 @@ pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError
         WhyHttp { method: method.to_uppercase(), path, headers: args.header }
     });
     let query = WhyQuery { from: args.caller, to: args.service, http };
-    let response = context.client()?.why(&query).await?.value;
+    let response: WhyResponse = match find_socket().filter(|_| context.prefers_agent()) {
+        Some(socket) => query_agent(&socket, &AgentRequest::Why { query: query.clone() }).await?,
+        None => context.client()?.why(&query).await?.value,
+    };
     context.output.show(&response, || color_verdict(&render::why(&query, &response)))?;
     if response.allowed { Ok(()) } else { Err(CliError::No) }
 }
