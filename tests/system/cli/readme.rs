@@ -1,6 +1,8 @@
 //! Follows the tutorial: runs its `sh` blocks and writes its `toml` blocks, on hosts with their own
 //! names, files and `/run`. Also checks the outcomes that the pages promise.
 
+mod single_host;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -42,7 +44,7 @@ fn readme_quick_start_works_as_written() {
     let _turn = crate::acquire_slot();
     let two = tutorial("two-hosts") + &tutorial("first-policy");
     let three = tutorial("three-servers");
-    let Some(units) = Units::make() else { return };
+    let Some(units) = Units::make("readme") else { return };
     let mut lab = Lab::new(units);
     let orders = lab.home.path().join("orders");
     fs::create_dir(&orders).unwrap();
@@ -59,9 +61,13 @@ fn readme_quick_start_works_as_written() {
             Step::File("ctl-1", "policy/orders.toml"),
             Step::Type("ctl-1"),
             Step::Type("ctl-1"),
+            Step::Type("web-1"),
+            Step::Type("web-1"),
+            Step::Type("web-1"),
         ],
     );
     lab.only_web_gets_through();
+    lab.node_answers_without_a_token();
 
     lab.follow(&three, &[Step::Each(&["ctl-2", "ctl-3"]), Step::Each(&["ctl-2", "ctl-3"])]);
     lab.any_server_may_be_lost();
@@ -162,6 +168,16 @@ impl Lab {
         assert_eq!(code("other.service", "GET").as_deref(), Some("403"));
     }
 
+    /// web-1 has no API token, so the CLI there asks the agent, which keeps to its own services.
+    fn node_answers_without_a_token(&self) {
+        let web = self.at("web-1");
+        web.until("mesh services | grep -E '^orders +http +1/1 +calls it'", 0, STEP_TIMEOUT);
+        web.shell("mesh why web db").bad(1, "neither hosts nor calls db");
+        web.shell("mesh why batch orders").bad(1, "hosts neither the caller nor orders");
+        let log = self.at("ctl-1").shell("mesh log").good().stdout;
+        assert!(log.contains("the first admin token (token:"), "{log}");
+    }
+
     /// Runs curl on web-1 inside a unit. The last line of output is the status.
     fn call(&self, unit: &str, args: &[&str]) -> CommandOutput {
         let mut command = Command::new("sh");
@@ -176,15 +192,19 @@ impl Lab {
     /// Stops each server in turn. Agents must move to another server, and writes must still
     /// succeed.
     fn any_server_may_be_lost(&mut self) {
-        let all = "MESH_ADDR=ctl-1:7300,ctl-2:7300,ctl-3:7300";
-        let well = format!("{all} mesh status");
-        let write = format!("{all} mesh token create --role metrics");
-        self.at("ctl-1").until(&well, 0, STEP_TIMEOUT);
-        let votes = format!("test 3 = \"$({all} mesh server list | grep -cE ' (leader|voter) ')\"");
-        self.at("ctl-1").until(&votes, 0, STEP_TIMEOUT);
+        // cli.toml names only ctl-1, so the CLI must learn the other servers.
+        let (well, write) = ("mesh status", "mesh token create --role metrics");
+        self.at("ctl-1").until(well, 0, STEP_TIMEOUT);
+        let votes = "test 3 = \"$(mesh server list | grep -cE ' (leader|voter) ')\"";
+        self.at("ctl-1").until(votes, 0, STEP_TIMEOUT);
+        self.at("ctl-1").until(
+            "mesh nodes && grep ctl-3 /etc/mesh/cli.servers.json",
+            0,
+            STEP_TIMEOUT,
+        );
         for lost in ["ctl-1", "ctl-2", "ctl-3"] {
             self.at_mut(lost).systemctl("stop meshd");
-            self.at("ctl-1").until(&write, 0, STEP_TIMEOUT);
+            self.at("ctl-1").until(write, 0, STEP_TIMEOUT);
             let other = format!("grep '\"server\": \"ctl-' | grep -v {lost}:7300");
             for host in ["ctl-1", "web-1"] {
                 let asked = format!("curl -s 127.0.0.1:7302/status | {other}");
@@ -192,7 +212,7 @@ impl Lab {
             }
             self.only_web_gets_through();
             self.at_mut(lost).systemctl("start meshd");
-            self.at("ctl-1").until(&well, 0, STEP_TIMEOUT);
+            self.at("ctl-1").until(well, 0, STEP_TIMEOUT);
         }
     }
 }
@@ -281,10 +301,15 @@ impl Machine {
         output(command, Duration::from_secs(70))
     }
 
-    /// Runs a line. Its comment in the README may specify the exit code and output.
+    /// Runs a line. Its comment in the README may specify an HTTP status, or the exit code and
+    /// output.
     fn run_line(&mut self, line: &str, comment: &str) {
         if let Some(args) = line.strip_prefix("systemctl ") {
             return self.systemctl(args);
+        }
+        if let Some(status) = comment.trim().strip_prefix("status ") {
+            self.until(&format!("{line} | grep '^HTTP/1.1 {status}'"), 0, STEP_TIMEOUT);
+            return;
         }
         let (code, said) = match comment.trim().strip_prefix("exit code ") {
             Some(promise) => promise.split_once(": ").unwrap(),
@@ -326,7 +351,7 @@ impl Machine {
     fn systemctl(&mut self, args: &str) {
         match args.rsplit_once(' ').unwrap() {
             ("enable --now" | "start", unit) => self.start(unit),
-            ("stop", unit) => self.stop(unit),
+            ("disable --now" | "stop", unit) => self.stop(unit),
             (verb, _) => panic!("systemctl {verb}"),
         }
     }
@@ -381,11 +406,11 @@ struct Units {
 
 impl Units {
     /// Creates the cgroups. If cgroup v2 is not writable, prints why and returns `None`.
-    fn make() -> Option<Self> {
+    fn make(name: &str) -> Option<Self> {
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         let mount = mounts.lines().find(|line| line.split(' ').nth(2) == Some("cgroup2"));
         let mount = Path::new(mount.and_then(|line| line.split(' ').nth(1)).unwrap_or("/nowhere"));
-        let root = mount.join(format!("mesh-readme-{}.slice", std::process::id()));
+        let root = mount.join(format!("mesh-{name}-{}.slice", std::process::id()));
         let made = Self { root };
         let units = ["web.service", "other.service"].map(|unit| made.unit(unit));
         let Some(reason) = units.iter().find_map(|unit| fs::create_dir_all(unit).err()) else {
