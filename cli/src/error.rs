@@ -50,6 +50,9 @@ pub enum CliError {
     /// The result is negative and has already been printed, so only the exit code remains.
     #[error("no")]
     No,
+    /// The command that `mesh exec` ran failed with this exit code, which is passed on.
+    #[error("the command exited with code {0}")]
+    Exited(u8),
 }
 
 impl From<SocketsError> for CliError {
@@ -70,14 +73,14 @@ impl CliError {
             Self::Usage(_) => Exit::Usage,
             Self::Unavailable(_) => Exit::Unavailable,
             Self::Refused(_) | Self::Files(_) | Self::File { .. } => Exit::No,
-            Self::Output(_) | Self::No => Exit::No,
+            Self::Output(_) | Self::No | Self::Exited(_) => Exit::No,
         }
     }
 
     /// Returns the text for standard error, or `None` if there is nothing to print.
     pub fn text(&self) -> Option<String> {
         match self {
-            Self::No => None,
+            Self::No | Self::Exited(_) => None,
             // A closed pipe, as with `| head`, is not worth reporting.
             Self::Output(reason) if reason.kind() == std::io::ErrorKind::BrokenPipe => None,
             Self::Files(diagnostics) => Some(format!("{}\n{}", self, summary(diagnostics))),

@@ -31,11 +31,13 @@ pub(crate) enum RequestError {
     CallerUnknown(&'static str),
     /// The caller is not a service on this host.
     #[error(
-        "caller is uid {0}, which is not a service on this host; name its unit or user in services.d, or set local_callers = \"node\""
+        "caller is uid {0}, which is not a service on this host; name its unit or user in services.d, or set local_callers = \"node\"; for a test call, run `mesh exec SERVICE -- COMMAND` as root"
     )]
     CallerNoService(u32),
     /// The port belongs to another service.
-    #[error("this port belongs to service {0}")]
+    #[error(
+        "this port belongs to service {0}; for a test call, run `mesh exec {0} -- COMMAND` as root"
+    )]
     PortOfOtherService(String),
     /// The callee's access rules deny the request.
     #[error("denied by {rule}: {caller} may not call {service}")]

@@ -10,8 +10,8 @@ use mesh_net::metrics::MetricsResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
-    BINARY, HandlerResponse, JSON, access, backup, ca, diagnostics, enrol, flows, logins,
-    node_lifecycle, nodes, openapi, policy, read, scrape, servers, tokens,
+    BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, logins,
+    node_commands, node_lifecycle, nodes, openapi, policy, read, scrape, servers, tokens,
 };
 use crate::distribution::{self, Caller};
 
@@ -26,6 +26,9 @@ pub(super) async fn dispatch(
         RouteId::Status => read::status(&request),
         RouteId::Agents => read::agents(&request).await,
         RouteId::Why => read::why(&request),
+        RouteId::PolicyAuthors => authors::list(&request),
+        RouteId::NodeWhy => node_commands::why(&request),
+        RouteId::LeaveNode => node_commands::leave(&request).await,
         RouteId::Bundle
         | RouteId::Servers
         | RouteId::Tokens

@@ -126,6 +126,9 @@ routes! {
     Events "GET" "/v1/events" Read false Empty, Json("EventsAnswer"), "List the mesh events known to this server; page with `after` and `limit`";
     Slow "GET" "/v1/slow" Read false Empty, Json("SlowAnswer"), "List the slowest requests of the period `since` (up to one hour) with a timing breakdown from the calling hosts; filter by `service`";
     Tap "POST" "/v1/tap" Tap false Json("TapRequest"), Lines("TapLine"), "Stream a service's completed requests from the hosts that run it, as one JSON object per line";
+    NodeWhy "POST" "/v1/node/why" Node false Json("WhyQuery"), Json("WhyAnswer"), "Explain how a request from or to the calling node would be handled, without header values";
+    LeaveNode "POST" "/v1/nodes/{node}/leave" Node false Empty, Json("Written"), "Remove the calling node and revoke its key";
+    PolicyAuthors "GET" "/v1/policy/authors" Read false Empty, Json("object"), "Map each token that wrote a policy version to its note, or to its role if it has none";
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! One client method for each route in `mesh_core::api::ROUTES`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -114,6 +115,10 @@ methods! {
         = SetNodePolicy node.as_str(), (send policy);
     /// Removes a node and revokes its key.
     remove_node(node: &NodeName) -> WriteResponse = RemoveNode node.as_str(), (send);
+    /// Removes the calling node and revokes its key.
+    leave_node(node: &NodeName) -> WriteResponse = LeaveNode node.as_str(), (send);
+    /// Describes the tokens that wrote policy versions, keyed by `VersionInfo::by`.
+    policy_authors() -> BTreeMap<String, String> = PolicyAuthors "", (ask);
     /// Drains or undrains a node.
     drain_node(node: &NodeName, request: &DrainRequest) -> WriteResponse
         = DrainNode node.as_str(), (send request);
@@ -207,6 +212,15 @@ impl Client {
         // The request is a POST but changes nothing, so it is safe to retry.
         let request = ApiRequest { idempotent: true, ..call(RouteId::Why, "", Some(json(query)?)) };
         self.read(request).await
+    }
+
+    /// Like `why`, for a request from or to the calling node. Header values are omitted.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn node_why(&self, query: &WhyQuery) -> Result<Response<WhyResponse>, ClientError> {
+        let request = call(RouteId::NodeWhy, "", Some(json(query)?));
+        self.read(ApiRequest { idempotent: true, ..request }).await
     }
 
     /// Returns the responding server's metrics as OpenMetrics text.
