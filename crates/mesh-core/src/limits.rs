@@ -2,9 +2,10 @@
 
 /// The maximum size of one policy file, in bytes.
 pub const POLICY_FILE_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of policy files in a mesh.
-pub const POLICY_FILES_MAX: usize = 4096;
-/// The maximum total size of the policy files in one apply, in bytes.
+/// The maximum number of policy files in a mesh, which is one for each service. Below feature level
+/// 4 the limit is lower: see `MeshState::policy_files_max`.
+pub const POLICY_FILES_MAX: usize = SERVICES_MAX;
+/// The maximum total size of the policy files in a mesh, and so in one apply, in bytes.
 pub const POLICY_APPLY_BYTES_MAX: usize = 8 << 20;
 /// The number of policy versions to retain. The oldest are dropped first.
 pub const POLICY_VERSIONS_MAX: usize = 1000;

@@ -26,7 +26,7 @@ pub mod text;
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
-pub use external::{External, ExternalHost, ExternalTls, InvalidExternalHost};
+pub use external::{External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
@@ -121,8 +121,13 @@ pub struct PolicyFile {
 }
 
 impl PolicyFile {
-    /// Whether it sets [`ProxyOptions`], which need feature level [`ProxyOptions::LEVEL`].
-    pub fn has_options(&self) -> bool {
-        self.objects.iter().any(|object| matches!(object, PolicyObject::Options(_)))
+    /// Whether it has [`ProxyOptions`] or [remote-only](ExternalHost::is_remote_only) hosts, which
+    /// need feature level [`ProxyOptions::LEVEL`].
+    pub fn needs_level_4(&self) -> bool {
+        self.objects.iter().any(|object| match object {
+            PolicyObject::Options(_) => true,
+            PolicyObject::External(external) => external.has_remote_only_hosts(),
+            PolicyObject::Service(_) | PolicyObject::Rule(_) | PolicyObject::Limit(_) => false,
+        })
     }
 }

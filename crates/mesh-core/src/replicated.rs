@@ -87,7 +87,7 @@ impl MeshState {
     /// Returns the feature level that a release needs in order to read this state.
     pub fn level(&self) -> u32 {
         let replaced = self.policy.trial.iter().flat_map(|trial| trial.replaced.values().flatten());
-        if self.policy.files.values().chain(replaced).any(|one| one.file.has_options()) {
+        if self.policy.files.values().chain(replaced).any(|one| one.file.needs_level_4()) {
             return crate::policy::ProxyOptions::LEVEL;
         }
         if self.access_modified.is_some() {

@@ -20,7 +20,7 @@ pub use crate::policy::{
     Balance, Balancer, Bandwidth, Circuit, Cors, DirectResponse, ExternalHost, ExternalTls,
     Fallback, Fault, FieldChanges, HashKey, Hedge, LimitId, LimitKey, LimitScope, Locality, Mirror,
     OnLoss, Outlier, Percent, Protocol, ProxyOptions, Redirect, Resilience, Respond, Retry,
-    RetryOn, Rewrite, RouteActions, RuleKind, ServiceOptions, is_forwarding_header,
+    RetryOn, Rewrite, RouteActions, RuleKind, ServiceOptions, is_forwarding_header, is_host_local,
     is_http_upgrade, is_upgrade_protocol, preflight,
 };
 use crate::revision::Revision;

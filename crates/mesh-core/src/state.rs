@@ -43,7 +43,7 @@ type NodeInstances = OrdMap<InstanceId, Arc<Instance>>;
 
 impl PolicyOfService {
     /// Returns whether any active policy refers to the service.
-    fn has_policy(&self) -> bool {
+    pub fn has_policy(&self) -> bool {
         let declared = self.service.is_some() || self.external.is_some();
         declared || !self.rules.is_empty() || !self.limits.is_empty()
     }

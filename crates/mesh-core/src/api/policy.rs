@@ -43,7 +43,7 @@ pub struct PolicyText {
     pub version: u64,
 }
 
-/// `POST /v1/policy/apply`.
+/// `POST /v1/policy/apply`, without the options that [`ScopedApplyRequest`] adds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyRequest"))]
@@ -54,7 +54,7 @@ pub struct ApplyRequest {
     /// The files, as pairs of name and contents.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::PolicyFilePair>"))]
     pub files: Vec<(String, String)>,
-    /// Removes active files that are not in this request.
+    /// Removes the caller's active files that have no source and are not in this request.
     pub prune: bool,
     /// Validates the files and reports the changes without applying them.
     pub dry_run: bool,
@@ -65,6 +65,58 @@ pub struct ApplyRequest {
     pub confirm_seconds: Option<u64>,
 }
 
+/// Separates the source from the relative path in the name of an active file, as in
+/// `shop//main.toml`. A relative path never contains it.
+pub const SOURCE_SEPARATOR: &str = "//";
+
+/// `POST /v1/policy/apply`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(rename = "ApplyRequest"))]
+#[non_exhaustive]
+pub struct ScopedApplyRequest {
+    /// If set, the request is rejected unless this is the active version.
+    #[cfg_attr(feature = "schema", schemars(default))]
+    pub expected: Option<u64>,
+    /// The files, as pairs of name and contents.
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::schema::PolicyFilePair>"))]
+    pub files: Vec<(String, String)>,
+    /// Removes the active files of the same source that are not in this request, if the caller may
+    /// write them.
+    pub prune: bool,
+    /// Validates the files and reports the changes without applying them.
+    pub dry_run: bool,
+    /// A description of the change, up to 1,024 bytes.
+    pub message: String,
+    /// Rolls the version back after this many seconds (1 to 86,400) unless it is confirmed.
+    #[serde(default)]
+    pub confirm_seconds: Option<u64>,
+    /// The team or repository that the files come from. They are stored as `SOURCE//NAME`. Requires
+    /// feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// Allows replacing a file with an empty one, or with one about other services. For an admin,
+    /// it also rolls back an operator's version that is pending confirmation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+impl ScopedApplyRequest {
+    /// Adds `source` and `force` to `request`.
+    pub fn new(request: ApplyRequest, source: Option<String>, force: bool) -> Self {
+        let ApplyRequest { expected, files, prune, dry_run, message, confirm_seconds } = request;
+        Self { expected, files, prune, dry_run, message, confirm_seconds, source, force }
+    }
+
+    /// Returns the name under which this request stores the file `name`.
+    pub fn stored_name(&self, name: &str) -> String {
+        match &self.source {
+            Some(source) => format!("{source}{SOURCE_SEPARATOR}{name}"),
+            None => name.to_owned(),
+        }
+    }
+}
+
 /// `POST /v1/policy/delete`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -73,7 +125,7 @@ pub struct DeleteRequest {
     /// If set, the request is rejected unless this is the active version.
     #[cfg_attr(feature = "schema", schemars(default))]
     pub expected: Option<u64>,
-    /// Object IDs or file names.
+    /// Object IDs, file names, or `SOURCE//` for all files of a source.
     pub ids: Vec<String>,
 }
 

@@ -2,22 +2,27 @@
 //! `[service.NAME]` configures how it is called and `[[allow.NAME]]` who may call it.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use super::Origin;
 use crate::name::ServiceName;
 use crate::path::host_and_port;
 
 /// An external host and port, such as `api.example.com:443`, `192.0.2.7:25` or `[::1]:80`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(try_from = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct ExternalHost {
     name: String,
     port: u16,
+    is_remote_only: bool,
 }
+
+/// Follows a remote-only host in stored and streamed data. Policy text cannot contain it.
+const REMOTE_ONLY_SUFFIX: &str = " remote-only";
 
 /// The error for an invalid external host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,6 +44,34 @@ impl ExternalHost {
     pub fn port(&self) -> u16 {
         self.port
     }
+
+    /// Returns whether agents refuse to connect if this is, or resolves to, an address of their own
+    /// host. The servers set this on hosts that an operator adds. Requires feature level 4.
+    pub fn is_remote_only(&self) -> bool {
+        self.is_remote_only
+    }
+
+    /// Returns the same host with [`is_remote_only`](Self::is_remote_only) set as given.
+    #[must_use]
+    pub fn with_remote_only(&self, is_remote_only: bool) -> Self {
+        Self { is_remote_only, ..self.clone() }
+    }
+
+    /// Returns whether this is `localhost` (RFC 6761 §6.3) or a [host-local](is_host_local)
+    /// address. No name is resolved.
+    pub fn is_local(&self) -> bool {
+        self.name.rsplit('.').next() == Some("localhost")
+            || self.name().parse().is_ok_and(is_host_local)
+    }
+}
+
+/// Returns whether the meaning of `address` depends on the host that connects to it: loopback, the
+/// unspecified address, and link-local addresses, which include cloud metadata services.
+pub fn is_host_local(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(v4) => v4.is_loopback() || v4.is_link_local() || matches!(v4.octets(), [0, ..]),
+        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unicast_link_local() || v6.is_unspecified(),
+    }
 }
 
 impl FromStr for ExternalHost {
@@ -53,7 +86,7 @@ impl FromStr for ExternalHost {
             return Err(invalid(" (host names cannot contain '_')".to_owned()));
         }
         let port = port.ok_or_else(|| invalid(String::new()))?;
-        Ok(Self { name: name.into_owned(), port: port.get() })
+        Ok(Self { name: name.into_owned(), port: port.get(), is_remote_only: false })
     }
 }
 
@@ -67,7 +100,19 @@ impl TryFrom<String> for ExternalHost {
     type Error = InvalidExternalHost;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
+        match text.strip_suffix(REMOTE_ONLY_SUFFIX) {
+            Some(host) => Ok(Self { is_remote_only: true, ..host.parse::<Self>()? }),
+            None => text.parse(),
+        }
+    }
+}
+
+impl Serialize for ExternalHost {
+    /// JSON never has the suffix, because released API clients would reject it.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let has_suffix = self.is_remote_only && !serializer.is_human_readable();
+        let suffix = if has_suffix { REMOTE_ONLY_SUFFIX } else { "" };
+        serializer.serialize_str(&format!("{self}{suffix}"))
     }
 }
 
@@ -103,10 +148,42 @@ pub struct External {
     pub origin: Origin,
 }
 
+impl External {
+    /// Returns whether any of its hosts is [remote-only](ExternalHost::is_remote_only).
+    pub fn has_remote_only_hosts(&self) -> bool {
+        self.hosts.iter().any(ExternalHost::is_remote_only)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
+
+    #[test]
+    fn local_hosts_are_recognized_in_every_form() {
+        let is_local =
+            |name: &str| format!("{name}:80").parse::<ExternalHost>().unwrap().is_local();
+        let v4 = ["127.0.0.1", "127.64.0.9", "0.0.0.0", "169.254.1.1"];
+        let v6 = ["[::1]", "[::]", "[::ffff:127.0.0.1]", "[fe80::1]"];
+        for name in [v4, v6, ["localhost", "LocalHost", "localhost.", "a.localhost"]].concat() {
+            assert!(is_local(name), "{name}");
+        }
+        for name in ["10.0.0.7", "[2001:db8::1]", "localhost.example.com", "notlocalhost"] {
+            assert!(!is_local(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn remote_only_is_stored_but_is_not_in_json_or_policy_text() {
+        let plain: ExternalHost = "a.example:443".parse().unwrap();
+        let host = plain.with_remote_only(true);
+        let stored = rmp_serde::to_vec_named(&host).unwrap();
+        assert_eq!(rmp_serde::from_slice::<ExternalHost>(&stored).unwrap(), host);
+        assert_eq!(rmp_serde::to_vec(&plain).unwrap(), rmp_serde::to_vec("a.example:443").unwrap());
+        assert_eq!(serde_json::to_string(&host).unwrap(), "\"a.example:443\"");
+        assert!("a.example:443 remote-only".parse::<ExternalHost>().is_err());
+    }
 
     #[test]
     fn external_hosts_need_name_and_port() {

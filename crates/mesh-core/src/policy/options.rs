@@ -31,6 +31,10 @@ pub struct ProxyOptions {
     pub max_header_kib: Option<u32>,
     /// The most concurrent streams on one HTTP/2 connection of a caller.
     pub max_concurrent_streams: Option<u32>,
+    /// Services whose operators may route, mirror or fall back to this service. The servers check
+    /// it when policy is applied.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub accept_routes_from: Vec<ServiceName>,
 }
 
 impl ProxyOptions {
@@ -59,6 +63,7 @@ impl ProxyOptions {
         path_escapes: BTreeSet::new(),
         max_header_kib: None,
         max_concurrent_streams: None,
+        accept_routes_from: Vec::new(),
     };
 
     /// The largest header section, in bytes.

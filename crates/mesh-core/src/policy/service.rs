@@ -6,8 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Balance, Fault, HeaderMatch, Meta, Method, Origin, PathMatch, Percent, QueryMatch, Resilience,
-    RouteActions, Source,
+    Balance, Fallback, Fault, HeaderMatch, Meta, Method, Origin, PathMatch, Percent, QueryMatch,
+    Resilience, RouteActions, Source,
 };
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;
@@ -113,6 +113,21 @@ pub struct ServicePolicy {
     pub origin: Origin,
 }
 
+impl ServicePolicy {
+    /// Returns the services that its routes, mirrors and fallback name, possibly with duplicates.
+    pub fn destinations(&self) -> impl Iterator<Item = &ServiceName> {
+        self.routes.iter().flat_map(Route::destinations).chain(self.fallback_service())
+    }
+
+    /// Returns the service that gets its traffic while the circuit breaker is open, if any.
+    pub fn fallback_service(&self) -> Option<&ServiceName> {
+        match self.resilience.circuit.as_ref()?.fallback.as_ref()? {
+            Fallback::Service(service) => Some(service),
+            Fallback::Answer(_) => None,
+        }
+    }
+}
+
 /// `[service.NAME.subset.SUBSET]`: the instances whose meta holds all these pairs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -138,6 +153,14 @@ pub struct Route {
     pub steering: RouteActions,
     /// Where it is defined.
     pub origin: Origin,
+}
+
+impl Route {
+    /// Returns the services that its targets and its mirror name, possibly with duplicates.
+    pub fn destinations(&self) -> impl Iterator<Item = &ServiceName> {
+        let mirror = self.steering.mirror.as_ref().and_then(|mirror| mirror.service.as_ref());
+        self.to.iter().filter_map(|target| target.service.as_ref()).chain(mirror)
+    }
 }
 
 /// The conditions of a route. The default matches every request.

@@ -8,10 +8,11 @@
 //! Once most of the history is theirs, their consecutive versions are merged instead of dropping
 //! older entries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 
 use super::{ActiveFile, MeshState, PolicyVersion};
 use crate::limits::{POLICY_HISTORY_BYTES_MAX, POLICY_VERSIONS_MAX};
@@ -143,15 +144,14 @@ pub fn undo<'a>(texts: &mut PolicyTexts<'a>, version: &'a PolicyVersion) {
 fn replaced_texts(
     before: &OrdMap<String, Arc<ActiveFile>>, after: &OrdMap<String, Arc<ActiveFile>>,
 ) -> BTreeMap<String, Option<String>> {
-    let text = |files: &OrdMap<String, Arc<ActiveFile>>, name: &String| {
-        files.get(name).map(|active_file| active_file.file.text.clone())
-    };
-    let names: BTreeSet<_> = before.keys().chain(after.keys()).collect();
-    let changed = names.into_iter().filter(|name| match (before.get(*name), after.get(*name)) {
-        (Some(old), Some(new)) => !Arc::ptr_eq(old, new) && old.file.text != new.file.text,
-        (old, new) => old.is_some() != new.is_some(),
+    let replaced = before.diff(after).filter_map(|item| match item {
+        DiffItem::Add(name, _) => Some((name.clone(), None)),
+        DiffItem::Update { old: (name, old), new: (_, new) } => {
+            (old.file.text != new.file.text).then(|| (name.clone(), Some(old.file.text.clone())))
+        }
+        DiffItem::Remove(name, old) => Some((name.clone(), Some(old.file.text.clone()))),
     });
-    changed.map(|name| (name.clone(), text(before, name))).collect()
+    replaced.collect()
 }
 
 /// The feature level that introduced the policy history.

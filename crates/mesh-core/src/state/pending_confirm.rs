@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 
 use super::{ActiveFile, MeshState, PendingVersion};
 use crate::command::{CommandKind, EndTrial1, Outcome, Rejected};
@@ -39,10 +40,13 @@ impl MeshState {
     pub(super) fn begin_pending(
         &mut self, before: &OrdMap<String, Arc<ActiveFile>>, until: UnixMillis,
     ) {
-        let after = &self.policy.files;
-        let names = before.keys().chain(after.keys());
-        let changed = names.filter(|name| before.get(*name) != after.get(*name));
-        let replaced = changed.map(|name| (name.clone(), before.get(name).cloned())).collect();
+        let replaced = before.diff(&self.policy.files).map(|item| match item {
+            DiffItem::Add(name, _) => (name.clone(), None),
+            DiffItem::Update { old: (name, old), .. } | DiffItem::Remove(name, old) => {
+                (name.clone(), Some(Arc::clone(old)))
+            }
+        });
+        let replaced = replaced.collect();
         let version = self.policy.version;
         self.policy.trial = Some(Arc::new(PendingVersion { version, until, replaced }));
     }

@@ -1,20 +1,31 @@
 //! Applies policy files as new versions, and indexes them by service.
 
+mod delta;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+use delta::PolicyDelta;
+use imbl::OrdMap;
 
 use super::apply::{at_most, not_found};
 use super::{ActiveFile, MeshState, PolicyOfService};
 use crate::command::{ApplyPolicy1, Outcome, Rejected};
 use crate::limits;
 use crate::name::ServiceName;
-use crate::policy::{PolicyFile, PolicyObject, ServiceOptions, text};
+use crate::policy::text::{self, Diagnostic};
+use crate::policy::{PolicyFile, PolicyObject, ServiceOptions, ServicePolicy};
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
 
+/// Policy files by name.
+type Files = OrdMap<String, Arc<ActiveFile>>;
+/// New entries for the per-service index.
+type IndexEntries = BTreeMap<ServiceName, PolicyOfService>;
+
 impl MeshState {
-    /// Applies policy files. `text::check` runs here on the whole set, because two applies can each
-    /// be valid and still conflict. Changing what it rejects requires a new feature level.
+    /// Applies policy files. `text::check` runs here on the resulting set, because two applies can
+    /// each be valid and still conflict. Changing what it rejects requires a new feature level.
     pub(super) fn apply_policy(
         &mut self, by: &Principal, apply: &ApplyPolicy1, at: UnixMillis,
     ) -> Result<Outcome, Rejected> {
@@ -42,19 +53,15 @@ impl MeshState {
                 files.insert(file.name.clone(), Arc::new(active_file));
             }
         }
-        at_most("number of policy files", files.len(), limits::POLICY_FILES_MAX)?;
+        at_most("number of policy files", files.len(), self.policy_files_max())?;
         let revision = self.revision;
         if files == self.policy.files {
             return Ok(Outcome::Policy { revision, version: current_version });
         }
-        let parsed: Vec<_> = files.values().map(|active_file| &active_file.file).cloned().collect();
-        let problems = text::check(&parsed);
-        if !problems.is_empty() {
-            return Err(Rejected::Policy(problems.iter().map(ToString::to_string).collect()));
-        }
+        let entries = self.check_and_index(&files)?;
         let before = std::mem::replace(&mut self.policy.files, files);
         self.policy.version = current_version + 1;
-        self.index_policy();
+        self.store_index(entries);
         let found = self.policy.services.len();
         at_most("number of services in policy", found, limits::SERVICES_MAX)?;
         self.record_version(&before, by, &apply.message);
@@ -66,10 +73,55 @@ impl MeshState {
         Ok(Outcome::Policy { revision, version: current_version + 1 })
     }
 
+    /// Validates `files`, which are to replace the active ones, and returns their index entries.
+    fn check_and_index(&self, files: &Files) -> Result<IndexEntries, Rejected> {
+        let (problems, entries) = if self.feature_level >= INCREMENTAL_LEVEL {
+            let delta = PolicyDelta::new(&self.policy, files);
+            (delta.check(false), delta.index())
+        } else {
+            (check_all(files, false), self.index_all(files))
+        };
+        if problems.is_empty() {
+            return Ok(entries);
+        }
+        Err(Rejected::Policy(problems.iter().map(ToString::to_string).collect()))
+    }
+
+    /// Runs `text::check_proposed` for the policy that results from applying `files` and removing
+    /// the files `remove`. Only the services that the change can affect are validated.
+    pub fn check_policy_change(&self, files: &[PolicyFile], remove: &[String]) -> Vec<Diagnostic> {
+        let mut after = self.policy.files.clone();
+        for name in remove {
+            after.remove(name);
+        }
+        for file in files {
+            if after.get(&file.name).is_none_or(|active_file| active_file.file != *file) {
+                let active_file =
+                    ActiveFile { file: file.clone(), version: self.policy.version + 1 };
+                after.insert(file.name.clone(), Arc::new(active_file));
+            }
+        }
+        PolicyDelta::new(&self.policy, &after).check(true)
+    }
+
+    /// Returns the maximum number of policy files at the mesh's feature level.
+    pub fn policy_files_max(&self) -> usize {
+        if self.feature_level >= INCREMENTAL_LEVEL {
+            limits::POLICY_FILES_MAX
+        } else {
+            LEVEL_3_FILES_MAX
+        }
+    }
+
+    /// Returns the active `[service.NAME]` table of `service`, if it has one.
+    pub fn service_policy(&self, service: &ServiceName) -> Option<&ServicePolicy> {
+        self.policy.services.get(service)?.service.as_ref()
+    }
+
     /// Returns the proxy options of `service`, if it sets any. They change only when the file with
     /// the service's table does.
     pub fn options(&self, service: &ServiceName) -> Option<&ServiceOptions> {
-        let table = self.policy.services.get(service)?.service.as_ref()?;
+        let table = self.service_policy(service)?;
         let objects = &self.policy.files.get(&table.origin.file)?.file.objects;
         // Objects are sorted by line, and one file can have thousands, so use a binary search.
         let line = table.origin.line;
@@ -83,34 +135,28 @@ impl MeshState {
 
     /// Rebuilds the per-service policy index, and marks the services whose policy changed.
     pub(super) fn index_policy(&mut self) {
-        let mut next: BTreeMap<ServiceName, PolicyOfService> = BTreeMap::new();
-        for active_file in self.policy.files.values() {
+        let entries = self.index_all(&self.policy.files);
+        self.store_index(entries);
+    }
+
+    /// Returns an entry for every service that is in `files` or in the index.
+    fn index_all(&self, files: &Files) -> IndexEntries {
+        let empty = |name: &ServiceName| (name.clone(), PolicyOfService::default());
+        let mut entries: IndexEntries = self.policy.services.keys().map(empty).collect();
+        for active_file in files.values() {
             for object in &active_file.file.objects {
-                let entry = next.entry(object.service().clone()).or_default();
-                match object {
-                    PolicyObject::Service(policy) => {
-                        entry.service = Some(policy.clone());
-                        entry.service_version = active_file.version;
-                    }
-                    // Options are looked up in the service's file. See `MeshState::options`.
-                    PolicyObject::Options(_) => {}
-                    PolicyObject::Rule(rule) => {
-                        entry.rules.push((rule.clone(), active_file.version))
-                    }
-                    PolicyObject::External(external) => {
-                        entry.external = Some((external.clone(), active_file.version));
-                    }
-                    PolicyObject::Limit(limit) => {
-                        entry.limits.push((limit.clone(), active_file.version));
-                    }
-                }
+                entries
+                    .entry(object.service().clone())
+                    .or_default()
+                    .add(object, active_file.version);
             }
         }
-        let existing: BTreeSet<_> = self.policy.services.keys().cloned().collect();
-        for name in existing {
-            next.entry(name).or_default();
-        }
-        for (name, mut entry) in next {
+        entries
+    }
+
+    /// Writes `entries` to the index, and marks the services whose policy changed.
+    fn store_index(&mut self, entries: IndexEntries) {
+        for (name, mut entry) in entries {
             entry.rules.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             entry.limits.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             let existing = self.policy.services.get(&name);
@@ -144,6 +190,38 @@ impl MeshState {
     }
 }
 
+impl PolicyOfService {
+    /// Returns the names of the files that configure the service, possibly with duplicates.
+    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+        let service = self.service.iter().map(|policy| &policy.origin);
+        let external = self.external.iter().map(|(external, _)| &external.origin);
+        let rules = self.rules.iter().map(|(rule, _)| &rule.origin);
+        let limits = self.limits.iter().map(|(limit, _)| &limit.origin);
+        service.chain(external).chain(rules).chain(limits).map(|origin| origin.file.as_str())
+    }
+
+    /// Adds `object`, whose file has `version`.
+    fn add(&mut self, object: &PolicyObject, version: u64) {
+        match object {
+            PolicyObject::Service(policy) => {
+                self.service = Some(policy.clone());
+                self.service_version = version;
+            }
+            // Options are looked up in the service's file. See `MeshState::options`.
+            PolicyObject::Options(_) => {}
+            PolicyObject::Rule(rule) => self.rules.push((rule.clone(), version)),
+            PolicyObject::External(external) => self.external = Some((external.clone(), version)),
+            PolicyObject::Limit(limit) => self.limits.push((limit.clone(), version)),
+        }
+    }
+}
+
+/// Validates every service in `files`.
+fn check_all(files: &Files, is_proposed: bool) -> Vec<Diagnostic> {
+    let parsed: Vec<_> = files.values().map(|active_file| &active_file.file).collect();
+    text::run_checks(&parsed, None, is_proposed)
+}
+
 /// Returns the first duplicate file name.
 fn duplicate_file_name(files: &[PolicyFile]) -> Option<&str> {
     let mut seen = BTreeSet::new();
@@ -152,3 +230,8 @@ fn duplicate_file_name(files: &[PolicyFile]) -> Option<&str> {
 
 /// The feature level from which services that no longer have policy are evicted.
 const EVICTION_LEVEL: u32 = 3;
+/// The feature level from which an apply validates only the services that it affects. Below it,
+/// every server must reject exactly what older servers reject.
+const INCREMENTAL_LEVEL: u32 = 4;
+/// The maximum number of policy files below `INCREMENTAL_LEVEL`.
+const LEVEL_3_FILES_MAX: usize = 4096;

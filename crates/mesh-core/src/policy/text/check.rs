@@ -1,7 +1,7 @@
 //! Validation that involves several objects, across all policy files of an apply.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Diagnostic;
 use crate::limits::{
@@ -20,7 +20,7 @@ use crate::policy::{
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, sorted by file and line. An empty result means that
 /// the policy is valid.
 pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
-    run_checks(files, false)
+    run_checks(&files.iter().collect::<Vec<_>>(), None, false)
 }
 
 /// Like `check`, for newly proposed policy. It also rejects settings that would have no effect.
@@ -28,16 +28,21 @@ pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
 /// Replicas never run this when applying the log, so it can become stricter without a new feature
 /// level.
 pub fn check_proposed(files: &[PolicyFile]) -> Vec<Diagnostic> {
-    run_checks(files, true)
+    run_checks(&files.iter().collect::<Vec<_>>(), None, true)
 }
 
-fn run_checks(files: &[PolicyFile], is_proposed: bool) -> Vec<Diagnostic> {
+/// Runs `check`, or `check_proposed` if `is_proposed` is set. With a `scope`, only those services
+/// are validated, and `files` needs to include only the files about them and their destinations.
+pub(crate) fn run_checks(
+    files: &[&PolicyFile], scope: Option<&BTreeSet<&ServiceName>>, is_proposed: bool,
+) -> Vec<Diagnostic> {
+    let in_scope = |object: &&PolicyObject| scope.is_none_or(|all| all.contains(object.service()));
     let mut checker =
         Checker { findings: Vec::new(), services: BTreeMap::new(), externals: BTreeMap::new() };
     checker.files(files);
     checker.ids(files);
     for (file_index, file) in files.iter().enumerate() {
-        for object in &file.objects {
+        for object in file.objects.iter().filter(in_scope) {
             match object {
                 PolicyObject::Service(policy) => {
                     checker.balance(file_index, policy);
@@ -85,7 +90,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks the names, number and total size of the files.
-    fn files(&mut self, files: &[PolicyFile]) {
+    fn files(&mut self, files: &[&PolicyFile]) {
         if files.len() > POLICY_FILES_MAX {
             let count = files.len();
             let message = format!("policy has {count} files, expected at most {POLICY_FILES_MAX}");
@@ -113,7 +118,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that IDs are unique, and fills `services` with the first declaration of each service.
-    fn ids(&mut self, files: &'a [PolicyFile]) {
+    fn ids(&mut self, files: &'a [&'a PolicyFile]) {
         let mut first: BTreeMap<String, &Origin> = BTreeMap::new();
         let mut rules: BTreeMap<(RuleKind, &ServiceName), usize> = BTreeMap::new();
         let mut limits: BTreeMap<&ServiceName, usize> = BTreeMap::new();
@@ -187,7 +192,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// `proxy_protocol` is for TCP services of the mesh, and all other options are for HTTP.
+    /// `accept_routes_from` is for any service, `proxy_protocol` is for TCP services of the mesh,
+    /// and all other options are for HTTP.
     fn options(&mut self, file: usize, service_options: &ServiceOptions) {
         let (name, not_http) =
             (&service_options.service, self.non_http_reason(&service_options.service));
@@ -202,7 +208,7 @@ impl<'a> Checker<'a> {
                     "it speaks HTTP: remove the key, and read the caller from x-mesh-caller"
                         .to_owned()
                 }
-                ("proxy_protocol", Some(_)) | (_, None) => continue,
+                ("accept_routes_from", _) | ("proxy_protocol", Some(_)) | (_, None) => continue,
                 (_, Some(reason)) => reason.clone(),
             };
             self.error(
@@ -289,7 +295,7 @@ impl<'a> Checker<'a> {
 
     /// Limits the number of regexes, because each uses memory on every host that calls or runs the
     /// service.
-    fn patterns(&mut self, files: &[PolicyFile]) {
+    fn patterns(&mut self, files: &[&PolicyFile]) {
         let mut counts: BTreeMap<&ServiceName, usize> = BTreeMap::new();
         for (file_index, file) in files.iter().enumerate() {
             for object in &file.objects {

@@ -221,7 +221,7 @@ fn total_limits_are_enforced() {
     assert_eq!(check(&big)[0].file, "b");
     let many: Vec<PolicyFile> =
         (0..=limits::POLICY_FILES_MAX).map(|i| file(&i.to_string(), 0)).collect();
-    assert_eq!(check(&many)[0].message, "policy has 4097 files, expected at most 4096");
+    assert_eq!(check(&many)[0].message, "policy has 65537 files, expected at most 65536");
 }
 
 #[test]
