@@ -19,7 +19,7 @@ use super::AppSendParams;
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::headers::CALLER;
-use crate::upstream::external::{AppConnection, CacheLookup};
+use crate::upstream::external::{AppConnection, CacheLookup, is_local_address};
 use crate::worker::Worker;
 
 impl Worker {
@@ -115,6 +115,11 @@ impl Worker {
     ) -> io::Result<AppConnection> {
         let protocol = external.access.protocol.unwrap_or_default();
         let connecting = async {
+            // The check is on the address that is dialed, so a later DNS response cannot evade it.
+            if host.is_remote_only() && is_local_address(address)? {
+                let reason = "the address is local to this host, which is allowed only if an admin applies the external service";
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+            }
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
             match &external.tls {

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mesh_core::resource::{Circuit, ExternalService, ExternalTls, Protocol};
+use mesh_core::resource::{Circuit, ExternalHost, ExternalService, ExternalTls, Protocol};
 use mesh_net::testing::{TestCa, dns_name};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -124,6 +124,32 @@ async fn external_requests_are_authorized_verified_and_rate_limited() {
     });
     assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 200"));
     assert!(client.get("/").await.unwrap().0.starts_with("HTTP/1.1 429"));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn remote_only_host_that_resolves_to_this_host_is_refused() {
+    let world = World::new().await;
+    let (mut tasks, dir) = (JoinSet::new(), tempfile::tempdir().unwrap());
+    let other = TestCa::new("other.example");
+    let address = https_server(&other, &mut tasks).await;
+    let path = dir.path().join("ca.pem");
+    std::fs::write(&path, other.root_pem()).unwrap();
+    let ca = Some(path.to_str().unwrap().to_owned());
+    let tls = ExternalTls { name: Some("api.example.com".to_owned()), ca };
+    make_external(&world, "orders", &[address], Some(tls));
+    let head = Client::open(world.to_orders).await.get("/").await.unwrap().0;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    let host: ExternalHost = format!("localhost:{}", address.port()).parse().unwrap();
+    swap(&world.n1, |snapshot| {
+        let routes = Arc::make_mut(snapshot.routes.get_mut(&service("orders")).unwrap());
+        routes.outside.as_mut().unwrap().hosts = vec![host.with_remote_only(true)];
+    });
+    let (head, body) = Client::open(world.to_orders).await.get("/").await.unwrap();
+    assert!(
+        head.starts_with("HTTP/1.1 502") && body.contains("local to this host"),
+        "{head} {body}"
+    );
     world.stop().await;
 }
 

@@ -2,6 +2,7 @@
 //! Requests have already been authorized as for any callee, and the outbound side has chosen the
 //! address.
 
+mod local_address;
 mod resolver;
 mod tls;
 
@@ -11,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use hashbrown::HashMap;
+pub(crate) use local_address::is_local_address;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ExternalHost, ExternalService, ExternalTls};
 use mesh_core::snapshot::ProxySnapshot;

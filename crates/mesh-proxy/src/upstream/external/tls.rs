@@ -72,8 +72,12 @@ impl ExternalTrust {
             return Ok(config);
         }
         let ca_error = |error: &dyn std::fmt::Display| {
-            io::Error::other(format!("CA certificates in {}: {error}", ca.display()))
+            io::Error::other(format!("CA certificates in {ca:?}: {error}"))
         };
+        // Opening a FIFO would block a thread indefinitely.
+        if !tokio::fs::metadata(ca).await.map_err(|error| ca_error(&error))?.is_file() {
+            return Err(ca_error(&"it is not a regular file"));
+        }
         let mut pem = Vec::new();
         let file = tokio::fs::File::open(ca).await.map_err(|error| ca_error(&error))?;
         file.take(CA_BUNDLE_BYTES_MAX)
