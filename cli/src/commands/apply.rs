@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use mesh_core::api::{ApplyRequest, ApplyResponse};
-use mesh_net::client::ClientError;
+use mesh_core::api::{ApplyRequest, ApplyResponse, ScopedApplyRequest};
+use mesh_net::client::{Client, ClientError};
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -15,14 +15,15 @@ use crate::util::files::{InputFile, check_policy, collect, with_local_paths};
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
 
-/// The arguments of `mesh apply`.
+/// The arguments of `mesh apply`, without those that [`ScopedApplyArgs`] adds.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Files are identified by their relative name. Applying a file replaces the earlier file of that \
-name.
+name. With --source, names are separate from those of every other source.
 
 Examples:
   mesh apply policy/ --dry-run
+  mesh apply policy/ --source shop --prune
   mesh apply policy/ -m 'canary for orders' --confirm 5m")]
 pub struct ApplyArgs {
     /// Files, directories (searched recursively for *.toml), or - for standard input
@@ -31,7 +32,7 @@ pub struct ApplyArgs {
     /// Same as PATH
     #[arg(long, short, env = "MESH_APPLY_FILE", value_name = "PATH")]
     pub file: Vec<PathBuf>,
-    /// Delete applied files that are not among the given files
+    /// Delete your applied files of the same source that are not among the given files
     #[arg(long, env = "MESH_APPLY_PRUNE", value_parser = FalseyValueParser::new())]
     pub prune: bool,
     /// Fail unless this is the current version, such as 12 or v12
@@ -48,11 +49,34 @@ pub struct ApplyArgs {
     pub message: String,
 }
 
+/// The arguments of `mesh apply`.
+#[derive(Clone, Debug, Args)]
+#[non_exhaustive]
+pub struct ScopedApplyArgs {
+    /// The files and the other flags.
+    #[command(flatten)]
+    pub apply: ApplyArgs,
+    /// Team or repository that the files come from; they are stored as NAME//FILE
+    #[arg(long, env = "MESH_APPLY_SOURCE", value_name = "NAME")]
+    pub source: Option<String>,
+    /// Replace a file even with an empty or unrelated one; for an admin, also roll back an
+    /// operator's unconfirmed version
+    #[arg(long, env = "MESH_APPLY_FORCE", value_parser = FalseyValueParser::new())]
+    pub force: bool,
+}
+
+impl From<ApplyArgs> for ScopedApplyArgs {
+    fn from(apply: ApplyArgs) -> Self {
+        Self { apply, source: None, force: false }
+    }
+}
+
 /// Checks the files locally, then has the servers validate them against the active policy and merge
 /// them into it.
-pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), CliError> {
+    let ScopedApplyArgs { apply: args, source, force } = args;
     let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
-    let files = collect(&paths)?;
+    let mut files = collect(&paths)?;
     let checked = check_policy(&files);
     if !checked.errors.is_empty() {
         return Err(CliError::Files(checked.errors));
@@ -67,20 +91,43 @@ pub(crate) async fn run(context: &Context, args: ApplyArgs) -> Result<(), CliErr
         message: args.message,
         confirm_seconds: args.confirm.map(|time| time.as_secs()),
     };
-    let response =
-        client.apply_policy(&request).await.map_err(|error| apply_error(error, &files))?;
+    let request = ScopedApplyRequest::new(request, source, force);
+    for file in &mut files {
+        file.name = request.stored_name(&file.name);
+    }
+    let response = send(&client, request).await.map_err(|error| apply_error(error, &files))?;
     show(context, &response, args.dry_run)
 }
 
-/// Converts a failed apply into an error whose diagnostics use the local paths of `files`.
-fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
-    match cause.api().filter(|error| error.code == "policy_invalid") {
-        Some(error) => {
-            let diagnostics = with_local_paths(&error.message, files);
-            CliError::Refused(format!("the policy has errors; nothing was changed\n{diagnostics}"))
+/// Sends `request`. An older server does not know `force`, and replaces any file without it.
+async fn send(
+    client: &Client, mut request: ScopedApplyRequest,
+) -> Result<ApplyResponse, ClientError> {
+    match client.apply_scoped_policy(&request).await {
+        Err(error) if error.api().is_some_and(|error| error.field.as_deref() == Some("force")) => {
+            request.force = false;
+            client.apply_scoped_policy(&request).await
         }
-        None => cause.into(),
+        result => result,
     }
+}
+
+/// Converts a failed apply into an error that names the fix and uses the local paths of `files`.
+fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
+    let Some(error) = cause.api().cloned() else { return cause.into() };
+    let message = with_local_paths(&error.message, files);
+    CliError::Refused(match (error.code.as_str(), error.field.as_deref()) {
+        ("policy_invalid", _) => format!("the policy has errors; nothing was changed\n{message}"),
+        // The message names the fix, and another token is not it.
+        ("forbidden", Some("files")) => format!("{message} (forbidden)"),
+        ("invalid", Some("source")) if message.contains("unknown field") => {
+            "this server does not support --source: upgrade all servers first".to_owned()
+        }
+        ("on_trial", _) => format!(
+            "{message} (on_trial)\n  hint: if an operator made that version, an admin can roll it back and apply in one step with --force"
+        ),
+        _ => return cause.into(),
+    })
 }
 
 pub(super) fn show(

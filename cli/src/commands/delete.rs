@@ -13,9 +13,10 @@ use crate::util::parse::parse_version;
 #[command(after_help = "\
 Examples:
   mesh delete allow.orders/readers
+  mesh delete shop//  # all files of the source shop
   mesh delete orders.toml --if-version v12")]
 pub struct DeleteArgs {
-    /// Object IDs, such as allow.orders/readers, or file names
+    /// Object IDs such as allow.orders/readers, file names, or SOURCE// for a whole source
     #[arg(required = true, value_name = "ID")]
     pub ids: Vec<String>,
     /// Fail unless this is the current version, such as 12 or v12

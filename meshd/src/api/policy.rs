@@ -1,18 +1,23 @@
 //! Handlers that apply policy. The text is parsed and validated here, and the parsed result is
 //! written to the log.
 
+mod consent;
 mod diff;
+mod external;
 mod history;
+mod ownership;
+mod quota;
 mod size_check;
+mod source;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use diff::{DIFF_WARNINGS_MAX, Diff, diff};
 pub(super) use history::{confirm, page, rollback, texts};
-use mesh_core::api::{ApplyRequest, ApplyResponse, DeleteRequest};
-use mesh_core::command::{ApplyPolicy1, CommandKind, Outcome};
+use mesh_core::api::{ApplyResponse, DeleteRequest, SOURCE_SEPARATOR, ScopedApplyRequest};
+use mesh_core::command::{ApplyPolicy1, Command, CommandKind, Outcome};
 use mesh_core::limits::{
     CONFIRM_MS_MAX, DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX,
 };
@@ -21,7 +26,7 @@ use mesh_core::policy::{PolicyFile, PolicyObject, ProxyOptions};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
-use mesh_core::trust::{Principal, may_write};
+use mesh_core::trust::Principal;
 
 use super::HandlerResponse;
 use super::enrol::catch_up;
@@ -39,16 +44,28 @@ struct PolicyChange {
     remove: Vec<String>,
     message: String,
     warnings: Vec<String>,
+    kind: ChangeKind,
+}
+
+/// Where the files of a change come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ChangeKind {
+    /// The caller sent them.
+    Apply { force: bool },
+    /// A delete or a rollback derived them from stored files.
+    Rewrite,
 }
 
 pub(super) async fn apply(api_request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let request: ApplyRequest = api_request.json()?;
+    let request: ScopedApplyRequest = api_request.json()?;
     check_text("message", &request.message, MESSAGE_BYTES_MAX)?;
     check_sizes(&request.files)?;
+    let (principal, expected) = (api_request.principal.clone(), request.expected);
     let options = (request.dry_run, request.confirm_seconds);
+    let preempts = request.force && expected.is_none() && ownership::is_admin(&principal);
     let initial_files = OnceLock::new();
-    apply_with_retries(api_request, request.expected, options, move |state| {
-        change_from_request(&request, state, &initial_files)
+    apply_with_retries(api_request, expected, options, preempts, move |state| {
+        change_from_request(&request, state, &principal, &initial_files)
     })
     .await
 }
@@ -56,21 +73,46 @@ pub(super) async fn apply(api_request: &ApiRequest) -> Result<HandlerResponse, F
 pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let DeleteRequest { expected, ids } = request.json()?;
     let change = move |state: &MeshState| removal_change(state, expected, &ids);
-    apply_with_retries(request, expected, (false, None), change).await
+    apply_with_retries(request, expected, (false, None), false, change).await
 }
 
 /// Runs `apply_change` against the latest state. If another write got in first, the change is
-/// recomputed from the new state, unless the caller expects a specific version.
+/// recomputed from the new state, unless the caller expects a specific version. If `preempts` is
+/// set, an operator's version that is pending confirmation is rolled back first.
 async fn apply_with_retries(
-    request: &ApiRequest, expected: Option<u64>, options: (bool, Option<u64>),
+    request: &ApiRequest, expected: Option<u64>, options: (bool, Option<u64>), preempts: bool,
     change: impl Fn(&MeshState) -> Result<PolicyChange, Failure> + Send + Sync + 'static,
 ) -> Result<HandlerResponse, Failure> {
     let (change, deadline) = (Arc::new(change), Instant::now() + POLICY_FRESH_MAX);
+    let change_with = |warning: Option<String>| {
+        let change = Arc::clone(&change);
+        move |state: &MeshState| -> Result<PolicyChange, Failure> {
+            let mut change = change(state)?;
+            change.warnings.extend(warning);
+            Ok(change)
+        }
+    };
+    let ((dry_run, confirm_seconds), mut warning) = (options, None);
     loop {
-        let (state, change) = (latest_state(request).await?, Arc::clone(&change));
-        let result = apply_change(request, state, options, move |state| change(state)).await;
-        let is_conflict = matches!(&result, Err(failure) if failure.code == "conflict");
-        if !is_conflict || expected.is_some() || Instant::now() > deadline {
+        let mut state = latest_state(request).await?;
+        if preempts && let Some((undo, text)) = history::undo_of_pending_operator_version(&state) {
+            warning = Some(text);
+            // A dry run comes first, so that an invalid change rolls nothing back.
+            let undone =
+                Arc::new(preview(MeshState::clone(&state), &request.principal, undo.clone())?);
+            let plan = change_with(warning.clone());
+            let plan = apply_change(request, undone, (true, confirm_seconds), plan).await?;
+            if dry_run {
+                return Ok(plan);
+            }
+            propose_version(request, undo).await?;
+            state = latest_state(request).await?;
+        }
+        let result = apply_change(request, state, options, change_with(warning.clone())).await;
+        let lost_race =
+            |code: &str| code == "conflict" || (warning.is_some() && code == "on_trial");
+        let retries = matches!(&result, Err(failure) if lost_race(failure.code));
+        if !retries || expected.is_some() || Instant::now() > deadline {
             return result;
         }
     }
@@ -89,9 +131,8 @@ async fn apply_change(
     }
     let (principal, task_state) = (request.principal.clone(), Arc::clone(&state));
     let prepare = move || {
-        let change = change(&task_state)?;
-        let diff = validate_change(&task_state, &change, &principal)?;
-        size_check::check(&task_state, &change, &principal)?;
+        let mut change = change(&task_state)?;
+        let diff = validate_change(&task_state, &mut change, &principal)?;
         Ok::<_, Failure>((change, diff))
     };
     let (change, diff) = tokio::task::spawn_blocking(prepare).await??;
@@ -110,7 +151,7 @@ async fn latest_state(request: &ApiRequest) -> Result<Arc<MeshState>, Failure> {
 async fn write_change(
     request: &ApiRequest, change: PolicyChange, diff: Diff, confirm_seconds: Option<u64>,
 ) -> Result<HandlerResponse, Failure> {
-    let PolicyChange { expected, files, remove, message, warnings } = change;
+    let PolicyChange { expected, files, remove, message, warnings, kind: _ } = change;
     let confirm_ms = confirm_seconds.map(|seconds| seconds * 1000);
     let apply = ApplyPolicy1 { expected, files, remove, message, confirm_ms };
     let applied = propose_version(request, CommandKind::ApplyPolicy1(apply)).await?;
@@ -178,63 +219,27 @@ fn is_file_name(name: &str) -> bool {
 /// Returns the change that applies the files of `request`. Only files that existed on the first
 /// attempt (`initial_files`) are pruned, so files that others add in the meantime stay.
 fn change_from_request(
-    request: &ApplyRequest, state: &MeshState, initial_files: &OnceLock<BTreeSet<String>>,
+    request: &ScopedApplyRequest, state: &MeshState, principal: &Principal,
+    initial_files: &OnceLock<BTreeSet<String>>,
 ) -> Result<PolicyChange, Failure> {
-    let ApplyRequest { expected, files, prune, message, dry_run: _, confirm_seconds: _ } = request;
-    let parsed = parse(files)?;
-    let given = |name: &String| files.iter().any(|(given, _)| given == name);
-    let initial_files = initial_files.get_or_init(|| state.policy.files.keys().cloned().collect());
-    let prunable = state.policy.files.keys().filter(|name| initial_files.contains(*name));
-    let remove: Vec<String> = prunable.filter(|name| *prune && !given(name)).cloned().collect();
-    let mut warnings =
-        moved_file_warnings(state, &parsed, |name| !given(name) && !remove.contains(name));
-    warnings.extend(diff::warnings(state, &parsed));
-    warnings.truncate(DIFF_WARNINGS_MAX);
-    // The set of files to prune is only valid for this version.
-    let expected = expected.or(prune.then_some(state.policy.version));
-    Ok(PolicyChange { expected, files: parsed, remove, message: message.clone(), warnings })
-}
-
-/// Warns about new files that look like active files (those for which `stays` is true) applied from
-/// another directory, because the old files would stay active next to them. This is not an error,
-/// because two directories may have files with the same name for the same service.
-fn moved_file_warnings(
-    state: &MeshState, files: &[PolicyFile], stays: impl Fn(&String) -> bool,
-) -> Vec<String> {
-    let is_new = |file: &&PolicyFile| !state.policy.files.contains_key(&file.name);
-    let file_warnings = |file: &PolicyFile| {
-        let new = &file.name;
-        let same = state.policy.files.iter().filter(|&(name, old)| {
-            let is_same = is_path_suffix(new, name) || is_path_suffix(name, new);
-            is_same && shares_service(file, &old.file) && stays(name)
-        });
-        let messages = same.map(|(name, _)| {
-            format!(
-                "{new} is new, and {name}, which is about the same services, stays active next to it: if they are the same file applied from two directories, run `mesh delete {name}`"
-            )
-        });
-        messages.collect::<Vec<String>>()
-    };
-    files.iter().filter(is_new).flat_map(file_warnings).take(DIFF_WARNINGS_MAX).collect()
-}
-
-/// Returns whether the path `path` ends with the path `suffix` and has directories before it.
-fn is_path_suffix(suffix: &str, path: &str) -> bool {
-    path.strip_suffix(suffix).is_some_and(|folders| folders.ends_with('/'))
-}
-
-/// Returns whether both files concern a common service. A file that is empty may previously have
-/// concerned any service.
-fn shares_service(new: &PolicyFile, old: &PolicyFile) -> bool {
-    let services: BTreeSet<_> = old.objects.iter().map(PolicyObject::service).collect();
-    new.objects.is_empty() || new.objects.iter().any(|one| services.contains(one.service()))
+    source::check_name(state, request.source.as_deref())?;
+    let files = parse(request.files.iter().map(|(name, text)| (request.stored_name(name), text)))?;
+    let (remove, mut warnings) = source::removals(request, &files, state, principal, initial_files);
+    warnings.extend(diff::warnings(state, &files));
+    // The set of files to remove is only valid for this version.
+    let is_pinned = request.prune || !remove.is_empty();
+    let expected = request.expected.or(is_pinned.then_some(state.policy.version));
+    let (message, kind) = (request.message.clone(), ChangeKind::Apply { force: request.force });
+    Ok(PolicyChange { expected, files, remove, message, warnings, kind })
 }
 
 /// Parses the files and reports the errors in all of them at once.
-fn parse(files: &[(String, String)]) -> Result<Vec<PolicyFile>, Failure> {
+fn parse(
+    files: impl Iterator<Item = (String, impl AsRef<str>)>,
+) -> Result<Vec<PolicyFile>, Failure> {
     let (mut parsed, mut errors): (Vec<PolicyFile>, Vec<Diagnostic>) = Default::default();
     for (name, source) in files {
-        match text::parse(name, source) {
+        match text::parse(&name, source.as_ref()) {
             Ok(file) => parsed.push(file),
             Err(diagnostics) => errors.extend(diagnostics),
         }
@@ -251,10 +256,10 @@ fn reject_diagnostics(errors: &[Diagnostic]) -> Result<(), Failure> {
     Err(Failure::new(FailureKind::Invalid, "policy_invalid", texts.join("\n")))
 }
 
-/// Validates the resulting policy set, and checks that the caller may write everything that
-/// changes.
+/// Checks that the caller may make the change and that the resulting policy is valid. The change is
+/// completed with its warnings and with the restrictions that apply to the caller.
 fn validate_change(
-    state: &MeshState, change: &PolicyChange, principal: &Principal,
+    state: &MeshState, change: &mut PolicyChange, principal: &Principal,
 ) -> Result<Diff, Failure> {
     let current_version = state.policy.version;
     if let Some(expected) = change.expected.filter(|expected| *expected != current_version) {
@@ -263,31 +268,89 @@ fn validate_change(
         );
     }
     check_level(state, &change.files)?;
-    let before: BTreeMap<&str, &PolicyFile> =
-        state.policy.files.iter().map(|(name, f)| (name.as_str(), &f.file)).collect();
-    let mut after = before.clone();
-    change.remove.iter().for_each(|name| {
-        after.remove(name.as_str());
-    });
     let mut names = BTreeSet::new();
-    for file in &change.files {
-        if !names.insert(&file.name) {
-            return Err(Failure::field("files", format!("file {:?} is given twice", file.name)));
-        }
-        after.insert(&file.name, file);
+    if let Some(file) = change.files.iter().find(|file| !names.insert(file.name.clone())) {
+        return Err(Failure::field("files", format!("file {:?} is given twice", file.name)));
     }
-    let all_files: Vec<PolicyFile> = after.values().map(|file| PolicyFile::clone(file)).collect();
-    reject_diagnostics(&text::check_proposed(&all_files))?;
-    let touched = change.files.iter().chain(
-        change.remove.iter().chain(names).filter_map(|name| before.get(name.as_str()).copied()),
-    );
-    let foreign =
-        touched.flat_map(|file| &file.objects).find(|o| !may_write(principal, o.service()));
-    if let Some(object) = foreign {
-        let text = format!("{principal} may not write policy about service {}", object.service());
-        return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
+    let mut warnings = authorize(state, change, principal)?;
+    check_resulting_policy(state, change)?;
+    let next = preview_change(state, change, principal)?;
+    size_check::check(state, &next)?;
+    if quota::check(state, &next, principal)? == quota::Growth::Large {
+        change.expected = Some(current_version);
     }
-    Ok(diff(before.values().copied(), after.values().copied()))
+    let active = |name: &String| state.policy.files.get(name).map(|active_file| &active_file.file);
+    let written = change.files.iter().filter(|file| active(&file.name) != Some(*file));
+    let replaced = written.clone().map(|file| &file.name).chain(&change.remove);
+    let diff = diff(replaced.filter_map(active), written);
+    if diff == Diff::default() && next.policy.version != current_version {
+        warnings.push(ONLY_FILES_DIFFER.to_owned());
+    }
+    warnings.append(&mut change.warnings);
+    warnings.truncate(DIFF_WARNINGS_MAX);
+    change.warnings = warnings;
+    Ok(diff)
+}
+
+const ONLY_FILES_DIFFER: &str =
+    "no object changes, but the files differ from the stored ones, so this makes a new version";
+
+/// Runs the checks that keep teams apart, and returns their warnings.
+fn authorize(
+    state: &MeshState, change: &mut PolicyChange, principal: &Principal,
+) -> Result<Vec<String>, Failure> {
+    ownership::check(state, change, principal)?;
+    if change.kind == (ChangeKind::Apply { force: false }) {
+        source::check_replacements(state, &change.files)?;
+    }
+    let mut warnings = consent::check(state, &change.files, principal)?;
+    warnings.extend(external::check(state, &change.files, principal)?);
+    external::mark_remote_only(state, change, principal);
+    warnings.extend(ownership::drop_files_without_objects(state, change, principal));
+    Ok(warnings)
+}
+
+/// Validates the policy that results from `change`. An error that involves another file gets a hint.
+fn check_resulting_policy(state: &MeshState, change: &PolicyChange) -> Result<(), Failure> {
+    let errors = state.check_policy_change(&change.files, &change.remove);
+    let Err(mut failure) = reject_diagnostics(&errors) else { return Ok(()) };
+    // A limit of the whole policy is reported at an arbitrary file.
+    let is_elsewhere = |error: &Diagnostic| {
+        !error.message.starts_with("policy has ")
+            && change.files.iter().all(|file| file.name != error.file)
+    };
+    if errors.iter().any(|error| error.message.contains(" twice, first at ")) {
+        failure.message += "\n  hint: if a file was renamed, apply its directory with --prune";
+    } else if errors.iter().any(is_elsewhere) {
+        failure.message += "\n  hint: an active file depends on this policy: its owner must change it first, or an admin can change both in one apply";
+    }
+    Err(failure)
+}
+
+/// Returns the state after `change`. A pending version is ignored, because it may end at any time.
+fn preview_change(
+    state: &MeshState, change: &PolicyChange, principal: &Principal,
+) -> Result<MeshState, Failure> {
+    let apply = ApplyPolicy1 {
+        expected: None,
+        files: change.files.clone(),
+        remove: change.remove.clone(),
+        message: String::new(),
+        confirm_ms: None,
+    };
+    let mut state = state.clone();
+    state.policy.trial = None;
+    preview(state, principal, CommandKind::ApplyPolicy1(apply))
+}
+
+/// Returns the state that would result if `principal` proposed `kind`.
+fn preview(
+    mut state: MeshState, principal: &Principal, kind: CommandKind,
+) -> Result<MeshState, Failure> {
+    let command = Command { at: state.clock, by: principal.clone(), kind };
+    let index = state.revision.index + 1;
+    state.apply(index, &command).revision()?;
+    Ok(state)
 }
 
 /// Rejects keys that some servers do not support yet.
@@ -306,31 +369,38 @@ fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the change that removes `ids`, which name objects or whole files.
+/// Returns the change that removes `ids`, which name objects, whole files or whole sources.
 fn removal_change(
     state: &MeshState, expected: Option<u64>, ids: &[String],
 ) -> Result<PolicyChange, Failure> {
     let (mut files, mut remove, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
-    let mut missing: Vec<&String> = ids.iter().collect();
+    let wanted: BTreeSet<&str> = ids.iter().map(String::as_str).collect();
+    let mut missing = wanted.clone();
     for (name, applied) in &state.policy.files {
-        if ids.contains(name) {
-            missing.retain(|id| *id != name);
+        let source = source::source_of(name).map(|source| format!("{source}{SOURCE_SEPARATOR}"));
+        let whole = [Some(name.as_str()), source.as_deref()];
+        if whole.iter().flatten().any(|id| wanted.contains(*id)) {
+            for id in whole.into_iter().flatten() {
+                missing.remove(id);
+            }
             remove.push(name.clone());
             continue;
         }
         let objects = &applied.file.objects;
-        missing.retain(|id| !objects.iter().any(|object| object.id() == **id));
+        for object in objects {
+            missing.remove(object.id().as_str());
+        }
         let is_removed = |object: &PolicyObject| {
             // A service's options are keys of its table, so they are removed with it.
             let is_options = matches!(object, PolicyObject::Options(_));
-            ids.contains(&object.id())
-                || (is_options && ids.contains(&format!("service.{}", object.service())))
+            wanted.contains(object.id().as_str())
+                || (is_options && wanted.contains(format!("service.{}", object.service()).as_str()))
         };
-        let remaining: Vec<_> =
-            objects.iter().filter(|object| !is_removed(object)).cloned().collect();
-        if remaining.len() == objects.len() {
+        if !objects.iter().any(is_removed) {
             continue;
         }
+        let remaining: Vec<_> =
+            objects.iter().filter(|object| !is_removed(object)).cloned().collect();
         if remaining.is_empty() {
             remove.push(name.clone());
             continue;
@@ -354,16 +424,21 @@ fn removal_change(
         format!("removed {}", ids.join(", ")).chars().take(MESSAGE_BYTES_MAX / 4).collect();
     // The rest of each file is written back as it is in this version.
     let expected = expected.or(Some(state.policy.version));
-    Ok(PolicyChange { expected, files, remove, message, warnings })
+    Ok(PolicyChange { expected, files, remove, message, warnings, kind: ChangeKind::Rewrite })
 }
+
+#[cfg(test)]
+mod team_tests;
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+    use mesh_core::api::ApplyRequest;
     use mesh_core::state::ActiveFile;
 
     use super::*;
+    use crate::testing::admin;
 
     fn add_file(state: &mut MeshState, name: &str, text: &str) {
         let file = text::parse(name, text).unwrap();
@@ -371,15 +446,16 @@ mod tests {
         state.policy.files.insert(name.to_owned(), file);
     }
 
-    fn apply_request(name: &str, text: &str, prune: bool) -> ApplyRequest {
-        ApplyRequest {
+    fn apply_request(name: &str, text: &str, prune: bool) -> ScopedApplyRequest {
+        let request = ApplyRequest {
             expected: None,
             files: vec![(name.to_owned(), text.to_owned())],
             prune,
             dry_run: false,
             message: String::new(),
             confirm_seconds: None,
-        }
+        };
+        ScopedApplyRequest::new(request, None, false)
     }
 
     #[test]
@@ -401,8 +477,12 @@ mod tests {
             let mut state = MeshState::default();
             add_file(&mut state, old, rule);
             let is_warned = |state: &MeshState, prune| {
-                let change =
-                    change_from_request(&apply_request(new, text, prune), state, &OnceLock::new());
+                let change = change_from_request(
+                    &apply_request(new, text, prune),
+                    state,
+                    &admin(),
+                    &OnceLock::new(),
+                );
                 let stays = format!("{new} is new, and {old}, which is about");
                 change.ok().unwrap().warnings.iter().any(|text| text.starts_with(&stays))
             };
@@ -421,7 +501,7 @@ mod tests {
         let request = apply_request("a", &declared("a"), true);
         let initial_files = OnceLock::new();
         let removed = |state: &MeshState| {
-            change_from_request(&request, state, &initial_files).ok().unwrap().remove
+            change_from_request(&request, state, &admin(), &initial_files).ok().unwrap().remove
         };
         for name in ["a", "b", "d"] {
             add_file(&mut state, name, &declared(name));

@@ -156,7 +156,8 @@ def test_agents_serve_from_their_files_and_reconnect(upgraded: Deployment) -> No
 
 def test_backup_is_restored(upgraded: Deployment) -> None:
     upgraded.start_server()
-    upgraded.mesh("apply", upgraded.processes.write("policy/orders.toml", "# emptied\n"))
+    emptied = upgraded.processes.write("policy/orders.toml", "# emptied\n")
+    upgraded.mesh("apply", emptied, "--force")
     assert upgraded.query("get")["objects"] == []
 
     assert upgraded.query("snapshot inspect backup.snap")["nodes"] == 2

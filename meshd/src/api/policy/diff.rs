@@ -40,7 +40,6 @@ fn texts_by_id<'a>(files: impl Iterator<Item = &'a PolicyFile>) -> BTreeMap<Stri
 pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     let declared: BTreeSet<&ServiceName> = files
         .iter()
-        .chain(state.policy.files.values().map(|applied| &applied.file))
         .flat_map(|file| &file.objects)
         .filter_map(|object| match object {
             PolicyObject::Service(policy) => Some(&policy.service),
@@ -51,7 +50,10 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     let local_datacenter = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
     let describe_unknown = |name: ReferencedName<'_>| match name {
         ReferencedName::Service(name) => {
-            let is_known = declared.contains(name) || state.instances(name).next().is_some();
+            let entry = state.policy.services.get(name);
+            let is_known = declared.contains(name)
+                || entry.is_some_and(|entry| entry.service.is_some() || entry.external.is_some())
+                || state.instances(name).next().is_some();
             (!is_known).then(|| format!("service {name}, which is not registered"))
         }
         ReferencedName::Node(name) => {
@@ -72,11 +74,37 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
             format!("{origin}: {id} names {description}: is it spelled right?")
         })
     });
-    let stays = |name: &&String| files.iter().all(|file| file.name != **name);
-    let applied = state.policy.files.iter().filter(|(name, _)| stays(name));
-    let context = objects().chain(applied.flat_map(|(_, one)| &one.file.objects));
+    let context =
+        objects().chain(related_files(state, files).into_iter().flat_map(|file| &file.objects));
     let lint_warnings = lint(objects(), context);
     unknown_names.chain(lint_warnings).take(DIFF_WARNINGS_MAX).collect()
+}
+
+/// Returns the active files, other than those that `files` replace, about the same services and
+/// about all that their routes lead to.
+fn related_files<'a>(state: &'a MeshState, files: &[PolicyFile]) -> Vec<&'a PolicyFile> {
+    let mut pending: Vec<&ServiceName> = Vec::new();
+    for object in files.iter().flat_map(|file| &file.objects) {
+        pending.push(object.service());
+        if let PolicyObject::Service(policy) = object {
+            pending.extend(policy.destinations());
+        }
+    }
+    let mut services = BTreeSet::new();
+    while let Some(service) = pending.pop() {
+        if services.insert(service)
+            && let Some(policy) = state.service_policy(service)
+        {
+            pending.extend(policy.destinations());
+        }
+    }
+    let entries = services.into_iter().filter_map(|service| state.policy.services.get(service));
+    let mut names: BTreeSet<&str> = entries.flat_map(|entry| entry.file_names()).collect();
+    for file in files {
+        names.remove(file.name.as_str());
+    }
+    let active = names.into_iter().filter_map(|name| state.policy.files.get(name));
+    active.map(|active_file| &active_file.file).collect()
 }
 
 /// A name in policy that can be misspelled without making the policy invalid.
@@ -105,7 +133,8 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
         }
         PolicyObject::Limit(limit) => BTreeSet::from([ReferencedName::Service(&limit.id.service)]),
         PolicyObject::Options(one) => {
-            one.options.trusted_proxies.iter().flat_map(names_in_source).collect()
+            let routing = one.options.accept_routes_from.iter().map(ReferencedName::Service);
+            one.options.trusted_proxies.iter().flat_map(names_in_source).chain(routing).collect()
         }
         PolicyObject::External(_) => BTreeSet::new(),
     }

@@ -1,7 +1,6 @@
 //! Handlers that list, roll back and confirm policy versions.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use mesh_core::api::{ConfirmRequest, PolicyHistory, RollbackRequest, VersionInfo, VersionTexts};
 use mesh_core::command::{CommandKind, EndTrial1};
@@ -10,7 +9,7 @@ use mesh_core::state::{MeshState, PolicyTexts, undo};
 
 use super::diff::diff;
 use super::{
-    MESSAGE_BYTES_MAX, PolicyChange, apply_change, apply_response, latest_state, parse,
+    ChangeKind, MESSAGE_BYTES_MAX, PolicyChange, apply_change, apply_response, latest_state, parse,
     propose_version,
 };
 use crate::api::HandlerResponse;
@@ -85,13 +84,23 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
         let remove = gone.map(|name| (*name).to_owned()).collect();
         Ok::<_, Failure>(PolicyChange {
             expected,
-            files: parse(&files)?,
+            files: parse(files.into_iter())?,
             remove,
             message,
             warnings: Vec::new(),
+            kind: ChangeKind::Rewrite,
         })
     };
     apply_change(api_request, state, (dry_run, confirm_seconds), change).await
+}
+
+/// If an operator's version is pending confirmation, returns the command that rolls it back and a
+/// warning that says so.
+pub(super) fn undo_of_pending_operator_version(state: &MeshState) -> Option<(CommandKind, String)> {
+    let version = state.policy.trial.as_ref()?.version;
+    let by = &state.policy.versions.get(&version).filter(|entry| entry.operators)?.by;
+    let warning = format!("this rolls back v{version} by {by}, which was pending confirmation");
+    Some((CommandKind::EndTrial1(EndTrial1 { version, keep: false }), warning))
 }
 
 /// Confirms the version that is pending confirmation, or rolls it back.
@@ -101,15 +110,10 @@ pub(in crate::api) async fn confirm(request: &ApiRequest) -> Result<HandlerRespo
     let version = version.unwrap_or(state.policy.version);
     let kind = CommandKind::EndTrial1(EndTrial1 { version, keep });
     let applied = propose_version(request, kind).await?;
-    let before = &state.policy.files;
-    let mut after = before.clone();
     let trial = state.policy.trial.as_ref().filter(|_| !keep);
-    for (name, replaced) in trial.into_iter().flat_map(|trial| &trial.replaced) {
-        match replaced {
-            Some(file) => after.insert(name.clone(), Arc::clone(file)),
-            None => after.remove(name),
-        };
-    }
-    let diff = diff(before.values().map(|one| &one.file), after.values().map(|one| &one.file));
+    let replaced = || trial.into_iter().flat_map(|trial| &trial.replaced);
+    let before = replaced().filter_map(|(name, _)| state.policy.files.get(name));
+    let after = replaced().filter_map(|(_, file)| file.as_ref());
+    let diff = diff(before.map(|one| &one.file), after.map(|one| &one.file));
     apply_response(applied, diff, Vec::new(), None)
 }

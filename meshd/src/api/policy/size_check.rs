@@ -1,41 +1,22 @@
 //! Checks that compiled policy fits in a stream message. A resource above the message size limit
 //! would reach no agent, and agents would keep using the previous version.
 
-use mesh_core::command::{ApplyPolicy1, Command, CommandKind, Outcome};
 use mesh_core::compile;
 use mesh_core::limits::STREAM_MESSAGE_BYTES_MAX;
 use mesh_core::resource::ResourceKey;
 use mesh_core::state::MeshState;
-use mesh_core::trust::Principal;
 use mesh_net::{msgpack, stream};
 
-use super::PolicyChange;
 use crate::api::error::{Failure, FailureKind};
 
-/// Rejects a change that makes the routes or access resource of a service too large for a message.
-/// A resource that was already too large is allowed if it does not grow, so that it can be shrunk
-/// in steps.
-pub(super) fn check(
-    state: &MeshState, change: &PolicyChange, principal: &Principal,
-) -> Result<(), Failure> {
-    let apply = ApplyPolicy1 {
-        expected: None,
-        files: change.files.clone(),
-        remove: change.remove.clone(),
-        message: String::new(),
-        confirm_ms: None,
-    };
-    let kind = CommandKind::ApplyPolicy1(apply);
-    let mut next = state.clone();
-    let command = Command { at: state.clock, by: principal.clone(), kind };
-    if let Outcome::Rejected(_) = next.apply(state.revision.index + 1, &command) {
-        // The reason is reported when the command is actually proposed.
-        return Ok(());
-    }
+/// Rejects a change from `state` to `next` that makes the routes or access resource of a service too
+/// large for a message. A resource that was already too large is allowed if it does not grow, so
+/// that it can be shrunk in steps.
+pub(super) fn check(state: &MeshState, next: &MeshState) -> Result<(), Failure> {
     let services = next.policy.services.iter();
     for (service, _) in services.filter(|(_, entry)| entry.modified == next.revision) {
         for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())] {
-            let Some(body) = encoded_resource(&next, &key)? else { continue };
+            let Some(body) = encoded_resource(next, &key)? else { continue };
             if stream::encode_resource_frame(&body).is_err()
                 && grows(encoded_resource(state, &key)?, &body)
             {
@@ -70,6 +51,7 @@ mod tests {
     use mesh_core::limits::SOURCES_PER_RULE_MAX;
 
     use super::*;
+    use crate::api::policy::preview;
     use crate::testing::{World, admin, file, files};
 
     #[test]
@@ -85,14 +67,8 @@ mod tests {
         };
         let mut world = World::new();
         let put = |state: &MeshState, numbers: Range<usize>, remove: &[&str]| {
-            let change = PolicyChange {
-                expected: None,
-                files: numbers.map(some).collect(),
-                remove: remove.iter().map(|name| (*name).to_owned()).collect(),
-                message: String::new(),
-                warnings: Vec::new(),
-            };
-            check(state, &change, &admin())
+            let change = files(numbers.map(some).collect(), remove);
+            check(state, &preview(state.clone(), &admin(), change).unwrap())
         };
         assert_eq!(put(&world.state, 0..1, &[]), Ok(()));
         let refused = put(&world.state, 0..5, &[]).unwrap_err();

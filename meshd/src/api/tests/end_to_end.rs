@@ -106,14 +106,11 @@ async fn operators_write_only_their_services() {
     world.admin.apply_policy(&apply(POLICY)).await.unwrap();
     // The operator also cannot replace or prune a file that belongs to others.
     let own = "[service.pay-eu]\n";
-    for (name, prune) in [("orders.toml", false), ("pay.toml", true)] {
-        let files = vec![(name.to_owned(), own.to_owned())];
-        let request = ApplyRequest { files, prune, ..apply("") };
-        let refused = operator.apply_policy(&request).await.unwrap_err();
-        assert!(refused.has_code("forbidden"), "{name}: {refused}");
-    }
+    let refused = operator.apply_policy(&apply(own)).await.unwrap_err();
+    assert!(refused.has_code("forbidden"), "{refused}");
     let files = vec![("pay.toml".to_owned(), own.to_owned())];
-    assert!(operator.apply_policy(&ApplyRequest { files, ..apply("") }).await.is_ok());
+    let pruned = operator.apply_policy(&ApplyRequest { files, prune: true, ..apply("") }).await;
+    assert_eq!(pruned.unwrap().removed, [""; 0]);
     world.stop().await;
 }
 

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{ApplyRequest, ConfirmRequest, RollbackRequest, VersionInfo};
+use mesh_core::api::{
+    ApplyRequest, ConfirmRequest, RollbackRequest, ScopedApplyRequest, VersionInfo,
+};
 use mesh_core::trust::Role;
 use mesh_net::client::{Client, ErrorKind, ReadOptions};
 
@@ -73,10 +75,8 @@ async fn every_apply_creates_a_restorable_version() {
     assert_eq!(gone.kind(), ErrorKind::NotFound, "{gone}");
     let stale = RollbackRequest { expected: Some(3), ..rollback_to(1) };
     assert_eq!(admin.rollback_policy(&stale).await.unwrap_err().kind(), ErrorKind::Conflict);
-    operator
-        .apply_policy(&ApplyRequest { prune: false, ..apply(&[("pay.toml", "")]) })
-        .await
-        .unwrap();
+    let emptied = ScopedApplyRequest::new(apply(&[("pay.toml", "")]), None, true);
+    operator.apply_scoped_policy(&emptied).await.unwrap();
     operator.rollback_policy(&rollback_to(4)).await.unwrap();
     // The history survives a restart.
     let before = log(admin).await;
@@ -121,5 +121,30 @@ async fn unconfirmed_version_is_rolled_back() {
     let undone = admin.confirm_policy(&end(Some(5), false)).await.unwrap();
     assert_eq!((undone.version, undone.added), (6, vec!["service.pay-eu".to_owned()]));
     assert_eq!(texts(admin, 6).await, texts(admin, 4).await);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_can_force_a_change_past_an_operators_pending_version() {
+    let world = TestServer::new().await;
+    let operator =
+        world.with_role(Role::Operator { services: vec!["pay-*".parse().unwrap()] }).await;
+    let pending = ApplyRequest { confirm_seconds: Some(3600), ..apply(&[PAY]) };
+    operator.apply_policy(&pending).await.unwrap();
+    let forced = |text: &str, dry_run| {
+        let request = ApplyRequest { dry_run, ..apply(&[("now.toml", text)]) };
+        ScopedApplyRequest::new(request, Some("security".to_owned()), true)
+    };
+    let deny = "[[deny.pay-eu]]\nname = \"now\"\nfrom = [\"*\"]\n";
+    let busy = operator.apply_scoped_policy(&forced(deny, false)).await.unwrap_err();
+    assert!(busy.has_code("on_trial"), "{busy}");
+    // Neither an invalid change nor a dry run rolls the pending version back.
+    world.admin.apply_scoped_policy(&forced("[nonsense]", false)).await.unwrap_err();
+    world.admin.apply_scoped_policy(&forced(deny, true)).await.unwrap();
+    assert_eq!(log(&world.admin).await.len(), 1);
+    let done = world.admin.apply_scoped_policy(&forced(deny, false)).await.unwrap();
+    assert!(done.warnings.iter().any(|text| text.contains("rolls back v1")), "{done:?}");
+    let want = [("security//now.toml".to_owned(), deny.to_owned())];
+    assert_eq!(texts(&world.admin, done.version).await, want);
     world.stop().await;
 }

@@ -1,0 +1,110 @@
+//! Requires consent before an operator routes, mirrors or falls back to another team's service.
+//!
+//! Such requests carry the identity of their original callers, but the route chooses their path and
+//! headers. The destination consents with `accept_routes_from`. A route that is already stored
+//! needs no consent while only its weights, timeouts and retries change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::policy::{PolicyFile, PolicyObject, Route, ServiceOptions, ServicePolicy};
+use mesh_core::state::MeshState;
+use mesh_core::trust::{Principal, may_write};
+
+use super::diff::DIFF_WARNINGS_MAX;
+use super::ownership::{forbidden, is_admin};
+use crate::api::error::Failure;
+
+/// Rejects new traffic to a service that has not consented. Returns warnings about such traffic
+/// that is already stored, to or from the services in `files`.
+pub(super) fn check(
+    state: &MeshState, files: &[PolicyFile], principal: &Principal,
+) -> Result<Vec<String>, Failure> {
+    if is_admin(principal) {
+        return Ok(Vec::new());
+    }
+    let mut warnings = Vec::new();
+    // The services that `files` declare, each with its new options.
+    let mut declared: BTreeMap<&ServiceName, Option<&ServiceOptions>> = BTreeMap::new();
+    for object in files.iter().flat_map(|file| &file.objects) {
+        match object {
+            PolicyObject::Service(policy) => {
+                declared.insert(&policy.service, None);
+                warnings.extend(check_service(state, policy, principal)?);
+            }
+            PolicyObject::Options(options) => {
+                declared.insert(&options.service, Some(options));
+            }
+            PolicyObject::Rule(_) | PolicyObject::Limit(_) | PolicyObject::External(_) => {}
+        }
+    }
+    warnings.extend(incoming_warnings(state, &declared, principal));
+    Ok(warnings)
+}
+
+fn check_service(
+    state: &MeshState, policy: &ServicePolicy, principal: &Principal,
+) -> Result<BTreeSet<String>, Failure> {
+    let from = &policy.service;
+    let stored = state.service_policy(from);
+    let routes = policy.routes.iter();
+    let routes = routes.flat_map(|route| route.destinations().map(move |to| (Some(route), to)));
+    let fallback = policy.fallback_service().map(|to| (None, to));
+    let mut warnings = BTreeSet::new();
+    for (route, to) in routes.chain(fallback) {
+        if may_write(principal, to) || accepts(state.options(to), from) {
+            continue;
+        }
+        let is_stored = stored.is_some_and(|stored| match route {
+            Some(route) => stored.routes.iter().any(|old| is_same_route(old, route, to)),
+            None => stored.fallback_service() == Some(to),
+        });
+        let origin = route.map_or(&policy.origin, |route| &route.origin);
+        let problem = format!("{origin}: service.{from} sends traffic to {to} without its consent");
+        let fix = format!(
+            "the owner of {to} can add accept_routes_from = [\"{from}\"] to [service.{to}]"
+        );
+        if !is_stored {
+            return Err(forbidden(format!("{problem}: {fix}, or an admin can apply this file")));
+        }
+        warnings.insert(format!("{problem}; this stays active, but cannot be changed: {fix}"));
+    }
+    Ok(warnings)
+}
+
+/// Warns about other teams' services that send traffic to one of `declared` without its consent.
+fn incoming_warnings(
+    state: &MeshState, declared: &BTreeMap<&ServiceName, Option<&ServiceOptions>>,
+    principal: &Principal,
+) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    for policy in state.policy.services.values().filter_map(|entry| entry.service.as_ref()) {
+        let (from, origin) = (&policy.service, &policy.origin);
+        for to in policy.destinations() {
+            let is_refused = declared.get(to).is_some_and(|options| !accepts(*options, from));
+            if is_refused && !may_write(principal, from) && warnings.len() < DIFF_WARNINGS_MAX {
+                warnings.insert(format!(
+                    "service.{from} ({origin}) sends traffic to {to}, which does not list it in accept_routes_from; this stays active until its owner or an admin removes it"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+fn accepts(options: Option<&ServiceOptions>, from: &ServiceName) -> bool {
+    options.is_some_and(|of| of.options.accept_routes_from.contains(from))
+}
+
+/// Returns whether both routes send the same requests to the same instances of `to`.
+fn is_same_route(old: &Route, new: &Route, to: &ServiceName) -> bool {
+    old.matches == new.matches
+        && old.steering == new.steering
+        && subsets(old, to) == subsets(new, to)
+}
+
+/// Returns the subsets of `to` that `route` targets. `None` stands for all instances.
+fn subsets<'a>(route: &'a Route, to: &ServiceName) -> BTreeSet<Option<&'a SubsetName>> {
+    let targets = route.to.iter().filter(|target| target.service.as_ref() == Some(to));
+    targets.map(|target| target.subset.as_ref()).collect()
+}

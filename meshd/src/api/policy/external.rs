@@ -1,0 +1,98 @@
+//! Keeps an operator's external services away from the callers' own hosts.
+//!
+//! The caller's agent connects to external hosts and reads `tls.ca`, with access that no other host
+//! has. The servers reject what is visibly local. They mark an operator's other hosts as remote-only,
+//! and agents check those after name resolution. Hosts and files that are already stored stay as
+//! they are.
+
+use mesh_core::name::ServiceName;
+use mesh_core::policy::{External, ExternalHost, PolicyFile, PolicyObject, ProxyOptions};
+use mesh_core::state::MeshState;
+use mesh_core::trust::Principal;
+
+use super::ownership::{forbidden, is_admin};
+use super::{ChangeKind, PolicyChange};
+use crate::api::error::Failure;
+
+/// The directories in which an operator's `tls.ca` may be.
+const CA_DIRECTORIES: [&str; 6] = [
+    "/etc/mesh/",
+    "/etc/ssl/certs/",
+    "/etc/pki/tls/certs/",
+    "/etc/pki/ca-trust/",
+    "/usr/share/ca-certificates/",
+    "/usr/local/share/ca-certificates/",
+];
+
+/// Rejects an operator's new local hosts and CA files outside `CA_DIRECTORIES`. Returns warnings
+/// about those that are already stored.
+pub(super) fn check(
+    state: &MeshState, files: &[PolicyFile], principal: &Principal,
+) -> Result<Vec<String>, Failure> {
+    let mut warnings = Vec::new();
+    if is_admin(principal) {
+        return Ok(warnings);
+    }
+    for object in files.iter().flat_map(|file| &file.objects) {
+        let PolicyObject::External(external) = object else { continue };
+        let stored = stored_external(state, &external.service);
+        let hosts = external.hosts.iter().filter(|host| host.is_local()).map(|host| {
+            let problem = format!("has the host {host}, which is local to each caller's host");
+            (problem, stored_host(stored, host).is_some())
+        });
+        let ca = ca_path(external).filter(|path| !is_ca_file(path)).map(|path| {
+            let directories = CA_DIRECTORIES.join(", ");
+            let problem = format!(
+                "has tls.ca = {path:?}, which is not a .pem or .crt file under {directories}"
+            );
+            (problem, stored.and_then(ca_path) == Some(path))
+        });
+        for (problem, is_stored) in hosts.chain(ca) {
+            let problem = format!("{}: {} {problem}", external.origin, object.id());
+            if !is_stored {
+                return Err(forbidden(format!("{problem}: only an admin may apply that")));
+            }
+            warnings.push(format!("{problem}; this stays active, but only an admin may add it"));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Marks the hosts that an operator adds as remote-only. A host keeps its mark until an admin
+/// applies its file.
+pub(super) fn mark_remote_only(
+    state: &MeshState, change: &mut PolicyChange, principal: &Principal,
+) {
+    let is_admin = is_admin(principal);
+    if state.feature_level < ProxyOptions::LEVEL || (is_admin && change.kind != ChangeKind::Rewrite)
+    {
+        return;
+    }
+    for object in change.files.iter_mut().flat_map(|file| &mut file.objects) {
+        let PolicyObject::External(external) = object else { continue };
+        let stored = stored_external(state, &external.service);
+        for host in &mut external.hosts {
+            let mark = stored_host(stored, host).map_or(!is_admin, ExternalHost::is_remote_only);
+            *host = host.with_remote_only(mark);
+        }
+    }
+}
+
+fn stored_external<'a>(state: &'a MeshState, service: &ServiceName) -> Option<&'a External> {
+    state.policy.services.get(service)?.external.as_ref().map(|(external, _)| external)
+}
+
+fn stored_host<'a>(stored: Option<&'a External>, host: &ExternalHost) -> Option<&'a ExternalHost> {
+    stored?.hosts.iter().find(|old| old.name() == host.name() && old.port() == host.port())
+}
+
+fn ca_path(external: &External) -> Option<&str> {
+    external.tls.as_ref()?.ca.as_deref()
+}
+
+fn is_ca_file(path: &str) -> bool {
+    CA_DIRECTORIES.iter().any(|directory| path.starts_with(*directory))
+        && (path.ends_with(".pem") || path.ends_with(".crt"))
+        && path.split('/').all(|segment| segment != "..")
+        && !path.contains(char::is_control)
+}

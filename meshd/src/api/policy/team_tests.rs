@@ -1,0 +1,242 @@
+//! Tests of sources, pruning, consent, external hosts and quotas, on the real state machine.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use mesh_core::api::ApplyRequest;
+
+use super::*;
+use crate::testing::{World, admin, file, files, name, operator};
+
+/// The warnings of an accepted change.
+type Applied = Result<Vec<String>, Failure>;
+
+fn new_world() -> World {
+    let mut world = World::new();
+    world.level(4);
+    world
+}
+
+fn commit(world: &mut World, by: &Principal, mut change: PolicyChange) -> Applied {
+    validate_change(&world.state, &mut change, by)?;
+    let remove: Vec<&str> = change.remove.iter().map(String::as_str).collect();
+    world.apply_ok(by, files(change.files, &remove));
+    Ok(change.warnings)
+}
+
+/// Applies `texts`. `flags` may contain `prune`, `force` and `source=NAME`.
+fn put(world: &mut World, by: &Principal, texts: &[(&str, &str)], flags: &[&str]) -> Applied {
+    let request = ApplyRequest {
+        expected: None,
+        files: texts.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect(),
+        prune: flags.contains(&"prune"),
+        dry_run: false,
+        message: String::new(),
+        confirm_seconds: None,
+    };
+    let source = flags.iter().find_map(|flag| flag.strip_prefix("source=")).map(str::to_owned);
+    let request = ScopedApplyRequest::new(request, source, flags.contains(&"force"));
+    let change = change_from_request(&request, &world.state, by, &OnceLock::new())?;
+    commit(world, by, change)
+}
+
+fn remove(world: &mut World, by: &Principal, id: &str) -> Applied {
+    let change = removal_change(&world.state, None, &[id.to_owned()])?;
+    commit(world, by, change)
+}
+
+fn names(world: &World) -> Vec<&str> {
+    world.state.policy.files.keys().map(String::as_str).collect()
+}
+
+#[track_caller]
+fn assert_rejected(result: Applied, code: &str, part: &str) {
+    let failure = result.unwrap_err();
+    assert!(failure.code == code && failure.message.contains(part), "{failure:?}");
+}
+
+#[track_caller]
+fn assert_warned(result: Applied, part: &str) {
+    let warnings = result.unwrap();
+    assert!(warnings.iter().any(|warning| warning.contains(part)), "{warnings:?}");
+}
+
+const SHOP: (&str, &str) = ("main.toml", "[service.shop-a]\n");
+const SHOP_OLD: (&str, &str) = ("old.toml", "[service.shop-old]\n");
+const PAY: (&str, &str) = ("main.toml", "[service.pay]\n");
+
+#[test]
+fn sources_have_their_own_file_names_and_prune_only_themselves() {
+    let (world, admin) = (&mut new_world(), &admin());
+    put(world, admin, &[SHOP, SHOP_OLD], &["source=shop"]).unwrap();
+    put(world, admin, &[PAY], &["source=shop-2", "prune"]).unwrap();
+    put(world, admin, &[("main.toml", "[service.web]\n")], &["prune"]).unwrap();
+    assert_warned(put(world, admin, &[SHOP], &["source=shop"]), "shop//old.toml is not among");
+    put(world, admin, &[SHOP], &["source=shop", "prune"]).unwrap();
+    assert_eq!(names(world), ["main.toml", "shop-2//main.toml", "shop//main.toml"]);
+    remove(world, admin, "shop//").unwrap();
+    assert_eq!(names(world), ["main.toml", "shop-2//main.toml"]);
+    assert_rejected(remove(world, admin, "shop//"), "not_found", "shop//");
+    for flag in ["source=", "source=a/b", "source=..", "source=a b"] {
+        assert_rejected(put(world, admin, &[SHOP], &[flag]), "invalid", "source is");
+    }
+    let old = &mut World::new();
+    assert_rejected(put(old, admin, &[SHOP], &["source=shop"]), "feature_level", "level 4");
+}
+
+#[test]
+fn first_apply_with_a_source_moves_only_the_same_file() {
+    let (world, admin) = (&mut new_world(), &admin());
+    put(world, admin, &[SHOP], &[]).unwrap();
+    put(world, admin, &[PAY], &["source=pay"]).unwrap();
+    assert_eq!(names(world), ["main.toml", "pay//main.toml"]);
+    assert_warned(put(world, admin, &[SHOP], &["source=shop"]), "replaces main.toml");
+    assert_eq!(names(world), ["pay//main.toml", "shop//main.toml"]);
+}
+
+#[test]
+fn operator_writes_and_prunes_only_its_own_files() {
+    let (world, shop) = (&mut new_world(), &operator(&["shop-*"]));
+    let mixed = ("mixed.toml", "[service.shop-b]\n[service.web]\n");
+    put(world, &admin(), &[PAY, SHOP_OLD, mixed, ("notes.toml", "# notes\n")], &[]).unwrap();
+    assert_rejected(put(world, shop, &[SHOP], &["force"]), "forbidden", "active file main.toml");
+    assert_rejected(remove(world, shop, "notes.toml"), "forbidden", "an admin's comments");
+    put(world, shop, &[("shop.toml", SHOP.1)], &["prune"]).unwrap();
+    assert_eq!(names(world), ["main.toml", "mixed.toml", "notes.toml", "shop.toml"]);
+}
+
+#[test]
+fn replacing_all_objects_of_a_file_needs_force() {
+    let admin = &admin();
+    // The file, its new text, the flags, and whether `force` is needed.
+    let cases: [(&str, &str, &[&str], bool); 7] = [
+        ("main.toml", PAY.1, &[], true),
+        ("main.toml", PAY.1, &["prune"], true),
+        ("main.toml", "", &[], true),
+        ("main.toml", "# emptied\n", &["source=shop"], true),
+        ("stdin.toml", PAY.1, &["source=shop"], true),
+        ("main.toml", PAY.1, &["source=shop"], false),
+        ("main.toml", "[service.pay]\n[[allow.shop-a]]\nfrom = ['*']\n", &[], false),
+    ];
+    for (name, text, flags, needs_force) in cases {
+        let world = &mut new_world();
+        put(world, admin, &[(name, SHOP.1)], flags).unwrap();
+        let code = put(world, admin, &[(name, text)], flags).err().map(|failure| failure.code);
+        assert_eq!(code, needs_force.then_some("needs_force"), "{name} {text} {flags:?}");
+        put(world, admin, &[(name, text)], &[flags, &["force"][..]].concat()).unwrap();
+        assert!(world.state.policy.services["shop-a"].service.is_none());
+    }
+    // Nothing is lost if the objects move to another file.
+    let world = &mut new_world();
+    put(world, admin, &[SHOP], &[]).unwrap();
+    put(world, admin, &[PAY, ("shop.toml", SHOP.1)], &[]).unwrap();
+    let renamed = put(world, admin, &[("renamed.toml", SHOP.1)], &[]);
+    assert_rejected(renamed, "policy_invalid", "--prune");
+}
+
+#[test]
+fn second_input_about_the_same_service_warns() {
+    let (world, admin) = (&mut new_world(), &admin());
+    let rule = |name: &str| format!("[[allow.web]]\nname = '{name}'\nfrom = ['*']\n");
+    put(world, admin, &[("stdin.toml", &rule("a"))], &[]).unwrap();
+    assert_warned(put(world, admin, &[("stdin.toml", &rule("b"))], &[]), "including allow.web/a");
+}
+
+const ORDERS: &str = "[service.orders]\nprotocol = 'http'\n";
+const CART: &str = "[service.shop-cart]\nprotocol = 'http'\n";
+
+#[test]
+fn traffic_to_another_team_needs_consent_unless_it_is_stored() {
+    let (shop, owner) = (&operator(&["shop-*"]), &operator(&["orders"]));
+    for keys in [
+        "[[service.shop-cart.route]]\nto = [{ service = 'orders' }]\n",
+        "[[service.shop-cart.route]]\nto = [{}]\nmirror = { service = 'orders' }\n",
+        "circuit = { fallback = { service = 'orders' } }\n",
+    ] {
+        let world = &mut new_world();
+        let cart = format!("{CART}{keys}");
+        let consent = |from: &str| format!("{ORDERS}accept_routes_from = ['{from}']\n");
+        put(world, owner, &[("orders.toml", &consent("shop-other"))], &[]).unwrap();
+        let refused = put(world, shop, &[("cart.toml", &cart)], &[]);
+        assert_rejected(refused, "forbidden", "accept_routes_from = [\"shop-cart\"]");
+        put(world, owner, &[("orders.toml", &consent("shop-cart"))], &[]).unwrap();
+        assert_eq!(put(world, shop, &[("cart.toml", &cart)], &[]), Ok(Vec::new()), "{keys}");
+        // Both teams are warned once consent is withdrawn, and can still apply their files.
+        assert_warned(put(world, owner, &[("orders.toml", ORDERS)], &[]), "service.shop-cart");
+        let moved = format!("# moved\n{cart}");
+        assert_warned(put(world, shop, &[("cart.toml", &moved)], &[]), "without its consent");
+        let rewritten = format!(
+            "{CART}[[service.shop-cart.route]]\nto = [{{ service = 'orders' }}]\nrewrite = {{ path_prefix = '/admin' }}\n"
+        );
+        let changed = [("cart.toml", rewritten.as_str())];
+        assert_rejected(put(world, shop, &changed, &[]), "forbidden", "without its consent");
+        put(world, &admin(), &changed, &[]).unwrap();
+        assert_rejected(remove(world, owner, "orders.toml"), "policy_invalid", "its owner must");
+    }
+}
+
+#[test]
+fn operator_cannot_add_local_hosts_or_arbitrary_ca_files() {
+    let shop = &operator(&["shop-*"]);
+    let ca = |path: &str| format!("hosts = ['a.example:443']\ntls = {{ ca = '{path}' }}");
+    let cases = [
+        ("hosts = ['127.0.0.1:7302']".to_owned(), false),
+        ("hosts = ['a.example:1', 'localhost:1']".to_owned(), false),
+        (ca("/var/lib/a.pem"), false),
+        (ca("/etc/mesh/agent.toml"), false),
+        (ca("/etc/mesh/../a.pem"), false),
+        (ca("/etc/mesh/partner-ca.pem"), true),
+        ("hosts = ['192.0.2.7:25']".to_owned(), true),
+    ];
+    for (keys, is_allowed) in cases {
+        let (world, text) = (&mut new_world(), format!("[external.shop-x]\n{keys}\n"));
+        let texts = [("x.toml", text.as_str())];
+        let code = put(world, shop, &texts, &[]).err().map(|failure| failure.code);
+        assert_eq!(code, (!is_allowed).then_some("forbidden"), "{keys}");
+        put(world, &admin(), &texts, &[]).unwrap();
+        let warnings = put(world, shop, &texts, &[]).unwrap();
+        assert_eq!(warnings.len(), usize::from(!is_allowed), "{keys}: {warnings:?}");
+    }
+}
+
+#[test]
+fn hosts_that_an_operator_adds_are_remote_only_until_an_admin_applies_them() {
+    let (world, shop) = (&mut new_world(), &operator(&["shop-*"]));
+    let marks = |world: &World| -> Vec<bool> {
+        let (external, _) = world.state.policy.services["shop-x"].external.as_ref().unwrap();
+        external.hosts.iter().map(|host| host.is_remote_only()).collect()
+    };
+    world.policy("x.toml", "[external.shop-x]\nhosts = ['old.example:1']\n");
+    let text = "[external.shop-x]\nhosts = ['old.example:1', 'new.example:1']\n[service.shop-x]\n";
+    put(world, shop, &[("x.toml", text)], &[]).unwrap();
+    assert_eq!(marks(world), [false, true]);
+    let version = world.state.policy.version;
+    put(world, shop, &[("x.toml", text)], &[]).unwrap();
+    assert_eq!(world.state.policy.version, version);
+    remove(world, &admin(), "service.shop-x").unwrap();
+    assert_eq!(marks(world), [false, true]);
+    put(world, &admin(), &[("x.toml", text)], &[]).unwrap();
+    assert_eq!(marks(world), [false, false]);
+}
+
+#[test]
+fn operator_leaves_room_for_other_teams_and_admins() {
+    let (world, shop) = (&mut new_world(), &operator(&["shop-*"]));
+    let skipped = put(world, shop, &[("a.toml", "# a\n"), ("b.toml", "")], &[]);
+    assert_warned(skipped, "a.toml and 1 more declare nothing");
+    assert_eq!(world.state.policy.version, 0);
+    // Each file has almost 1 MiB, and the first team's quota is 3.5 MiB.
+    let large = |service: &str| format!("[service.{service}]\n#{}\n", "x".repeat(1_040_000));
+    let add = |world: &mut World, by: &Principal, service: &str| {
+        put(world, by, &[(service, &large(service))], &[])
+    };
+    for service in ["shop-1", "shop-2", "shop-3"] {
+        add(world, shop, service).unwrap();
+    }
+    assert_rejected(add(world, shop, "shop-4"), "too_many", "bytes, expected at most 3670016");
+    add(world, &operator(&["pay"]), "pay").unwrap();
+    // Stored policy above the quota can be changed, as long as it does not grow.
+    world.apply_ok(&admin(), files(vec![file("shop-4", &large("shop-4"))], &[]));
+    put(world, shop, &[("shop-4", &large("shop-4").replace("xxx\n", "y\n"))], &[]).unwrap();
+    assert_rejected(put(world, shop, &[SHOP], &[]), "too_many", "bytes");
+    put(world, &admin(), &[("deny.toml", "[[deny.web]]\nfrom = ['*']\n")], &[]).unwrap();
+    assert!(world.state.has_service(&name("web")));
+}
