@@ -88,7 +88,7 @@ async fn apply_with_retries(
         let change = Arc::clone(&change);
         move |state: &MeshState| -> Result<PolicyChange, Failure> {
             let mut change = change(state)?;
-            change.warnings.extend(warning);
+            change.warnings = warning.into_iter().chain(change.warnings).collect();
             Ok(change)
         }
     };
