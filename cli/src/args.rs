@@ -102,7 +102,8 @@ Examples:
 Examples:
   mesh members")]
     Members,
-    /// Apply policy files
+    /// `mesh apply` without `--source` and `--force`.
+    #[command(skip)]
     Apply(ApplyArgs),
     /// Confirm or revert a change that was made with --confirm
     Confirm(ConfirmArgs),
@@ -197,6 +198,9 @@ Examples:
 Examples:
   mesh version -o json")]
     Version,
+    /// Apply policy files
+    #[command(name = "apply")]
+    ScopedApply(ScopedApplyArgs),
 }
 
 /// Parses a command line.
@@ -208,6 +212,11 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
         let matches = help::format(Cli::command()).try_get_matches_from(args)?;
         let mut cli = Cli::from_arg_matches(&matches)?;
         prefer_flag(&matches, &mut cli.global);
+        if let Command::ScopedApply(ScopedApplyArgs { apply, source: None, force: false }) =
+            &cli.command
+        {
+            cli.command = Command::Apply(apply.clone());
+        }
         Ok(cli)
     };
     read().map_err(|error: clap::Error| {

@@ -6,7 +6,7 @@ pub(crate) mod args {
     pub use crate::commands::access::{Access, AccessArgs};
     pub use crate::commands::adopt::args::AdoptArgs;
     pub use crate::commands::agent::{AgentCertificateArgs, AgentCommand, AgentReloadArgs};
-    pub use crate::commands::apply::ApplyArgs;
+    pub use crate::commands::apply::{ApplyArgs, ScopedApplyArgs};
     pub use crate::commands::audit::args::{AuditCommand, AuditListArgs, AuditVerifyArgs};
     pub use crate::commands::ca::args::{CaCommand, CaRotateArgs};
     pub use crate::commands::confirm::ConfirmArgs;

@@ -401,7 +401,7 @@ pub struct ApplyPolicy1 {
 impl ApplyPolicy1 {
     /// Returns the feature level that this command requires.
     fn level(&self) -> u32 {
-        if self.files.iter().any(PolicyFile::has_options) {
+        if self.files.iter().any(PolicyFile::needs_level_4) {
             return ProxyOptions::LEVEL;
         }
         if self.confirm_ms.is_some() { 2 } else { 1 }

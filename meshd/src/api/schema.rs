@@ -24,7 +24,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::AgentStatus>();
     generator.subschema_for::<api::ApiError>();
     generator.subschema_for::<api::ApplyResponse>();
-    generator.subschema_for::<api::ApplyRequest>();
+    generator.subschema_for::<api::ScopedApplyRequest>();
     generator.subschema_for::<api::AuditResponse>();
     generator.subschema_for::<api::BundleResponse>();
     generator.subschema_for::<api::CaStatus>();

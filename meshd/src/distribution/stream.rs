@@ -413,8 +413,8 @@ impl<'a> AgentStream<'a> {
     }
 
     fn frame(&self, state: &MeshState, update: &Piece) -> Option<Bytes> {
-        match options::denial(state, &update.key, self.caller.level) {
-            Some(denial) => mesh_net::stream::encode(&ToAgent::Resource(denial)).ok(),
+        match options::substitute(state, &update.key, self.caller.level) {
+            Some(resource) => mesh_net::stream::encode(&ToAgent::Resource(resource)).ok(),
             None => {
                 self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)
             }

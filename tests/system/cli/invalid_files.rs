@@ -100,7 +100,9 @@ fn references_resolve_across_files(mesh: &Mesh, file: &Path) {
 fn windows_line_ends_are_fine(mesh: &Mesh, file: &Path) {
     fs::write(file, "[service.cache]\r\n# \u{e9}\r\nprotocol = \"tcp\"\r\n").unwrap();
     mesh.cli(&["lint", path(file)]).good();
-    mesh.cli(&["apply", path(file)]).good();
+    // The file was about another service until now.
+    mesh.cli(&["apply", path(file)]).bad(1, "use --force");
+    mesh.cli(&["apply", path(file), "--force"]).good();
     let shown = mesh.cli(&["get", "service.cache"]).good().stdout;
     assert!(shown.contains("protocol = \"tcp\"") && !shown.contains('\r'), "{shown:?}");
 }

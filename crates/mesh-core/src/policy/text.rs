@@ -16,6 +16,7 @@ mod route_action;
 mod rule;
 mod service;
 
+pub(crate) use check::run_checks;
 pub use check::{check, check_proposed};
 pub use options::option_keys;
 pub use print::{print, print_route_match};

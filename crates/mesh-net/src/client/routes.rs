@@ -141,6 +141,9 @@ methods! {
         = PolicyObject "", (get options, Some(("id", id.to_owned())));
     /// Applies policy files.
     apply_policy(request: &ApplyRequest) -> ApplyResponse = ApplyPolicy "", (send request);
+    /// Applies policy files with a source, or with `force`.
+    apply_scoped_policy(request: &mesh_core::api::ScopedApplyRequest) -> ApplyResponse
+        = ApplyPolicy "", (send request);
     /// Removes policy files or objects.
     delete_policy(request: &DeleteRequest) -> ApplyResponse = DeletePolicy "", (send request);
     /// Confirms the policy version that is pending confirmation, or rolls it back.

@@ -76,7 +76,21 @@ fn table() -> String {
         | node | A node's certificate. A node can act only for itself. |\n\
         | expired | A node's certificate that expired within the last 90 days. |\n\
         | service | A service's certificate. Only the service `prometheus` can read metrics. |\n\
-        | server | A control server's certificate. |\n\n"
+        | server | A control server's certificate. |\n\n\
+        ## Operators\n\
+        \n\
+        An operator's policy changes have these further limits. Policy that is already stored stays active,\n\
+        and the operator can apply it again. See [Share a mesh between teams](../how-to/multiple-teams.md).\n\
+        \n\
+        | Subject | Limit |\n\
+        |---|---|\n\
+        | Files | It can replace, delete and prune a file only if it may write every service in it. Its files without objects are not stored, and an admin's belong to admins. |\n\
+        | Routes, mirrors and fallbacks | A destination that it may not write must list the routing service in `accept_routes_from`. |\n\
+        | External hosts | No `localhost`, loopback or link-local address. Agents also refuse their own host's addresses, after name resolution. |\n\
+        | CA files in `tls.ca` | A `.pem` or `.crt` file under `/etc/mesh`, `/etc/ssl/certs`, `/etc/pki/tls/certs`, `/etc/pki/ca-trust`, `/usr/share/ca-certificates` or `/usr/local/share/ca-certificates`. |\n\
+        | Quota of files, bytes and services | An eighth of each [limit](ports-and-limits.md#policy) is reserved for admins. An operator can use half of what other policy leaves of the rest, which is at most 3.5 MiB. An operator of `*` can use all of it. |\n\
+        \n\
+        ## Routes\n\n"
         .to_owned();
     writeln!(text, "| Route | Permission | {} |", CALLERS.join(" | ")).unwrap();
     writeln!(text, "|---|---|{}", "---|".repeat(CALLERS.len())).unwrap();

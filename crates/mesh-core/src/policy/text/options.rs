@@ -6,6 +6,7 @@ use crate::path::Spellings;
 use crate::policy::{ProxyOptions, is_http_upgrade, is_upgrade_protocol};
 use crate::tomltext::{Table, TomlReader, Value, list, string};
 
+const ROUTING_SERVICES_MAX: usize = 1024;
 const UPGRADES_MAX: usize = 64;
 const UPGRADE_BYTES_MAX: usize = 64;
 /// One entry for each byte, plus some allowance for duplicates.
@@ -25,6 +26,12 @@ pub(super) fn read(
     }
     if let Some(value) = table.get("upgrades") {
         options.upgrades = upgrades(reader, value);
+    }
+    if let Some(value) = table.get("accept_routes_from") {
+        let (key, expected) = ("accept_routes_from", "a list of services such as [\"shop-cart\"]");
+        let items = reader.array(key, value, expected, ROUTING_SERVICES_MAX).unwrap_or_default();
+        options.accept_routes_from =
+            items.iter().filter_map(|item| reader.parsed(key, item, expected)).collect();
     }
     options.preserve_header_case = flag(reader, table, "preserve_header_case");
     options.proxy_protocol = flag(reader, table, "proxy_protocol");
@@ -105,7 +112,9 @@ pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'stat
         path_escapes,
         max_header_kib,
         max_concurrent_streams,
+        accept_routes_from,
     } = options;
+    let routing_services = accept_routes_from.iter().map(|service| string(service.as_str()));
     let named = Spellings::NAMED.iter().filter(|(_, one)| spellings.cover(*one));
     let escapes = path_escapes.iter().map(|byte| string(&format!("%{byte:02X}")));
     let allowed: Vec<String> = named.map(|(name, _)| string(name)).chain(escapes).collect();
@@ -117,6 +126,7 @@ pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'stat
         ("proxy_protocol", proxy_protocol.then(|| "true".to_owned())),
         ("max_header_size", max_header_kib.map(|kib| string(&format!("{kib}KiB")))),
         ("max_concurrent_streams", max_concurrent_streams.map(|streams| streams.to_string())),
+        ("accept_routes_from", (!accept_routes_from.is_empty()).then(|| list(routing_services))),
     ];
     pairs.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }

@@ -42,6 +42,7 @@ const SERVICE: Keys = Keys {
         "proxy_protocol",
         "max_header_size",
         "max_concurrent_streams",
+        "accept_routes_from",
     ],
     reserved: &["limit", "limits", "mirror", "shed"],
 };

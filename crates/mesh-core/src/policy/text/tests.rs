@@ -231,6 +231,7 @@ max_concurrent_streams = 2000
 [service.b]
 protocol = "tcp"
 proxy_protocol = true
+accept_routes_from = ["c", "d"]
 "#;
     let file = parse("a.toml", text).unwrap();
     let ids: Vec<String> = file.objects.iter().map(PolicyObject::id).collect();
