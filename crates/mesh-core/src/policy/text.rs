@@ -20,6 +20,7 @@ mod rule;
 mod service;
 mod values;
 
+pub(crate) use check::run_checks;
 pub use check::{check, check_proposed};
 pub use options::option_keys;
 pub use print::{print, print_route_match};
