@@ -9,6 +9,7 @@
 //! - `compile` derives each `resource` from the state.
 //! - `path`, `access`, `route` and `inspect` evaluate a single request.
 //! - `share` divides a rate limit among hosts, and `flow` aggregates traffic.
+//! - `diagnosis` decides whether traffic works.
 //! - `intercept` generates a host's nftables rules.
 //! - `stream`, `ask` and `api` define the wire types, and `redact` removes secrets from text.
 #![forbid(unsafe_code)]
@@ -80,6 +81,8 @@ pub mod why;
 pub mod stream;
 
 pub mod api;
+
+pub mod diagnosis;
 
 pub mod query;
 

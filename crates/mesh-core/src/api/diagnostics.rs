@@ -4,8 +4,44 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::NodeName;
+use crate::name::{NodeName, ServiceName};
 use crate::query::{SlowCall, TapFilter, TappedCall};
+use crate::time::UnixMillis;
+
+/// The response to `GET /v1/problems`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ProblemsResponse {
+    /// The problems, with causes before their symptoms. Empty if traffic works.
+    pub problems: Vec<TrafficProblem>,
+    /// The number of further problems that exceeded the size limit of the response.
+    pub omitted: u64,
+}
+
+/// A fault that breaks traffic or is about to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct TrafficProblem {
+    /// `duplicate_agent`, `clock_skew`, `unreachable_host`, `rejected_registration`, `no_endpoint`,
+    /// `empty_subset` or `failing_requests`. Later releases may add kinds.
+    pub kind: String,
+    /// The affected service, if there is one.
+    pub service: Option<ServiceName>,
+    /// The affected node, if there is one.
+    pub node: Option<NodeName>,
+    /// What is wrong and why, for people to read.
+    pub message: String,
+    /// What to do next, as a command where possible.
+    pub fix: String,
+}
+
+/// The response to `GET /v1/time`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ServerTime {
+    /// The current time on the servers' clocks.
+    pub now: UnixMillis,
+}
 
 /// A daemon's diagnostic report, as a set of text files. It contains no secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -126,6 +126,8 @@ routes! {
     Events "GET" "/v1/events" Read false Empty, Json("EventsAnswer"), "List the mesh events known to this server; page with `after` and `limit`";
     Slow "GET" "/v1/slow" Read false Empty, Json("SlowAnswer"), "List the slowest requests of the period `since` (up to one hour) with a timing breakdown from the calling hosts; filter by `service`";
     Tap "POST" "/v1/tap" Tap false Json("TapRequest"), Lines("TapLine"), "Stream a service's completed requests from the hosts that run it, as one JSON object per line";
+    Problems "GET" "/v1/problems" Read false Empty, Json("ProblemsResponse"), "List the problems that break traffic, each with its cause and a suggested fix";
+    Time "GET" "/v1/time" Node false Empty, Json("ServerTime"), "Get the servers' time, from which an agent measures its clock skew";
 }
 
 #[cfg(test)]

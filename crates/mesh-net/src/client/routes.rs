@@ -10,11 +10,11 @@ use mesh_core::api::{
     CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse, EnrolRequest,
     EnrolResponse, EventsResponse, FlowsResponse, HostSockets, ImportRequest, InstanceHealth,
     IssueRequest, JoinServerRequest, JoinServerResponse, LeafResponse, LoginInfo, LoginRequest,
-    NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText, ProxyView,
-    PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest, RollbackRequest,
-    RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo, ServerStatus, ServiceResponse,
-    ServiceSummary, SetAccessRequest, SetAccessResponse, SlowResponse, SyncRequest, TokenInfo,
-    TransferRequest, VersionTexts, WriteResponse,
+    NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText, ProblemsResponse,
+    ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest, RollbackRequest,
+    RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo, ServerStatus, ServerTime,
+    ServiceResponse, ServiceSummary, SetAccessRequest, SetAccessResponse, SlowResponse,
+    SyncRequest, TokenInfo, TransferRequest, VersionTexts, WriteResponse,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
@@ -189,6 +189,10 @@ methods! {
     /// the newest ones if `after` is 0.
     events(after: u64) -> EventsResponse
         = Events "", (ask [("after", after.to_string())]);
+    /// Returns the problems that break traffic.
+    problems() -> ProblemsResponse = Problems "", (ask);
+    /// Returns the servers' time.
+    time() -> ServerTime = Time "", (ask);
     /// Returns the slowest recent requests of one service or of all.
     slow(since: Duration, service: Option<&ServiceName>) -> SlowResponse
         = Slow "", (ask flow_query(since, service, None));

@@ -1,0 +1,130 @@
+//! Decides whether traffic works, from the catalog, the agents' reports and recent flows.
+//!
+//! [`diagnose`] is the only place that does so. `mesh status`, `mesh doctor` and the
+//! `meshd_traffic_problems` metric all report its result, so they cannot disagree.
+
+mod endpoints;
+mod hosts;
+mod requests;
+mod warning;
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::sync::Arc;
+
+pub use warning::AgentWarning;
+
+use crate::api::{AgentStatus, TrafficProblem};
+use crate::catalog::Liveness;
+use crate::flow::Flows;
+use crate::name::ServiceName;
+use crate::state::MeshState;
+
+/// How far back failed requests count, in milliseconds.
+pub const FAILURE_WINDOW_MS: u64 = 30_000;
+/// How long a service that nobody lists in `upstreams` counts as called after its last request, in
+/// milliseconds.
+pub const CALLED_WINDOW_MS: u64 = 900_000;
+/// The number of items that a message lists before it only counts the rest.
+const LISTED_MAX: usize = 3;
+
+/// The kinds of problem, with causes before their symptoms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ProblemKind {
+    /// Two agents run with one node's identity.
+    DuplicateAgent,
+    /// A host's clock differs from the servers'.
+    ClockSkew,
+    /// Other agents cannot connect to a host's agent.
+    UnreachableHost,
+    /// The servers reject the registration of an instance.
+    RejectedRegistration,
+    /// A service that is called has no usable endpoint.
+    NoEndpoint,
+    /// A route sends requests to a subset that has no usable endpoint.
+    EmptySubset,
+    /// Most recent requests from a caller to a service failed.
+    FailingRequests,
+}
+
+impl ProblemKind {
+    /// Every kind, in order.
+    pub const ALL: &'static [Self] = &[
+        Self::DuplicateAgent,
+        Self::ClockSkew,
+        Self::UnreachableHost,
+        Self::RejectedRegistration,
+        Self::NoEndpoint,
+        Self::EmptySubset,
+        Self::FailingRequests,
+    ];
+
+    /// Returns the stable name used in the API and in metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::DuplicateAgent => "duplicate_agent",
+            Self::ClockSkew => "clock_skew",
+            Self::UnreachableHost => "unreachable_host",
+            Self::RejectedRegistration => "rejected_registration",
+            Self::NoEndpoint => "no_endpoint",
+            Self::EmptySubset => "empty_subset",
+            Self::FailingRequests => "failing_requests",
+        }
+    }
+
+    fn problem(self, message: String, fix: String) -> TrafficProblem {
+        TrafficProblem { kind: self.as_str().to_owned(), service: None, node: None, message, fix }
+    }
+}
+
+/// The traffic that a diagnosis is based on.
+#[derive(Clone, Debug, Default)]
+pub struct RecentTraffic {
+    /// The flows of the last `FAILURE_WINDOW_MS` by time slot, oldest first.
+    pub slots: Vec<Arc<Flows>>,
+    /// The destinations of the last `CALLED_WINDOW_MS`.
+    pub called: BTreeSet<ServiceName>,
+}
+
+/// Returns the problems that break traffic or are about to, sorted by kind.
+///
+/// `is_visible` selects the flows that may be reported, by caller and destination.
+pub fn diagnose(
+    state: &MeshState, agents: &[AgentStatus], traffic: &RecentTraffic,
+    is_visible: impl Fn([&String; 2]) -> bool,
+) -> Vec<TrafficProblem> {
+    let mut called = declared_upstreams(state);
+    // A service that was removed together with its callers is not missed.
+    called.extend(traffic.called.iter().filter(|name| state.instances(name).next().is_some()));
+    let mut problems = hosts::problems(state, agents);
+    let unavailable = endpoints::problems(state, &called);
+    let failing = requests::problems(state, &traffic.slots, &unavailable, is_visible);
+    problems.extend(unavailable.into_iter().chain(failing));
+    problems.sort_by_key(|one| ProblemKind::ALL.iter().position(|kind| kind.as_str() == one.kind));
+    problems
+}
+
+/// Returns the services that instances list in `upstreams`, except on nodes that are gone.
+fn declared_upstreams(state: &MeshState) -> BTreeSet<&ServiceName> {
+    let mut upstreams = BTreeSet::new();
+    for instance in state.services.keys().flat_map(|service| state.instances(service)) {
+        if state.nodes.get(&instance.node).is_some_and(|node| node.liveness != Liveness::Gone) {
+            upstreams.extend(instance.spec.upstreams.iter());
+        }
+    }
+    upstreams
+}
+
+/// Joins the first few `items` with `separator`, and counts the others.
+fn list<T: Display>(items: impl IntoIterator<Item = T>, separator: &str) -> String {
+    let mut items = items.into_iter();
+    let first: Vec<String> = items.by_ref().take(LISTED_MAX).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => first.join(separator),
+        more => format!("{} and {more} more", first.join(separator)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,108 @@
+//! Finds called services and weighted subsets that have no usable endpoint.
+
+use std::collections::BTreeSet;
+
+use super::{ProblemKind, list};
+use crate::api::TrafficProblem;
+use crate::catalog::Instance;
+use crate::compile;
+use crate::name::{ServiceName, SubsetName};
+use crate::policy::{Route, RouteMatch};
+use crate::resource::{Endpoint, EndpointState};
+use crate::state::MeshState;
+
+pub(super) fn problems(state: &MeshState, called: &BTreeSet<&ServiceName>) -> Vec<TrafficProblem> {
+    let mut backends: BTreeSet<&ServiceName> =
+        called.iter().copied().filter(|service| is_own_backend(state, service)).collect();
+    let mut subsets = BTreeSet::new();
+    for service in state.policy.services.keys() {
+        let targets = routes(state, service).iter().flat_map(|route| &route.to);
+        for target in targets.filter(|target| target.weight > 0) {
+            let backend = target.service.as_ref().unwrap_or(service);
+            backends.extend(called.contains(service).then_some(backend));
+            subsets.extend(target.subset.as_ref().map(|subset| (backend, subset)));
+        }
+    }
+    let mut problems: Vec<TrafficProblem> =
+        backends.into_iter().filter_map(|service| no_endpoint(state, service)).collect();
+    let down: BTreeSet<ServiceName> =
+        problems.iter().filter_map(|problem| problem.service.clone()).collect();
+    let subsets = subsets.into_iter().filter(|(service, _)| !down.contains(*service));
+    problems.extend(subsets.filter_map(|(service, subset)| empty_subset(state, service, subset)));
+    problems
+}
+
+fn routes<'a>(state: &'a MeshState, service: &ServiceName) -> &'a [Route] {
+    let policy = state.policy.services.get(service).and_then(|entry| entry.service.as_ref());
+    policy.map(|policy| policy.routes.as_slice()).unwrap_or_default()
+}
+
+/// Returns whether requests that match no route are meant to reach instances of `service`. One
+/// that has routes but no instances only exists to route to other services.
+fn is_own_backend(state: &MeshState, service: &ServiceName) -> bool {
+    let routes = routes(state, service);
+    let has_catch_all = routes.iter().any(|route| route.matches == RouteMatch::default());
+    routes.is_empty() || (!has_catch_all && state.instances(service).next().is_some())
+}
+
+fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProblem> {
+    let is_external = state.policy.services.get(service).is_some_and(|of| of.external.is_some());
+    let endpoints = compile::endpoints(state, service).endpoints;
+    if is_external || endpoints.iter().any(|endpoint| endpoint.state.usable()) {
+        return None;
+    }
+    let (cause, fix) = if endpoints.is_empty() {
+        let fix = "register one with `mesh service add`, or remove it from its callers' upstreams";
+        ("no instance is registered".to_owned(), fix.to_owned())
+    } else {
+        (causes(state, service, &endpoints), format!("see `mesh service show {service}`"))
+    };
+    let message = format!("service {service} is called but has no usable endpoint: {cause}");
+    let problem = ProblemKind::NoEndpoint.problem(message, fix);
+    Some(TrafficProblem { service: Some(service.clone()), ..problem })
+}
+
+fn empty_subset(
+    state: &MeshState, service: &ServiceName, subset: &SubsetName,
+) -> Option<TrafficProblem> {
+    let mut members = compile::endpoints(state, service).endpoints;
+    members.retain(|endpoint| endpoint.subsets.contains(subset));
+    if members.iter().any(|endpoint| endpoint.state.usable()) {
+        return None;
+    }
+    let cause = if members.is_empty() {
+        let policy = state.policy.services.get(service).and_then(|entry| entry.service.as_ref());
+        let selector = policy.and_then(|policy| policy.subsets.get(subset));
+        let pairs = selector.into_iter().flat_map(|selector| &selector.meta);
+        let pairs = pairs.map(|(key, value)| format!("{key}={value}"));
+        format!("no instance has the meta {}", list(pairs, ", "))
+    } else {
+        causes(state, service, &members)
+    };
+    let message = format!(
+        "a route sends traffic to subset {subset} of service {service}, which has no usable endpoint: {cause}"
+    );
+    let fix = format!(
+        "add an instance to the subset or set its weight to 0; `mesh service show {service}` lists the instances and routes"
+    );
+    let problem = ProblemKind::EmptySubset.problem(message, fix);
+    Some(TrafficProblem { service: Some(service.clone()), ..problem })
+}
+
+/// Explains why `endpoints` of `service` are not usable.
+fn causes(state: &MeshState, service: &ServiceName, endpoints: &[Endpoint]) -> String {
+    let cause = |endpoint: &Endpoint| {
+        let of_node = state.services.get(service).and_then(|of| of.instances.get(&endpoint.node));
+        let instance = of_node.and_then(|instances| instances.get(&endpoint.instance));
+        let check = instance.and_then(|instance| failing_check(instance));
+        let check = check.filter(|_| endpoint.state == EndpointState::Critical);
+        let reason = check.unwrap_or_else(|| endpoint.state.reason().to_owned());
+        format!("{} on {} is {reason}", endpoint.instance, endpoint.node)
+    };
+    list(endpoints.iter().map(cause), "; ")
+}
+
+fn failing_check(instance: &Instance) -> Option<String> {
+    let (name, check) = instance.spec.checks.iter().find(|(_, check)| !check.passing)?;
+    Some(format!("critical: check {name}: {}", check.output))
+}
