@@ -112,6 +112,8 @@ impl Reject {
         Self { status: StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, why: reason }
     }
 
+    /// The client's first bytes cannot begin a request.
+    pub const NOT_HTTP: Self = Self::bad("the client does not speak HTTP");
     pub const HEAD_TOO_LARGE: Self =
         Self::too_large("headers are larger than the service's max_header_size (64KiB by default)");
     const TOO_MANY_FIELDS: Self = Self::too_large("more than 900 header fields");

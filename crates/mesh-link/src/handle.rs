@@ -74,6 +74,11 @@ impl LinkClient {
         self.shared().with(|connection| connection.is_extended())
     }
 
+    /// Returns whether the peer's SETTINGS have arrived, which shows that it accepted the link.
+    pub fn has_peer_settings(&self) -> bool {
+        self.shared().with(|connection| connection.greeted())
+    }
+
     /// Waits until the peer's SETTINGS have arrived or the link has ended. Cancel safe.
     pub async fn wait_for_peer_settings(&self) {
         poll_fn(|cx| self.shared().with(|connection| connection.poll_peer_settings(cx))).await;

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use http::StatusCode;
 use mesh_core::flow::CALLER_GONE;
+use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::resource::Protocol;
 use mesh_http::Reject;
 use mesh_http::http1::SendError;
 use mesh_http::message::Fields;
@@ -140,7 +142,49 @@ pub(crate) fn log_rejected_response(upstream: &str, reason: &str) {
     }
 }
 
+/// Why the other agent may have closed a link before accepting it.
+const CERTIFICATE_REJECTED: &str = "its agent rejected the TLS handshake; a wrong clock or a revoked certificate can cause that: see `mesh status`";
+
 impl RequestError {
+    /// Returns the error for `service`, or its `subset`, having no usable endpoint.
+    pub(crate) fn no_endpoint(service: &ServiceName, subset: Option<&SubsetName>) -> Self {
+        Self::NoEndpoint(match subset {
+            Some(subset) => format!("{service} in subset {subset}"),
+            None => service.to_string(),
+        })
+    }
+
+    /// Returns the error for the agent of `service` failing to reach the application, which is
+    /// declared to speak `protocol`. The link carries no details, but that agent logs them.
+    pub(crate) fn application_unavailable(service: &ServiceName, protocol: Protocol) -> Self {
+        let http2 = match protocol {
+            Protocol::Http2 | Protocol::Grpc => {
+                format!(" and speaks HTTP/2, as protocol = \"{protocol}\" requires")
+            }
+            Protocol::Tcp | Protocol::Http => String::new(),
+        };
+        Self::Connect(format!(
+            "{service}: its agent cannot reach the application; check that it listens on the port in its service file{http2}"
+        ))
+    }
+
+    /// Returns the error for the agent of `service` rejecting the caller's certificate.
+    pub(crate) fn handshake_rejected(service: &ServiceName) -> Self {
+        Self::Connect(format!("{service}: {CERTIFICATE_REJECTED}"))
+    }
+
+    /// Returns the error for a link to `service` that ended with `error` before the other agent had
+    /// accepted it. In TLS 1.3, a client learns only after its handshake that it was rejected.
+    pub(crate) fn link_not_accepted(service: &ServiceName, error: &LinkError) -> Self {
+        match error {
+            // The first record was an alert, so the other agent has read no request.
+            LinkError::Io(std::io::ErrorKind::InvalidData) => Self::handshake_rejected(service),
+            _ => Self::ExchangeFailed(format!(
+                "the link to {service} ended before it was accepted ({error}); possibly {CERTIFICATE_REJECTED}"
+            )),
+        }
+    }
+
     /// Returns the error for `upstream` closing the connection instead of responding.
     pub(crate) fn closed_before_response(upstream: &str) -> Self {
         Self::ExchangeFailed(format!(
@@ -159,6 +203,11 @@ impl RequestError {
         tracing::debug!(%error, "exchange with {upstream} failed");
         match error {
             SendError::Connect { address, source } => {
+                static THROTTLE: Throttle = Throttle::new();
+                // The caller's agent is told no more than that the application is unavailable.
+                if THROTTLE.allows() {
+                    tracing::warn!("cannot connect to {upstream} on {address}: {source}");
+                }
                 Self::Connect(format!("{upstream} on {address}: {source}"))
             }
             SendError::Closed => Self::closed_before_response(upstream),

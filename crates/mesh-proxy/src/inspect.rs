@@ -18,6 +18,7 @@ use crate::listener::virtual_ip::VirtualIpStates;
 use crate::runtime::ProxyHandle;
 use crate::telemetry::tap::Taps;
 use crate::upstream::endpoints::balance_of;
+use crate::upstream::pool::UnreachableAgent;
 use crate::worker::Worker;
 
 /// A handle for inspecting a running proxy.
@@ -37,6 +38,13 @@ impl Viewer {
     pub async fn workers_respond(self, within: Duration) -> bool {
         let tasks = self.0.iter().map(|worker| worker.runtime.spawn(async {}));
         timeout(within, join_all(tasks)).await.is_ok()
+    }
+
+    /// Tries again to reach the agents to which the last link failed, and returns a few of those
+    /// that are still unreachable. Takes up to two seconds.
+    pub async fn probe_unreachable_agents(&self) -> Vec<UnreachableAgent> {
+        let snapshot = self.0[0].load();
+        self.0[0].links.probe_suspects(&snapshot).await
     }
 
     /// Returns the proxy's taps.

@@ -39,4 +39,4 @@ pub use runtime::{ProxyDeps, ProxyHandle, start};
 pub use telemetry::exemplars::Exemplars;
 pub use telemetry::exposition::MetricsRenderer;
 pub use telemetry::metrics::ProxyMetrics;
-pub use upstream::pool::LinkLimits;
+pub use upstream::pool::{LinkLimits, UnreachableAgent};

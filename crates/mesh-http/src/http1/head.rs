@@ -44,6 +44,15 @@ pub(super) fn end(bytes: &[u8], from: usize) -> Result<Option<usize>, Reject> {
     Ok(None)
 }
 
+/// Returns whether `bytes`, an incomplete head, start like a request: with optional empty lines and
+/// then printable characters up to a space.
+pub(super) fn may_begin_request(bytes: &[u8]) -> bool {
+    // Every read repeats this check, so it looks only at the start.
+    const CHECKED_BYTES: usize = 32;
+    let line = bytes.iter().take(CHECKED_BYTES).skip_while(|byte| matches!(**byte, b'\r' | b'\n'));
+    line.take_while(|byte| **byte != b' ').all(u8::is_ascii_graphic)
+}
+
 /// Options for parsing a header or trailer section.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ParseOptions {
@@ -199,6 +208,17 @@ const SPARE_HEADER_BYTES: usize = name::TRACEPARENT.len() + 55 + 3;
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
+
+    #[test]
+    fn other_protocols_cannot_begin_a_request() {
+        for start in ["", "G", "\r\n", "\r\nGET /\u{e9}", "M-SEARCH * HTTP/1.1\r\nHost: a\r\n"] {
+            assert!(may_begin_request(start.as_bytes()), "{start:?}");
+        }
+        // PostgreSQL, TLS and Redis.
+        for start in ["\0\0\0\x08\x04", "\x16\x03\x01", "*1\r\n$4\r\nPING\r\n"] {
+            assert!(!may_begin_request(start.as_bytes()), "{start:?}");
+        }
+    }
 
     fn read(text: &str) -> Result<ParsedRequest, u16> {
         let bytes = text.as_bytes();

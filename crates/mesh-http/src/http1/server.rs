@@ -428,6 +428,10 @@ fn take_head<IO>(
             state.input.advance(end);
             Some(head.map_or_else(NextEvent::Refuse, NextEvent::Request))
         }
+        // A client of another protocol would wait for a reply, and never complete a head.
+        Ok(None) if !head::may_begin_request(&state.input) => {
+            Some(NextEvent::Refuse(Reject::NOT_HTTP))
+        }
         Ok(None) if fits(state.input.len() + 1) => {
             *scanned = state.input.len().saturating_sub(3);
             None

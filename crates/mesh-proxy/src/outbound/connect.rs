@@ -189,7 +189,7 @@ async fn connect_with_retries(
         }
         None => None,
     };
-    let no_endpoint = || RequestError::NoEndpoint(service.to_string());
+    let no_endpoint = || RequestError::no_endpoint(service, subset.as_ref());
     let caller = (&source.id, &snapshot.host.node);
     let session = SessionAffinity::of(balance_of(callee_routes), caller, None);
     let pick_params =
@@ -326,6 +326,11 @@ async fn connect_to(
             Ok(Err(cause)) if cause.unprocessed() && !link.is_open() && !retried_stale_link => {
                 retried_stale_link = true
             }
+            Ok(Err(LinkError::Io(std::io::ErrorKind::InvalidData)))
+                if !link.has_peer_settings() =>
+            {
+                return Err((RequestError::handshake_rejected(callee), Some(Outcome::Unseen)));
+            }
             Ok(Err(cause)) => return Err(classify_link_error(&cause, callee, &source.id)),
             Err(_) => {
                 let error = RequestError::Connect(format!("{callee} (too slow)"));
@@ -349,6 +354,9 @@ fn classify_link_error(
             service,
         },
         LinkError::Reset(Code::LIMITED) => RequestError::ConnectionRateLimited(service),
+        LinkError::Reset(Code::UNAVAILABLE) => {
+            RequestError::application_unavailable(callee, Protocol::Tcp)
+        }
         _ => RequestError::Connect(service),
     };
     let outcome = if cause.is_overload() { Outcome::Crowded } else { Outcome::Unseen };

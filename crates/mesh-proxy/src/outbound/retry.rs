@@ -236,7 +236,7 @@ impl<'a> OutboundRequest<'a> {
     ) -> Result<Response<ProxyBody>, RequestError> {
         let RouteDecision { snapshot, service, subset, .. } = self.decision;
         let policy = self.decision.resilience();
-        let no_endpoint = || RequestError::NoEndpoint(service.to_string());
+        let no_endpoint = || RequestError::no_endpoint(service, subset.as_ref());
         let callee_routes = self.decision.backend_routes();
         let external = match callee_routes.and_then(|routes| routes.outside.as_deref()) {
             // Boxed, so that requests within the mesh do not carry this future's state.

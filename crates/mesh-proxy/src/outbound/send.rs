@@ -10,7 +10,9 @@ use mesh_core::resource::{Endpoint, Protocol};
 use mesh_http::http1::Upgrade;
 use mesh_http::message::{Body, Part, Request, Response, name};
 use mesh_http::{Interim, Reject, message};
-use mesh_link::{BodySink, LinkBody, LinkError, LinkStream, RequestHead, ResponseHead};
+use mesh_link::{
+    BodySink, Code, LinkBody, LinkClient, LinkError, LinkStream, RequestHead, ResponseHead,
+};
 use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;
 
@@ -278,7 +280,7 @@ impl OutboundRequest<'_> {
             }
         };
         let failed = |cause: &LinkError, body: Option<ProxyBody>| {
-            let refusal = self.link_error(cause);
+            let refusal = self.link_error(&link, cause);
             let outcome = match cause {
                 cause if cause.is_overload() => Outcome::Crowded,
                 cause if cause.unprocessed() => Outcome::Unseen,
@@ -380,14 +382,22 @@ impl OutboundRequest<'_> {
         })
     }
 
-    fn link_error(&self, error: &LinkError) -> RequestError {
+    fn link_error(&self, link: &LinkClient, error: &LinkError) -> RequestError {
         tracing::debug!(service = %self.decision.service, why = %error, "request failed on the link");
         if let LinkError::HeadTooLarge { .. } | LinkError::TooManyHeaders { .. } = error {
             RequestError::Rejected(Reject::too_large(
                 "headers are larger than the agent of the called service accepts",
             ))
+        } else if *error == LinkError::Reset(Code::UNAVAILABLE) {
+            let protocol = self.decision.backend_routes().and_then(|routes| routes.protocol);
+            let service = &self.decision.service;
+            RequestError::application_unavailable(service, protocol.unwrap_or_default())
         } else if error.unprocessed() {
             RequestError::Connect(self.decision.service.to_string())
+        } else if matches!(error, LinkError::Io(_) | LinkError::PeerGone)
+            && !link.has_peer_settings()
+        {
+            RequestError::link_not_accepted(&self.decision.service, error)
         } else {
             RequestError::closed_before_response(self.decision.service.as_str())
         }

@@ -95,6 +95,10 @@ async fn http_service_never_falls_back_to_tcp() {
         let answer = read_rest(&mut stream).await;
         assert!(answer.starts_with(b"HTTP/1.1 400"), "{first:?}: {answer:?}");
     }
+    // A PostgreSQL client waits for a reply to its first bytes.
+    let mut stream = open().await;
+    stream.write_all(&[0, 0, 0, 8, 4, 210, 22, 47]).await.unwrap();
+    assert_eq!(read(&mut stream, 12).await, b"HTTP/1.1 400");
     assert_eq!(app.take(), [], "of all this the application saw nothing");
     // A request whose remainder arrives late.
     let mut stream = open().await;

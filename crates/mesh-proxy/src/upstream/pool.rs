@@ -11,6 +11,7 @@ mod connect;
 mod lifetime;
 mod metrics;
 pub(crate) mod prewarm;
+mod reachability;
 mod single_flight;
 mod slots;
 
@@ -29,6 +30,7 @@ use mesh_link::{LinkClient, LinkServer, Role};
 use mesh_net::tls::SvidSource;
 pub(crate) use metrics::LinkMetrics;
 use metrics::{OpenReason, RetireReason};
+pub use reachability::UnreachableAgent;
 use rustix::net::sockopt;
 use single_flight::get_or_connect;
 pub(crate) use slots::LinkPool;
@@ -193,7 +195,7 @@ impl WorkerLinks {
         };
         let limit = self.handshake_timeout;
         let linked = get_or_connect(&slot.connecting, &self.runtime, limit, find, connect);
-        let timed_out = |_| RequestError::Connect(format!("{} (too slow)", key.address));
+        let timed_out = |_| RequestError::Connect(format!("{}: connection timed out", key.address));
         timeout(within, linked).await.map_err(timed_out)?
     }
 

@@ -58,11 +58,13 @@ impl WorkerLinks {
         let config =
             tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
                 .map_err(|error| failed(error.to_string()))?;
+        pool.suspects.insert(key);
         let mut tcp =
             TcpStream::connect(key.address).await.map_err(|error| failed(error.to_string()))?;
         configure_link_socket(&tcp).map_err(|error| failed(error.to_string()))?;
         let handshake = mesh_link::tls::connect(&mut tcp, config, sni).await;
         let handshake = handshake.map_err(|error| failed(tls::describe(&error)))?;
+        pool.suspects.remove(key);
         let peer = tls::peer_identity(handshake.chain.as_deref())
             .map_err(|error| failed(error.to_string()))?
             .ok_or_else(|| failed("it presented no certificate".to_owned()))?;

@@ -255,7 +255,7 @@ fn jitter(whole: Duration, random: u64) -> Duration {
 
 impl WorkerLinks {
     /// Returns the certificate of a local identity, if it has one.
-    fn certificate_of(&self, source: &SpiffeId) -> Option<Arc<SvidSource>> {
+    pub(super) fn certificate_of(&self, source: &SpiffeId) -> Option<Arc<SvidSource>> {
         match source.as_service() {
             Some((_, service)) => self.identities.service(service),
             None => Some(self.identities.node()),

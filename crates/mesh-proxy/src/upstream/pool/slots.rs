@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::LinkKey;
 use super::choose::{LinkChoice, SaturationReason, choose};
 use super::metrics::{LinkMetrics, RetireReason};
+use super::reachability::Suspects;
 use crate::upstream::pool::choose::LINKS_PER_KEY_MAX;
 
 /// Eviction closes the link limit divided by this value at once, so that the links do not all have
@@ -57,6 +58,7 @@ pub(crate) struct LinkPool {
     pub(super) changed: Notify,
     stopped: AtomicBool,
     pub(super) metrics: LinkMetrics,
+    pub(super) suspects: Suspects,
 }
 
 type SlotTable = Mutex<HashMap<LinkKey, Arc<LinkSlot>>>;
@@ -144,6 +146,7 @@ impl LinkPool {
             changed: Notify::new(),
             stopped: AtomicBool::new(false),
             metrics,
+            suspects: Suspects::default(),
         })
     }
 
