@@ -10,6 +10,7 @@
 pub(crate) mod advertise;
 pub mod cache;
 mod drains;
+pub(crate) mod monitor;
 mod queries;
 pub mod register;
 pub mod session;

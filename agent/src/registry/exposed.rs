@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::HostState;
+use super::{HostOptions, HostState};
 
 /// How often ports are probed for exposure, and below how often while one is exposed. Probes are
 /// rare because applications see each as an empty connection.
@@ -60,14 +60,28 @@ pub fn plan(host: &HostState, advertised: IpAddr) -> ExposurePlan {
 /// changes and every minute, or every five seconds while one is exposed, so that a fix shows up
 /// quickly.
 pub async fn run(
-    mut host: watch::Receiver<Arc<HostState>>, mut advertised: watch::Receiver<Option<IpAddr>>,
+    host: watch::Receiver<Arc<HostState>>, advertised: watch::Receiver<Option<IpAddr>>,
     exposed: watch::Sender<Vec<ExposedPort>>, shutdown: CancellationToken,
+) {
+    let (_sender, options) = watch::channel(Arc::default());
+    run_with_options(host, options, advertised, exposed, shutdown).await;
+}
+
+/// Like `run`, but skips the instances that `options` declares public.
+pub(crate) async fn run_with_options(
+    mut host: watch::Receiver<Arc<HostState>>, mut options: watch::Receiver<Arc<HostOptions>>,
+    mut advertised: watch::Receiver<Option<IpAddr>>, exposed: watch::Sender<Vec<ExposedPort>>,
+    shutdown: CancellationToken,
 ) {
     loop {
         let state = host.borrow_and_update().clone();
         // Without a known address, there is nowhere to probe for a bypass.
         let address = *advertised.borrow_and_update();
-        let plan = plan(&state, address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+        let mut plan = plan(&state, address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+        let declared = options.borrow_and_update().clone();
+        for ports in [&mut plan.exposed, &mut plan.to_try] {
+            ports.retain(|port| !declared.get(&port.instance).is_some_and(|of| of.public));
+        }
         let Some(found) = shutdown.run_until_cancelled(probe_ports(plan)).await else { return };
         exposed.send_if_modified(|current| {
             let changed = *current != found;
@@ -90,6 +104,7 @@ pub async fn run(
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
             changed = host.changed() => if changed.is_err() { return },
+            changed = options.changed() => if changed.is_err() { return },
             changed = advertised.changed() => if changed.is_err() { return },
         }
     }

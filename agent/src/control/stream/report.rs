@@ -8,12 +8,16 @@ use mesh_core::stream::{ExposedPort, HealthReport1, Heartbeat1};
 use mesh_proxy::state::identities::Identities;
 use tokio::sync::watch;
 
+use super::LeaveSignal;
+use crate::control::monitor::HostFaults;
 use crate::health::Report;
 use crate::registry::HostState;
+use crate::status::Status;
 
 /// Maximum instances per health report. 128 instances with 16 checks of 256 bytes take half a
 /// megabyte.
 const INSTANCES_PER_MESSAGE: usize = 128;
+/// The maximum number of file problems in a heartbeat.
 const REPORT_WARNINGS_MAX: usize = 20;
 const WARNING_CHARS_MAX: usize = 300;
 
@@ -25,6 +29,14 @@ pub(crate) struct StatusReports {
     exposed: watch::Receiver<Vec<ExposedPort>>,
     host: watch::Receiver<Arc<HostState>>,
     reported: Report,
+    faults: Option<FaultSources>,
+}
+
+/// The sources of the warnings that servers interpret.
+struct FaultSources {
+    monitor: watch::Receiver<HostFaults>,
+    status: watch::Receiver<Status>,
+    leaving: LeaveSignal,
 }
 
 impl StatusReports {
@@ -32,7 +44,15 @@ impl StatusReports {
         health: watch::Receiver<Arc<Report>>, registered: watch::Receiver<u64>,
         exposed: watch::Receiver<Vec<ExposedPort>>, host: watch::Receiver<Arc<HostState>>,
     ) -> Self {
-        Self { health, registered, exposed, host, reported: Report::new() }
+        Self { health, registered, exposed, host, reported: Report::new(), faults: None }
+    }
+
+    /// Adds the results of the monitor and the rejected registrations to heartbeats.
+    pub(crate) fn with_faults(
+        self, monitor: watch::Receiver<HostFaults>, status: watch::Receiver<Status>,
+        leaving: LeaveSignal,
+    ) -> Self {
+        Self { faults: Some(FaultSources { monitor, status, leaving }), ..self }
     }
 
     /// Resets the state for a new stream, so that everything is reported again.
@@ -65,13 +85,21 @@ impl StatusReports {
     }
 
     pub(super) fn heartbeat(&self, applied: Revision, identities: &Identities) -> Heartbeat1 {
+        let mut warnings: Vec<String> = Vec::new();
+        if let Some(FaultSources { monitor, status, leaving }) = &self.faults {
+            if leaving.replaced.is_cancelled() {
+                // Servers tell a process that has handed over from a clone by its empty heartbeat.
+                return Heartbeat1 { applied, ..Heartbeat1::default() };
+            }
+            let faults = monitor.borrow().warnings(&status.borrow());
+            warnings.extend(faults.iter().map(ToString::to_string));
+        }
         let problems = self.host.borrow().problems.clone();
-        let warnings = problems.iter().take(REPORT_WARNINGS_MAX).map(|problem| {
-            let line = problem.message.lines().next().unwrap_or_default();
-            let text = format!("{}: {line}", problem.file);
-            text.chars().take(WARNING_CHARS_MAX).collect()
-        });
-        let warnings = warnings.collect();
+        warnings.extend(problems.iter().take(REPORT_WARNINGS_MAX).map(|problem| {
+            format!("{}: {}", problem.file, problem.message.lines().next().unwrap_or_default())
+        }));
+        let warnings =
+            warnings.iter().map(|text| text.chars().take(WARNING_CHARS_MAX).collect()).collect();
         let exposed = self.exposed.borrow().clone();
         let leaves = identities.leaves().into_iter().map(|(id, life)| (id, life.ends)).collect();
         Heartbeat1 { applied, leaves, exposed, warnings }
