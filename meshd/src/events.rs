@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mesh_core::api::{Event, EventsResponse};
-use mesh_core::name::ServerName;
+use mesh_core::name::{NodeName, ServerName};
 use mesh_core::state::{MeshState, StateEvent};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
@@ -32,6 +32,8 @@ const REFUSED_EVERY_MS: u64 = 600_000;
 /// `TAP_DENIAL_EVERY_MS`, once per principal.
 const TAP_DENIALS_MAX: usize = 32;
 const TAP_DENIAL_EVERY_MS: u64 = 3_600_000;
+/// The maximum number of distinct rejected registrations recorded per `REFUSED_EVERY_MS`.
+const REGISTRATION_REJECTIONS_MAX: usize = 100;
 /// How often the current leader is checked.
 const LEADER_POLL_EVERY: Duration = Duration::from_millis(500);
 
@@ -54,6 +56,8 @@ struct EventBuffer {
     access_denials: VecDeque<UnixMillis>,
     /// The principals that were denied a tap, and when that was written to the audit log.
     tap_denials: VecDeque<(UnixMillis, String)>,
+    /// The recently recorded rejections of registrations, each with its node and reason.
+    registration_rejections: VecDeque<(UnixMillis, NodeName, String)>,
     /// The last known leader and its term.
     leader: Option<(ServerName, u64)>,
 }
@@ -100,6 +104,19 @@ impl Events {
                 principal.to_string(),
                 reason.to_owned(),
             ));
+        }
+    }
+
+    /// Records that a registration by `node` was rejected. Agents retry, so repeats are dropped.
+    pub(crate) fn record_registration_rejection(&self, node: &NodeName, reason: &str) {
+        let (now, mut buffer) = (clock::now(), self.lock());
+        let (recent, reason) = (&mut buffer.registration_rejections, reason.chars());
+        let reason: String = reason.take(TEXT_BYTES_MAX).collect();
+        recent.retain(|(at, ..)| now.since(*at) <= REFUSED_EVERY_MS);
+        let is_repeat = recent.iter().any(|(_, known, text)| known == node && *text == reason);
+        if !is_repeat && recent.len() < REGISTRATION_REJECTIONS_MAX {
+            recent.push_back((now, node.clone(), reason.clone()));
+            buffer.push(self.local_event(now, "registration_rejected", node.to_string(), reason));
         }
     }
 
@@ -255,6 +272,17 @@ mod tests {
         let recent = events.after(0, 9).events;
         let recent: Vec<_> = recent.iter().map(|event| event.what.as_str()).collect();
         assert_eq!(recent, ["leader", "no_leader", "leader_back", "leader"]);
+    }
+
+    #[test]
+    fn repeated_registration_rejection_is_recorded_once() {
+        let events = Events::new("ctl-1".parse().unwrap());
+        for (node, reason) in [("a", "no"), ("a", "no"), ("b", "no"), ("a", "never")] {
+            events.record_registration_rejection(&node.parse().unwrap(), reason);
+        }
+        let all = events.after(0, 9).events;
+        let all: Vec<_> = all.iter().map(|one| (&*one.subject, &*one.text)).collect();
+        assert_eq!(all, [("a", "no"), ("b", "no"), ("a", "never")]);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! server cannot reach the leader, and [`reaper`] removes nodes that have been down for long.
 
 mod agents;
+mod duplicates;
 mod leader_reachability;
 mod leases;
 mod reaper;

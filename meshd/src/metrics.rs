@@ -3,8 +3,9 @@
 
 use std::sync::atomic::AtomicU64;
 
-use mesh_core::api::RouteId;
+use mesh_core::api::{RouteId, TrafficProblem};
 use mesh_core::catalog::Liveness;
+use mesh_core::diagnosis::ProblemKind;
 use mesh_core::identity::CaRole;
 use mesh_core::time::UnixMillis;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -57,6 +58,12 @@ pub(crate) struct Metrics {
     log_bytes: Gauge,
     has_leader: Gauge,
     nodes: Family<LivenessLabels, Gauge>,
+    traffic_problems: Family<ProblemLabels, Gauge>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ProblemLabels {
+    kind: &'static str,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -112,6 +119,7 @@ impl Metrics {
             log_bytes: Gauge::default(),
             has_leader: Gauge::default(),
             nodes: Family::default(),
+            traffic_problems: Family::default(),
         };
         let Self {
             requests,
@@ -142,6 +150,7 @@ impl Metrics {
             log_bytes,
             has_leader,
             nodes,
+            traffic_problems,
         } = metrics.clone();
         registry.register("meshd_api_requests", "API requests by route and status", requests);
         registry.register(
@@ -235,6 +244,11 @@ impl Metrics {
             has_leader,
         );
         registry.register("meshd_nodes", "Enrolled nodes, by liveness", nodes);
+        registry.register(
+            "meshd_traffic_problems",
+            "Problems that break traffic, by kind",
+            traffic_problems,
+        );
         metrics
     }
 
@@ -308,6 +322,15 @@ impl Metrics {
                 Liveness::Gone => "gone",
             };
             self.nodes.get_or_create(&LivenessLabels { liveness }).set(count);
+        }
+    }
+
+    /// Sets the number of `problems` of each kind.
+    pub(crate) fn set_traffic_problems(&self, problems: &[TrafficProblem]) {
+        for kind in ProblemKind::ALL.iter().map(|kind| kind.as_str()) {
+            let count = problems.iter().filter(|problem| problem.kind == kind).count();
+            let count = i64::try_from(count).unwrap_or(i64::MAX);
+            self.traffic_problems.get_or_create(&ProblemLabels { kind }).set(count);
         }
     }
 

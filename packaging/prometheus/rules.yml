@@ -83,6 +83,15 @@ groups:
           summary: "Clients cancel {{ $value | humanizePercentage }} of requests to {{ $labels.dst }}"
           description: "The service hangs or is slower than its clients' timeouts. Run: mesh slow {{ $labels.dst }}; mesh proxy endpoints HOST --to {{ $labels.dst }}"
           runbook_url: docs/how-to/troubleshooting.md#meshcallersgiveup
+      # The leader evaluates the same checks as `mesh status`.
+      - alert: MeshTrafficBroken
+        expr: max by (kind) (meshd_traffic_problems{kind=~"no_endpoint|empty_subset|failing_requests|unreachable_host|duplicate_agent"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Traffic is broken: {{ $value }} problems of kind {{ $labels.kind }}"
+          description: "For the service or host, the cause and the fix, run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshtrafficbroken
       - alert: MeshServiceDown
         expr: sum by (service) (mesh_agent_instances{health="passing"}) == 0
         for: 1m
@@ -97,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "An instance of {{ $labels.service }} on {{ $labels.node }} fails its health checks"
-          description: "It gets no traffic. To see the failing check, run: mesh node show {{ $labels.node }}"
+          description: "It gets no traffic. To see the failing check, run: mesh service show {{ $labels.service }}"
           runbook_url: docs/how-to/troubleshooting.md#meshinstancecritical
       - alert: MeshCircuitOpen
         expr: max by (dst, node) (mesh_circuit_open) == 1
@@ -126,6 +135,14 @@ groups:
           summary: "The agent on {{ $labels.node }} is not connected to a control server"
           description: "It serves its cached configuration until its certificates expire. On the host, run: mesh doctor"
           runbook_url: docs/how-to/troubleshooting.md#meshagentstale
+      - alert: MeshAgentClockSkew
+        expr: max(meshd_traffic_problems{kind="clock_skew"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clocks of {{ $value }} hosts are off by more than 30 s"
+          description: "A host that is five minutes behind rejects new certificates. Find the hosts with mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshagentclockskew
       - alert: MeshAgentCertificateEnds
         expr: 0 < mesh_agent_certificate_late_timestamp_seconds < time()
         for: 5m
@@ -150,7 +167,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} service ports on {{ $labels.node }} can be reached without the agent"
-          description: "Direct connections bypass mTLS and authorization. Find the ports with mesh status, and bind them to 127.0.0.1"
+          description: "Direct connections bypass mTLS and authorization. Find the ports with mesh status, and bind them to 127.0.0.1 or declare them with public = true"
           runbook_url: docs/how-to/troubleshooting.md#meshportexposed
       - alert: MeshHostFileWrong
         expr: mesh_agent_host_file_problems + mesh_agent_instances_refused > 0
@@ -158,7 +175,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has an invalid service file or a rejected instance"
-          description: "Some of its instances are not registered. On the host, run: mesh service list; mesh doctor"
+          description: "Some of its instances are not registered. On the host, run: mesh service list"
           runbook_url: docs/how-to/troubleshooting.md#meshhostfilewrong
 
   - name: mesh-servers

@@ -11,7 +11,7 @@ use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
     BINARY, HandlerResponse, JSON, access, backup, ca, diagnostics, enrol, flows, logins,
-    node_lifecycle, nodes, openapi, policy, read, scrape, servers, tokens,
+    node_lifecycle, nodes, openapi, policy, problems, read, scrape, servers, tokens,
 };
 use crate::distribution::{self, Caller};
 
@@ -80,6 +80,8 @@ pub(super) async fn dispatch(
         RouteId::Slow => diagnostics::slow(&request).await,
         RouteId::Tap => diagnostics::tap(&request).await,
         RouteId::Events => read::events(&request),
+        RouteId::Problems => problems::problems(&request).await,
+        RouteId::Time => problems::time(&request),
     }
 }
 
@@ -93,6 +95,7 @@ pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<Metrics
     let (server, node) = (&request.server, &request.server.node);
     server.metrics.raft(&node.metrics(), node.leader().is_some());
     server.metrics.nodes(node.state().nodes.values().map(|node| node.liveness));
+    problems::update_metric(request);
     let registry = server.registry.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     mesh_net::metrics::page(&registry, accept).map_err(|error| Failure::internal(&error))
 }

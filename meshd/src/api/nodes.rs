@@ -51,6 +51,16 @@ pub(super) fn calling_node(request: &ApiRequest) -> Result<NodeName, Failure> {
 
 pub(super) async fn sync(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let node = calling_node(request)?;
+    let result = sync_instances(request, node.clone()).await;
+    if let Err(failure) = &result
+        && failure.kind.status().is_client_error()
+    {
+        request.server.events.record_registration_rejection(&node, &failure.message);
+    }
+    result
+}
+
+async fn sync_instances(request: &ApiRequest, node: NodeName) -> Result<HandlerResponse, Failure> {
     let SyncRequest { upsert, remove } = request.json()?;
     for (field, found) in [("upsert", upsert.len()), ("remove", remove.len())] {
         if found > INSTANCES_PER_NODE_MAX {

@@ -1,9 +1,10 @@
 //! Queries over the stored flows: flow totals and service-graph edges.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mesh_core::api::{Edge, EdgesResponse, FlowSums, FlowsResponse, Point, Window};
+use mesh_core::diagnosis::{CALLED_WINDOW_MS, FAILURE_WINDOW_MS, RecentTraffic};
 use mesh_core::flow::{self, FlowKey, Sums, Traffic, fold};
 use mesh_core::limits::{EDGES_MS_MAX, FLOWS_MS_MAX, FLOWS_PER_ANSWER_MAX};
 use mesh_core::time::UnixMillis;
@@ -49,6 +50,24 @@ impl Flows {
         let mut flows: Vec<FlowSums> = all.into_iter().map(sums).collect();
         flows.sort_by_key(|flow| std::cmp::Reverse(flow.sums.calls));
         FlowsResponse { window, flows }
+    }
+
+    /// Returns the traffic that a diagnosis at `now` is based on.
+    pub(crate) fn recent(&self, now: UnixMillis) -> RecentTraffic {
+        let table = self.lock();
+        // Use the finest tier even right after a start, because a coarser one has old failures.
+        let last = |ms: u64| {
+            table.ring.since(UnixMillis(now.0.saturating_sub(ms)), now, UnixMillis(0), true).1
+        };
+        let (newest, older) = (last(FAILURE_WINDOW_MS), last(CALLED_WINDOW_MS));
+        drop(table);
+        let flows = older.iter().flat_map(|(_, flows)| flows.iter());
+        let called = flows.filter(|(key, sums)| sums.calls > 0 && key.wire != flow::Wire::Plain);
+        let called: BTreeSet<&str> = called.map(|(key, _)| key.dst.as_str()).collect();
+        RecentTraffic {
+            slots: newest.into_iter().map(|(_, flows)| flows).collect(),
+            called: called.into_iter().filter_map(|name| name.parse().ok()).collect(),
+        }
     }
 
     /// Returns the service-graph edges, for at most the last six hours.

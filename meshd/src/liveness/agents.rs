@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use mesh_core::api::AgentStatus;
+use mesh_core::diagnosis::AgentWarning;
 use mesh_core::name::{NodeName, ServerName};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{AgentHello1, Heartbeat1};
@@ -14,6 +15,7 @@ use mesh_net::clock;
 use serde::{Deserialize, Serialize};
 
 use super::Tick;
+use super::duplicates::{HeartbeatSenders, HeartbeatSource};
 
 /// The number of leaf certificates kept per report: one for the node and one per hosted service.
 const LEAVES_MAX: usize = 1025;
@@ -49,6 +51,7 @@ struct AgentEntry {
     last_heartbeat: Tick,
     /// The node's open streams on this server, by stream number.
     streams: BTreeMap<u64, Process>,
+    senders: HeartbeatSenders,
     /// Whether the entry has changes that were not yet reported to the leader.
     changed: bool,
 }
@@ -79,6 +82,30 @@ impl AgentEntry {
         (status.connected, status.server) = (true, Some(server_name.clone()));
         (status.generation, status.version) = (process.generation, process.version.clone());
         Some(status)
+    }
+
+    /// Returns the status as it is reported at `now`, when the wall clock reads `wall`.
+    fn status_at(&self, now: Tick, wall: UnixMillis) -> AgentStatus {
+        let seen = UnixMillis(wall.0.saturating_sub(now.since(self.last_heartbeat)));
+        let mut status = AgentStatus { seen, ..self.status.clone() };
+        if self.senders.has_duplicate() {
+            let (warnings, text) =
+                (&mut status.report.warnings, AgentWarning::Duplicate.to_string());
+            // The agent's server may have added it already. It goes first, to survive truncation.
+            warnings.retain(|warning| *warning != text);
+            warnings.insert(0, text);
+        }
+        status
+    }
+
+    /// Records the heartbeat in the report of another server.
+    fn record_remote_sender(&mut self, status: &AgentStatus, at: Tick) {
+        let Some(server) = status.server.clone() else { return };
+        let source = HeartbeatSource::Server(server, status.generation);
+        match status.connected {
+            true => self.senders.record(source, &status.version, &status.report, at),
+            false => self.senders.forget(&source),
+        }
     }
 }
 
@@ -121,6 +148,7 @@ impl Agents {
             status: self.first_status(hello),
             last_heartbeat: now,
             streams: BTreeMap::new(),
+            senders: HeartbeatSenders::default(),
             changed: true,
         };
         let entry = table.entries.entry(hello.node.clone()).or_insert_with(new);
@@ -159,6 +187,7 @@ impl Agents {
             status: AgentStatus { connected: false, ..self.first_status(hello) },
             last_heartbeat: now,
             streams: BTreeMap::new(),
+            senders: HeartbeatSenders::default(),
             changed: true,
         };
         let entry = table.entries.entry(hello.node.clone()).or_insert_with(new);
@@ -172,6 +201,7 @@ impl Agents {
     pub(crate) fn unregister_stream(&self, node: &NodeName, stream: AgentStreamId) {
         let mut table = self.lock();
         let Some(entry) = table.entries.get_mut(node) else { return };
+        entry.senders.forget(&HeartbeatSource::Stream(stream.0));
         let was_open = entry.streams.remove(&stream.0).is_some();
         if was_open
             && entry.streams.is_empty()
@@ -188,10 +218,9 @@ impl Agents {
     ) {
         let now = self.now();
         let mut table = self.lock();
-        let entry = table.entries.get_mut(node);
-        let Some(entry) = entry.filter(|entry| entry.streams.contains_key(&stream.0)) else {
-            return;
-        };
+        let Some(entry) = table.entries.get_mut(node) else { return };
+        let Some(process) = entry.streams.get(&stream.0) else { return };
+        entry.senders.record(HeartbeatSource::Stream(stream.0), &process.version, &report, now);
         if let Some(status) = entry.authoritative_status(stream.0, &self.server_name) {
             status.report = truncate_report(report);
         }
@@ -247,7 +276,7 @@ impl Agents {
             .take(max)
             .map(|entry| {
                 entry.changed = false;
-                let status = seen_at(&entry.status, now.since(entry.last_heartbeat), wall);
+                let status = entry.status_at(now, wall);
                 AgentReport { status, age_ms: now.since(entry.last_heartbeat) }
             })
             .collect()
@@ -268,11 +297,17 @@ impl Agents {
             status.report = truncate_report(status.report);
             let last_heartbeat = Tick(now.0.saturating_sub(age_ms));
             let Some(existing) = table.entries.get_mut(&status.node) else {
-                let entry =
-                    AgentEntry { last_heartbeat, streams: BTreeMap::new(), changed: false, status };
+                let entry = AgentEntry {
+                    last_heartbeat,
+                    streams: BTreeMap::new(),
+                    senders: HeartbeatSenders::default(),
+                    changed: false,
+                    status,
+                };
                 table.entries.insert(entry.status.node.clone(), entry);
                 continue;
             };
+            existing.record_remote_sender(&status, last_heartbeat);
             if last_heartbeat < existing.last_heartbeat && existing.status.server != status.server {
                 continue;
             }
@@ -320,7 +355,7 @@ impl Agents {
             .entries
             .range::<NodeName, _>((from, std::ops::Bound::Unbounded))
             .take(max)
-            .map(|(_, entry)| seen_at(&entry.status, now.since(entry.last_heartbeat), wall))
+            .map(|(_, entry)| entry.status_at(now, wall))
             .collect()
     }
 
@@ -343,10 +378,6 @@ impl Agents {
     fn lock(&self) -> MutexGuard<'_, AgentTable> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn seen_at(status: &AgentStatus, age_ms: u64, wall: UnixMillis) -> AgentStatus {
-    AgentStatus { seen: UnixMillis(wall.0.saturating_sub(age_ms)), ..status.clone() }
 }
 
 /// Truncates an agent's report to the stored size limits.

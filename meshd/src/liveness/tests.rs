@@ -475,3 +475,30 @@ fn leader_churn_causes_no_flapping_or_lingering() {
         }
     }
 }
+
+#[test]
+fn leader_reports_a_clone_that_is_connected_to_another_server() {
+    let agents = Agents::new("ctl-1".parse().unwrap());
+    let report = |server: &str, generation: u64, age_ms: u64, connected: bool| {
+        let leaves = [("id".to_owned(), UnixMillis(1))].into();
+        let status = mesh_core::api::AgentStatus {
+            node: name(0),
+            connected,
+            server: Some(server.parse().unwrap()),
+            generation,
+            version: "1".to_owned(),
+            seen: UnixMillis(0),
+            report: Heartbeat1 { leaves, ..Heartbeat1::default() },
+            error: None,
+            wanted: Revision::ZERO,
+        };
+        super::agents::AgentReport { status, age_ms }
+    };
+    for age_ms in [12_000, 9_000, 6_000, 3_000, 0] {
+        agents.merge(vec![report("ctl-2", 1, age_ms, true), report("ctl-3", 2, age_ms, true)]);
+    }
+    let duplicate = mesh_core::diagnosis::AgentWarning::Duplicate.to_string();
+    assert_eq!(agents.all()[0].report.warnings, [duplicate]);
+    agents.merge(vec![report("ctl-3", 2, 0, false), report("ctl-2", 1, 0, true)]);
+    assert!(agents.all()[0].report.warnings.is_empty());
+}
