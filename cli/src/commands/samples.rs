@@ -254,6 +254,7 @@ pub(super) fn status_inputs() -> render::StatusInputs {
         instances,
         services: vec![],
         ca: None,
+        traffic: None,
     }
 }
 

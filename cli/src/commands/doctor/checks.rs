@@ -317,8 +317,10 @@ pub(super) fn check_cluster(cluster: &Observed<ClusterFacts>) -> Vec<Finding> {
         findings.fail("status", problem.found.as_str(), problem.fix.as_str());
     }
     if cluster.problems.is_empty() && cluster.quorum.is_empty() {
-        findings
-            .ok("status", format!("no problems with {} servers and their agents", cluster.servers));
+        findings.ok(
+            "status",
+            format!("no problems with {} servers, their agents or traffic", cluster.servers),
+        );
     }
     match cluster.versions.as_slice() {
         [] => {}

@@ -1,10 +1,11 @@
 //! The text output of `mesh service`.
 
-use mesh_core::api::{OutOfService, ServiceResponse, ServiceSummary};
+use mesh_core::api::{OutOfService, ServiceResponse, ServiceSummary, TrafficProblem};
 use mesh_core::catalog::{Instance, MAINTENANCE};
 use mesh_core::policy::Protocol;
+use mesh_core::resource::EndpointState;
 
-use crate::agent_socket::HostServices;
+use super::inspect::HostListing;
 use crate::output::{sanitize, table};
 
 /// Formats the list of services.
@@ -60,12 +61,19 @@ pub(super) fn service(response: &ServiceResponse) -> String {
             let registered = response.instances.iter().find(|instance| {
                 instance.node == endpoint.node && instance.spec.id == endpoint.instance
             });
+            let failing = registered.map(failing_checks).filter(|checks| !checks.is_empty());
+            let state = match failing {
+                Some(checks) if endpoint.state == EndpointState::Critical => {
+                    format!("critical: {checks}")
+                }
+                Some(_) | None => endpoint.state.reason().to_owned(),
+            };
             vec![
                 endpoint.instance.to_string(),
                 endpoint.node.to_string(),
                 endpoint.address.to_string(),
                 registered.map_or_else(String::new, meta),
-                endpoint.state.reason().to_owned(),
+                state,
             ]
         });
         let endpoints = table(&["INSTANCE", "NODE", "AGENT", "META", "STATE"], rows);
@@ -82,9 +90,6 @@ pub(crate) fn instances(instances: &[Instance]) -> String {
     let rows = instances.iter().map(|instance| {
         let spec = &instance.spec;
         let upstreams: Vec<&str> = spec.upstreams.iter().map(|name| name.as_str()).collect();
-        let failing = spec.checks.iter().filter(|(_, check)| !check.passing);
-        let failing: Vec<String> =
-            failing.map(|(name, check)| format!("{name}: {}", check.output)).collect();
         vec![
             spec.id.to_string(),
             spec.service.to_string(),
@@ -92,20 +97,34 @@ pub(crate) fn instances(instances: &[Instance]) -> String {
             meta(instance),
             upstreams.join(","),
             spec.health.as_str().to_owned(),
-            failing.join("; "),
+            failing_checks(instance),
         ]
     });
     table(&["INSTANCE", "SERVICE", "PORT", "META", "CALLS", "HEALTH", "FAILING"], rows)
 }
 
-/// Formats this host's instances and the problems in its host files.
-pub(super) fn host_services(host: &HostServices) -> String {
+/// Formats a problem and its fix.
+pub(super) fn problem(problem: &TrafficProblem) -> String {
+    format!("problem: {}\n  hint: {}", sanitize(&problem.message), sanitize(&problem.fix))
+}
+
+fn failing_checks(instance: &Instance) -> String {
+    let failing = instance.spec.checks.iter().filter(|(_, check)| !check.passing);
+    let failing: Vec<String> =
+        failing.map(|(name, check)| format!("{name}: {}", check.output)).collect();
+    failing.join("; ")
+}
+
+/// Formats this host's instances, why any gets no traffic, and the problems in its host files.
+pub(super) fn host_services(listing: &HostListing) -> String {
+    let HostListing { host, refused, failing, register_error } = listing;
     let rows = host.services.iter().map(|entry| {
         vec![
             entry.instance.clone(),
             entry.service.clone(),
             entry.address.clone(),
             match &entry.out {
+                _ if refused.contains_key(&entry.instance) => "rejected".to_owned(),
                 Some(reason) => sanitize(reason),
                 None => entry.health.clone().unwrap_or_else(|| "unknown".to_owned()),
             },
@@ -116,6 +135,16 @@ pub(super) fn host_services(host: &HostServices) -> String {
         true => "this host declares no services".to_owned(),
         false => table(&["INSTANCE", "SERVICE", "ADDRESS", "HEALTH", "SOURCE"], rows),
     };
+    let mut causes: Vec<String> = Vec::new();
+    causes.extend(register_error.iter().map(|error| format!("cannot register: {error}")));
+    causes.extend(refused.iter().map(|(id, why)| format!("{id}: registration rejected: {why}")));
+    for (id, checks) in failing {
+        causes.extend(checks.iter().map(|(name, output)| format!("{id}: check {name}: {output}")));
+    }
+    for (index, cause) in causes.iter().enumerate() {
+        out.push_str(if index == 0 { "\n\n" } else { "\n" });
+        out.push_str(&sanitize(cause));
+    }
     for problem in &host.problems {
         out.push_str(&format!(
             "\n\nproblem in {}:\n{}",
@@ -144,7 +173,7 @@ fn lines(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent_socket::{HostProblem, HostService};
+    use crate::agent_socket::{HostProblem, HostService, HostServices};
     use crate::commands::samples;
 
     #[test]
@@ -206,6 +235,13 @@ web-1     web      127.0.0.1:8080  passing  /etc/mesh/services.d/web.toml
 
 problem in db.toml:
 db.toml:1:1: no";
-        assert_eq!(host_services(&host), want);
+        let mut listing = HostListing { host, ..HostListing::default() };
+        assert_eq!(host_services(&listing), want);
+
+        listing.refused.insert("web-1".into(), "not allowed".into());
+        listing.failing.insert("web-1".into(), [("tcp".into(), "refused".into())].into());
+        let text = host_services(&listing);
+        let causes = "web-1: registration rejected: not allowed\nweb-1: check tcp: refused\n";
+        assert!(text.contains("8080  rejected  /etc") && text.contains(causes), "{text}");
     }
 }

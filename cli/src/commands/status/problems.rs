@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use mesh_core::api::{AgentStatus, ServerStatus};
+use mesh_core::api::{AgentStatus, ProblemsResponse, ServerStatus};
 use mesh_core::catalog::{Instance, Liveness, Node};
+use mesh_core::diagnosis::AgentWarning;
 use mesh_core::limits::LEAF_LATE_PART;
 use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
@@ -51,7 +52,8 @@ impl Serialize for Problem {
 
 /// Returns all problems in display order.
 pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
-    let StatusInputs { status, servers, agents, nodes, instances, services: _, ca } = inputs;
+    let StatusInputs { status, servers, agents, nodes, instances, services: _, ca, traffic } =
+        inputs;
     let mut problems = quorum_problems(status, servers);
     problems.extend(servers.iter().filter_map(unreachable_server));
     problems.extend(diverged_servers(servers));
@@ -61,10 +63,15 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     for agent in agents {
         problems.extend(agent_problems(agent, lifetime / LEAF_LATE_PART, now));
         problems.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
-        problems.extend(agent.report.warnings.iter().map(|text| {
-            let text = format!("{}: {}", agent.node, sanitize(text));
-            Problem::new(text, "fix it there: docs/reference/service-files.md has every key")
-        }));
+        for text in &agent.report.warnings {
+            let fix = match AgentWarning::parse(text) {
+                // The server has interpreted it.
+                Some(_) if matches!(traffic, Some(Ok(_))) => continue,
+                Some(_) => "run `mesh doctor` there",
+                None => "fix it there: docs/reference/service-files.md has every key",
+            };
+            problems.push(Problem::new(format!("{}: {}", agent.node, sanitize(text)), fix));
+        }
     }
     for node in nodes.iter().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {
         let text = format!("{}: its agent has not connected to these servers", node.name);
@@ -76,6 +83,29 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let of_ca = ca.iter().flat_map(|ca| &ca.warnings);
     problems.extend(of_ca.map(|text| Problem::new(sanitize(text), SEE_CA)));
     problems.extend(status.warnings.iter().map(|text| Problem::new(sanitize(text), SEE_TOKENS)));
+    match traffic {
+        Some(Ok(response)) => problems.extend(traffic_problems(response)),
+        Some(Err(error)) => problems.push(Problem::new(
+            format!("cannot tell whether traffic works: {}", sanitize(error)),
+            "try again, or choose another server with --addr",
+        )),
+        None => {}
+    }
+    problems
+}
+
+/// Returns the problems that the server found. Their lines include the fix.
+fn traffic_problems(response: &ProblemsResponse) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for problem in &response.problems {
+        let fix = sanitize(&problem.fix);
+        let advice = format!("; {fix}");
+        problems.push(Problem::new(sanitize(&problem.message), fix).with_advice(advice));
+    }
+    if response.omitted > 0 {
+        let text = format!("{} further traffic problems are not shown", response.omitted);
+        problems.push(Problem::new(text, "fix the problems above first"));
+    }
     problems
 }
 
@@ -182,8 +212,9 @@ fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> P
         "{}: {}{service} is reachable at {} without the agent, so no rule protects it there",
         agent.node, port.instance, port.address
     );
-    let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its host file";
-    Problem::new(text, fix).with_advice("; make it listen on 127.0.0.1")
+    let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its service file; if it is meant to be reachable, set public = true there";
+    let advice = "; make it listen on 127.0.0.1, or declare it with public = true";
+    Problem::new(text, fix).with_advice(advice)
 }
 
 /// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
@@ -226,7 +257,7 @@ const SEE_TOKENS: &str =
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use mesh_core::api::{BackupDone, BackupInfo};
+    use mesh_core::api::{BackupDone, BackupInfo, TrafficProblem};
     use mesh_core::revision::Revision;
 
     use super::*;
@@ -330,6 +361,14 @@ mod tests {
             "web-7: a.toml: no",
             "docs/reference/service-files.md",
         ),
+        (
+            |s| s.agents[0].report.warnings = vec![AgentWarning::Duplicate.to_string()],
+            "web-7: two agents are running",
+            "mesh doctor",
+        ),
+        (|s| s.traffic = Some(Err("no".to_owned())), "whether traffic works: no", "--addr"),
+        (|s| s.traffic = Some(Ok(outage())), "orders is down; see `mesh x`", "mesh x"),
+        (|s| s.traffic = Some(Ok(outage())), "2 further traffic problems", "above first"),
         (|s| s.agents.clear(), "web-7: its agent has not connected", "enable --now mesh-agent"),
         (
             |s| s.nodes[0].liveness = Liveness::Suspect,
@@ -368,6 +407,26 @@ mod tests {
                 "a problem serializes as its text"
             );
         }
+    }
+
+    #[test]
+    fn warning_that_the_server_interprets_is_not_repeated() {
+        let mut inputs = samples::status_inputs();
+        inputs.agents[1].report.warnings = vec![AgentWarning::Duplicate.to_string()];
+        let without_diagnosis = all(&inputs, NOW).len();
+        inputs.traffic = Some(Ok(ProblemsResponse::default()));
+        assert_eq!(all(&inputs, NOW).len(), without_diagnosis - 1);
+    }
+
+    fn outage() -> ProblemsResponse {
+        let problem = TrafficProblem {
+            kind: "no_endpoint".to_owned(),
+            service: None,
+            node: None,
+            message: "orders is down".to_owned(),
+            fix: "see `mesh x`".to_owned(),
+        };
+        ProblemsResponse { problems: vec![problem], omitted: 2 }
     }
 
     fn make_unreachable(server: &mut QueriedServer) {

@@ -1,7 +1,8 @@
 //! Evaluates and formats the mesh's health for `mesh status`.
 
 use mesh_core::api::{
-    AgentStatus, CaStatus, RotationInfo, ServerInfo, ServerStatus, ServiceSummary,
+    AgentStatus, CaStatus, ProblemsResponse, RotationInfo, ServerInfo, ServerStatus,
+    ServiceSummary, TrafficProblem,
 };
 use mesh_core::catalog::{Instance, Node};
 use mesh_core::policy::AccessMode;
@@ -24,6 +25,8 @@ pub(crate) struct MeshHealth {
     pub(crate) ok: bool,
     /// The problems found.
     pub(crate) problems: Vec<Problem>,
+    /// Those of `problems` that concern traffic, with their kind, service and node.
+    pub(crate) traffic: Vec<TrafficProblem>,
     /// Informational notes.
     pub(crate) notes: Vec<String>,
     /// The status of the server that was queried first.
@@ -74,18 +77,22 @@ pub(crate) struct StatusInputs {
     pub(crate) services: Vec<ServiceSummary>,
     /// The CA's status, if the server reports it.
     pub(crate) ca: Option<CaStatus>,
+    /// The server's diagnosis of traffic, or `None` if the server is too old to make one.
+    pub(crate) traffic: Option<Result<ProblemsResponse, String>>,
 }
 
 /// Evaluates the mesh's health. `now` determines which certificates have expired.
 pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHealth {
     let problems = problems::all(&inputs, now);
-    let StatusInputs { status, servers, agents, nodes, instances: _, services, ca } = inputs;
+    let StatusInputs { status, servers, agents, nodes, instances: _, services, ca, traffic } =
+        inputs;
+    let traffic = traffic.and_then(Result::ok).unwrap_or_default().problems;
     let mut notes = notes(&status);
     notes.extend(ca.as_ref().and_then(|ca| ca.rotation.as_ref()).map(rotation));
     notes.extend(servers::notes(&status, &servers));
     notes.extend(nodes.iter().filter_map(drained));
     notes.extend(services.iter().flat_map(out_of_service));
-    MeshHealth { ok: problems.is_empty(), problems, notes, status, servers, agents, ca }
+    MeshHealth { ok: problems.is_empty(), problems, traffic, notes, status, servers, agents, ca }
 }
 
 fn drained(node: &Node) -> Option<String> {
@@ -260,7 +267,7 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
 × db-1: no connection, last seen 3m ago; it keeps using its last config
 × db-1: behind by 4 (has 1.38, wants 1.42)
 × db-1: the certificate of spiffe://0123456789ab.mesh.internal/ns/default/dc/dc1/svc/db expired 2h ago
-× db-1: db-1 of service db is reachable at 10.0.0.3:5432 without the agent, so no rule protects it there; make it listen on 127.0.0.1
+× db-1: db-1 of service db is reachable at 10.0.0.3:5432 without the agent, so no rule protects it there; make it listen on 127.0.0.1, or declare it with public = true
 4 problems";
         assert_eq!(golden(&health), want);
         assert!(!health.ok);

@@ -102,8 +102,17 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let services = client.services(read).await?.value;
     // Older releases lack this route. The rest of the status is still useful.
     let ca = client.ca(live_read).await.ok().map(|response| response.value);
-    let inputs = StatusInputs { status, servers, agents, nodes, instances, services, ca };
-    Ok(render::evaluate_health(inputs, now()))
+    let traffic = match client.problems().await {
+        Err(error) if error.has_code("no_route") => None,
+        result => Some(result.map_err(|error| error.to_string())),
+    };
+    let is_diagnosed = traffic.is_some();
+    let inputs = StatusInputs { status, servers, agents, nodes, instances, services, ca, traffic };
+    let mut health = render::evaluate_health(inputs, now());
+    if !is_diagnosed {
+        health.notes.push("this server is too old to tell whether traffic works".to_owned());
+    }
+    Ok(health)
 }
 
 /// Queries all servers directly and concurrently, because one server's view of the others may be
