@@ -290,6 +290,7 @@ impl Mesh {
     }
 
     /// Waits until `mesh status` finds nothing wrong and every agent is connected and synced.
+    /// Problems with traffic do not count, because tests cause them on purpose.
     ///
     /// # Panics
     /// If that takes over 20 s.
@@ -301,7 +302,9 @@ impl Mesh {
             let ran = self.cli(&["status", "-o", "json", "--timeout", "3s"]);
             let status: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
             let all = status["agents"].as_array().map_or(0, Vec::len);
-            let synced = ran.code == Some(0) && all == agents;
+            let count = |list: &str| status[list].as_array().map(Vec::len);
+            let is_clean = count("problems").is_some() && count("problems") == count("traffic");
+            let synced = is_clean && all == agents;
             last = Some(ran);
             synced.then_some(())
         });

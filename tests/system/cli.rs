@@ -4,6 +4,7 @@ pub(crate) mod doctor;
 pub(crate) mod invalid_file_cases;
 pub(crate) mod invalid_files;
 pub(crate) mod invalid_input;
+pub(crate) mod outages;
 pub(crate) mod readme;
 pub(crate) mod remote_queries;
 pub(crate) mod screens;

@@ -108,7 +108,7 @@ fn backup(mesh: &Mesh) -> PathBuf {
 }
 
 /// The API paths to search for secrets, as an admin.
-const PAGES: [&str; 14] = [
+const PAGES: [&str; 15] = [
     "/v1/status",
     "/v1/servers",
     "/v1/tokens",
@@ -120,6 +120,7 @@ const PAGES: [&str; 14] = [
     "/v1/audit",
     "/v1/ca",
     "/v1/events",
+    "/v1/problems",
     "/v1/report",
     "/v1/nodes/front/report",
     "/v1/metrics",
