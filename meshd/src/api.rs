@@ -22,6 +22,7 @@ mod node_lifecycle;
 mod nodes;
 mod openapi;
 mod policy;
+mod problems;
 mod rate_limit;
 mod read;
 mod request;

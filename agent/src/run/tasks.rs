@@ -28,6 +28,7 @@ use crate::config::Config;
 use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
 use crate::control::cache::{self, Cache};
+use crate::control::monitor::{self, Monitor};
 use crate::control::register::{self, Registrar};
 use crate::control::stream::{self, ControlStream, StatusReports};
 use crate::dns::{self, Dns};
@@ -155,6 +156,19 @@ impl AgentParts {
         let registered = channels.registered.subscribe();
         let viewer = query_context.viewer.clone();
         let (health, exposed) = (channels.health.subscribe(), channels.exposed.subscribe());
+        let monitor = Monitor {
+            viewer: viewer.clone(),
+            clients: self.clients.clone(),
+            status: self.status_registry.changed(),
+            clock: self.clock.clone(),
+            faults: tokio::sync::watch::Sender::default(),
+        };
+        let reports = StatusReports::new(health, registered, exposed, channels.host.subscribe())
+            .with_faults(
+                monitor.faults.subscribe(),
+                monitor.status.clone(),
+                channels.leaving.clone(),
+            );
         let control = ControlStream {
             config_store: self.config_store.clone(),
             limiter: self.limiter.clone(),
@@ -162,7 +176,7 @@ impl AgentParts {
             identities: self.identities.clone(),
             clients: self.clients.clone(),
             host: channels.host.subscribe(),
-            reports: StatusReports::new(health, registered, exposed, channels.host.subscribe()),
+            reports,
             connected: channels.connected.clone(),
             status_registry: self.status_registry.clone(),
             metrics: query_context.admin.metrics.clone(),
@@ -188,6 +202,7 @@ impl AgentParts {
             group.spawn("spans", |stop| spans.run(node, stop));
         }
         group.spawn("local", |stop| reconcile::run(local, attestation, stop));
+        group.spawn("monitor", |stop| monitor::run(monitor, stop));
         group.spawn("stream", |stop| stream::run(control, stop));
         group
     }
@@ -231,7 +246,10 @@ impl AgentParts {
             cgroups: cgroup_root,
         };
         group.spawn("health", |stop| health::run(sources, report, store, stop));
-        group.spawn("exposed", |stop| exposed::run(host, address, exposed_tx, stop));
+        let public = channels.options.subscribe();
+        group.spawn("exposed", |stop| {
+            exposed::run_with_options(host, public, address, exposed_tx, stop)
+        });
         group.spawn("cache", |stop| cache::run(cache, self.config_store.clone(), persisted, stop));
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn("register", |stop| register::run(registrar, stop));

@@ -2,6 +2,7 @@
 
 pub(super) mod adopt;
 pub(crate) mod args;
+mod inspect;
 mod maintenance;
 pub(super) mod render;
 pub(crate) mod run;

@@ -10,6 +10,7 @@ mod exchange;
 mod fallback;
 mod fault;
 mod mirror;
+mod not_http;
 mod recorder;
 mod release;
 mod request_info;
@@ -29,9 +30,7 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
-use mesh_http::{
-    DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service, detect_protocol, http1, http2,
-};
+use mesh_http::{DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service, http1, http2};
 use mesh_net::tls::SvidSource;
 use tokio::net::TcpStream;
 
@@ -165,7 +164,7 @@ pub(crate) fn serve_http(
                 future_cache: places,
             };
             // Boxed, so that an idle connection does not keep this state.
-            let (protocol, stream) = Box::pin(detect_protocol(stream, &config, close_idle)).await?;
+            let (protocol, stream) = Box::pin(not_http::detect(&service, stream, &config)).await?;
             // During shutdown, requests in flight finish and the client reconnects elsewhere.
             // HTTP/1.1 can only signal this in a response, so the proxy waits for a client that has
             // not had one yet.
@@ -292,7 +291,7 @@ impl Service for LocalConnection {
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
-        exchange::reject_request(&self.worker, &self.source, reject)
+        not_http::reject(self, reject)
     }
 
     fn refuse_called(&self, reject: &Reject) -> Response<ProxyBody> {

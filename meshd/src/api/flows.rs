@@ -36,7 +36,7 @@ pub(super) fn edges(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 }
 
 /// Runs slow work without blocking other tasks, because this server may be the Raft leader.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),

@@ -55,6 +55,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::PolicyHistory>();
     generator.subschema_for::<api::PolicyList>();
     generator.subschema_for::<api::PolicyText>();
+    generator.subschema_for::<api::ProblemsResponse>();
     generator.subschema_for::<api::ProxyView>();
     generator.subschema_for::<api::PruneRequest>();
     generator.subschema_for::<api::Ready>();
@@ -66,6 +67,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::ScrapeGroup>();
     generator.subschema_for::<api::ServerInfo>();
     generator.subschema_for::<api::ServerStatus>();
+    generator.subschema_for::<api::ServerTime>();
     generator.subschema_for::<api::ServiceResponse>();
     generator.subschema_for::<api::ServiceSummary>();
     generator.subschema_for::<api::SetAccessResponse>();

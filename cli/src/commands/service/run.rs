@@ -1,13 +1,14 @@
 //! Runs `mesh service`.
 
 use mesh_core::hostfile;
-use mesh_core::name::ServiceName;
 use serde_json::Value;
 
 use super::args::{Check, ServiceAddArgs, ServiceCommand};
+use super::inspect::list;
+pub(crate) use super::inspect::show;
 use super::maintenance::{self, HealthStatus};
 use super::{adopt, render};
-use crate::agent_socket::{AgentRequest, HostServices, SocketArgs, query_agent};
+use crate::agent_socket::{AgentRequest, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::input::read_text;
@@ -46,17 +47,6 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
 pub(crate) async fn services(context: &Context) -> Result<(), CliError> {
     let all = context.client()?.services(context.read()).await?.value;
     context.output.show(&all, || render::services(&all))
-}
-
-/// Shows one service.
-pub(crate) async fn show(context: &Context, service: &ServiceName) -> Result<(), CliError> {
-    let response = context.client()?.service(service, context.read()).await?.value;
-    context.output.show(&response, || render::service(&response))
-}
-
-async fn list(context: &Context, socket: &SocketArgs) -> Result<(), CliError> {
-    let host: HostServices = query_agent(&socket.socket, &AgentRequest::Services).await?;
-    context.output.show(&host, || render::host_services(&host))
 }
 
 async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {

@@ -140,7 +140,8 @@ fn check_services(findings: &mut Findings, status: &Status) {
         let found = format!(
             "{instance} is reachable at {address} without the agent, so no rule protects it"
         );
-        findings.fail("exposed ports", found, "make it listen on 127.0.0.1");
+        let fix = "make it listen on 127.0.0.1, or declare it with public = true";
+        findings.fail("exposed ports", found, fix);
     }
 }
 

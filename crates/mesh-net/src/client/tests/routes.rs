@@ -163,6 +163,8 @@ async fn remote_queries(client: &Client) {
     let _ = client.node_sockets(&node).await;
     let _ = client.report().await;
     let _ = client.events(7).await;
+    let _ = client.problems().await;
+    let _ = client.time().await;
     let _ = client.tap(&TapRequest { filter, nodes: Vec::new(), seconds: 1 }).await;
     let minute = Duration::from_secs(60);
     let _ = client.flows(minute, None, true).await;
