@@ -129,6 +129,8 @@ routes! {
     NodeWhy "POST" "/v1/node/why" Node false Json("WhyQuery"), Json("WhyAnswer"), "Explain how a request from or to the calling node would be handled, without header values";
     LeaveNode "POST" "/v1/nodes/{node}/leave" Node false Empty, Json("Written"), "Remove the calling node and revoke its key";
     PolicyAuthors "GET" "/v1/policy/authors" Read false Empty, Json("object"), "Map each token that wrote a policy version to its note, or to its role if it has none";
+    Problems "GET" "/v1/problems" Read false Empty, Json("ProblemsResponse"), "List the problems that break traffic, each with its cause and a suggested fix";
+    Time "GET" "/v1/time" Node false Empty, Json("ServerTime"), "Get the servers' time, from which an agent measures its clock skew";
 }
 
 #[cfg(test)]
