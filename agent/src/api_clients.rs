@@ -87,6 +87,11 @@ impl ApiClients {
     }
 }
 
+/// Returns whether `error` means that the servers no longer accept this node's key.
+pub(crate) fn is_node_removed(error: &ClientError) -> bool {
+    error.has_code("unauthenticated")
+}
+
 fn build(
     addresses: &[String], identity: &Arc<SvidSource>, trust: &Arc<TrustStore>,
 ) -> Result<Client, ClientError> {

@@ -21,6 +21,9 @@ use tokio::time::timeout;
 pub use crate::compat::status_aliases::*;
 use crate::registry::HostProblem;
 
+/// The error that the agent reports while the servers do not accept its node's key.
+pub(crate) const NODE_REMOVED: &str = "this node was removed from the mesh, or its certificate was revoked; to rejoin, get a new token from `mesh token create` and run `mesh join` on this host, which lists the steps";
+
 /// The agent's state, as shown to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
@@ -153,6 +156,11 @@ impl Status {
             && instances.all(|(id, instance)| {
                 certified.contains(instance.service.as_str()) || is_blocked(id, &instance.service)
             })
+    }
+
+    /// Returns whether the servers respond but no longer accept this node, which must rejoin.
+    pub fn is_removed(&self) -> bool {
+        self.stream_error.as_deref() == Some(NODE_REMOVED)
     }
 
     /// Returns the local services that have no certificate.

@@ -1,7 +1,11 @@
 //! Instance registration: sends the servers the difference between the host's declared instances
 //! and the registered ones, until none remains.
+//!
+//! What the servers hold can change without this agent: through a node policy, a restore, or a
+//! clone of this host. They announce every change to the node, and the agent then compares again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +13,12 @@ use mesh_core::api::{AddressRequest, SyncRequest};
 use mesh_core::catalog::{Health, InstanceSpec};
 use mesh_core::command::HealthChange;
 use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::revision::Revision;
+use mesh_core::stream::NodeRecord1;
 use mesh_net::client::{ClientError, ErrorKind, ReadOptions};
 use mesh_net::telemetry::Chain;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::ApiClients;
@@ -25,9 +31,12 @@ use crate::status::StatusRegistry;
 /// The interval between full comparisons when nothing changes.
 const REGISTER_RECHECK: Duration = Duration::from_secs(300);
 
-/// The delay before retrying a rejected registration, since an operator may have changed the node
-/// policy.
+/// The delay before retrying a rejected registration, unless the servers announce a change first.
 const RETRY_REFUSED: Duration = Duration::from_secs(15);
+
+/// The minimum interval between comparisons that announced changes cause. It limits the writes of
+/// two agents that share one identity and undo each other's changes.
+const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(3);
 
 /// A set of instances, either as registered or as desired.
 pub type Specs = BTreeMap<InstanceId, InstanceSpec>;
@@ -94,11 +103,13 @@ pub(crate) struct Registrar {
     pub(crate) health: watch::Receiver<Arc<Report>>,
     /// Counts opened streams. Each new stream triggers a full comparison.
     pub(crate) connected: watch::Receiver<u64>,
+    /// The servers' latest record of this node. Servers below feature level 4 send none.
+    pub(crate) node_record: watch::Receiver<Option<NodeRecord1>>,
     /// Counts registrations that changed something.
     pub(crate) registered: watch::Sender<u64>,
     pub(crate) status_registry: Arc<StatusRegistry>,
     /// The advertise address. It is sent once per process, after a restore, and whenever it
-    /// changes.
+    /// differs from the servers' record.
     pub(crate) advertise: AdvertiseAddress,
 }
 
@@ -109,9 +120,15 @@ struct SyncProgress {
     acked: Option<Specs>,
     /// When the instances were last fetched.
     fetched_at: Option<Instant>,
+    /// The revision at which they were fetched.
+    fetched_revision: Revision,
+    /// When to compare again, because the servers announced a change.
+    resync_at: Option<Instant>,
     /// The last address sent and the epoch at that time. A restore may since have brought back an
     /// older address.
     last_sent_address: Option<(u64, AddressRequest)>,
+    /// The revision at which that address was written.
+    address_revision: Revision,
     /// Whether the address was detected rather than guessed.
     address_detected: bool,
     /// Whether a request with an unknown outcome may have registered something.
@@ -130,6 +147,34 @@ struct RejectedInstance {
     by_policy: bool,
 }
 
+impl SyncProgress {
+    /// Schedules a full comparison if `record` shows a change that the agent has not seen.
+    fn note_record(&mut self, record: NodeRecord1, now: Instant) {
+        let sent = self.last_sent_address.as_ref();
+        let sent = sent.map(|(_, sent)| SocketAddr::new(sent.address, sent.port));
+        let is_overwritten = record.modified > self.address_revision
+            && sent.is_some_and(|sent| sent != record.address);
+        if is_overwritten {
+            tracing::warn!(
+                registered = %record.address,
+                "the servers have another address for this node, so registering this host's again; if this repeats, a clone of this host is running with the same keys"
+            );
+            self.last_sent_address = None;
+        }
+        if is_overwritten || record.modified > self.fetched_revision {
+            let earliest = self.fetched_at.map_or(now, |at| at + RESYNC_INTERVAL_MIN);
+            self.resync_at = Some(earliest.max(now));
+        }
+    }
+
+    /// Discards what the agent knows about the servers' state, including their rejections.
+    fn start_over(&mut self) {
+        let now = Instant::now();
+        (self.acked, self.resync_at) = (None, None);
+        self.rejected.values_mut().for_each(|rejection| rejection.retry_at = now);
+    }
+}
+
 /// Keeps the registered instances in sync with the host's declarations until `shutdown`.
 pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
     let mut progress = SyncProgress::default();
@@ -144,19 +189,8 @@ pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
                 0 => RETRY_REFUSED,
                 attempt => backoff::wait_before(attempt, backoff::random_permille()),
             };
-            // Cancel safe: no branch consumes anything.
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {
-                    let fetched_at = progress.fetched_at.filter(|fetched_at| fetched_at.elapsed() < REGISTER_RECHECK);
-                    progress.acked = progress.acked.take().filter(|_| fetched_at.is_some());
-                }
-                changed = registrar.host.changed() => if changed.is_err() { return },
-                changed = registrar.connected.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    progress.acked = None;
-                }
+            if registrar.wait_for_work(&mut progress, Instant::now() + wait).await.is_err() {
+                return;
             }
         }
     };
@@ -164,6 +198,41 @@ pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
 }
 
 impl Registrar {
+    /// Waits until `deadline`, or until the host or the servers' record of it changes. Fails if the
+    /// agent is stopping.
+    async fn wait_for_work(
+        &mut self, progress: &mut SyncProgress, deadline: Instant,
+    ) -> Result<(), watch::error::RecvError> {
+        loop {
+            let resync_at = progress.resync_at;
+            // Cancel safe: no branch consumes anything.
+            tokio::select! {
+                () = sleep_until(deadline) => {
+                    if progress.fetched_at.is_none_or(|at| at.elapsed() >= REGISTER_RECHECK) {
+                        progress.acked = None;
+                    }
+                    return Ok(());
+                }
+                () = sleep_until(resync_at.unwrap_or(deadline)), if resync_at.is_some() => {
+                    progress.start_over();
+                    return Ok(());
+                }
+                changed = self.host.changed() => return changed,
+                changed = self.connected.changed() => {
+                    progress.start_over();
+                    return changed;
+                }
+                changed = self.node_record.changed() => {
+                    changed?;
+                    let record = *self.node_record.borrow_and_update();
+                    if let Some(record) = record {
+                        progress.note_record(record, Instant::now());
+                    }
+                }
+            }
+        }
+    }
+
     async fn sync_once(&mut self, progress: &mut SyncProgress) {
         let host = self.host.borrow_and_update().clone();
         let desired = desired(&host, &self.health.borrow().clone());
@@ -224,11 +293,11 @@ impl Registrar {
         if let Some(address) = self.advertise.refresh(&mut progress.address_detected).await {
             let next = Some((epoch, address.clone()));
             if progress.last_sent_address != next {
-                client.set_address(&address).await?;
+                progress.address_revision = client.set_address(&address).await?.revision;
                 progress.last_sent_address = next;
             }
         }
-        progress.fetched_at = Some(Instant::now());
+        (progress.fetched_at, progress.fetched_revision) = (Some(Instant::now()), own.revision);
         let known = own.value.into_iter().map(|known| (known.spec.id.clone(), known.spec));
         let acked: Specs = known.collect();
         // Servers ignore health that was reported before the instance was registered.

@@ -3,7 +3,9 @@
 use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::query::QueryV1;
-use mesh_core::stream::{Batch1, Drained1, Left1, Redirect1, ServerHello1, Shares1, ToAgent};
+use mesh_core::stream::{
+    Batch1, Drained1, Left1, NodeRecord1, Redirect1, ServerHello1, Shares1, ToAgent,
+};
 use mesh_proxy::state::config_store::MeshBatch;
 
 #[doc(hidden)]
@@ -45,6 +47,8 @@ pub enum SessionEvent {
     Goodbye(String),
     /// The server is closing the stream and specifies where or when to reconnect.
     Redirect(Redirect1),
+    /// The servers' record of this node.
+    NodeRecord(NodeRecord1),
 }
 
 /// A protocol violation by the server.
@@ -110,6 +114,10 @@ impl Session {
                 Err(ProtocolError::BeforeHello("a drain confirmation"))
             }
             ToAgent::Drained(drained) => Ok(Some(SessionEvent::Drained(drained))),
+            ToAgent::NodeRecord(_) if !self.hello_received => {
+                Err(ProtocolError::BeforeHello("a node record"))
+            }
+            ToAgent::NodeRecord(record) => Ok(Some(SessionEvent::NodeRecord(record))),
             ToAgent::Batch(batch) => self.begin(batch),
             ToAgent::Resource(resource) => self.add(|batch| batch.resources.push(resource)),
             ToAgent::Delta(delta) => self.add(|batch| batch.deltas.push(delta)),

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
-use mesh_core::stream::{Ack1, AgentHello1, Leave1, Nack1, Redirect1, ServerHello1, ToServer};
+use mesh_core::stream::{
+    Ack1, AgentHello1, Leave1, Nack1, NodeRecord1, Redirect1, ServerHello1, ToServer,
+};
 use mesh_net::client::{ClientError, StreamReceiver, StreamSender};
 use mesh_net::telemetry::Chain;
 use mesh_proxy::state::config_store::{BatchRejected, ConfigStore, MeshBatch};
@@ -24,10 +26,11 @@ use tokio_util::sync::CancellationToken;
 use super::queries::{ActiveQueries, QueryContext};
 use super::session::{ProtocolError, Session, SessionEvent};
 use super::{ApiClients, DrainTracker, subscriptions};
+use crate::api_clients::is_node_removed;
 use crate::flows::Outbox;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 use crate::registry::HostState;
-use crate::status::StatusRegistry;
+use crate::status::{NODE_REMOVED, StatusRegistry};
 use crate::{Clock, backoff};
 
 /// How often the demand on global rate limits is reported to the servers.
@@ -52,6 +55,8 @@ pub(crate) struct ControlStream {
     pub(crate) reports: StatusReports,
     /// Counts streams on which a server sent its hello.
     pub(crate) connected: watch::Sender<u64>,
+    /// The servers' latest record of this node, for the registrar.
+    pub(crate) node_record: watch::Sender<Option<NodeRecord1>>,
     pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     pub(crate) clock: Clock,
@@ -287,6 +292,7 @@ impl ControlStream {
                 | SessionEvent::FlowsTaken(_)
                 | SessionEvent::Left(_)
                 | SessionEvent::Drained(_)
+                | SessionEvent::NodeRecord(_)
                 | SessionEvent::Ask(_)
                 | SessionEvent::Unask(_),
             )
@@ -355,6 +361,10 @@ impl ControlStream {
             }
             SessionEvent::Drained(drained) => {
                 self.drains.record_response(drained);
+                Ok(())
+            }
+            SessionEvent::NodeRecord(record) => {
+                self.node_record.send_replace(Some(record));
                 Ok(())
             }
             SessionEvent::Servers(servers) => {
@@ -447,7 +457,10 @@ impl ControlStream {
             self.leaving.done.cancel();
         }
         let now = (self.clock)();
-        let cause = Chain(reason).to_string();
+        let cause = match reason {
+            DisconnectReason::Client(error) if is_node_removed(error) => NODE_REMOVED.to_owned(),
+            _ => Chain(reason).to_string(),
+        };
         let first = self.status_registry.status().stream_error.as_ref() != Some(&cause);
         match reason {
             DisconnectReason::Renewed | DisconnectReason::Redirect(_) => tracing::debug!("{cause}"),

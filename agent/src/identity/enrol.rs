@@ -78,7 +78,7 @@ pub enum EnrolError {
     Refused(#[source] ClientError),
     /// A node with this name and a different key already exists.
     #[error(
-        "the mesh already has a node named {node}; if that is this host and its keys were lost, run \"mesh node remove {node}\" and start this agent again"
+        "the mesh already has a node named {node}, and \"mesh node show {node}\" shows its address; if that is another host, give this one a different name with \"mesh join --node NAME --force\"; only if it is this host before a reinstall, have an admin remove that node, then start this agent again"
     )]
     Known {
         /// The node name.

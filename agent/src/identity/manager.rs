@@ -22,9 +22,9 @@ use tokio_util::sync::CancellationToken;
 use super::revalidate::{CertAction, CertChecker};
 use super::store::StoredSvid;
 use super::{Enrolled, IdentityStore, StoreError, check_identity, parse_leaf, renew_at};
-use crate::api_clients::ApiClients;
+use crate::api_clients::{ApiClients, is_node_removed};
 use crate::registry::HostState;
-use crate::status::StatusRegistry;
+use crate::status::{NODE_REMOVED, StatusRegistry};
 use crate::{Clock, backoff};
 
 const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
@@ -32,6 +32,8 @@ const UNUSED_GRACE_MS: u64 = 10 * 60 * 1000;
 /// The period over which hosts spread the renewal of certificates that no longer chain to a trusted
 /// root CA.
 const FOREIGN_MS_MAX: u64 = 5_000;
+/// The failed attempt from which a service that is still not registered causes a warning.
+const UNREGISTERED_WARN_ATTEMPT: u32 = 4;
 const WAKE_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const WAKE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
@@ -65,6 +67,8 @@ struct RenewalSlot {
     in_backoff: bool,
     /// Failures since the last success.
     attempt: u32,
+    /// Whether a failure was logged since the last success.
+    warned: bool,
     /// When the service lost its last local instance.
     unused_since: Option<UnixMillis>,
 }
@@ -130,7 +134,7 @@ pub(crate) fn restore(
 
 impl RenewalSlot {
     fn new(due: UnixMillis) -> Self {
-        Self { due, in_backoff: false, attempt: 0, unused_since: None }
+        Self { due, in_backoff: false, attempt: 0, warned: false, unused_since: None }
     }
 
     /// Returns the schedule for an existing certificate.
@@ -283,7 +287,9 @@ impl CertManager {
                 let wait = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
                 slot.pause_until((self.clock)().plus(wait));
                 let reason = failure.reason.clone();
-                if slot.attempt == 1 {
+                // A new service is normally registered a moment after the first attempt.
+                let warn_at = if failure.not_registered { UNREGISTERED_WARN_ATTEMPT } else { 1 };
+                if slot.attempt >= warn_at && !std::mem::replace(&mut slot.warned, true) {
                     tracing::warn!(of = %name, "cannot obtain or renew certificate: {reason}");
                 }
                 self.status_registry
@@ -390,11 +396,13 @@ struct IssueFailure {
     reason: String,
     /// `false` only if the failure was that no server could be reached.
     reached: bool,
+    /// Whether the servers have no instance of the service on this node yet.
+    not_registered: bool,
 }
 
 impl IssueFailure {
     fn local(reason: &str) -> Self {
-        Self { reason: reason.to_owned(), reached: true }
+        Self { reason: reason.to_owned(), reached: true, not_registered: false }
     }
 }
 
@@ -403,7 +411,12 @@ impl<E: std::error::Error + 'static> From<E> for IssueFailure {
         let error: &(dyn std::error::Error + 'static) = &error;
         let client = error.downcast_ref::<ClientError>();
         let reached = client.is_none_or(|client| client.api().is_some());
-        Self { reason: Chain(error).to_string(), reached }
+        let not_registered = client.is_some_and(|client| client.has_code("not_registered"));
+        let reason = match client.is_some_and(is_node_removed) {
+            true => NODE_REMOVED.to_owned(),
+            false => Chain(error).to_string(),
+        };
+        Self { reason, reached, not_registered }
     }
 }
 

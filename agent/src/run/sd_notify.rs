@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::status::StatusRegistry;
+use crate::status::{NODE_REMOVED, StatusRegistry};
 
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
@@ -38,6 +38,7 @@ pub(super) async fn notify_systemd(status_registry: Arc<StatusRegistry>, stop: C
         let line = match (&status.server, status.ready()) {
             (_, Err(reason)) => reason,
             (Some(server), Ok(())) => format!("revision {} from {server}", status.revision),
+            (None, Ok(())) if status.is_removed() => NODE_REMOVED.to_owned(),
             (None, Ok(())) => format!("revision {}, stale: no server responds", status.revision),
         };
         let uncertified = status.uncertified().join(", ");

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,8 +24,8 @@ use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{
-    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, Left1, Redirect1, ServerHello1,
-    Servers1, Shares1, ToAgent, ToServer,
+    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, Left1, NodeRecord1, Redirect1,
+    ServerHello1, Servers1, Shares1, ToAgent, ToServer,
 };
 use mesh_net::clock;
 use mesh_net::tls::PeerIdentity;
@@ -49,6 +50,8 @@ const UNACKED_MAX: usize = 32;
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
 /// How often a stream's caller is re-authorized, regardless of activity.
 const GUARD_EVERY: Duration = Duration::from_secs(1);
+/// The feature level from which agents understand `ToAgent::NodeRecord`.
+const NODE_RECORD_LEVEL: u32 = 4;
 
 /// The authenticated agent that opened the stream.
 #[derive(Clone, Debug)]
@@ -175,6 +178,8 @@ pub(super) struct AgentStream<'a> {
     /// The latest drain request. `drained` holds the response.
     pub(super) drains: LatestValue<Drain1>,
     pub(super) drained: LatestValue<Drained1>,
+    /// The node's changed record, until it is sent.
+    node_record: LatestValue<NodeRecord1>,
 }
 
 impl<'a> AgentStream<'a> {
@@ -203,6 +208,7 @@ impl<'a> AgentStream<'a> {
             flow_acks: Queue::default(),
             drains: LatestValue::default(),
             drained: LatestValue::default(),
+            node_record: LatestValue::default(),
             leaving: CancellationToken::new(),
             restarting: AtomicBool::new(false),
             leave_response: Mutex::default(),
@@ -328,8 +334,8 @@ impl<'a> AgentStream<'a> {
         plan(state, node, &held, cursor)
     }
 
-    /// Sends quotas, queries, flow acknowledgements and drain responses as they arrive, until
-    /// `until` completes.
+    /// Sends quotas, queries, flow acknowledgements, drain responses and node records as they
+    /// arrive, until `until` completes.
     async fn send_side_messages(
         &self, writer: &mut MessageWriter, queries: &mut QueryChannel,
         until: impl Future<Output = Result<(), CloseReason>>,
@@ -348,6 +354,9 @@ impl<'a> AgentStream<'a> {
                 }
                 drained = self.drained.take() => {
                     writer.message(&ToAgent::Drained(drained)).await?;
+                }
+                record = self.node_record.take() => {
+                    writer.message(&ToAgent::NodeRecord(record)).await?;
                 }
             }
         }
@@ -446,12 +455,18 @@ impl<'a> AgentStream<'a> {
     }
 
     /// Returns when the agent is no longer authorized or should be redirected, even if it is not
-    /// reading.
+    /// reading. Until then, tells the agent about changes to its node.
     async fn supervise(&self) -> Result<(), CloseReason> {
         let (distributor, node, started_at) =
             (self.distributor, &self.distributor.node, Instant::now());
+        let mut announced = None;
         loop {
             self.check_caller(&node.state())?;
+            let current = self.current_record(&node.state());
+            if let Some(record) = current.filter(|_| current != announced) {
+                self.node_record.put(record);
+                announced = current;
+            }
             let redirect = distributor
                 .liveness
                 .rebalancer
@@ -462,6 +477,16 @@ impl<'a> AgentStream<'a> {
             }
             tokio::time::sleep(GUARD_EVERY).await;
         }
+    }
+
+    /// Returns the node's record, unless the agent is too old to read it or is shutting down.
+    fn current_record(&self, state: &MeshState) -> Option<NodeRecord1> {
+        if self.caller.level < NODE_RECORD_LEVEL || self.leaving.is_cancelled() {
+            return None;
+        }
+        let node = state.nodes.get(&self.caller.node)?;
+        let address = SocketAddr::new(node.address, node.port);
+        Some(NodeRecord1 { modified: node.modified, address })
     }
 
     fn hello(&self, state: &MeshState) -> ServerHello1 {

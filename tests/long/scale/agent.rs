@@ -283,6 +283,7 @@ impl Agent {
                     | SessionEvent::Shares(_)
                     | SessionEvent::Left(_)
                     | SessionEvent::FlowsTaken(_)
+                    | SessionEvent::NodeRecord(_)
                     | SessionEvent::Drained(_) => {}
                     // Ignore queries. They time out for the requester.
                     SessionEvent::Ask(_) | SessionEvent::Unask(_) => {}

@@ -120,3 +120,30 @@ fn service_is_forbidden_only_if_policy_rejects_all_instances() {
         assert_eq!(found, want, "{name}");
     }
 }
+
+#[test]
+fn node_record_schedules_a_comparison_only_for_unseen_changes() {
+    let (own, other) = ("10.0.0.7:7443", "10.0.0.8:7443");
+    // The agent fetched at revision 1.10 and wrote its address at 1.11.
+    let cases = [
+        ("already fetched", 10, own, false, false),
+        ("older than the agent's address", 9, other, false, false),
+        ("instances or node policy changed", 12, own, true, false),
+        ("a clone overwrote the address", 12, other, true, true),
+    ];
+    for (name, index, address, compares, resends) in cases {
+        let now = Instant::now();
+        let sent = AddressRequest { address: [10, 0, 0, 7].into(), port: 7443, zone: None };
+        let mut progress = SyncProgress {
+            fetched_at: Some(now),
+            fetched_revision: Revision::new(1, 10),
+            last_sent_address: Some((1, sent)),
+            address_revision: Revision::new(1, 11),
+            ..SyncProgress::default()
+        };
+        let modified = Revision::new(1, index);
+        progress.note_record(NodeRecord1 { modified, address: address.parse().unwrap() }, now);
+        assert_eq!(progress.resync_at, compares.then(|| now + RESYNC_INTERVAL_MIN), "{name}");
+        assert_eq!(progress.last_sent_address.is_none(), resends, "{name}");
+    }
+}
