@@ -109,6 +109,10 @@ impl From<ClientError> for CliError {
                 let hint = "an admin can create a token with the required role: mesh token create --role ROLE";
                 Self::Refused(format!("{text}\n  hint: {hint}"))
             }
+            _ if error.has_code("no_leader") => {
+                let hint = "nothing was changed, and traffic is not affected; `mesh status` shows which servers are down";
+                Self::Unavailable(format!("{text}\n  hint: {hint}"))
+            }
             (_, ErrorKind::Unavailable) => Self::Unavailable(text),
             (_, ErrorKind::Unknown) => {
                 let hint = "check whether the change was applied before retrying";

@@ -65,7 +65,7 @@ fn check_leader(request: &ApiRequest) -> Result<(), Failure> {
     if request.query.stale || request.server.node.leader().is_some() {
         return Ok(());
     }
-    let text = "this server knows no leader: try another, or read with ?stale";
+    let text = "this server knows no leader: try another, or allow a stale read (--stale, or ?stale in the API)";
     Err(Failure::new(FailureKind::Unavailable, "no_leader", text))
 }
 

@@ -43,7 +43,9 @@ pub(super) fn classify_transport_error(
 ) -> AttemptFailure {
     let (address, reason) = (address.to_owned(), Chain(error).to_string());
     if error.is_connect() || error.is_builder() {
-        return AttemptFailure::NotSent(ClientError::Lost { address, why: reason });
+        // The outer causes only repeat the URL and say that connecting failed.
+        let why = reason.rsplit("client error (Connect): ").next().unwrap_or_default().to_owned();
+        return AttemptFailure::NotSent(ClientError::Lost { address, why });
     }
     if let Some(reason) = certificate_alert(error) {
         return AttemptFailure::Final(ClientError::Rejected { address, why: reason });
@@ -57,6 +59,7 @@ pub(super) fn classify_transport_error(
 /// Returns the error for a request that timed out.
 pub(super) fn timeout_error(address: &str, after: Duration, idempotent: bool) -> ClientError {
     let address = address.to_owned();
+    let after = Duration::new(after.as_secs(), after.subsec_millis() * 1_000_000);
     match idempotent {
         true => ClientError::Timeout { address, after },
         false => ClientError::Unknown { address, why: format!("timed out after {after:?}") },

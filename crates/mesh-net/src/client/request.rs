@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, header};
-use mesh_core::api::{LEADER_HEADER, REVISION_HEADER};
+use mesh_core::api::{ApiError, LEADER_HEADER, REVISION_HEADER};
 use mesh_core::revision::Revision;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -21,6 +21,9 @@ use super::shared::ClientShared;
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::{LEADER_PAUSE, READ_SHARE_MIN};
 use crate::telemetry::Chain;
+
+/// A server that takes this long to reject a write has been waiting for a leader.
+const LEADER_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -208,8 +211,9 @@ impl Client {
     pub(super) async fn send(
         &self, request: ApiRequest, deadline: Instant,
     ) -> Result<RawResponse, ClientError> {
+        let mut leaderless = None;
         loop {
-            let error = match self.try_each_server(&request, deadline).await {
+            let error = match self.try_each_server(&request, deadline, &mut leaderless).await {
                 Ok(reply) => return Ok(reply),
                 Err(AttemptFailure::NoLeader(error)) => error,
                 Err(
@@ -228,8 +232,12 @@ impl Client {
     }
 
     /// Tries each server at most once, starting with the preferred one.
+    ///
+    /// `leaderless` is the response of a server that waited for a leader in vain. From then on, a
+    /// write only goes to a server that is ready. Otherwise the deadline would pass during the next
+    /// such wait, and a write that was certainly not applied would have an unknown outcome.
     async fn try_each_server(
-        &self, request: &ApiRequest, deadline: Instant,
+        &self, request: &ApiRequest, deadline: Instant, leaderless: &mut Option<ApiError>,
     ) -> Result<RawResponse, AttemptFailure> {
         let addresses = self.shared.addresses.load_full();
         let first = self.shared.preferred.load(Ordering::Relaxed);
@@ -238,11 +246,24 @@ impl Client {
         for step in 0..addresses.len() {
             let index = (first + step) % addresses.len();
             let address = &addresses[index];
+            if let Some(error) = leaderless.clone() {
+                let probe = ApiRequest::ready();
+                let until = attempt_deadline(&probe, deadline, addresses.len() - step);
+                if self.attempt(&probe, address, until).await.is_err() {
+                    let error = ClientError::Api { status: 503, error };
+                    last_failure = Some(AttemptFailure::NoLeader(error));
+                    continue;
+                }
+            }
             let until = attempt_deadline(request, deadline, addresses.len() - step);
+            let started = Instant::now();
             match self.attempt(request, address, until).await {
                 Ok(reply) => {
                     self.shared.preferred.store(index, Ordering::Relaxed);
                     return Ok(reply);
+                }
+                Err(AttemptFailure::NotSent(ClientError::Lost { why, .. })) => {
+                    tried.push(format!("{address}: {why}"))
                 }
                 Err(AttemptFailure::NotSent(error)) => {
                     tried.push(format!("{address}: {}", Chain(&error)))
@@ -251,6 +272,9 @@ impl Client {
                     last_failure = Some(AttemptFailure::Lost(error))
                 }
                 Err(AttemptFailure::NoLeader(error)) => {
+                    if !request.idempotent && started.elapsed() >= LEADER_WAIT_MIN {
+                        *leaderless = error.api().cloned();
+                    }
                     last_failure = Some(AttemptFailure::NoLeader(error))
                 }
                 Err(other) => return Err(other),
@@ -305,15 +329,7 @@ impl Client {
     ) -> Result<RawResponse, ClientError> {
         let deadline = Instant::now() + self.call_timeout;
         // A streaming body can be sent only once, so find a reachable server first.
-        let probe = ApiRequest {
-            method: Method::GET,
-            path: "/v1/ready".to_owned(),
-            query: Vec::new(),
-            body: None,
-            idempotent: true,
-            wait: Duration::ZERO,
-        };
-        let address = self.send(probe, deadline).await?.address;
+        let address = self.send(ApiRequest::ready(), deadline).await?.address;
         let http = self.shared.http()?;
         let url = format!("https://{address}{path}");
         let request =
@@ -375,6 +391,18 @@ pub(super) async fn next_chunk(reply: &mut RawResponse) -> Result<Option<Bytes>,
 }
 
 impl ApiRequest {
+    /// Returns the request that checks whether a server is ready and knows a leader.
+    fn ready() -> Self {
+        Self {
+            method: Method::GET,
+            path: "/v1/ready".to_owned(),
+            query: Vec::new(),
+            body: None,
+            idempotent: true,
+            wait: Duration::ZERO,
+        }
+    }
+
     /// Returns the query parameters and the wait time for a read with `options`.
     pub(super) fn query_of(options: &ReadOptions) -> (Vec<(&'static str, String)>, Duration) {
         (options.query(), options.wait.map_or(Duration::ZERO, |wait| wait.wait))
