@@ -3,6 +3,7 @@
 pub(crate) mod diff;
 pub(crate) mod files;
 pub(crate) mod host_name;
+pub(crate) mod impact;
 pub(crate) mod input;
 pub(crate) mod numbers;
 pub(crate) mod parse;

@@ -6,6 +6,7 @@ pub(crate) mod durability;
 pub(crate) mod history;
 pub(crate) mod link_outage;
 pub(crate) mod membership;
+pub(crate) mod mistakes;
 pub(crate) mod partitions;
 pub(crate) mod policy_and_restore;
 pub(crate) mod policy_versions;

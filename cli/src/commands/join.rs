@@ -2,5 +2,6 @@
 
 pub(crate) mod args;
 mod run;
+mod verify;
 
 pub(crate) use run::run;

@@ -1,6 +1,8 @@
 //! Runs `mesh node`.
 
 pub(crate) mod args;
+mod capacity;
+mod drain_wait;
 pub(super) mod render;
 pub(crate) mod run;
 

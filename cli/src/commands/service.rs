@@ -3,6 +3,7 @@
 pub(super) mod adopt;
 pub(crate) mod args;
 mod maintenance;
+mod registration;
 pub(super) mod render;
 pub(crate) mod run;
 

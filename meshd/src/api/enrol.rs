@@ -5,14 +5,17 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{EnrolRequest, EnrolResponse, IssueRequest, LeafResponse, RenewRequest};
+use mesh_core::api::{
+    EnrolCheckRequest, EnrolRequest, EnrolResponse, IssueRequest, LeafResponse, Ready, RenewRequest,
+};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolNode1, Outcome, Rejected};
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::name::{NodeName, TokenId};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
-use mesh_core::trust::Principal;
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::{Principal, TokenGrant};
 use mesh_net::clock;
 use mesh_raft::ProposeError;
 use tokio::time::timeout;
@@ -56,6 +59,43 @@ pub(super) async fn enrol(request: &ApiRequest) -> Result<HandlerResponse, Failu
         revision,
     };
     HandlerResponse::json(&response, revision)
+}
+
+/// Responds as an enrollment with a new key would, but changes nothing.
+pub(super) async fn check(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let EnrolCheckRequest { token, secret, node } = request.json()?;
+    check_token(request, &token, &secret).await?;
+    // A lagging server may still have a node of this name that was just removed.
+    request.server.node.linearizable(ENROL_FRESH_MAX).await?;
+    let state = request.server.node.state();
+    check_enrollment(&state, &token, &node, clock::now())?;
+    HandlerResponse::json(&Ready { ready: true, reason: None }, state.revision)
+}
+
+/// Checks that the token `id`, whose secret was verified, can enroll a new node named `name`.
+fn check_enrollment(
+    state: &MeshState, id: &TokenId, name: &NodeName, now: UnixMillis,
+) -> Result<(), Rejected> {
+    let token = state.tokens.get(id).ok_or(Rejected::TokenInvalid)?;
+    if let Some(used) = &token.used {
+        return Err(Rejected::TokenUsed(used.at));
+    }
+    if token.expires_at <= now {
+        return Err(Rejected::TokenExpired(token.expires_at));
+    }
+    let wrong_scope = |expected| Rejected::TokenScope { expected, found: format!("node {name}") };
+    match &token.grant {
+        TokenGrant::JoinNode { node: Some(node), .. } if node != name => {
+            Err(wrong_scope(format!("node {node}")))
+        }
+        TokenGrant::JoinNode { .. } if state.nodes.contains_key(name) => {
+            Err(Rejected::Exists { what: "node".to_owned(), name: name.to_string() })
+        }
+        TokenGrant::JoinNode { .. } => Ok(()),
+        TokenGrant::JoinServer { .. } | TokenGrant::Api { .. } => {
+            Err(wrong_scope("something else".to_owned()))
+        }
+    }
 }
 
 pub(super) fn renew(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

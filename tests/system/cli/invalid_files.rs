@@ -197,7 +197,9 @@ fn command_mismatches(mesh: &Mesh, name: &str, say: &str, reserved: bool) -> Vec
         &["token", "create", "--node", name, "--service", "web"],
         &["node", "policy", name, "--service", "web"],
     ];
-    let asked = services.iter().chain(nodes.iter().filter(|_| !reserved));
+    // These are valid spellings of a host name.
+    let is_host_name = ["Orders", "or_ders", "orders.db"].contains(&name);
+    let asked = services.iter().chain(nodes.iter().filter(|_| !reserved && !is_host_name));
     let mut ran: Vec<_> = asked.map(|args| (args.join(" "), mesh.cli(args))).collect();
     let add = ["service", "add", name, "--port", "1"];
     ran.push((add.join(" "), agent.local_cli(None, &add)));

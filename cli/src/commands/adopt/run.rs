@@ -1,7 +1,7 @@
 //! Runs `mesh adopt`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep};
 
 use super::args::AdoptArgs;
 use super::propose::{Observations, Proposal, propose};
+use crate::agent_socket::{AgentRequest, HostServices, query_agent};
+use crate::commands::service::adopt::agent_socket_path;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -25,7 +27,7 @@ const NODES_MAX: usize = 1_000;
 
 /// Observes the host's sockets, then writes or prints the proposal.
 pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
-    let known = known_services(context).await;
+    let mut known = known_services(context).await;
     let mut source = match &args.host {
         Some(host) => SocketSource::Remote(host),
         None => SocketSource::Local(SocketLister::open()?),
@@ -56,10 +58,16 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
         }
         sleep(POLL_INTERVAL).await;
     }
+    let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+    own_ips.insert(loopback);
+    let declared = declared_services(context, args.host.as_ref()).await.unwrap_or_default();
+    known.extend(declared.into_iter().map(|(port, name)| (SocketAddr::new(loopback, port), name)));
     let Proposal { host, policy } = propose(&observed, &own_ips, &known);
-    if !host.contains("[instance.") {
+    if !host.contains("[instance.") && !host.contains("already in the mesh") {
         let hint = if args.host.is_none() { "; run as root to see all units" } else { "" };
-        note(&format!("found no systemd unit that listens or opens connections{hint}"));
+        note(&format!(
+            "found no systemd unit that listens or opens connections, apart from any in the mesh{hint}"
+        ));
     }
     if let Some(dir) = &args.out {
         std::fs::create_dir_all(dir).map_err(|error| CliError::file("create", dir, error))?;
@@ -120,6 +128,24 @@ async fn known_services(context: &Context) -> BTreeMap<SocketAddr, String> {
         }
     }
     known
+}
+
+/// Returns the ports and services that are already declared on `host`, or on this host. The local
+/// agent needs no API token, and also knows instances that the servers rejected.
+async fn declared_services(
+    context: &Context, host: Option<&NodeName>,
+) -> Option<Vec<(u16, String)>> {
+    if let Some(host) = host {
+        let client = context.client().ok()?;
+        let instances = client.node(host, context.read()).await.ok()?.value.instances;
+        let declared =
+            instances.into_iter().map(|one| (one.spec.port, one.spec.service.to_string()));
+        return Some(declared.collect());
+    }
+    let socket = agent_socket_path();
+    let local: HostServices = query_agent(&socket, &AgentRequest::Services).await.ok()?;
+    let port = |address: &str| address.parse::<SocketAddr>().map_or(0, |address| address.port());
+    Some(local.services.into_iter().map(|one| (port(&one.address), one.service)).collect())
 }
 
 const HOST_FILE: &str = "host.toml";

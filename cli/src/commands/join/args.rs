@@ -8,21 +8,24 @@ use clap::builder::FalseyValueParser;
 use mesh_core::name::NodeName;
 use mesh_net::token::JOIN_TOKEN_FILE;
 
+use crate::util::host_name::parse_new_node;
+
 /// The arguments of `mesh join`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Writes the agent's settings and join token. The agent enrolls when it starts. Create the token \
-with `mesh token create --node NAME --service SERVICE`, and pass it with --token-file or --token.
+Checks the servers and the join token, and writes the agent's settings. The agent enrolls when it \
+starts. Create the token with `mesh token create --node NAME --service SERVICE`, and pass it with \
+--token-file or --token.
 
 Examples:
   mesh join ctl-1:7300 --token-file join.token
   systemctl enable --now mesh-agent")]
 pub struct JoinArgs {
-    /// Control servers, as host:port
+    /// Control servers, as HOST or HOST:PORT; the default port is 7300
     #[arg(required = true, value_delimiter = ',', value_name = "SERVER")]
     pub servers: Vec<String>,
     /// Name of this node [default: the host name]
-    #[arg(long, env = "MESH_JOIN_NODE")]
+    #[arg(long, env = "MESH_JOIN_NODE", value_parser = parse_new_node)]
     pub node: Option<NodeName>,
     /// IP address advertised to other agents [default: the address used to reach the servers]
     #[arg(long, env = "MESH_JOIN_ADDRESS")]

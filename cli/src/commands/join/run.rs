@@ -1,34 +1,54 @@
 //! Runs `mesh join`.
 
 use std::io::Write;
+use std::net::Ipv6Addr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use http::uri::Authority;
 use mesh_core::name::NodeName;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
-use mesh_net::token::{JOIN_TOKEN_FILE, TokenKind};
+use mesh_net::token::{JOIN_TOKEN_FILE, JoinToken, TokenKind};
 use toml::de::DeTable;
 
 use super::args::JoinArgs;
+use super::verify::{API_PORT, verify};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::util::files::{read_config_or_empty, sets_nothing};
 use crate::util::host_name::host_name;
 
-/// Writes the agent's configuration and join token. The agent enrolls when it starts.
-pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
+/// Checks the servers and the join token, and then writes the agent's configuration and the token.
+/// The agent enrolls when it starts.
+pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
+    let plan = plan(context, args)?;
+    verify(&plan.args.servers, &plan.token, &plan.node).await?;
+    write(context, plan)
+}
+
+/// A join that has passed the local checks.
+struct JoinPlan {
+    /// The arguments, with every server as `host:port`.
+    args: JoinArgs,
+    token: JoinToken,
+    node: NodeName,
+    /// The current contents of the configuration file.
+    existing: String,
+}
+
+fn plan(context: &Context, mut args: JoinArgs) -> Result<JoinPlan, CliError> {
     let token = context.join_token(TokenKind::JoinNode)?;
     let node: NodeName = match args.node.clone() {
         Some(node) => node,
         None => host_name("--node")?,
     };
-    for server in &args.servers {
-        check_server(server)?;
+    for server in &mut args.servers {
+        *server = parse_server(server)?;
     }
     if args.config == Path::new(SETTINGS) {
-        ensure_not_enrolled(Path::new(DATA_DIR), &node)?;
+        ensure_not_enrolled(Path::new(DATA_DIR))?;
     }
     let existing = read_config_or_empty(&args.config)?;
     if !sets_nothing(&existing) && !args.force {
@@ -37,6 +57,11 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
             args.config.display()
         )));
     }
+    Ok(JoinPlan { args, token, node, existing })
+}
+
+fn write(context: &Context, plan: JoinPlan) -> Result<(), CliError> {
+    let JoinPlan { args, token, node, existing } = plan;
     let text = token.to_text();
     for path in [&args.token_out, &args.config] {
         make_parent(path)?;
@@ -56,26 +81,35 @@ pub(crate) fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
 
 /// Fails if this host's agent has already enrolled, because it would use the identity in `data_dir`
 /// and ignore the token.
-fn ensure_not_enrolled(data_dir: &Path, node: &NodeName) -> Result<(), CliError> {
+fn ensure_not_enrolled(data_dir: &Path) -> Result<(), CliError> {
     let identity = data_dir.join("identity/node");
     if !identity.exists() {
         return Ok(());
     }
     let dir = data_dir.display();
     Err(CliError::Refused(format!(
-        "this host has already joined a mesh: its agent uses {} and would ignore the token\n  hint: to change settings, edit {SETTINGS}. To re-enroll: have an admin run `mesh node remove {node}` if `mesh members` still lists it; run `systemctl stop mesh-agent && rm -r {dir}/*` here; then repeat this command with --force and run `systemctl start mesh-agent`",
+        "this host has already joined a mesh: its agent uses {} and would ignore the token\n  hint: to change settings, edit {SETTINGS}. Only if this node was removed or is a clone, discard its identity with `systemctl stop mesh-agent && rm -r {dir}/*`; then repeat this command with --force and run `systemctl start mesh-agent`",
         identity.display()
     )))
 }
 
-fn check_server(server: &str) -> Result<(), CliError> {
-    let port = server.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-    match port.map(|(_, port)| port.parse::<u16>()) {
-        Some(Ok(1..)) => Ok(()),
-        Some(_) | None => Err(CliError::Usage(format!(
-            "server is {server:?}, expected HOST:PORT such as ctl-1:7300"
-        ))),
+/// Returns `server` as `host:port`. The port may be omitted, and an HTTPS URL is accepted too.
+fn parse_server(server: &str) -> Result<String, CliError> {
+    let bare = server.strip_prefix("https://").unwrap_or(server).trim_end_matches('/');
+    let address = match bare.parse::<Ipv6Addr>() {
+        Ok(address) => format!("[{address}]:{API_PORT}"),
+        Err(_) if bare.ends_with(']') || !bare.contains(':') => format!("{bare}:{API_PORT}"),
+        Err(_) => bare.to_owned(),
+    };
+    let is_valid = address.parse::<Authority>().is_ok_and(|authority| {
+        !authority.host().is_empty() && authority.port_u16().is_some_and(|port| port > 0)
+    });
+    if is_valid && !address.contains('@') {
+        return Ok(address);
     }
+    Err(CliError::Usage(format!(
+        "server is {server:?}, expected HOST or HOST:PORT such as ctl-1:{API_PORT}"
+    )))
 }
 
 /// Returns the contents of the agent's configuration file.
@@ -163,7 +197,6 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use clap::Parser;
-    use mesh_net::token::JoinToken;
 
     use super::*;
     use crate::args::{Cli, Command};
@@ -189,7 +222,8 @@ mod tests {
         ];
         let cli = Cli::try_parse_from(words.iter().chain(more)).unwrap();
         let Command::Join(args) = cli.command else { panic!() };
-        super::run(&Context::new(cli.global)?, args)
+        let context = Context::new(cli.global)?;
+        write(&context, plan(&context, args)?)
     }
 
     #[test]
@@ -250,13 +284,30 @@ mod tests {
     #[test]
     fn enrolled_host_gets_reenrollment_instructions() {
         let dir = tempfile::tempdir().unwrap();
-        let node = "web-7".parse().unwrap();
-        ensure_not_enrolled(dir.path(), &node).unwrap();
+        ensure_not_enrolled(dir.path()).unwrap();
         std::fs::create_dir(dir.path().join("identity")).unwrap();
         std::fs::write(dir.path().join("identity/node"), "").unwrap();
-        let reason = ensure_not_enrolled(dir.path(), &node).unwrap_err().to_string();
+        let reason = ensure_not_enrolled(dir.path()).unwrap_err().to_string();
         let empty = format!("rm -r {}/*", dir.path().display());
-        assert!(reason.contains(&empty) && reason.contains("mesh node remove web-7"), "{reason}");
+        assert!(reason.contains(&empty) && !reason.contains("mesh node remove"), "{reason}");
+    }
+
+    #[test]
+    fn servers_get_the_default_port() {
+        let cases = [
+            ("ctl-1", Some("ctl-1:7300")),
+            ("ctl-1:8300", Some("ctl-1:8300")),
+            ("https://ctl-1:7300/", Some("ctl-1:7300")),
+            ("fd00::1", Some("[fd00::1]:7300")),
+            ("[fd00::1]", Some("[fd00::1]:7300")),
+            ("http://ctl-1:7300", None),
+            ("ctl-1:0", None),
+            ("ctl-1:x", None),
+            ("", None),
+        ];
+        for (text, want) in cases {
+            assert_eq!(parse_server(text).ok().as_deref(), want, "{text:?}");
+        }
     }
 
     #[test]

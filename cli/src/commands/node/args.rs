@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use mesh_core::catalog::ServiceGlob;
 use mesh_core::name::NodeName;
 
+use crate::util::host_name::parse_node;
 use crate::util::time::parse_duration;
 
 /// The subcommands of `mesh node`.
@@ -28,19 +29,14 @@ Examples:
   mesh node show web-7")]
     Show {
         /// Node name
+        #[arg(value_parser = parse_node)]
         node: NodeName,
     },
-    /// Replace the list of services that a node may host
-    #[command(after_help = "\
-Name every service that the node should host. Services that you omit are deregistered from it.
-
-Examples:
-  mesh node policy web-7 --service web --service 'batch-*'")]
+    /// The same as `SetPolicy` without `yes`.
+    #[command(skip)]
     Policy(NodePolicyArgs),
-    /// Stop sending new traffic to a node's instances
-    #[command(after_help = "\
-Examples:
-  mesh node drain web-7 --reason 'kernel upgrade'")]
+    /// The same as `DrainNode` without `wait` and `yes`.
+    #[command(skip)]
     Drain(NodeDrainArgs),
     /// Return a drained node to service
     #[command(after_help = "\
@@ -48,6 +44,7 @@ Examples:
   mesh node undrain web-7")]
     Undrain {
         /// Node name
+        #[arg(value_parser = parse_node)]
         node: NodeName,
     },
     /// Mark all suspect nodes as gone now, instead of after ten minutes
@@ -63,14 +60,75 @@ Examples:
 Examples:
   mesh node prune --older-than 30d --dry-run")]
     Prune(NodePruneArgs),
-    /// Remove a node and revoke its key
-    #[command(visible_alias = "rm")]
-    #[command(after_help = "\
-Examples:
-  mesh node remove web-7")]
+    /// The same as `RemoveNode` without `yes`.
+    #[command(skip)]
     Remove {
         /// Node name
         node: NodeName,
+    },
+    /// Add services to those that a node may host
+    #[command(after_help = "\
+Examples:
+  mesh node allow web-7 report 'batch-*'")]
+    Allow {
+        /// Node name
+        #[arg(value_parser = parse_node)]
+        node: NodeName,
+        /// Services to add, such as web or 'batch-*'
+        #[arg(required = true, value_delimiter = ',', value_name = "SERVICE")]
+        services: Vec<ServiceGlob>,
+    },
+    /// Replace the list of services that a node may host
+    #[command(
+        name = "policy",
+        after_help = "\
+Name every service that the node should host. Services that you omit are deregistered from it. To \
+add a service, use `mesh node allow`.
+
+Examples:
+  mesh node policy web-7 --service web --service 'batch-*'"
+    )]
+    SetPolicy {
+        /// The node and its services.
+        #[command(flatten)]
+        args: NodePolicyArgs,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_NODE_POLICY_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
+    /// Stop sending new traffic to a node's instances
+    #[command(
+        name = "drain",
+        after_help = "\
+Examples:
+  mesh node drain web-7 --reason 'kernel upgrade' --wait"
+    )]
+    DrainNode {
+        /// The node and the reason.
+        #[command(flatten)]
+        args: NodeDrainArgs,
+        /// Wait until all callers are updated and in-flight requests have finished
+        #[arg(long, env = "MESH_NODE_DRAIN_WAIT", value_parser = FalseyValueParser::new())]
+        wait: bool,
+        /// Maximum time to wait; exits with 1 on timeout
+        #[arg(long = "for", env = "MESH_NODE_DRAIN_FOR", default_value = "60s", value_parser = parse_duration)]
+        limit: Duration,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_NODE_DRAIN_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
+    /// Remove a node and revoke its key
+    #[command(name = "remove", visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh node remove web-7")]
+    RemoveNode {
+        /// Node name
+        #[arg(value_parser = parse_node)]
+        node: NodeName,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_NODE_REMOVE_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
     },
 }
 
@@ -78,6 +136,7 @@ Examples:
 #[derive(Clone, Debug, Args)]
 pub struct NodePolicyArgs {
     /// Node name
+    #[arg(value_parser = parse_node)]
     pub node: NodeName,
     /// Service that the node may host, such as web, 'batch-*' or '*'; repeat for each one
     #[arg(long, env = "MESH_NODE_POLICY_SERVICE", value_delimiter = ',', required = true)]
@@ -88,6 +147,7 @@ pub struct NodePolicyArgs {
 #[derive(Clone, Debug, Args)]
 pub struct NodeDrainArgs {
     /// Node name
+    #[arg(value_parser = parse_node)]
     pub node: NodeName,
     /// Reason, shown to other operators
     #[arg(long, env = "MESH_NODE_DRAIN_REASON", default_value = "")]

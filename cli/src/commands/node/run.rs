@@ -1,12 +1,11 @@
 //! Runs `mesh node`.
 
 use mesh_core::api::{DrainRequest, PruneRequest};
-use mesh_core::catalog::NodePolicy;
 use mesh_core::name::NodeName;
 use mesh_net::clock::now;
 
-use super::args::{NodeCommand, NodeDrainArgs, NodePruneArgs};
-use super::render;
+use super::args::{NodeCommand, NodePruneArgs};
+use super::{capacity, render};
 use crate::commands::print_committed;
 use crate::context::Context;
 use crate::error::{CliError, count};
@@ -16,24 +15,12 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), C
     match command {
         NodeCommand::List => list(context).await,
         NodeCommand::Show { node } => show(context, &node).await,
-        NodeCommand::Policy(args) => {
-            let policy = NodePolicy { services: args.service };
-            let response = context.client()?.set_node_policy(&args.node, &policy).await?;
-            let globs: Vec<String> = policy.services.iter().map(ToString::to_string).collect();
-            let (node, globs) = (&args.node, globs.join(", "));
-            let message = format!(
-                "{node} may host {globs}; its existing certificates for other services stay valid for up to 24 h unless you use `mesh revoke`"
-            );
-            print_committed(context, response, &message)
-        }
-        NodeCommand::Drain(NodeDrainArgs { node, reason }) => {
-            let request = DrainRequest { drained: true, reason };
-            let response = context.client()?.drain_node(&node, &request).await?;
-            print_committed(
-                context,
-                response,
-                &format!("{node} is drained and receives no new requests"),
-            )
+        NodeCommand::Allow { node, services } => capacity::allow(context, &node, services).await,
+        NodeCommand::Policy(args) => capacity::set_policy(context, args, false).await,
+        NodeCommand::SetPolicy { args, yes } => capacity::set_policy(context, args, yes).await,
+        NodeCommand::Drain(args) => capacity::drain(context, args, None, false).await,
+        NodeCommand::DrainNode { args, wait, limit, yes } => {
+            capacity::drain(context, args, wait.then_some(limit), yes).await
         }
         NodeCommand::Undrain { node } => {
             let request = DrainRequest { drained: false, reason: String::new() };
@@ -46,10 +33,8 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), C
             context.output.show(&response, text)
         }
         NodeCommand::Prune(args) => prune(context, &args).await,
-        NodeCommand::Remove { node } => {
-            let response = context.client()?.remove_node(&node).await?;
-            print_committed(context, response, &format!("{node} was removed and its key revoked"))
-        }
+        NodeCommand::Remove { node } => capacity::remove(context, &node, false).await,
+        NodeCommand::RemoveNode { node, yes } => capacity::remove(context, &node, yes).await,
     }
 }
 

@@ -39,11 +39,8 @@ Copy the token to the new server and run `mesh server join` there.
 Examples:
   mesh server add ctl-4 --out ctl-4.token")]
     Add(ServerAddArgs),
-    /// Remove a server, unless the cluster would lose its quorum
-    #[command(visible_alias = "rm")]
-    #[command(after_help = "\
-Examples:
-  mesh server remove ctl-4")]
+    /// The same as `RemoveServer` without `yes`.
+    #[command(skip)]
     Remove {
         /// Server name
         server: ServerName,
@@ -63,6 +60,18 @@ Examples:
   mesh server recover
   mesh server recover --backup mesh.snap  # if no server is left")]
     Recover(Box<ServerRecoverArgs>),
+    /// Remove a server, unless the cluster would lose its quorum
+    #[command(name = "remove", visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh server remove ctl-4")]
+    RemoveServer {
+        /// Server name
+        server: ServerName,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_SERVER_REMOVE_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
 }
 
 /// The arguments of `mesh server add`.

@@ -20,6 +20,7 @@ use templates::{
 };
 
 use super::args::ServiceAdoptArgs;
+use super::registration::RegistrationCheck;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -38,9 +39,14 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         true => args.unit.clone(),
         false => format!("{}.service", args.unit),
     };
-    let (changes, legacy) = match args.undo {
-        true => (generated_files(&unit, &args)?, None),
+    let ((changes, instances), legacy) = match args.undo {
+        true => ((generated_files(&unit, &args)?, Vec::new()), None),
         false => (plan(&unit, &args).await?, legacy_drop_in(&unit, &args)?),
+    };
+    let socket = agent_socket_path();
+    let check = match args.undo || args.dry_run {
+        true => None,
+        false => Some(RegistrationCheck::start(&socket).await),
     };
     if !args.dry_run && (!changes.is_empty() || legacy.is_some()) {
         changes.iter().try_for_each(|change| match args.undo {
@@ -55,7 +61,16 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
             note("systemd has not loaded the change yet: run systemctl daemon-reload");
         }
     }
+    if let Some(check) = check {
+        check.verify(&instances.iter().map(ToString::to_string).collect::<Vec<_>>()).await?;
+    }
     context.output.show(&changes, || format_changes(&unit, &args, &changes))
+}
+
+/// Returns the local agent's socket, for the adopt commands, which have no `--socket`.
+pub(crate) fn agent_socket_path() -> PathBuf {
+    std::env::var_os("MESH_AGENT_SOCKET")
+        .map_or_else(|| "/run/mesh/agent.sock".into(), PathBuf::from)
 }
 
 fn format_changes(unit: &str, args: &ServiceAdoptArgs, changes: &[FileChange]) -> String {
@@ -72,15 +87,14 @@ fn format_changes(unit: &str, args: &ServiceAdoptArgs, changes: &[FileChange]) -
     let paths: Vec<String> = changes.iter().map(|one| one.path.display().to_string()).collect();
     match args.undo {
         true => format!("{unit} is no longer in the mesh: removed {}", paths.join(", ")),
-        false => format!(
-            "{unit} is in the mesh: wrote {}\nnext: mesh service list, which shows whether a server rejected it",
-            paths.join(", ")
-        ),
+        false => format!("{unit} is in the mesh: wrote {}", paths.join(", ")),
     }
 }
 
-/// Returns the files that need to be written to adopt `unit`.
-async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, CliError> {
+/// Returns the files that need to be written to adopt `unit`, and the unit's instances.
+async fn plan(
+    unit: &str, args: &ServiceAdoptArgs,
+) -> Result<(Vec<FileChange>, Vec<InstanceId>), CliError> {
     let cgroup = cgroup(unit).await?;
     let cat = systemctl(&["cat", "--", unit]).await?;
     let drop_in_path = drop_in_path_for(unit, args, DROP_IN);
@@ -110,7 +124,7 @@ async fn plan(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, Cl
         instances.push(id);
     }
     changes.push(FileChange { path: drop_in_path, text: drop_in(&adopted, &instances) });
-    pending_changes(changes, unit)
+    Ok((pending_changes(changes, unit)?, instances))
 }
 
 /// Returns the path of the drop-in `name` for `unit`.
@@ -154,7 +168,12 @@ fn pending_changes(changes: Vec<FileChange>, unit: &str) -> Result<Vec<FileChang
 
 /// Returns the cgroup of a running unit.
 async fn cgroup(unit: &str) -> Result<String, CliError> {
-    let output = systemctl(&["show", "--property=LoadState,ControlGroup", "--", unit]).await?;
+    let properties = "--property=LoadState,ActiveState,ControlGroup,ConsistsOf";
+    parse_cgroup(unit, &systemctl(&["show", properties, "--", unit]).await?)
+}
+
+/// Finds the cgroup of `unit` in the `output` of `systemctl show`.
+fn parse_cgroup(unit: &str, output: &str) -> Result<String, CliError> {
     let property = |name: &str| {
         let value = output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
         value.unwrap_or_default().to_owned()
@@ -163,6 +182,17 @@ async fn cgroup(unit: &str) -> Result<String, CliError> {
         return Err(CliError::Refused(format!("systemd has no unit named {unit}")));
     }
     match property("ControlGroup") {
+        // An umbrella unit, such as Debian's postgresql.service, only starts other units.
+        none if none.is_empty() && property("ActiveState") == "active" => {
+            let parts = property("ConsistsOf");
+            let hint = match parts.is_empty() {
+                true => "adopt the unit that runs the server; `systemctl list-units --state=running` lists them".to_owned(),
+                false => format!("adopt one of the units that it consists of: {parts}"),
+            };
+            Err(CliError::Refused(format!(
+                "{unit} is active, but has no process of its own\n  hint: {hint}"
+            )))
+        }
         none if none.is_empty() => Err(CliError::Refused(format!(
             "{unit} is not running, so its listening port cannot be detected\n  hint: systemctl start {unit}"
         ))),
@@ -437,6 +467,16 @@ mod tests {
         assert_eq!(list_tree(dir.path()), before);
         let none = generated_files("web.service", &args).unwrap_err().to_string();
         assert!(none.contains("nothing was written for web.service"), "{none}");
+    }
+
+    #[test]
+    fn umbrella_unit_names_its_parts() {
+        let cgroup = |rest: &str| parse_cgroup("db.service", &format!("LoadState=loaded\n{rest}"));
+        assert_eq!(cgroup("ActiveState=active\nControlGroup=/a\n").unwrap(), "/a");
+        let umbrella = cgroup("ActiveState=active\nControlGroup=\nConsistsOf=db@15.service\n");
+        assert!(umbrella.unwrap_err().to_string().ends_with("consists of: db@15.service"));
+        let stopped = cgroup("ActiveState=inactive\nControlGroup=\n");
+        assert!(stopped.unwrap_err().to_string().ends_with("systemctl start db.service"));
     }
 
     #[test]

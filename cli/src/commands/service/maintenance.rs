@@ -3,20 +3,25 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mesh_core::api::ProxyView;
 use mesh_core::name::InstanceId;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::args::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
 use crate::agent_socket::{AgentRequest, DrainStatus, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::note;
+use crate::util::impact::local_outages;
+use crate::util::prompt::confirm_impact;
 
 /// How often to check whether a drain has finished.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
 /// How long the agent may be disconnected from the servers before waiting for a drain is abandoned.
 const DRAIN_DISCONNECTED_MAX: Duration = Duration::from_secs(3);
+/// How long the agent may take to show what a drain breaks. It delays a unit that is stopping.
+const IMPACT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The health status to report for an instance.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +55,9 @@ pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Res
         Switch::Off => None,
     };
     let enabled = reason.is_some();
+    if enabled {
+        confirm_impact(&impact(&args.socket.socket, &args.name).await, true)?;
+    }
     let request = AgentRequest::ServiceMaintenance { name: args.name.to_string(), reason };
     let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     let value = json!({ "instances": changed, "maintenance": enabled });
@@ -79,7 +87,8 @@ pub(super) async fn undrain(
 
 /// Drains instances, so that callers use other endpoints. With `--wait`, returns when it is safe to
 /// stop them.
-pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliError> {
+pub(super) async fn drain(context: &Context, args: DrainArgs, yes: bool) -> Result<(), CliError> {
+    confirm_impact(&impact(&args.socket.socket, &args.name).await, yes)?;
     let deadline = Instant::now() + args.limit;
     let request =
         AgentRequest::ServiceDrain { name: args.name.to_string(), reason: Some(args.reason) };
@@ -93,6 +102,16 @@ pub(super) async fn drain(context: &Context, args: DrainArgs) -> Result<(), CliE
         true => format!("{names}: drained, safe to stop"),
         false => format!("{names}: no new requests until `mesh service undrain {}`", args.name),
     })
+}
+
+/// Returns what breaks if the instance or service `name` stops serving on this host. If the agent
+/// does not respond, the request that follows reports that.
+pub(super) async fn impact(socket: &Path, name: &InstanceId) -> Vec<String> {
+    let view = timeout(IMPACT_WAIT_MAX, query_agent::<ProxyView>(socket, &AgentRequest::Proxy));
+    match view.await {
+        Ok(Ok(view)) => local_outages(&view, name),
+        Ok(Err(_)) | Err(_) => Vec::new(),
+    }
 }
 
 /// Waits until `name` receives no more traffic.

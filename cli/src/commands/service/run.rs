@@ -6,11 +6,13 @@ use serde_json::Value;
 
 use super::args::{Check, ServiceAddArgs, ServiceCommand};
 use super::maintenance::{self, HealthStatus};
+use super::registration::RegistrationCheck;
 use super::{adopt, render};
 use crate::agent_socket::{AgentRequest, HostServices, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::input::read_text;
+use crate::util::prompt::confirm_impact;
 
 /// `mesh service`.
 pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<(), CliError> {
@@ -18,6 +20,7 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
         ServiceCommand::Add(args) => add(context, args).await,
         ServiceCommand::List(socket) => list(context, &socket).await,
         ServiceCommand::Remove { name, socket } => {
+            confirm_impact(&maintenance::impact(&socket.socket, &name).await, true)?;
             let request = AgentRequest::ServiceRemove { name: name.to_string() };
             let _: Value = query_agent(&socket.socket, &request).await?;
             let removed = serde_json::json!({ "removed": name });
@@ -33,7 +36,8 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
             maintenance::report_health(context, args, HealthStatus::Fail).await
         }
         ServiceCommand::Maintenance(args) => maintenance::maintenance(context, args).await,
-        ServiceCommand::Drain(args) => maintenance::drain(context, args).await,
+        ServiceCommand::Drain(args) => maintenance::drain(context, args, false).await,
+        ServiceCommand::DrainInstance { args, yes } => maintenance::drain(context, args, yes).await,
         ServiceCommand::Undrain { name, socket } => {
             maintenance::undrain(context, &name, &socket).await
         }
@@ -67,7 +71,9 @@ async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {
     hostfile::parse(&name, &text).map_err(CliError::Files)?;
     let only = args.name.as_ref().filter(|_| args.file.is_some()).map(ToString::to_string);
     let request = AgentRequest::ServiceAdd { file: text, name: only };
+    let check = RegistrationCheck::start(&args.socket.socket).await;
     let added: Vec<String> = query_agent(&args.socket.socket, &request).await?;
+    check.verify(&added).await?;
     let value = serde_json::json!({ "added": added });
     context.output.show(&value, || match added.as_slice() {
         [] => "nothing declared".to_owned(),

@@ -9,6 +9,7 @@ use mesh_core::catalog::ServiceGlob;
 use mesh_core::name::{NodeName, ServerName, TokenId};
 
 use crate::commands::server::args::ServerSettings;
+use crate::util::host_name::parse_new_node;
 use crate::util::time::parse_duration;
 
 /// The subcommands of `mesh token`.
@@ -89,8 +90,8 @@ pub struct TokenRescueArgs {
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("purpose").args(["node", "any_node", "server", "any_server", "role"]))]
 pub struct TokenCreateArgs {
-    /// Create a join token for this node
-    #[arg(long, env = "MESH_TOKEN_CREATE_NODE")]
+    /// Create a join token for this node; a host name is shortened to its first label
+    #[arg(long, env = "MESH_TOKEN_CREATE_NODE", value_parser = parse_new_node)]
     pub node: Option<NodeName>,
     /// Create a join token for a node with any unused name
     #[arg(long, env = "MESH_TOKEN_CREATE_ANY_NODE", value_parser = FalseyValueParser::new())]

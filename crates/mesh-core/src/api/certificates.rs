@@ -26,6 +26,23 @@ pub struct BundleResponse {
     pub revision: Revision,
 }
 
+/// `POST /v1/enrol/check`: sent over TLS pinned to the CA named in the token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "EnrolCheckRequest")
+)]
+pub struct EnrolCheckRequest {
+    /// The join token's id.
+    pub token: TokenId,
+    /// The join token's secret, as hex.
+    pub secret: String,
+    /// The requested node name.
+    pub node: NodeName,
+}
+
 /// `POST /v1/enrol`: sent over TLS pinned to the CA named in the token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -94,7 +94,7 @@ pub enum Rejected {
     },
     /// The node's policy does not allow the service.
     #[error(
-        "node {node} may not host service {service}: its node policy allows {allowed}; an operator can change it (`mesh node policy {node} --service {service}`)"
+        "node {node} may not host service {service}: its node policy allows {allowed}; an admin can add it with `mesh node allow {node} {service}`"
     )]
     NodePolicy {
         /// The node.

@@ -55,7 +55,13 @@ fn check_process(findings: &mut Findings, status: &Status, version: &str) {
         Err(error) => findings.fail("process", error, "see journalctl -u mesh-agent"),
     }
     let revision = status.revision;
-    if status.stale_since.is_some() {
+    if status.is_removed() {
+        findings.fail(
+            "config",
+            format!("node {} was removed from the mesh, or its certificate was revoked", status.node),
+            "to rejoin, get a new token from `mesh token create` and run `mesh join` here, which lists the steps",
+        );
+    } else if status.stale_since.is_some() {
         let error = status.stream_error.as_deref().unwrap_or("it has just started");
         findings.warn(
             "config",
@@ -92,7 +98,7 @@ fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis)
         }
     }
     for (service, reason) in &status.identity_errors {
-        let fix = "check that the node may host it with `mesh node show`; change that with `mesh node policy`";
+        let fix = "check that the node may host it with `mesh node show`; add it with `mesh node allow NODE SERVICE`";
         findings.fail("certificates", format!("no certificate for {service}: {reason}"), fix);
     }
     if valid > 0 {

@@ -1,0 +1,25 @@
+//! Maps commands that use no newer flag to their released variants, which library users match on.
+
+use super::{Command, NodeCommand, ServerCommand, ServiceCommand};
+
+/// Returns the released variant that is equivalent to `command`, or else `command` itself.
+pub(super) fn to_released(command: Command) -> Command {
+    match command {
+        Command::Node(NodeCommand::SetPolicy { args, yes: false }) => {
+            Command::Node(NodeCommand::Policy(args))
+        }
+        Command::Node(NodeCommand::DrainNode { args, wait: false, yes: false, .. }) => {
+            Command::Node(NodeCommand::Drain(args))
+        }
+        Command::Node(NodeCommand::RemoveNode { node, yes: false }) => {
+            Command::Node(NodeCommand::Remove { node })
+        }
+        Command::Server(ServerCommand::RemoveServer { server, yes: false }) => {
+            Command::Server(ServerCommand::Remove { server })
+        }
+        Command::Service(ServiceCommand::DrainInstance { args, yes: false }) => {
+            Command::Service(ServiceCommand::Drain(args))
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,119 @@
+//! Warns about routes that would send requests to a subset or service without a usable instance.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_core::api::EMPTY_TARGET_WARNING;
+use mesh_core::catalog::{Health, Liveness};
+use mesh_core::name::ServiceName;
+use mesh_core::policy::{Meta, PolicyFile, PolicyObject, Route, ServicePolicy, Target};
+use mesh_core::state::MeshState;
+
+/// Returns a warning for each weighted route target that `files` define or affect, and that has no
+/// usable instance. Policy for services that are not running yet causes none.
+pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
+    let proposed = ProposedPolicy::new(state, files);
+    let stored = state.policy.services.values().filter_map(|entry| entry.service.as_ref());
+    let stored = stored.filter(|policy| !proposed.services.contains_key(&policy.service));
+    let mut warnings = Vec::new();
+    for policy in proposed.services.values().copied().chain(stored) {
+        for route in &policy.routes {
+            let check = |target| proposed.check_target(&policy.service, route, target);
+            warnings.extend(route.to.iter().filter_map(check));
+        }
+    }
+    warnings
+}
+
+/// The objects of an apply, on top of the active policy.
+struct ProposedPolicy<'a> {
+    state: &'a MeshState,
+    services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
+    external: BTreeSet<&'a ServiceName>,
+}
+
+impl<'a> ProposedPolicy<'a> {
+    fn new(state: &'a MeshState, files: &'a [PolicyFile]) -> Self {
+        let (mut services, mut external) = (BTreeMap::new(), BTreeSet::new());
+        for object in files.iter().flat_map(|file| &file.objects) {
+            if let PolicyObject::Service(policy) = object {
+                services.insert(&policy.service, policy);
+            } else if let PolicyObject::External(one) = object {
+                external.insert(&one.service);
+            }
+        }
+        Self { state, services, external }
+    }
+
+    /// Returns the warning for `target`, which belongs to `route` of the service `source`.
+    fn check_target(&self, source: &ServiceName, route: &Route, target: &Target) -> Option<String> {
+        let service = target.service.as_ref().unwrap_or(source);
+        let is_affected = self.services.contains_key(source) || self.services.contains_key(service);
+        if !is_affected || target.weight == 0 {
+            return None;
+        }
+        let stored = self.state.policy.services.get(service);
+        if self.external.contains(service) || stored.is_some_and(|entry| entry.external.is_some()) {
+            return None;
+        }
+        let policy = self.services.get(service).copied();
+        let policy = policy.or_else(|| stored.and_then(|entry| entry.service.as_ref()));
+        let any = Meta::new();
+        let (what, meta) = match &target.subset {
+            Some(name) => (format!("subset {name} of {service}"), &policy?.subsets.get(name)?.meta),
+            None => (format!("service {service}"), &any),
+        };
+        let is_running = self.has_usable(source, &any) || self.has_usable(service, &any);
+        if !is_running || self.has_usable(service, meta) {
+            return None;
+        }
+        let total: u64 = route.to.iter().map(|one| u64::from(one.weight)).sum();
+        let percent = (u64::from(target.weight) * 100).div_ceil(total);
+        Some(format!(
+            "{}: {what} {EMPTY_TARGET_WARNING}, so {percent}% of this route's requests will fail; `mesh service show {service}` lists the instances",
+            route.origin
+        ))
+    }
+
+    /// Returns whether an instance of `service` that has all of `meta` can receive traffic.
+    fn has_usable(&self, service: &ServiceName, meta: &Meta) -> bool {
+        self.state.instances(service).any(|instance| {
+            let node = self.state.nodes.get(&instance.node);
+            node.is_some_and(|node| node.drained.is_none() && node.liveness != Liveness::Gone)
+                && instance.spec.health == Health::Passing
+                && meta.iter().all(|(key, value)| instance.spec.meta.get(key) == Some(value))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{World, file};
+
+    fn canary(v1_weight: u32) -> [PolicyFile; 1] {
+        let source = format!(
+            r#"[service.orders]
+protocol = "http"
+subset.v1.meta = {{ version = "1" }}
+subset.v2.meta = {{ version = "2" }}
+[[service.orders.route]]
+to = [{{ subset = "v1", weight = {v1_weight} }}, {{ subset = "v2", weight = 10 }}]
+"#
+        );
+        [file("a.toml", &source)]
+    }
+
+    #[test]
+    fn weighted_subset_without_instances_causes_a_warning() {
+        let mut world = World::new();
+        world.node("n-1", &["*"], 1);
+        assert!(warnings(&world.state, &canary(90)).is_empty(), "nothing is running yet");
+        world.host("n-1", "b", "orders", &[("version", "2")]);
+        let found = warnings(&world.state, &canary(90));
+        let want = "subset v1 of orders has no usable instance, so 90% of";
+        assert!(found.len() == 1 && found[0].contains(want), "{found:?}");
+        assert!(warnings(&world.state, &canary(0)).is_empty(), "v1 gets no requests");
+        world.host("n-1", "a", "orders", &[("version", "1")]);
+        assert!(warnings(&world.state, &canary(90)).is_empty(), "both have instances");
+    }
+}
