@@ -6,6 +6,7 @@
 mod help;
 #[cfg(test)]
 mod reference;
+mod released;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -207,6 +208,7 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
     let read = || {
         let matches = help::format(Cli::command()).try_get_matches_from(args)?;
         let mut cli = Cli::from_arg_matches(&matches)?;
+        cli.command = released::to_released(cli.command);
         prefer_flag(&matches, &mut cli.global);
         Ok(cli)
     };

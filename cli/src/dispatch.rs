@@ -20,7 +20,7 @@ use crate::output::line;
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
         Command::Init(args) => init::run(context, *args).await,
-        Command::Join(args) => join::run(context, args),
+        Command::Join(args) => join::run(context, args).await,
         Command::Server(command) => server::run(context, command).await,
         Command::Login(args) => login::run(context, args).await,
         Command::Logout => logout::run(context),

@@ -76,8 +76,8 @@ fn flags_override_file() {
 fn the_host_name_is_the_default_node() {
     assert_eq!(read("servers = [\"a:1\"]").unwrap().node.as_str(), "host-1");
     let settings = Config::settings("agent.toml", "servers = [\"a:1\"]").unwrap();
-    let error = Config::resolve(&settings, "my_host").unwrap_err().to_string();
-    assert!(error.contains("\"my_host\" is not a valid node name"), "{error}");
+    let error = Config::resolve(&settings, "my+host").unwrap_err().to_string();
+    assert!(error.contains("\"my+host\" is not a valid node name"), "{error}");
 }
 
 #[test]

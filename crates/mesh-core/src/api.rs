@@ -37,6 +37,8 @@ pub const REVISION_HEADER: &str = "x-mesh-revision";
 pub const LEADER_HEADER: &str = "x-mesh-known-leader";
 /// Response header with the request ID, which also appears in the server's log.
 pub const REQUEST_ID_HEADER: &str = "x-mesh-request-id";
+/// Part of every apply warning about a route whose target cannot receive requests.
+pub const EMPTY_TARGET_WARNING: &str = "has no usable instance";
 
 /// The body of every non-2xx response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

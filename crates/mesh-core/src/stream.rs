@@ -182,6 +182,9 @@ messages! {
         /// The response to `ToServer::Drain`: whether callers know that the instances are out of
         /// service.
         Drained(Drained1) = (30, 1);
+        /// The servers' record of the agent's node, sent at the start and whenever the node or its
+        /// instances change. Only sent to agents of feature level 4 or higher.
+        NodeRecord(NodeRecord1) = (34, 1);
     }
 }
 
@@ -408,6 +411,16 @@ pub struct Drained1 {
     pub number: u64,
     /// Whether every connected, affected agent has acknowledged the change.
     pub known: bool,
+}
+
+/// The payload of `ToAgent::NodeRecord`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeRecord1 {
+    /// The revision of the last change to the node, its node policy or its instances.
+    pub modified: Revision,
+    /// The address at which other agents dial the node.
+    pub address: SocketAddr,
 }
 
 #[cfg(test)]

@@ -55,7 +55,9 @@ pub struct JoinToken {
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidToken {
     /// The token does not have five parts.
-    #[error("token has {0} parts separated by '.', expected 5")]
+    #[error(
+        "it is incomplete or not a mesh token: expected the whole line that `mesh token create` prints, which begins with \"mesh1.\" and has 5 parts separated by '.', not {0}"
+    )]
     Parts(usize),
     /// The prefix is not `mesh1`.
     #[error("token does not begin with \"mesh1.\"")]

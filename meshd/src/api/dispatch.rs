@@ -48,6 +48,7 @@ pub(super) async fn dispatch(
         RouteId::DeleteToken => tokens::delete(&request).await,
         RouteId::Login => logins::login(&request).await,
         RouteId::Enrol => enrol::enrol(&request).await,
+        RouteId::CheckEnrol => enrol::check(&request).await,
         RouteId::Renew => enrol::renew(&request),
         RouteId::Issue => enrol::issue(&request).await,
         RouteId::Stream => open_stream(request, stream),

@@ -325,9 +325,14 @@ fn body_max(id: RouteId) -> usize {
         RESTORE_BYTES_MAX
     } else if matches!(
         id,
-        RouteId::Enrol | RouteId::JoinServer | RouteId::Renew | RouteId::Issue | RouteId::Login
+        RouteId::Enrol
+            | RouteId::CheckEnrol
+            | RouteId::JoinServer
+            | RouteId::Renew
+            | RouteId::Issue
+            | RouteId::Login
     ) {
-        // The first two routes are unauthenticated. The bodies only hold a CSR and a few names.
+        // The first three routes are unauthenticated. The bodies only hold a CSR and a few names.
         JOIN_BYTES_MAX
     } else {
         API_BODY_BYTES_MAX

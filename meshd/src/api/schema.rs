@@ -37,6 +37,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::DeleteRequest>();
     generator.subschema_for::<api::DrainRequest>();
     generator.subschema_for::<api::EdgesResponse>();
+    generator.subschema_for::<api::EnrolCheckRequest>();
     generator.subschema_for::<api::EnrolResponse>();
     generator.subschema_for::<api::EnrolRequest>();
     generator.subschema_for::<api::EventsResponse>();

@@ -169,15 +169,8 @@ Examples:
   mesh service maintenance web-1 on --reason 'disk replacement'
   mesh service maintenance web-1 off")]
     Maintenance(MaintenanceArgs),
-    /// Stop sending new traffic to an instance before it shuts down
-    #[command(after_help = "\
-`mesh service adopt` makes systemd drain a unit automatically. For a manual restart, use the \
-example.
-
-Examples:
-  mesh service drain web-1 --wait
-  systemctl restart web
-  mesh service undrain web-1")]
+    /// The same as `DrainInstance` without `yes`.
+    #[command(skip)]
     Drain(DrainArgs),
     /// Return a drained instance to service
     #[command(after_help = "\
@@ -207,6 +200,26 @@ Examples:
     Show {
         /// Service name
         service: ServiceName,
+    },
+    /// Stop sending new traffic to an instance before it shuts down
+    #[command(
+        name = "drain",
+        after_help = "\
+`mesh service adopt` makes systemd drain a unit automatically. For a manual restart, use the \
+example.
+
+Examples:
+  mesh service drain web-1 --wait
+  systemctl restart web
+  mesh service undrain web-1"
+    )]
+    DrainInstance {
+        /// The instance and how to drain it.
+        #[command(flatten)]
+        args: DrainArgs,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_SERVICE_DRAIN_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
     },
 }
 

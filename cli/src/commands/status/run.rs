@@ -48,7 +48,9 @@ async fn warn_if_agent_is_stale(socket: &Path) {
     let Ok(agent) = agent_socket::query_agent::<Status>(socket, &AgentRequest::Status).await else {
         return;
     };
-    if let Some(since) = agent.stale_since {
+    if agent.is_removed() {
+        note(agent.stream_error.as_deref().unwrap_or_default());
+    } else if let Some(since) = agent.stale_since {
         let (node, revision, since) = (agent.node, agent.revision, coarse(now().since(since)));
         note(&format!(
             "this host, {node}, has been stale for {since}: it keeps serving revision {revision}, which no server confirms"

@@ -126,6 +126,7 @@ routes! {
     Events "GET" "/v1/events" Read false Empty, Json("EventsAnswer"), "List the mesh events known to this server; page with `after` and `limit`";
     Slow "GET" "/v1/slow" Read false Empty, Json("SlowAnswer"), "List the slowest requests of the period `since` (up to one hour) with a timing breakdown from the calling hosts; filter by `service`";
     Tap "POST" "/v1/tap" Tap false Json("TapRequest"), Lines("TapLine"), "Stream a service's completed requests from the hosts that run it, as one JSON object per line";
+    CheckEnrol "POST" "/v1/enrol/check" Public false Json("EnrolCheckRequest"), Json("Ready"), "Check whether a join token can enroll a node, without using it up";
 }
 
 #[cfg(test)]

@@ -7,14 +7,14 @@ use http::Method;
 use mesh_core::api::{
     AddressRequest, AgentStatus, ApplyRequest, ApplyResponse, AuditResponse, BundleResponse,
     CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateTokenRequest,
-    CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse, EnrolRequest,
-    EnrolResponse, EventsResponse, FlowsResponse, HostSockets, ImportRequest, InstanceHealth,
-    IssueRequest, JoinServerRequest, JoinServerResponse, LeafResponse, LoginInfo, LoginRequest,
-    NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText, ProxyView,
-    PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest, RollbackRequest,
-    RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo, ServerStatus, ServiceResponse,
-    ServiceSummary, SetAccessRequest, SetAccessResponse, SlowResponse, SyncRequest, TokenInfo,
-    TransferRequest, VersionTexts, WriteResponse,
+    CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse,
+    EnrolCheckRequest, EnrolRequest, EnrolResponse, EventsResponse, FlowsResponse, HostSockets,
+    ImportRequest, InstanceHealth, IssueRequest, JoinServerRequest, JoinServerResponse,
+    LeafResponse, LoginInfo, LoginRequest, NodeResponse, NodesWriteResponse, PolicyHistory,
+    PolicyList, PolicyText, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report,
+    RevokeRequest, RollbackRequest, RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo,
+    ServerStatus, ServiceResponse, ServiceSummary, SetAccessRequest, SetAccessResponse,
+    SlowResponse, SyncRequest, TokenInfo, TransferRequest, VersionTexts, WriteResponse,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
@@ -94,6 +94,8 @@ methods! {
     logins(options: ReadOptions) -> Response<Vec<LoginInfo>> = Logins "", (get options);
     /// Enrolls this node with a join token. The client must pin the token's CA.
     enrol(request: &EnrolRequest) -> EnrolResponse = Enrol "", (send request);
+    /// Checks whether a join token can enroll a node, without using it up.
+    check_enrol(request: &EnrolCheckRequest) -> Ready = CheckEnrol "", (send request);
     /// Renews this node's certificate, even if it has expired.
     renew(request: &RenewRequest) -> LeafResponse = Renew "", (send request);
     /// Issues the certificate of a service that this node hosts.

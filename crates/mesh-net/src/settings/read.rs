@@ -109,9 +109,10 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Returns the first label of a host name in lower case: `Web-7.corp.example` becomes `web-7`.
+/// Returns the first label of a host name in lower case, with hyphens for underscores:
+/// `Web_7.corp.example` becomes `web-7`.
 pub fn host_label(host: &str) -> String {
-    host.split('.').next().unwrap_or("").to_lowercase()
+    host.split('.').next().unwrap_or("").to_lowercase().replace('_', "-")
 }
 
 /// Parses a number within `bounds`.
