@@ -4,6 +4,7 @@ pub(super) mod adopt;
 pub(crate) mod args;
 mod inspect;
 mod maintenance;
+mod registration;
 pub(super) mod render;
 pub(crate) mod run;
 

@@ -131,6 +131,7 @@ routes! {
     PolicyAuthors "GET" "/v1/policy/authors" Read false Empty, Json("object"), "Map each token that wrote a policy version to its note, or to its role if it has none";
     Problems "GET" "/v1/problems" Read false Empty, Json("ProblemsResponse"), "List the problems that break traffic, each with its cause and a suggested fix";
     Time "GET" "/v1/time" Node false Empty, Json("ServerTime"), "Get the servers' time, from which an agent measures its clock skew";
+    CheckEnrol "POST" "/v1/enrol/check" Public false Json("EnrolCheckRequest"), Json("Ready"), "Check whether a join token can enroll a node, without using it up";
 }
 
 #[cfg(test)]

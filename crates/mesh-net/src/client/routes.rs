@@ -16,6 +16,7 @@ use mesh_core::api::{
     RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo, ServerStatus, ServerTime,
     ServiceResponse, ServiceSummary, SetAccessRequest, SetAccessResponse, SlowResponse,
     SyncRequest, TokenInfo, TransferRequest, VersionTexts, WriteResponse,
+EnrolCheckRequest,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
@@ -95,6 +96,8 @@ methods! {
     logins(options: ReadOptions) -> Response<Vec<LoginInfo>> = Logins "", (get options);
     /// Enrolls this node with a join token. The client must pin the token's CA.
     enrol(request: &EnrolRequest) -> EnrolResponse = Enrol "", (send request);
+    /// Checks whether a join token can enroll a node, without using it up.
+    check_enrol(request: &EnrolCheckRequest) -> Ready = CheckEnrol "", (send request);
     /// Renews this node's certificate, even if it has expired.
     renew(request: &RenewRequest) -> LeafResponse = Renew "", (send request);
     /// Issues the certificate of a service that this node hosts.
