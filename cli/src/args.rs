@@ -226,8 +226,12 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
         let mut cli = Cli::from_arg_matches(&matches)?;
         cli.command = released::to_released(cli.command);
         prefer_flag(&matches, &mut cli.global);
-        if let Command::ScopedApply(ScopedApplyArgs { apply, source: None, force: false }) =
-            &cli.command
+        if let Command::ScopedApply(ScopedApplyArgs {
+            apply,
+            source: None,
+            force: false,
+            yes: false,
+        }) = &cli.command
         {
             cli.command = Command::Apply(apply.clone());
         }

@@ -12,6 +12,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::sanitize;
 use crate::util::files::{InputFile, check_policy, collect, with_local_paths};
+use crate::util::impact::confirm_apply;
 use crate::util::parse::parse_version;
 use crate::util::time::parse_duration;
 
@@ -63,18 +64,21 @@ pub struct ScopedApplyArgs {
     /// operator's unconfirmed version
     #[arg(long, env = "MESH_APPLY_FORCE", value_parser = FalseyValueParser::new())]
     pub force: bool,
+    /// Do not ask for confirmation
+    #[arg(long, env = "MESH_APPLY_YES", value_parser = FalseyValueParser::new())]
+    pub yes: bool,
 }
 
 impl From<ApplyArgs> for ScopedApplyArgs {
     fn from(apply: ApplyArgs) -> Self {
-        Self { apply, source: None, force: false }
+        Self { apply, source: None, force: false, yes: false }
     }
 }
 
 /// Checks the files locally, then has the servers validate them against the active policy and merge
 /// them into it.
 pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), CliError> {
-    let ScopedApplyArgs { apply: args, source, force } = args;
+    let ScopedApplyArgs { apply: args, source, force, yes } = args;
     let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
     let mut files = collect(&paths)?;
     let checked = check_policy(&files);
@@ -95,6 +99,9 @@ pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), 
     for file in &mut files {
         file.name = request.stored_name(&file.name);
     }
+    let mut dry_run = request.clone();
+    dry_run.dry_run = true;
+    confirm_apply(send(&client, dry_run), yes || request.dry_run).await?;
     let response = send(&client, request).await.map_err(|error| apply_error(error, &files))?;
     show(context, &response, args.dry_run)
 }

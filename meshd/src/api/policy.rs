@@ -3,6 +3,7 @@
 
 mod consent;
 mod diff;
+mod empty_targets;
 mod external;
 mod history;
 mod ownership;
@@ -228,6 +229,7 @@ fn change_from_request(
     source::check_name(state, request.source.as_deref())?;
     let files = parse(request.files.iter().map(|(name, text)| (request.stored_name(name), text)))?;
     let (remove, mut warnings) = source::removals(request, &files, state, principal, initial_files);
+    warnings.extend(empty_targets::warnings(state, &files));
     warnings.extend(diff::warnings(state, &files));
     // The set of files to remove is only valid for this version.
     let is_pinned = request.prune || !remove.is_empty();

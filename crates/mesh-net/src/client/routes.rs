@@ -8,15 +8,15 @@ use http::Method;
 use mesh_core::api::{
     AddressRequest, AgentStatus, ApplyRequest, ApplyResponse, AuditResponse, BundleResponse,
     CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateTokenRequest,
-    CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse, EnrolRequest,
-    EnrolResponse, EventsResponse, FlowsResponse, HostSockets, ImportRequest, InstanceHealth,
-    IssueRequest, JoinServerRequest, JoinServerResponse, LeafResponse, LoginInfo, LoginRequest,
-    NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText, ProblemsResponse,
-    ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest, RollbackRequest,
-    RotateRequest, RouteId, RouteSpec, ScrapeGroup, ServerInfo, ServerStatus, ServerTime,
-    ServiceResponse, ServiceSummary, SetAccessRequest, SetAccessResponse, SlowResponse,
-    SyncRequest, TokenInfo, TransferRequest, VersionTexts, WriteResponse,
-EnrolCheckRequest,
+    CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse,
+    EnrolCheckRequest, EnrolRequest, EnrolResponse, EventsResponse, FlowsResponse, HostSockets,
+    ImportRequest, InstanceHealth, IssueRequest, JoinServerRequest, JoinServerResponse,
+    LeafResponse, LoginInfo, LoginRequest, NodeResponse, NodesWriteResponse, PolicyHistory,
+    PolicyList, PolicyText, ProblemsResponse, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest,
+    Report, RevokeRequest, RollbackRequest, RotateRequest, RouteId, RouteSpec, ScrapeGroup,
+    ServerInfo, ServerStatus, ServerTime, ServiceResponse, ServiceSummary, SetAccessRequest,
+    SetAccessResponse, SlowResponse, SyncRequest, TokenInfo, TransferRequest, VersionTexts,
+    WriteResponse,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
