@@ -7,6 +7,9 @@ use std::time::Duration;
 use mesh_core::hostfile;
 use mesh_core::time::UnixMillis;
 use mesh_net::listeners::Listeners;
+use mesh_net::testing::TestCa;
+use mesh_proxy::attest::Callers;
+use mesh_proxy::state::config_store::ConfigStore;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -14,6 +17,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::admin::socket::{SocketService, bind, serve};
+use crate::api_clients::ApiClients;
 use crate::hot_restart::Handover;
 use crate::status::StatusRegistry;
 
@@ -260,6 +264,9 @@ fn start(host: &Host) -> Running {
     let (host, drains) = (state.subscribe(), crate::drains::DrainTracker::default());
     let (handover, plain) = (Handover::default(), Arc::default());
     let identity = Box::new(|service: &_| Err(format!("{service} has none")));
+    let ca = TestCa::new("mesh.test");
+    let node = ca.source(&ca.node_id("web-7"));
+    let clients = ApiClients::new(node, ca.trust(), vec!["127.0.0.1:1".to_owned()], &[]).unwrap();
     let service = SocketService {
         commands,
         host,
@@ -271,6 +278,9 @@ fn start(host: &Host) -> Running {
         handover,
         plaintext_flows: plain,
         identity,
+        callers: Callers::new("/sys/fs/cgroup".into(), Vec::new()).unwrap(),
+        config_store: ConfigStore::new(mesh_proxy::testing::empty()),
+        clients: Arc::new(clients),
     };
     let seen = state.subscribe();
     let mut tasks = tokio::task::JoinSet::new();

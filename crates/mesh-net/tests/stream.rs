@@ -93,7 +93,7 @@ fn to_agent() -> Vec<ToAgent> {
         ToAgent::FlowsTaken(FlowsTaken1 { process: 3, number: 9 }),
         ToAgent::Drained(Drained1 { number: 3, known: true }),
         ToAgent::NodeRecord(mesh_core::stream::NodeRecord1 {
-            modified: mesh_core::revision::Revision::new(1, 9),
+            modified: Revision::new(1, 9),
             address: ([10, 0, 0, 7], 7443).into(),
         }),
     ];
