@@ -198,7 +198,7 @@ async fn tap_requires_write_permission_on_the_service() {
     assert_eq!(denied.len(), 3, "{told:?}");
     assert!(denied[0].subject.starts_with("token:"), "{denied:?}");
     assert!(
-        denied[0].text.contains("POST /v1/tap: ") && denied[2].text.contains("of service orders")
+        denied[0].text.contains("POST /v1/tap: ") && denied[2].text.contains("to service orders")
     );
     let operator = client(role("orders")).await;
     let mut tapped = operator.tap(&tap_request("orders")).await.unwrap();
