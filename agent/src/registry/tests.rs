@@ -278,7 +278,7 @@ fn start(host: &Host) -> Running {
         handover,
         plaintext_flows: plain,
         identity,
-        callers: Callers::new("/sys/fs/cgroup".into(), Vec::new()).unwrap(),
+        callers: Arc::new(Callers::new(None, Vec::new()).unwrap()),
         config_store: ConfigStore::new(mesh_proxy::testing::empty()),
         clients: Arc::new(clients),
     };
