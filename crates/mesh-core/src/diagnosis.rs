@@ -96,13 +96,18 @@ pub fn diagnose(
 ) -> Vec<TrafficProblem> {
     let mut called = declared_upstreams(state);
     // A service that was removed together with its callers is not missed.
-    called.extend(traffic.called.iter().filter(|name| state.instances(name).next().is_some()));
+    called.extend(traffic.called.iter().filter(|name| has_endpoints(state, name)));
     let mut problems = hosts::problems(state, agents);
     let unavailable = endpoints::problems(state, &called);
     let failing = requests::problems(state, &traffic.slots, &unavailable, is_visible);
     problems.extend(unavailable.into_iter().chain(failing));
     problems.sort_by_key(|one| ProblemKind::ALL.iter().position(|kind| kind.as_str() == one.kind));
     problems
+}
+
+/// Returns whether `service` has an endpoint in any state. A client-only instance is no endpoint.
+fn has_endpoints(state: &MeshState, service: &ServiceName) -> bool {
+    state.instances(service).any(|instance| !instance.spec.is_client_only())
 }
 
 /// Returns the services that instances list in `upstreams`, except on nodes that are gone.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ProblemKind, list};
+use super::{ProblemKind, has_endpoints, list};
 use crate::api::TrafficProblem;
 use crate::catalog::Instance;
 use crate::compile;
@@ -20,7 +20,10 @@ pub(super) fn problems(state: &MeshState, called: &BTreeSet<&ServiceName>) -> Ve
         for target in targets.filter(|target| target.weight > 0) {
             let backend = target.service.as_ref().unwrap_or(service);
             backends.extend(called.contains(service).then_some(backend));
-            subsets.extend(target.subset.as_ref().map(|subset| (backend, subset)));
+            // Policy may be applied before its services are deployed, and may outlive them.
+            if has_endpoints(state, backend) || has_endpoints(state, service) {
+                subsets.extend(target.subset.as_ref().map(|subset| (backend, subset)));
+            }
         }
     }
     let mut problems: Vec<TrafficProblem> =
@@ -42,7 +45,7 @@ fn routes<'a>(state: &'a MeshState, service: &ServiceName) -> &'a [Route] {
 fn is_own_backend(state: &MeshState, service: &ServiceName) -> bool {
     let routes = routes(state, service);
     let has_catch_all = routes.iter().any(|route| route.matches == RouteMatch::default());
-    routes.is_empty() || (!has_catch_all && state.instances(service).next().is_some())
+    routes.is_empty() || (!has_catch_all && has_endpoints(state, service))
 }
 
 fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProblem> {

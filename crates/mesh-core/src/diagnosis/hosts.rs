@@ -85,7 +85,7 @@ fn clock_skew(node: &Node, seconds: i64) -> TrafficProblem {
 
 fn duplicate(node: &Node) -> TrafficProblem {
     let message = format!(
-        "two agents are running with this node's identity, probably on a cloned host; callers reach only the one at {}",
+        "two agents are running with this node's identity, probably on a cloned host; callers reach only one at a time, currently the one at {}",
         SocketAddr::new(node.address, node.port)
     );
     let fix = "on the clone, stop the agent, delete its data directory and run `mesh join` with a token for a new node";

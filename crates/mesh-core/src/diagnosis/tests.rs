@@ -123,6 +123,29 @@ fn empty_weighted_subset_is_reported_without_traffic() {
 }
 
 #[test]
+fn subset_of_an_undeployed_service_matters_only_once_it_is_called() {
+    let undeployed = |upstreams: &[&str]| {
+        let mut world = world(upstreams);
+        let policy = format!("{SUBSETS}[[service.orders.route]]\nto = [{{ subset = \"v1\" }}]\n");
+        world.policy("cart.toml", &policy.replace("orders", "cart"));
+        idle_messages(&world)
+    };
+    assert!(undeployed(&[]).is_empty());
+    let missing = "service cart is called but has no usable endpoint: no instance is registered";
+    assert_eq!(undeployed(&["cart"]), [missing]);
+}
+
+#[test]
+fn stray_request_to_a_client_only_service_is_no_outage() {
+    let mut world = World::new();
+    world.node("back", &["orders"], 2);
+    world.level(InstanceSpec::CLIENT_ONLY_LEVEL);
+    let job = InstanceSpec { port: 0, ..spec("job", "orders", &[]) };
+    world.apply_ok(&testing::agent("back"), sync("back", vec![job], &[]));
+    assert!(messages(&world, &[], &traffic(&[&[("web", "no_endpoint", 1)]])).is_empty());
+}
+
+#[test]
 fn mostly_failing_requests_are_reported() {
     type Case<'a> = (&'a str, &'a [&'a [Calls<'a>]], Option<&'a str>);
     let cases: &[Case<'_>] = &[

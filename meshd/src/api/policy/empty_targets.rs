@@ -79,6 +79,7 @@ impl<'a> ProposedPolicy<'a> {
         self.state.instances(service).any(|instance| {
             let node = self.state.nodes.get(&instance.node);
             node.is_some_and(|node| node.drained.is_none() && node.liveness != Liveness::Gone)
+                && !instance.spec.is_client_only()
                 && instance.spec.health == Health::Passing
                 && meta.iter().all(|(key, value)| instance.spec.meta.get(key) == Some(value))
         })
@@ -87,8 +88,10 @@ impl<'a> ProposedPolicy<'a> {
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::catalog::InstanceSpec;
+
     use super::*;
-    use crate::testing::{World, file};
+    use crate::testing::{World, agent, file, spec, sync};
 
     fn canary(v1_weight: u32) -> [PolicyFile; 1] {
         let source = format!(
@@ -115,5 +118,16 @@ to = [{{ subset = "v1", weight = {v1_weight} }}, {{ subset = "v2", weight = 10 }
         assert!(warnings(&world.state, &canary(0)).is_empty(), "v1 gets no requests");
         world.host("n-1", "a", "orders", &[("version", "1")]);
         assert!(warnings(&world.state, &canary(90)).is_empty(), "both have instances");
+    }
+
+    #[test]
+    fn client_only_instance_does_not_fill_a_subset() {
+        let mut world = World::new();
+        world.node("n-1", &["*"], 1);
+        world.level(InstanceSpec::CLIENT_ONLY_LEVEL);
+        world.host("n-1", "b", "orders", &[("version", "2")]);
+        let job = InstanceSpec { port: 0, ..spec("job", "orders", &[("version", "1")]) };
+        world.apply_ok(&agent("n-1"), sync("n-1", vec![job], &[]));
+        assert_eq!(warnings(&world.state, &canary(90)).len(), 1);
     }
 }
