@@ -2,7 +2,8 @@
 //!
 //! Such requests carry the identity of their original callers, but the route chooses their path and
 //! headers. The destination consents with `accept_routes_from`. A route that is already stored
-//! needs no consent while only its weights, timeouts and retries change.
+//! needs no consent while only its weights, timeouts and retries change. A fallback receives
+//! requests as their route changed them, so such a route needs the fallback's consent too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,6 +39,7 @@ pub(super) fn check(
             PolicyObject::Rule(_) | PolicyObject::Limit(_) | PolicyObject::External(_) => {}
         }
     }
+    check_changed_requests(state, files, principal)?;
     warnings.extend(incoming_warnings(state, &declared, principal));
     Ok(warnings)
 }
@@ -70,6 +72,52 @@ fn check_service(
         warnings.insert(format!("{problem}; this stays active, but cannot be changed: {fix}"));
     }
     Ok(warnings)
+}
+
+/// Rejects a new route that changes the path, host or headers of requests to one of the operator's
+/// services, if that service has a stored fallback without consent.
+fn check_changed_requests(
+    state: &MeshState, files: &[PolicyFile], principal: &Principal,
+) -> Result<(), Failure> {
+    let mut policies: BTreeMap<&ServiceName, &ServicePolicy> = BTreeMap::new();
+    for object in files.iter().flat_map(|file| &file.objects) {
+        if let PolicyObject::Service(policy) = object {
+            policies.insert(&policy.service, policy);
+        }
+    }
+    let fallback_without_consent = |service: &ServiceName| -> Option<ServiceName> {
+        let policy = policies.get(service).copied().or_else(|| state.service_policy(service))?;
+        let to = policy.fallback_service().filter(|_| may_write(principal, service))?;
+        (!may_write(principal, to) && !accepts(state.options(to), service)).then(|| to.clone())
+    };
+    for policy in policies.values().copied() {
+        let from = &policy.service;
+        let changes_requests = |route: &&Route| {
+            route.steering.rewrite.is_some() || !route.steering.headers.request.is_empty()
+        };
+        for route in policy.routes.iter().filter(changes_requests) {
+            for via in backends(route, from) {
+                let Some(to) = fallback_without_consent(via) else { continue };
+                let is_same = |old: &Route| {
+                    old.matches == route.matches
+                        && old.steering == route.steering
+                        && backends(old, from).contains(via)
+                };
+                if !state.service_policy(from).is_some_and(|old| old.routes.iter().any(is_same)) {
+                    return Err(forbidden(format!(
+                        "{}: service.{from} changes requests that fall back to {to} without its consent: the owner of {to} can add accept_routes_from = [\"{via}\"] to [service.{to}], or an admin can apply this file",
+                        route.origin
+                    )));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the services that `route`, which belongs to `from`, forwards requests to.
+fn backends<'a>(route: &'a Route, from: &'a ServiceName) -> BTreeSet<&'a ServiceName> {
+    route.to.iter().map(|target| target.service.as_ref().unwrap_or(from)).collect()
 }
 
 /// Warns about other teams' services that send traffic to one of `declared` without its consent.

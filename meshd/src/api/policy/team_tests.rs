@@ -174,6 +174,31 @@ fn traffic_to_another_team_needs_consent_unless_it_is_stored() {
 }
 
 #[test]
+fn stored_fallback_gets_no_newly_changed_requests_without_consent() {
+    let shop = &operator(&["shop-*"]);
+    let cart = format!("{CART}circuit = {{ fallback = {{ service = 'orders' }} }}\n");
+    let own = |keys: &str| format!("{cart}[[service.shop-cart.route]]\nto = [{{}}]\n{keys}\n");
+    let front = "[service.shop-front]\nprotocol = 'http'\n[[service.shop-front.route]]\n\
+        to = [{ service = 'shop-cart' }]\nrewrite = { path_prefix = '/admin' }\n";
+    for (name, text) in [
+        ("cart.toml", own("rewrite = { path_prefix = '/admin' }")),
+        ("cart.toml", own("headers = { request = { set = { x-user = 'root' } } }")),
+        ("front.toml", front.to_owned()),
+    ] {
+        let (world, changed) = (&mut new_world(), [(name, text.as_str())]);
+        put(world, &admin(), &[("orders.toml", ORDERS), ("cart.toml", &cart)], &[]).unwrap();
+        put(world, shop, &[("cart.toml", &own("timeout = '1s'"))], &[]).unwrap();
+        assert_rejected(put(world, shop, &changed, &[]), "forbidden", "fall back to orders");
+        let consent = format!("{ORDERS}accept_routes_from = ['shop-cart']\n");
+        put(world, &admin(), &[("orders.toml", &consent)], &[]).unwrap();
+        put(world, shop, &changed, &[]).unwrap();
+        // The route is now stored, and can be applied again after consent is withdrawn.
+        put(world, &admin(), &[("orders.toml", ORDERS)], &[]).unwrap();
+        put(world, shop, &changed, &[]).unwrap();
+    }
+}
+
+#[test]
 fn operator_cannot_add_local_hosts_or_arbitrary_ca_files() {
     let shop = &operator(&["shop-*"]);
     let ca = |path: &str| format!("hosts = ['a.example:443']\ntls = {{ ca = '{path}' }}");
