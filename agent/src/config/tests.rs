@@ -95,6 +95,11 @@ fn the_host_name_is_the_default_node() {
 }
 
 #[test]
+fn node_is_read_in_any_case() {
+    assert_eq!(read("servers = [\"a:1\"]\nnode = \"WEB-01\"").unwrap().node.as_str(), "web-01");
+}
+
+#[test]
 fn errors_include_location() {
     let cases = [
         (
@@ -123,7 +128,7 @@ fn errors_include_location() {
         ),
         ("servers = [\"a\"]", "agent.toml:1:11: server is \"a\", expected host:port"),
         ("servers = []", "agent.toml:1:11: servers has the wrong type"),
-        ("servers = [\"a:1\"]\nnode = \"A\"", "agent.toml:2:8: node name \"A\" has 'A' at byte 0"),
+        ("servers = [\"a:1\"]\nnode = \"!\"", "agent.toml:2:8: node name \"!\" has '!' at byte 0"),
         (
             "servers = [\"a:1\"]\ndata_dir = \"x\"",
             "agent.toml:2:12: data_dir is \"x\", expected an absolute path",

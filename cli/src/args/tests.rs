@@ -15,6 +15,14 @@ fn command_tree_passes_clap_assertions() {
     help::format(Cli::command()).debug_assert();
 }
 
+#[test]
+fn node_names_are_read_in_any_case() {
+    for words in ["adopt", "debug --node", "proxy status", "revoke --node", "tap web --node"] {
+        let cli = parsed(&format!("mesh {words} WEB-01")).unwrap();
+        assert!(format!("{cli:?}").contains("web-01"), "{words}");
+    }
+}
+
 /// Collects the path and environment variable of every flag.
 fn flags(command: &clap::Command, path: &str, all: &mut BTreeMap<String, String>) {
     for arg in command.get_arguments().filter(|arg| !arg.is_positional()) {

@@ -10,6 +10,7 @@ use mesh_core::trust::{Revoked, serials_of};
 use super::print_committed;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::util::host_name::parse_node;
 
 /// The arguments of `mesh revoke`.
 #[derive(Clone, Debug, Args)]
@@ -24,7 +25,7 @@ pub struct RevokeArgs {
     #[arg(env = "MESH_REVOKE_IDENTITY", value_name = "SPIFFE-ID")]
     pub identity: Option<SpiffeId>,
     /// Revoke the key that this node enrolled with; the node stays in the catalog
-    #[arg(long, env = "MESH_REVOKE_NODE")]
+    #[arg(long, env = "MESH_REVOKE_NODE", value_parser = parse_node)]
     pub node: Option<NodeName>,
     /// Revoke all current and future certificates of this operator
     #[arg(long, env = "MESH_REVOKE_OPERATOR")]

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use mesh_core::name::NodeName;
 
+use crate::util::host_name::parse_node;
+
 /// The arguments of `mesh adopt`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
@@ -17,7 +19,7 @@ Examples:
   mesh lint found")]
 pub struct AdoptArgs {
     /// Node to observe through its agent [default: this host]
-    #[arg(env = "MESH_ADOPT_HOST")]
+    #[arg(env = "MESH_ADOPT_HOST", value_parser = parse_node)]
     pub host: Option<NodeName>,
     /// How many minutes to observe; 0 takes a single sample
     #[arg(long, env = "MESH_ADOPT_MINUTES", default_value = "1")]

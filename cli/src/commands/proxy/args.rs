@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use mesh_core::name::{NodeName, ServiceName};
 
 use crate::agent_socket::SocketArgs;
+use crate::util::host_name::parse_node;
 
 /// The subcommands of `mesh proxy`.
 #[derive(Debug, Subcommand)]
@@ -49,7 +50,7 @@ pub struct ProxyArgs {
 #[derive(Clone, Debug, Args)]
 pub struct ProxyHost {
     /// Node to query through the servers [default: this host, through its socket]
-    #[arg(value_name = "HOST")]
+    #[arg(value_name = "HOST", value_parser = parse_node)]
     pub node: Option<NodeName>,
     /// The local agent's socket.
     #[command(flatten)]

@@ -7,6 +7,7 @@ use mesh_core::filter::Filter;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::query::TapCodes;
 
+use crate::util::host_name::parse_node;
 use crate::util::time::parse_duration;
 
 /// The arguments of `mesh tap`.
@@ -42,7 +43,7 @@ pub struct TapArgs {
     #[arg(long, env = "MESH_TAP_WHEN", value_name = "FILTER")]
     pub when: Option<Filter>,
     /// Only on these nodes [default: all nodes that run the service, at most 64]
-    #[arg(long, env = "MESH_TAP_NODE", value_delimiter = ',')]
+    #[arg(long, env = "MESH_TAP_NODE", value_parser = parse_node, value_delimiter = ',')]
     pub node: Vec<NodeName>,
     /// Stop after this many requests
     #[arg(long, short = 'n', env = "MESH_TAP_COUNT", value_parser = clap::value_parser!(u64).range(1..))]

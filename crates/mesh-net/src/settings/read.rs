@@ -60,12 +60,12 @@ impl<'a> Reader<'a> {
         self.value(name, "an absolute path such as", absolute)
     }
 
-    /// Parses the setting `name`, which defaults to the first label of the host name `host`.
+    /// Parses the setting `name` in any case. It defaults to the first label of the host name `host`.
     pub fn name_or_host<T: FromStr<Err: std::fmt::Display>>(
         &mut self, name: &'static str, host: &str, what: &str,
     ) -> Option<T> {
         if let Some(text) = self.settings.text(name) {
-            return match text.parse() {
+            return match text.to_ascii_lowercase().parse() {
                 Ok(value) => Some(value),
                 Err(error) => self.refuse(name, format!("{error}")),
             };
