@@ -169,12 +169,14 @@ fn render_host_file(
         out += &format!("\n[instance.{name}]\nservice = \"{name}\"\n");
         match port {
             Some(port) => out += &format!("port = {port}\n"),
-            None => {
-                out +=
-                    "port = 9 # placeholder: no listener was observed, only outbound connections\n"
-            }
+            None => out += "# No port: only outbound connections were observed.\n",
         }
         out += &format!("unit = {}\n", toml::Value::from(*unit));
+        // Calls are denied as ambiguous unless the services of one unit share an identity.
+        let main = service_name(unit);
+        if *name != main && services.get(&main).is_some_and(|other| other.unit == *unit) {
+            out += &format!("calls_as = \"{main}\"\n");
+        }
         if !upstreams.is_empty() {
             out += &format!("upstreams = [\n{upstreams}]\n");
         }
@@ -247,8 +249,10 @@ mod tests {
         let proposal = propose(&observed, &BTreeSet::from(["10.0.0.7".parse().unwrap()]), &known);
         let files = policy::text::parse("policy.toml", &proposal.policy).unwrap();
         assert_eq!(policy::text::check(&[files]), [], "{}", proposal.policy);
-        let read = hostfile::parse("host.toml", &proposal.host);
+        let read = hostfile::parse_definitions("host.toml", &proposal.host);
         assert!(read.is_ok(), "{}\n{read:?}", proposal.host);
+        let instances = read.iter().flatten().map(|one| (&one.file, &one.options));
+        assert_eq!(hostfile::identity_conflicts(instances), [], "{}", proposal.host);
         proposal
     }
 
@@ -274,7 +278,7 @@ mod tests {
         let proposal = checked_proposal(&listening, &connected);
         let host = "[instance.batch]
 service = \"batch\"
-port = 9 # placeholder: no listener was observed, only outbound connections
+# No port: only outbound connections were observed.
 unit = \"/system.slice/batch.service\"
 upstreams = [
     { service = \"at-10-0-0-9-6379\", listen = \"127.0.0.1:9002\" },
@@ -292,6 +296,7 @@ upstreams = [
 service = \"nginx-443\"
 port = 443
 unit = \"/system.slice/nginx.service\"
+calls_as = \"nginx\"
 
 [instance.orders]
 service = \"orders\"
