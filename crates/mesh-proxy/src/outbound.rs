@@ -36,7 +36,7 @@ use mesh_http::{DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service,
 use mesh_net::tls::SvidSource;
 use tokio::net::TcpStream;
 
-use crate::attest::Caller;
+use crate::attest::{Caller, UnknownReason};
 use crate::body::ProxyBody;
 use crate::config::LocalCallers;
 use crate::connection::peer::short_name;
@@ -312,6 +312,9 @@ impl Worker {
                 if bridge::is_from_container(stream, network) {
                     self.identity_of_service(source)
                 } else {
+                    // Every process on the host can connect, and must not fill the listener.
+                    let stranger = Caller::Unknown { reason: UnknownReason::Gone };
+                    self.shared.non_service_limit.count(&stranger, registration);
                     Err(RequestError::PortOfOtherService(source.to_string()))
                 }
             }
