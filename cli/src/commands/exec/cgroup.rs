@@ -3,7 +3,8 @@
 //! The command gets a cgroup of its own because the unit's may not accept processes: that of a
 //! slice, for example, has controllers enabled for its children.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use mesh_core::unit::UnitPath;
@@ -37,6 +38,11 @@ impl TemporaryCgroup {
         let created = missing.map(Path::to_owned).collect();
         let cgroup = Self { original: current_cgroup(), created };
         fs::create_dir_all(&path).map_err(|error| CliError::file("create", &path, error))?;
+        // The agent must be able to list the directories, whatever root's umask is.
+        for dir in &cgroup.created {
+            fs::set_permissions(dir, Permissions::from_mode(0o755))
+                .map_err(|error| CliError::file("set the mode of", dir, error))?;
+        }
         move_into(&path).map_err(|error| CliError::file("enter", &path, error))?;
         Ok(cgroup)
     }

@@ -75,6 +75,8 @@ fn commands_get_the_identity_of_their_service(host: &Machine) {
         let call = format!("mesh exec {service} -- curl -si 127.0.0.1:{port}/v2/x");
         host.until(&format!("{call} | grep '^HTTP/1.1 {status}'"), 0, STEP_TIMEOUT);
     }
+    let strict_umask = "umask 077; mesh exec web -- curl -si 127.0.0.1:9001/v2/x";
+    host.until(&format!("{strict_umask} | grep '^HTTP/1.1 200'"), 0, STEP_TIMEOUT);
     let denied = host.shell("curl -s 127.0.0.1:9001/v2/x").good().stdout;
     assert!(denied.contains("mesh exec web --"), "{denied}");
     assert_eq!(host.shell("mesh exec batch -- id -un").good().stdout.trim(), "nobody");
