@@ -1,6 +1,8 @@
 //! Handlers for the `mesh` commands that an agent relays for its host, which has no API token.
 
+use mesh_core::api::AgentStatus;
 use mesh_core::command::CommandKind;
+use mesh_core::diagnosis::AgentWarning;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::state::MeshState;
 use mesh_core::why::{WhyCaller, WhyError, WhyQuery, why_without_header_values};
@@ -9,6 +11,7 @@ use super::HandlerResponse;
 use super::error::{Failure, FailureKind};
 use super::nodes::{calling_node, write};
 use super::request::ApiRequest;
+use crate::liveness;
 
 /// Explains a request from or to the calling node.
 pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -35,7 +38,23 @@ pub(super) async fn leave(request: &ApiRequest) -> Result<HandlerResponse, Failu
         let text = format!("the path names node {named}, expected the calling node {node}");
         return Err(Failure::field("path", text));
     }
+    let agents = liveness::all_agents(&request.server.liveness).await;
+    let agents =
+        agents.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    if is_cloned(&agents, &node) {
+        let text = format!(
+            "two agents are running as node {node}, and leaving would remove both; on the clone, stop the agent and delete its data directory instead"
+        );
+        return Err(Failure::new(FailureKind::Conflict, "conflict", text));
+    }
     write(request, CommandKind::LeaveNode1(node)).await
+}
+
+/// Returns whether two agents are running with the identity of `node`.
+fn is_cloned(agents: &[AgentStatus], node: &NodeName) -> bool {
+    let own = agents.iter().filter(|agent| agent.connected && agent.node == *node);
+    own.flat_map(|agent| &agent.report.warnings)
+        .any(|text| AgentWarning::parse(text) == Some(AgentWarning::Duplicate))
 }
 
 /// Returns whether `node` is the caller, or may host the caller or the destination.
@@ -49,4 +68,36 @@ fn involves_node(state: &MeshState, query: &WhyQuery, node: &NodeName) -> bool {
             WhyCaller::Node(caller) => caller == node,
             WhyCaller::Spiffe(id) => id.as_service().is_some_and(|(_, service)| may_host(service)),
         }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::revision::Revision;
+    use mesh_core::stream::Heartbeat1;
+    use mesh_core::time::UnixMillis;
+
+    use super::*;
+
+    #[test]
+    fn only_a_node_with_two_agents_is_cloned() {
+        let agent = |node: &str, warning: AgentWarning| AgentStatus {
+            node: node.parse().unwrap(),
+            connected: true,
+            server: None,
+            generation: 1,
+            version: String::new(),
+            seen: UnixMillis(0),
+            report: Heartbeat1 { warnings: vec![warning.to_string()], ..Heartbeat1::default() },
+            error: None,
+            wanted: Revision::ZERO,
+        };
+        let agents = [
+            agent("web-1", AgentWarning::Duplicate),
+            agent("web-2", AgentWarning::ClockSkew { seconds: 90 }),
+        ];
+        assert!(is_cloned(&agents, &agents[0].node));
+        assert!(!is_cloned(&agents, &agents[1].node));
+    }
 }
