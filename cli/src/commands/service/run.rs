@@ -12,6 +12,7 @@ use super::{adopt, render};
 use crate::agent_socket::{AgentRequest, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::note;
 use crate::util::input::read_text;
 use crate::util::prompt::confirm_impact;
 
@@ -64,6 +65,9 @@ async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {
     let check = RegistrationCheck::start(&args.socket.socket).await;
     let added: Vec<String> = query_agent(&args.socket.socket, &request).await?;
     check.verify(&added).await?;
+    if args.file.is_none() && args.port.is_none() {
+        note("note: without --port, this instance can call other services but cannot be called");
+    }
     let value = serde_json::json!({ "added": added });
     context.output.show(&value, || match added.as_slice() {
         [] => "nothing declared".to_owned(),
