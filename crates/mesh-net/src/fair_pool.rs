@@ -77,6 +77,11 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
         lock(&self.table).by_owner.get(owner).map_or(0, BTreeSet::len)
     }
 
+    /// Returns the largest number of slots that one owner holds.
+    pub fn most_held(&self) -> usize {
+        lock(&self.table).ranking.last().map_or(0, |(held, _)| *held)
+    }
+
     fn close(&self, entry: SlotEntry<K>) {
         if let Some(suppressed) = self.throttle.allow() {
             tracing::warn!(

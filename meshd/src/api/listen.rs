@@ -49,8 +49,8 @@ const HANDSHAKE_COUNTED: Duration = Duration::from_millis(100);
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 /// Networks with more unfinished handshakes than this share half of `HANDSHAKES_AT_ONCE`.
 const HANDSHAKES_PER_NETWORK: usize = 8;
-/// At the connection limit, a certificate with more connections than this loses one.
-const CONNECTIONS_PER_CERTIFICATE: usize = 64;
+/// At the connection limit, only a client with more established connections than this loses one.
+const CONNECTIONS_PER_CLIENT: usize = 64;
 /// How long a new connection waits for the one that was evicted for it to close.
 const EVICTION_WAIT_MAX: Duration = Duration::from_millis(100);
 const HEADER_MAX: Duration = Duration::from_secs(10);
@@ -186,15 +186,12 @@ struct ListenerShared {
 }
 
 impl ListenerShared {
-    /// Takes one of `permits` for a new connection. If none is free, evicts a connection of a
-    /// client that has far too many, or else an unfinished handshake.
+    /// Takes one of `permits` for a new connection. If none is free, tries to evict another one.
     async fn make_room(&self, permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         if let Ok(permit) = Arc::clone(permits).try_acquire_owned() {
             return Some(permit);
         }
-        let has_evicted = self.with_certificate.evict_above(CONNECTIONS_PER_CERTIFICATE)
-            || self.handshaking.evict_above(0);
-        if !has_evicted {
+        if !evict_one(&self.handshaking, &self.without_certificate, &self.with_certificate) {
             return None;
         }
         timeout(EVICTION_WAIT_MAX, Arc::clone(permits).acquire_owned()).await.ok()?.ok()
@@ -207,6 +204,18 @@ impl ListenerShared {
             refused.inc();
         })
     }
+}
+
+/// Evicts a connection of the client that has the most in any pool, so that a flood only closes its
+/// own connections. Returns whether it did.
+fn evict_one(
+    handshaking: &FairPool<IpAddr>, without_certificate: &FairPool<CallerKey>,
+    with_certificate: &FairPool<CallerKey>,
+) -> bool {
+    let spared = CONNECTIONS_PER_CLIENT.max(handshaking.most_held());
+    with_certificate.evict_above(spared.max(without_certificate.most_held()))
+        || without_certificate.evict_above(spared)
+        || handshaking.evict_above(0)
 }
 
 async fn serve_api_connection(
@@ -359,3 +368,33 @@ const ACCEPTED_ROLES: [CaRole; 4] = CaRole::ALL;
 const EVICTED: &str = "evicted to make room for another connection";
 const H2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_with_the_most_connections_makes_room() {
+        let address = IpAddr::from([10, 0, 0, 9]);
+        let (stranger, login) = (CallerKey::Network(address), CallerKey::Principal("a".to_owned()));
+        // The handshakes, connections without a certificate, and connections with one.
+        let cases = [
+            ([200, 0, 100], [199, 0, 100]),
+            ([1, 200, 100], [1, 199, 100]),
+            ([1, 100, 200], [1, 100, 199]),
+            ([1, 64, 64], [0, 64, 64]),
+            ([0, 64, 64], [0, 64, 64]),
+        ];
+        for (before, want) in cases {
+            let handshaking = FairPool::new("handshakes", usize::MAX);
+            let [without, with] = [(); 2].map(|()| FairPool::new("connections", usize::MAX));
+            let [handshakes, strangers, logins] = before;
+            let _handshakes: Vec<_> = (0..handshakes).map(|_| handshaking.admit(address)).collect();
+            let _strangers: Vec<_> =
+                (0..strangers).map(|_| without.admit(stranger.clone())).collect();
+            let _logins: Vec<_> = (0..logins).map(|_| with.admit(login.clone())).collect();
+            assert_eq!(evict_one(&handshaking, &without, &with), before != want, "{before:?}");
+            assert_eq!([handshaking.most_held(), without.most_held(), with.most_held()], want);
+        }
+    }
+}
