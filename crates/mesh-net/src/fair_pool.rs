@@ -64,6 +64,18 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
         Slot { id, table: Arc::clone(&self.table), held }
     }
 
+    /// Like `admit_with`, but returns `None` where `owner` would only evict one of its own slots.
+    pub fn try_admit_with(
+        &self, owner: K, on_evict: impl FnOnce() + Send + 'static,
+    ) -> Option<Slot<K>> {
+        let is_full = lock(&self.table).entries.len() >= self.max;
+        if is_full && self.held_by(&owner) >= self.most_held() {
+            self.warn(&owner);
+            return None;
+        }
+        Some(self.admit_with(owner, on_evict))
+    }
+
     /// Evicts one slot if some owner holds more than `count`. Returns whether it did.
     pub fn evict_above(&self, count: usize) -> bool {
         let evicted = lock(&self.table).evict_above(count);
@@ -83,15 +95,19 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
     }
 
     fn close(&self, entry: SlotEntry<K>) {
+        self.warn(&entry.owner);
+        (entry.on_evict)();
+    }
+
+    fn warn(&self, owner: &K) {
         if let Some(suppressed) = self.throttle.allow() {
             tracing::warn!(
-                client = ?entry.owner,
+                client = ?owner,
                 suppressed,
                 "too many {}: closed one of the client that has the most",
                 self.name
             );
         }
-        (entry.on_evict)();
     }
 }
 

@@ -12,7 +12,10 @@ use crate::config::LocalCallers;
 
 /// The connections of callers that are no service, by user ID if that is known.
 #[derive(Debug)]
-pub(crate) struct NonServiceLimit(FairPool<Option<u32>>);
+pub(crate) struct NonServiceLimit {
+    pool: FairPool<Option<u32>>,
+    local_callers: LocalCallers,
+}
 
 impl NonServiceLimit {
     /// Creates the limit for listeners that each take `connections_max` connections.
@@ -22,11 +25,13 @@ impl NonServiceLimit {
             LocalCallers::Deny => connections_max / 8,
             LocalCallers::Node => connections_max / 4 * 3,
         };
-        Self(FairPool::new("connections from local users that are no service", max))
+        let pool = FairPool::new("connections from local users that are no service", max);
+        Self { pool, local_callers }
     }
 
     /// Counts the connection of `registration`, unless `caller` is a service. At the limit, the
-    /// user with the most connections loses its oldest one.
+    /// user with the most connections loses its oldest one. Where connections carry traffic, that
+    /// user's own burst is refused instead, because the oldest ones are its long-lived streams.
     pub(crate) fn count(&self, caller: &Caller, registration: &Registration) {
         let user = match caller {
             Caller::Service(_) => return,
@@ -34,7 +39,15 @@ impl NonServiceLimit {
             Caller::Unknown { .. } => None,
         };
         let close = registration.close.clone();
-        registration.hold(self.0.admit_with(user, move || close.close()));
+        let on_evict = move || close.close();
+        let slot = match self.local_callers {
+            LocalCallers::Deny => Some(self.pool.admit_with(user, on_evict)),
+            LocalCallers::Node => self.pool.try_admit_with(user, on_evict),
+        };
+        match slot {
+            Some(slot) => registration.hold(slot),
+            None => registration.close.close(),
+        }
     }
 }
 
@@ -59,6 +72,21 @@ mod tests {
         assert!(others.iter().all(|one| !one.close.is_closed()));
         assert_eq!(flood.iter().filter(|one| !one.close.is_closed()).count(), 3);
         drop(flood);
-        assert_eq!(limit.0.held_by(&Some(2)), 0);
+        assert_eq!(limit.pool.held_by(&Some(2)), 0);
+    }
+
+    #[test]
+    fn burst_does_not_close_the_open_streams_of_its_user() {
+        let (limit, tracker) =
+            (NonServiceLimit::new(LocalCallers::Node, 16), ConnectionTracker::new());
+        let open = |uid: u32| {
+            let registration = tracker.register(AuthzCheck::Opening);
+            limit.count(&Caller::Other { uid }, &registration);
+            registration
+        };
+        let burst: Vec<_> = (0..50).map(|_| open(1)).collect();
+        assert_eq!(burst.iter().position(|one| one.close.is_closed()), Some(12));
+        assert!(burst.iter().skip(12).all(|one| one.close.is_closed()));
+        assert!(!open(2).close.is_closed(), "another user still finds room");
     }
 }
