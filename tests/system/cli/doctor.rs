@@ -1,10 +1,11 @@
 //! Tests `mesh doctor` on real hosts, both healthy and broken.
 
 use std::fs;
+use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::Net;
-use mesh_tests::{Needs, has};
+use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
 use crate::acquire_slot;
@@ -43,8 +44,10 @@ fn doctor_reports_only_real_problems() {
     let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
     mesh.add_agent("back", "orders", ORDERS);
     mesh.wait_synced();
-    let (code, findings) = run_doctor(&mesh, "back", "agent");
-    assert_eq!(code, Some(0), "{findings:#?}");
+    let findings = eventually("the agent has its certificates", Duration::from_secs(30), || {
+        let (code, findings) = run_doctor(&mesh, "back", "agent");
+        (code == Some(0)).then_some(findings)
+    });
     for check in ["process", "config", "certificates", "ports", "servers"] {
         assert_eq!(finding_for(&findings, check).0, "ok", "{check}: {findings:#?}");
     }
