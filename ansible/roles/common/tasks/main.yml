@@ -4,8 +4,8 @@
   ansible.builtin.assert:
     that: mesh_own_name is match('(?=.*[a-z])[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$')
     fail_msg: >-
-      {{ inventory_hostname }} would be "{{ mesh_own_name }}" in the mesh, but a name needs a letter and may contain only a-z, 0-9 and inner hyphens: set another
-      with mesh_name
+      {{ inventory_hostname }} would be "{{ mesh_own_name }}" in the mesh, but a name needs a letter
+      and may contain only a-z, 0-9 and inner hyphens: set another with mesh_name
     quiet: true
 
 - name: List the installed packages
