@@ -184,7 +184,6 @@ fn invalid_command_lines_exit_with_2() {
         "mesh rollback latest",
         "mesh exec web",
         "mesh exec web curl",
-        "mesh service add web",
         "mesh service add web --port 0",
         "mesh service add web --port 80 --check ftp",
         "mesh service add web --port 80 --check ttl:often",

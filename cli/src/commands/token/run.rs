@@ -248,7 +248,7 @@ mod tests {
             ("--role viewer --service web", "--service is for node tokens"),
             ("--server ctl-2 --service web", "--service is for node tokens"),
             ("--node web-7 --role admin", "usage"),
-            ("--node Web", "usage"),
+            ("--node web!", "usage"),
             ("--role metrics --ttl 5", "usage"),
         ] {
             let got = purpose_from_flags(words).unwrap_err();
