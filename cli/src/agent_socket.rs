@@ -77,6 +77,8 @@ pub(crate) enum AgentRequest {
     Why { query: WhyQuery },
     /// Removes this node from the mesh.
     Leave,
+    /// Fails if the servers would reject `Leave`.
+    CheckLeave,
 }
 
 /// One entry in the response to `AgentRequest::Catalog`.

@@ -11,6 +11,7 @@ mod released;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::builder::FalseyValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -47,7 +48,8 @@ pub struct Cli {
 pub enum Command {
     /// Create a mesh: its first server, CA and admin token
     Init(Box<InitArgs>),
-    /// Configure this host's agent to join a mesh
+    /// The same as `JoinMesh` without `yes`.
+    #[command(skip)]
     Join(JoinArgs),
     /// Exchange a token for a short-lived login certificate
     Login(LoginArgs),
@@ -127,7 +129,8 @@ Examples:
     },
     /// Show the differences between two policy versions
     Diff(DiffArgs),
-    /// Restore an earlier policy version as a new version
+    /// The same as `RollbackPolicy` without `yes`.
+    #[command(skip)]
     Rollback(RollbackArgs),
     /// Validate policy and service files without a server
     #[command(after_help = "\
@@ -214,6 +217,26 @@ Examples:
     /// Apply policy files
     #[command(name = "apply")]
     ScopedApply(ScopedApplyArgs),
+    /// Configure this host's agent to join a mesh
+    #[command(name = "join")]
+    JoinMesh {
+        /// The servers and the agent's settings.
+        #[command(flatten)]
+        args: JoinArgs,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_JOIN_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
+    /// Restore an earlier policy version as a new version
+    #[command(name = "rollback")]
+    RollbackPolicy {
+        /// The version and how to restore it.
+        #[command(flatten)]
+        args: RollbackArgs,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_ROLLBACK_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
 }
 
 /// Parses a command line.

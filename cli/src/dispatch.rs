@@ -30,7 +30,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 async fn run_command(context: &Context, command: Command) -> Result<(), CliError> {
     match command {
         Command::Init(args) => init::run(context, *args).await,
-        Command::Join(args) => join::run(context, args).await,
+        Command::Join(args) => join::run(context, args, false).await,
+        Command::JoinMesh { args, yes } => join::run(context, args, yes).await,
         Command::Server(command) => server::run(context, command).await,
         Command::Login(args) => login::run(context, args).await,
         Command::Logout => logout::run(context),
@@ -53,7 +54,8 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Log(args) => log::run(context, args).await,
         Command::Show { number } => show::run(context, number).await,
         Command::Diff(args) => diff::run(context, args.from, args.to).await,
-        Command::Rollback(args) => rollback::run(context, args).await,
+        Command::Rollback(args) => rollback::run(context, args, false).await,
+        Command::RollbackPolicy { args, yes } => rollback::run(context, args, yes).await,
         Command::Lint { paths } => lint::run(context, &paths),
         Command::Get(args) => get::run(context, args).await,
         Command::Delete(args) => delete::run(context, args).await,

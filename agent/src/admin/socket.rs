@@ -133,6 +133,8 @@ pub enum Request {
     },
     /// Removes this node from the mesh. Only root may request it.
     Leave,
+    /// Fails if the servers would reject `Leave`. Changes nothing.
+    CheckLeave,
 }
 
 /// The response to a request. `ok` distinguishes the variants.
@@ -398,6 +400,7 @@ impl SocketService {
             Request::Catalog => self.catalog(),
             Request::Why { query } => self.why(&query).await,
             Request::Leave => self.leave().await,
+            Request::CheckLeave => self.check_leave().await,
         }
     }
 

@@ -20,6 +20,14 @@ pub(super) fn to_released(command: Command) -> Command {
         Command::Service(ServiceCommand::DrainInstance { args, yes: false }) => {
             Command::Service(ServiceCommand::Drain(args))
         }
+        Command::Service(ServiceCommand::RemoveInstance { name, socket, yes: false }) => {
+            Command::Service(ServiceCommand::Remove { name, socket })
+        }
+        Command::Service(ServiceCommand::SetMaintenance { args, yes: false }) => {
+            Command::Service(ServiceCommand::Maintenance(args))
+        }
+        Command::JoinMesh { args, yes: false } => Command::Join(args),
+        Command::RollbackPolicy { args, yes: false } => Command::Rollback(args),
         other => other,
     }
 }

@@ -21,6 +21,24 @@ fn node_names_are_read_in_any_case() {
         let cli = parsed(&format!("mesh {words} WEB-01")).unwrap();
         assert!(format!("{cli:?}").contains("web-01"), "{words}");
     }
+    let cli = parsed("mesh why node:WEB-01 db").unwrap();
+    assert!(format!("{cli:?}").contains("web-01"), "{cli:?}");
+}
+
+#[test]
+fn yes_is_accepted_and_its_absence_selects_the_released_variant() {
+    let cases = [
+        ("join ctl-1", "Join("),
+        ("rollback v1", "Rollback("),
+        ("service rm web", "Service(Remove {"),
+        ("service maintenance web on", "Service(Maintenance("),
+    ];
+    let command =
+        |line: &str| format!("{:?}", parse(line.split(' ').map(OsString::from)).unwrap().command);
+    for (words, released) in cases {
+        assert!(command(&format!("mesh {words}")).starts_with(released), "{words}");
+        assert!(command(&format!("mesh {words} --yes")).contains("yes: true"), "{words}");
+    }
 }
 
 /// Collects the path and environment variable of every flag.

@@ -14,7 +14,7 @@ use crate::output::sanitize;
 use crate::util::files::{InputFile, check_policy, collect, with_local_paths};
 use crate::util::impact::confirm_apply;
 use crate::util::parse::parse_version;
-use crate::util::time::parse_duration;
+use crate::util::time::{parse_duration, whole_seconds};
 
 /// The arguments of `mesh apply`, without those that [`ScopedApplyArgs`] adds.
 #[derive(Clone, Debug, Args)]
@@ -93,7 +93,7 @@ pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), 
         prune: args.prune,
         dry_run: args.dry_run,
         message: args.message,
-        confirm_seconds: args.confirm.map(|time| time.as_secs()),
+        confirm_seconds: args.confirm.map(|time| whole_seconds("confirm", time)),
     };
     let request = ScopedApplyRequest::new(request, source, force);
     for file in &mut files {

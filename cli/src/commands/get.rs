@@ -7,6 +7,7 @@ use super::{members, node, server, service, token};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::table;
+use crate::util::host_name::parse_node;
 
 /// The arguments of `mesh get`.
 #[derive(Clone, Debug, Args)]
@@ -36,7 +37,10 @@ pub(crate) async fn run(context: &Context, args: GetArgs) -> Result<(), CliError
         (Some("servers"), None) => server::run::list(context).await,
         (Some("tokens"), None) => token::run::list(context).await,
         (Some("service"), Some(name)) => service::run::show(context, &parse(name)?).await,
-        (Some("node"), Some(name)) => node::run::show(context, &parse(name)?).await,
+        (Some("node"), Some(name)) => {
+            let name = parse_node(name).map_err(|error| CliError::Usage(error.to_string()))?;
+            node::run::show(context, &name).await
+        }
         (Some(id), None) => object(context, id).await,
         (Some(kind), Some(_)) => Err(CliError::Usage(format!(
             "{kind:?} takes no name, expected `mesh get service NAME` or `mesh get node NAME`"

@@ -62,6 +62,7 @@ pub(crate) async fn run(context: &Context, args: LeaveArgs) -> Result<(), CliErr
             "the agent is not connected to a server, so it can neither drain nor remove {node}\n  hint: see `mesh doctor`. To leave anyway, run `systemctl disable --now mesh-agent` here, and `mesh node remove {node}` with an admin token"
         )));
     }
+    query_agent::<Value>(socket, &AgentRequest::CheckLeave).await?;
     let catalog: Vec<CatalogEntry> = query_agent(socket, &AgentRequest::Catalog).await?;
     let host: HostServices = query_agent(socket, &AgentRequest::Services).await?;
     for warning in lost_services(&catalog).into_iter().chain(host_integrations()) {

@@ -13,7 +13,7 @@ use mesh_net::csr;
 use crate::context::Context;
 use crate::context::login::Login;
 use crate::error::CliError;
-use crate::util::time::{parse_duration, relative};
+use crate::util::time::{parse_duration, relative, whole_seconds};
 
 /// The allowed lifetime of an operator certificate.
 const LOGIN_SECONDS: std::ops::RangeInclusive<u64> = 60..=86_400;
@@ -40,7 +40,7 @@ pub struct LoginArgs {
 pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliError> {
     let path = context.login_path()?;
     let operator = args.name.map_or_else(default_operator_name, Ok)?;
-    let ttl_seconds = args.ttl.as_secs();
+    let ttl_seconds = whole_seconds("ttl", args.ttl);
     if !LOGIN_SECONDS.contains(&ttl_seconds) {
         return Err(CliError::Usage(format!("--ttl is {ttl_seconds} s, expected 1m to 24h")));
     }

@@ -11,8 +11,9 @@ use super::apply;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
+use crate::util::impact::confirm_apply;
 use crate::util::parse::parse_version;
-use crate::util::time::parse_duration;
+use crate::util::time::{parse_duration, whole_seconds};
 
 /// The value of `RollbackArgs::number` that stands for the version before the active one.
 const PREVIOUS: u64 = u64::MAX;
@@ -45,7 +46,7 @@ pub struct RollbackArgs {
 }
 
 /// Applies the files of an earlier version as a new version.
-pub(crate) async fn run(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: RollbackArgs, yes: bool) -> Result<(), CliError> {
     let client = context.client()?;
     let (mut version, mut expected) = (args.number, args.if_version);
     if version == PREVIOUS {
@@ -60,8 +61,10 @@ pub(crate) async fn run(context: &Context, args: RollbackArgs) -> Result<(), Cli
         expected,
         dry_run: args.dry_run,
         message: args.message,
-        confirm_seconds: args.confirm.map(|time| time.as_secs()),
+        confirm_seconds: args.confirm.map(|time| whole_seconds("confirm", time)),
     };
+    let dry_run = RollbackRequest { dry_run: true, ..request.clone() };
+    confirm_apply(client.rollback_policy(&dry_run), yes || request.dry_run).await?;
     let response = client.rollback_policy(&request).await?;
     context.output.show(&response, || apply::applied(&response, args.dry_run))
 }

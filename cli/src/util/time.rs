@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use mesh_core::time::UnixMillis;
 
+use crate::output::note;
+
 /// Formats `at` relative to `now`: `in 11h`, `3m ago`, `now`.
 pub(crate) fn relative(at: UnixMillis, now: UnixMillis) -> String {
     let (ahead, behind) = (at.since(now), now.since(at));
@@ -35,9 +37,34 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     if total == 0 { Err(invalid()) } else { Ok(Duration::from_millis(total)) }
 }
 
+/// Converts the value of `--flag` for an API that takes seconds, and warns if it drops a fraction.
+pub(crate) fn whole_seconds(flag: &str, duration: Duration) -> u64 {
+    if let Some(warning) = rounding_warning(flag, duration) {
+        note(&warning);
+    }
+    duration.as_secs()
+}
+
+fn rounding_warning(flag: &str, duration: Duration) -> Option<String> {
+    let seconds = duration.as_secs();
+    (duration.subsec_nanos() > 0).then(|| {
+        format!(
+            "warning: --{flag} takes whole seconds, so {duration:?} is rounded down to {seconds}s"
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn dropping_a_fraction_of_a_second_is_reported() {
+        let warning = |millis| rounding_warning("ttl", Duration::from_millis(millis));
+        let want = "warning: --ttl takes whole seconds, so 1.5s is rounded down to 1s";
+        assert_eq!(warning(1_500).as_deref(), Some(want));
+        assert_eq!(warning(90_000), None);
+    }
 
     #[test]
     fn formats_relative_times() {

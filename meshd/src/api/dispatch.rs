@@ -29,6 +29,7 @@ pub(super) async fn dispatch(
         RouteId::PolicyAuthors => authors::list(&request),
         RouteId::NodeWhy => node_commands::why(&request),
         RouteId::LeaveNode => node_commands::leave(&request).await,
+        RouteId::CheckLeave => node_commands::check_leave(&request).await,
         RouteId::Bundle
         | RouteId::Servers
         | RouteId::Tokens

@@ -33,6 +33,25 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 
 /// Removes the calling node.
 pub(super) async fn leave(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    write(request, leave_command(request).await?).await
+}
+
+/// Fails if `leave` would, so that a host is not drained in vain.
+pub(super) async fn check_leave(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let needed = leave_command(request).await?.level();
+    let state = request.server.node.state();
+    let level = state.feature_level;
+    if level < needed {
+        let text = format!(
+            "the mesh is at feature level {level}, expected {needed}: upgrade all servers first, or stop the agent and run `mesh node remove` with an admin token"
+        );
+        return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
+    }
+    HandlerResponse::json(&serde_json::json!({}), state.revision)
+}
+
+/// Returns the command that removes the calling node, unless that node is cloned.
+async fn leave_command(request: &ApiRequest) -> Result<CommandKind, Failure> {
     let (node, named) = (calling_node(request)?, request.name::<NodeName>()?);
     if named != node {
         let text = format!("the path names node {named}, expected the calling node {node}");
@@ -47,7 +66,7 @@ pub(super) async fn leave(request: &ApiRequest) -> Result<HandlerResponse, Failu
         );
         return Err(Failure::new(FailureKind::Conflict, "conflict", text));
     }
-    write(request, CommandKind::LeaveNode1(node)).await
+    Ok(CommandKind::LeaveNode1(node))
 }
 
 /// Returns whether two agents are running with the identity of `node`.

@@ -74,6 +74,12 @@ impl SocketService {
         json(&response)
     }
 
+    /// Asks the servers whether this node can leave.
+    pub(super) async fn check_leave(&self) -> Result<serde_json::Value, String> {
+        let node = self.status_registry.status().node;
+        self.client().check_leave(&node).await.map_err(|error| describe(&error))
+    }
+
     fn client(&self) -> Client {
         self.clients.current().with_timeout(SERVER_TIMEOUT)
     }

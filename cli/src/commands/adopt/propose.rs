@@ -90,10 +90,11 @@ struct LocalService<'a> {
 }
 
 /// Proposes files for the observed services that are not in the mesh yet. `own_ips` holds this host's
-/// addresses, and `known` maps addresses to the mesh services that the servers know.
+/// addresses, and `instances` the address and service of each instance in the mesh.
 pub(super) fn propose(
-    observed: &Observations, own_ips: &BTreeSet<IpAddr>, known: &BTreeMap<SocketAddr, String>,
+    observed: &Observations, own_ips: &BTreeSet<IpAddr>, instances: &[(SocketAddr, String)],
 ) -> Proposal {
+    let known: BTreeMap<SocketAddr, String> = instances.iter().cloned().collect();
     let mut services: BTreeMap<String, LocalService<'_>> = BTreeMap::new();
     let mut by_port: BTreeMap<u16, String> = BTreeMap::new();
     // The service names of units that are already in the mesh.
@@ -113,8 +114,9 @@ pub(super) fn propose(
             LocalService { unit, in_mesh: false, port: Some(*port), callees: BTreeSet::new() };
         services.insert(name, service);
     }
-    // A unit without a listener can only be recognized by its name.
-    let local_services = known.iter().filter(|(address, _)| own_ips.contains(&address.ip()));
+    // A unit without a listener can only be recognized by its name. Client-only instances all have
+    // port 0, so `known` holds only one of them per host.
+    let local_services = instances.iter().filter(|(address, _)| own_ips.contains(&address.ip()));
     let local_services: BTreeSet<&String> = local_services.map(|(_, service)| service).collect();
     let mut external: BTreeMap<String, SocketAddr> = BTreeMap::new();
     for (unit, to) in &observed.outbound {
@@ -245,7 +247,7 @@ mod tests {
         let mut observed = Observations::default();
         observed.add(listening, connected);
         observed.add(listening, connected);
-        let known = BTreeMap::from([("10.0.0.3:5432".parse().unwrap(), "sql".to_owned())]);
+        let known = [("10.0.0.3:5432".parse().unwrap(), "sql".to_owned())];
         let proposal = propose(&observed, &BTreeSet::from(["10.0.0.7".parse().unwrap()]), &known);
         let files = policy::text::parse("policy.toml", &proposal.policy).unwrap();
         assert_eq!(policy::text::check(&[files]), [], "{}", proposal.policy);
@@ -342,7 +344,7 @@ from = [\"orders\"]
         let known = [(address(80), "pages"), (address(8080), "shop")]
             .map(|(address, name)| (address, name.to_owned()));
         let own_ips = BTreeSet::from([address(0).ip()]);
-        let Proposal { host, policy } = propose(&observed, &own_ips, &known.into());
+        let Proposal { host, policy } = propose(&observed, &own_ips, &known);
         let want = "[instance.new]
 service = \"new\"
 port = 90
@@ -361,6 +363,18 @@ upstreams = [
         let rules =
             "\n[[allow.new]]\nfrom = [\"pages\", \"shop\"]\n\n[[allow.pages]]\nfrom = [\"new\"]\n";
         assert!(policy.ends_with(rules), "{policy}");
+    }
+
+    #[test]
+    fn all_client_only_instances_are_recognized() {
+        let mut observed = Observations::default();
+        let units = ["backup.service", "report.service"];
+        observed.add(&[], &units.map(|unit| socket_of(unit, "10.0.0.7:40000", "10.0.0.3:5432")));
+        let address = SocketAddr::from(([10, 0, 0, 7], 0));
+        let known = ["backup", "report"].map(|name| (address, name.to_owned()));
+        let host = propose(&observed, &BTreeSet::from([address.ip()]), &known).host;
+        assert_eq!(host.matches("is already in the mesh").count(), 2, "{host}");
+        assert!(!host.contains("[instance."), "{host}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Runs `mesh adopt`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -114,9 +114,9 @@ fn write(path: &Path, text: &str) -> Result<(), CliError> {
     std::fs::write(path, text).map_err(|error| CliError::file("write", path, error))
 }
 
-/// Returns the mesh's services by address. The map is empty if no server or token is available.
-async fn known_services(context: &Context) -> BTreeMap<SocketAddr, String> {
-    let mut known = BTreeMap::new();
+/// Returns the address and service of every instance, or none if no server or token is available.
+async fn known_services(context: &Context) -> Vec<(SocketAddr, String)> {
+    let mut known = Vec::new();
     let Ok(client) = context.client() else { return known };
     let nodes =
         client.nodes(context.read()).await.map(|response| response.value).unwrap_or_default();
@@ -124,7 +124,7 @@ async fn known_services(context: &Context) -> BTreeMap<SocketAddr, String> {
         let Ok(response) = client.node(&node.name, context.read()).await else { continue };
         for instance in response.value.instances {
             let address = SocketAddr::new(node.address, instance.spec.port);
-            known.insert(address, instance.spec.service.to_string());
+            known.push((address, instance.spec.service.to_string()));
         }
     }
     known

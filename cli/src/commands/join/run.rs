@@ -22,9 +22,9 @@ use crate::util::host_name::host_name;
 
 /// Checks the servers and the join token, and then writes the agent's configuration and the token.
 /// The agent enrolls when it starts.
-pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: JoinArgs, yes: bool) -> Result<(), CliError> {
     let plan = plan(context, args)?;
-    verify(&plan.args.servers, &plan.token, &plan.node).await?;
+    verify(&plan.args.servers, &plan.token, &plan.node, yes).await?;
     write(context, plan)
 }
 
@@ -221,7 +221,7 @@ mod tests {
             "json",
         ];
         let cli = Cli::try_parse_from(words.iter().chain(more)).unwrap();
-        let Command::Join(args) = cli.command else { panic!() };
+        let Command::JoinMesh { args, .. } = cli.command else { panic!() };
         let context = Context::new(cli.global)?;
         write(&context, plan(&context, args)?)
     }

@@ -19,9 +19,10 @@ use crate::util::prompt::{confirm, is_interactive};
 pub(super) const API_PORT: u16 = 7300;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Checks that `servers` belong to the mesh of `token`, and that it can enroll `node`.
+/// Checks that `servers` belong to the mesh of `token`, and that it can enroll `node`. If no
+/// server is ready, asks on a terminal, unless `yes` is set.
 pub(super) async fn verify(
-    servers: &[String], token: &JoinToken, node: &NodeName,
+    servers: &[String], token: &JoinToken, node: &NodeName, yes: bool,
 ) -> Result<(), CliError> {
     let connect = |server: &String| {
         let builder = ClientBuilder::new([server.clone()]).trust(Trust::Pin(token.ca));
@@ -42,8 +43,8 @@ pub(super) async fn verify(
     }
     match ready {
         Some(client) => check_token(client, token, node).await,
-        None if is_interactive() => confirm(
-            "No server is ready, so the addresses and the token were not checked.",
+        None if !yes && is_interactive() => confirm(
+            "No server is ready, so the addresses and the token were not checked. Continue anyway? (--yes skips this prompt)",
             "cancelled; nothing was written",
         ),
         None => {

@@ -10,10 +10,11 @@ use mesh_core::name::{NodeName, ServiceName};
 use mesh_net::client::{Client, ErrorKind, ReadOptions};
 
 use super::args::{NodeDrainArgs, NodePolicyArgs};
-use super::drain_wait::wait_until_drained;
+use super::drain_wait::{describe_drained, wait_until_drained};
 use crate::commands::print_committed;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::note;
 use crate::util::impact::node_outages;
 use crate::util::prompt::confirm_impact;
 
@@ -69,8 +70,12 @@ pub(super) async fn drain(
         let message = format!("{node} is drained and receives no new requests");
         return print_committed(context, response, &message);
     };
-    wait_until_drained(&client, &node, response.revision, limit).await?;
-    print_committed(context, response, &format!("{node} is drained, safe to stop"))
+    let disconnected = wait_until_drained(&client, &node, response.revision, limit).await?;
+    if !disconnected.is_empty() {
+        // JSON output omits the message below.
+        note("warning: disconnected agents have not confirmed the drain; `mesh status` lists them");
+    }
+    print_committed(context, response, &describe_drained(&node, &disconnected))
 }
 
 /// Removes the node and revokes its key.

@@ -9,6 +9,7 @@ use super::{capacity, render};
 use crate::commands::print_committed;
 use crate::context::Context;
 use crate::error::{CliError, count};
+use crate::util::time::whole_seconds;
 
 /// `mesh node`.
 pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), CliError> {
@@ -39,7 +40,7 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), C
 }
 
 async fn prune(context: &Context, args: &NodePruneArgs) -> Result<(), CliError> {
-    let (silent_seconds, dry_run) = (args.older_than.as_secs(), args.dry_run);
+    let (silent_seconds, dry_run) = (whole_seconds("older-than", args.older_than), args.dry_run);
     let request = PruneRequest { silent_seconds, dry_run };
     let response = context.client()?.prune_nodes(&request).await?;
     let action = if dry_run { "would be removed" } else { "removed" };

@@ -133,16 +133,12 @@ Examples:
 Examples:
   mesh service list")]
     List(SocketArgs),
-    /// Deregister an instance that was added with `mesh service add`
-    #[command(visible_alias = "rm")]
-    #[command(after_help = "\
-Examples:
-  mesh service remove web-1")]
+    /// The same as `RemoveInstance` without `yes`.
+    #[command(skip)]
     Remove {
         /// Instance name
         name: InstanceId,
         /// The local agent's socket.
-        #[command(flatten)]
         socket: SocketArgs,
     },
     /// Mark an instance's TTL check as passing; repeat before the TTL expires
@@ -160,14 +156,8 @@ Examples:
 Examples:
   mesh service fail web-1 'database unreachable'")]
     Fail(WordArgs),
-    /// Turn maintenance mode on or off for an instance
-    #[command(after_help = "\
-An instance in maintenance mode receives no new traffic. The mode persists across restarts of the \
-application, the agent and the host.
-
-Examples:
-  mesh service maintenance web-1 on --reason 'disk replacement'
-  mesh service maintenance web-1 off")]
+    /// The same as `SetMaintenance` without `yes`.
+    #[command(skip)]
     Maintenance(MaintenanceArgs),
     /// The same as `DrainInstance` without `yes`.
     #[command(skip)]
@@ -219,6 +209,38 @@ Examples:
         args: DrainArgs,
         /// Do not ask for confirmation
         #[arg(long, env = "MESH_SERVICE_DRAIN_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
+    /// Deregister an instance that was added with `mesh service add`
+    #[command(name = "remove", visible_alias = "rm")]
+    #[command(after_help = "\
+Examples:
+  mesh service remove web-1")]
+    RemoveInstance {
+        /// Instance name
+        name: InstanceId,
+        /// The local agent's socket.
+        #[command(flatten)]
+        socket: SocketArgs,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_SERVICE_REMOVE_YES", value_parser = FalseyValueParser::new())]
+        yes: bool,
+    },
+    /// Turn maintenance mode on or off for an instance
+    #[command(name = "maintenance")]
+    #[command(after_help = "\
+An instance in maintenance mode receives no new traffic. The mode persists across restarts of the \
+application, the agent and the host.
+
+Examples:
+  mesh service maintenance web-1 on --reason 'disk replacement'
+  mesh service maintenance web-1 off")]
+    SetMaintenance {
+        /// The instance and its new state.
+        #[command(flatten)]
+        args: MaintenanceArgs,
+        /// Do not ask for confirmation
+        #[arg(long, env = "MESH_SERVICE_MAINTENANCE_YES", value_parser = FalseyValueParser::new())]
         yes: bool,
     },
 }

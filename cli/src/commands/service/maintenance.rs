@@ -49,14 +49,16 @@ pub(super) async fn report_health(
 }
 
 /// Turns maintenance mode on or off.
-pub(super) async fn maintenance(context: &Context, args: MaintenanceArgs) -> Result<(), CliError> {
+pub(super) async fn maintenance(
+    context: &Context, args: MaintenanceArgs, yes: bool,
+) -> Result<(), CliError> {
     let reason = match args.switch {
         Switch::On => Some(args.reason),
         Switch::Off => None,
     };
     let enabled = reason.is_some();
     if enabled {
-        confirm_impact(&impact(&args.socket.socket, &args.name).await, true)?;
+        confirm_impact(&impact(&args.socket.socket, &args.name).await, yes)?;
     }
     let request = AgentRequest::ServiceMaintenance { name: args.name.to_string(), reason };
     let changed: Vec<String> = query_agent(&args.socket.socket, &request).await?;

@@ -1,6 +1,7 @@
 //! Runs `mesh service`.
 
 use mesh_core::hostfile;
+use mesh_core::name::InstanceId;
 use serde_json::Value;
 
 use super::args::{Check, ServiceAddArgs, ServiceCommand};
@@ -9,7 +10,7 @@ pub(crate) use super::inspect::show;
 use super::maintenance::{self, HealthStatus};
 use super::registration::RegistrationCheck;
 use super::{adopt, render};
-use crate::agent_socket::{AgentRequest, query_agent};
+use crate::agent_socket::{AgentRequest, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -21,12 +22,9 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
     match command {
         ServiceCommand::Add(args) => add(context, args).await,
         ServiceCommand::List(socket) => list(context, &socket).await,
-        ServiceCommand::Remove { name, socket } => {
-            confirm_impact(&maintenance::impact(&socket.socket, &name).await, true)?;
-            let request = AgentRequest::ServiceRemove { name: name.to_string() };
-            let _: Value = query_agent(&socket.socket, &request).await?;
-            let removed = serde_json::json!({ "removed": name });
-            context.output.show(&removed, || format!("{name} is no longer declared"))
+        ServiceCommand::Remove { name, socket } => remove(context, &name, &socket, false).await,
+        ServiceCommand::RemoveInstance { name, socket, yes } => {
+            remove(context, &name, &socket, yes).await
         }
         ServiceCommand::Pass(args) => {
             maintenance::report_health(context, args, HealthStatus::Pass).await
@@ -37,7 +35,10 @@ pub(crate) async fn run(context: &Context, command: ServiceCommand) -> Result<()
         ServiceCommand::Fail(args) => {
             maintenance::report_health(context, args, HealthStatus::Fail).await
         }
-        ServiceCommand::Maintenance(args) => maintenance::maintenance(context, args).await,
+        ServiceCommand::Maintenance(args) => maintenance::maintenance(context, args, false).await,
+        ServiceCommand::SetMaintenance { args, yes } => {
+            maintenance::maintenance(context, args, yes).await
+        }
         ServiceCommand::Drain(args) => maintenance::drain(context, args, false).await,
         ServiceCommand::DrainInstance { args, yes } => maintenance::drain(context, args, yes).await,
         ServiceCommand::Undrain { name, socket } => {
@@ -73,6 +74,16 @@ async fn add(context: &Context, args: ServiceAddArgs) -> Result<(), CliError> {
         [] => "nothing declared".to_owned(),
         all => format!("declared {}; see `mesh service list`", all.join(", ")),
     })
+}
+
+async fn remove(
+    context: &Context, name: &InstanceId, socket: &SocketArgs, yes: bool,
+) -> Result<(), CliError> {
+    confirm_impact(&maintenance::impact(&socket.socket, name).await, yes)?;
+    let request = AgentRequest::ServiceRemove { name: name.to_string() };
+    let _: Value = query_agent(&socket.socket, &request).await?;
+    let removed = serde_json::json!({ "removed": name });
+    context.output.show(&removed, || format!("{name} is no longer declared"))
 }
 
 /// Builds the host file that is equivalent to the command-line flags.

@@ -1,5 +1,7 @@
 //! `mesh token rescue`.
 
+use std::time::Duration;
+
 use super::args::TokenRescueArgs;
 use super::run::{checked_ttl_seconds, save_token};
 use crate::commands::server::setup::{
@@ -10,10 +12,10 @@ use crate::error::CliError;
 
 /// Creates an admin token using the key of this host's server.
 pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
-    checked_ttl_seconds("ttl", args.ttl)?;
+    let ttl = Duration::from_secs(checked_ttl_seconds("ttl", args.ttl)?);
     let setup = ServerSetup::new(&args.server)?;
     make_parent(&args.out)?;
-    let created = meshd::bootstrap::rescue::admin_token(&setup.config, args.ttl).await;
+    let created = meshd::bootstrap::rescue::admin_token(&setup.config, ttl).await;
     let created = created.map_err(|error| refused_error(&error))?;
     save_token(&args.out, &created)?;
     // `mesh init` writes `cli.toml` only on the first server, so write it here too, unless the

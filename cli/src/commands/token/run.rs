@@ -18,7 +18,7 @@ use crate::commands::{login, logout, print_committed};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::util::time::relative;
+use crate::util::time::{relative, whole_seconds};
 
 /// Runs `mesh token`.
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), CliError> {
@@ -69,7 +69,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
 
 /// Checks that a token TTL is in range and returns it in seconds.
 pub(crate) fn checked_ttl_seconds(flag: &str, ttl: Duration) -> Result<u64, CliError> {
-    let seconds = ttl.as_secs();
+    let seconds = whole_seconds(flag, ttl);
     match seconds {
         1..=TOKEN_SECONDS_MAX => Ok(seconds),
         _ => Err(CliError::Usage(format!("--{flag} is {seconds} s, expected 1s to 365d"))),

@@ -4,6 +4,8 @@ use clap::Args;
 use mesh_core::name::ServiceName;
 use mesh_core::why::WhyCaller;
 
+use crate::util::host_name::parse_node;
+
 /// The arguments of `mesh why`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
@@ -35,7 +37,7 @@ pub struct WhyArgs {
 
 fn caller(text: &str) -> Result<WhyCaller, String> {
     if let Some(node) = text.strip_prefix("node:") {
-        return node.parse().map(WhyCaller::Node).map_err(|error| format!("{error}"));
+        return parse_node(node).map(WhyCaller::Node).map_err(|error| format!("{error}"));
     }
     if text.starts_with("spiffe://") {
         return text.parse().map(WhyCaller::Spiffe).map_err(|error| format!("{error}"));

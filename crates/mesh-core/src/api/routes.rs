@@ -132,6 +132,7 @@ routes! {
     Problems "GET" "/v1/problems" Read false Empty, Json("ProblemsResponse"), "List the problems that break traffic, each with its cause and a suggested fix";
     Time "GET" "/v1/time" Node false Empty, Json("ServerTime"), "Get the servers' time, from which an agent measures its clock skew";
     CheckEnrol "POST" "/v1/enrol/check" Public false Json("EnrolCheckRequest"), Json("Ready"), "Check whether a join token can enroll a node, without using it up";
+    CheckLeave "GET" "/v1/nodes/{node}/leave" Node false Empty, Json("object"), "Check whether the calling node can leave the mesh";
 }
 
 #[cfg(test)]

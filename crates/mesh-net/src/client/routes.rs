@@ -120,6 +120,8 @@ methods! {
     remove_node(node: &NodeName) -> WriteResponse = RemoveNode node.as_str(), (send);
     /// Removes the calling node and revokes its key.
     leave_node(node: &NodeName) -> WriteResponse = LeaveNode node.as_str(), (send);
+    /// Fails if `leave_node` would be rejected. Changes nothing.
+    check_leave(node: &NodeName) -> serde_json::Value = CheckLeave node.as_str(), (ask);
     /// Describes the tokens that wrote policy versions, keyed by `VersionInfo::by`.
     policy_authors() -> BTreeMap<String, String> = PolicyAuthors "", (ask);
     /// Drains or undrains a node.

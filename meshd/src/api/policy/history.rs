@@ -9,8 +9,8 @@ use mesh_core::state::{MeshState, PolicyTexts, undo};
 
 use super::diff::diff;
 use super::{
-    ChangeKind, MESSAGE_BYTES_MAX, PolicyChange, apply_change, apply_response, latest_state, parse,
-    propose_version,
+    ChangeKind, MESSAGE_BYTES_MAX, PolicyChange, apply_change, apply_response, empty_targets,
+    latest_state, parse, propose_version,
 };
 use crate::api::HandlerResponse;
 use crate::api::error::Failure;
@@ -82,12 +82,14 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
         let files: Vec<_> = differs.map(owned).collect();
         let gone = current.keys().filter(|name| !target.contains_key(*name));
         let remove = gone.map(|name| (*name).to_owned()).collect();
+        let files = parse(files.into_iter())?;
+        let warnings = empty_targets::warnings(state, &files);
         Ok::<_, Failure>(PolicyChange {
             expected,
-            files: parse(files.into_iter())?,
+            files,
             remove,
             message,
-            warnings: Vec::new(),
+            warnings,
             kind: ChangeKind::Rewrite,
         })
     };

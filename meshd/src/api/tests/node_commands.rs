@@ -3,7 +3,8 @@
 use mesh_core::why::{WhyCaller, WhyQuery};
 use mesh_net::client::ReadOptions;
 
-use super::world::TestServer;
+use super::world::{TestServer, config, init_options};
+use crate::bootstrap::init::{InitOptions, init};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_may_ask_why_only_about_its_own_traffic() {
@@ -38,9 +39,22 @@ async fn node_may_remove_only_itself() {
     node.register(&["web"]).await.unwrap();
     let other = node.client.leave_node(&"web-2".parse().unwrap()).await.unwrap_err();
     assert!(other.has_code("invalid"), "{other}");
+    node.client.check_leave(&"web-1".parse().unwrap()).await.unwrap();
     node.client.leave_node(&"web-1".parse().unwrap()).await.unwrap();
     let nodes = world.admin.nodes(ReadOptions::default()).await.unwrap().value;
     assert_eq!(nodes.iter().map(|node| node.name.as_str()).collect::<Vec<_>>(), ["web-2"]);
     assert!(node.register(&["web"]).await.is_err(), "its key is revoked");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leave_check_fails_below_feature_level_4() {
+    let dir = tempfile::tempdir().unwrap();
+    init(InitOptions { level: 3, ..init_options(dir.path()) }).await.unwrap();
+    let config = config(dir.path());
+    let world = TestServer::start_at(dir, config, 3).await;
+    let node = world.enrol("web-1", &["web"]).await;
+    let error = node.client.check_leave(&"web-1".parse().unwrap()).await.unwrap_err();
+    assert!(error.has_code("feature_level"), "{error}");
     world.stop().await;
 }

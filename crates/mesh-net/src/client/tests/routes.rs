@@ -154,6 +154,7 @@ async fn fleet(client: &Client) {
     let _ = client.drain_node(&node, &drain).await;
     let _ = client.accept_loss().await;
     let _ = client.leave_node(&"x".parse().unwrap()).await;
+    let _ = client.check_leave(&"x".parse().unwrap()).await;
     let _ = client.prune_nodes(&prune).await;
     let _ = client.remove_node(&node).await;
 }
