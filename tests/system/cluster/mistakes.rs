@@ -76,6 +76,7 @@ fn last_instance_and_empty_subset_cause_warnings(mesh: &Mesh) {
     let last = "service orders loses its last usable instance";
     let drained = mesh.cli(&["node", "drain", "DB-1", "--wait"]).bad(0, last);
     assert!(drained.stdout.contains("safe to stop"), "{drained:?}");
+    mesh.cli(&["get", "node", "DB-1"]).good();
     mesh.cli(&["node", "undrain", "db-1"]).good();
     mesh.cli(&["wait"]).good();
     let agent = mesh.agent("db-1");
@@ -86,6 +87,9 @@ fn last_instance_and_empty_subset_cause_warnings(mesh: &Mesh) {
         let applied = mesh.apply("orders.toml", CANARY).stdout;
         applied.contains("subset v1 of orders has no usable instance").then_some(())
     });
+    mesh.apply("orders.toml", "[service.orders]\nprotocol = \"http\"\n");
+    let restored = mesh.cli(&["rollback", "--yes"]).good();
+    assert!(restored.stdout.contains("subset v1 of orders has no usable instance"), "{restored:?}");
 }
 
 fn corrected_node_policy_heals(mesh: &Mesh) {
