@@ -1,5 +1,6 @@
 //! Looks up local users and groups in `/etc/passwd` and `/etc/group`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -17,6 +18,23 @@ pub(crate) fn is_member(uid: u32, gid: u32) -> bool {
 /// Returns the user's primary group from `/etc/passwd`.
 pub(crate) fn primary_group(uid: u32) -> Option<u32> {
     user_group(&read("/etc/passwd"), uid)
+}
+
+/// Returns the uid of each user in `/etc/passwd`, by name.
+pub(crate) fn user_ids() -> BTreeMap<String, u32> {
+    parse_user_ids(&read("/etc/passwd"))
+}
+
+fn parse_user_ids(users: &str) -> BTreeMap<String, u32> {
+    let mut uids = BTreeMap::new();
+    for fields in lines(users) {
+        if let [name, _, uid, ..] = fields.as_slice()
+            && let Ok(uid) = uid.parse::<u32>()
+        {
+            uids.entry((*name).to_owned()).or_insert(uid);
+        }
+    }
+    uids
 }
 
 fn read(path: &str) -> String {
@@ -66,6 +84,7 @@ mod tests {
         assert_eq!(find_group(GROUPS, "nobody"), None);
         assert_eq!(user_name(USERS, 1000).as_deref(), Some("ann"));
         assert_eq!((user_group(USERS, 1000), user_group(USERS, 7)), (Some(1000), None));
+        assert_eq!(parse_user_ids(USERS).get("ann"), Some(&1000));
         assert!(lists_member(GROUPS, 990, "bob"));
         assert!(!lists_member(GROUPS, 990, "eve"));
         assert!(!lists_member(GROUPS, 0, ""), "an empty list has no members");

@@ -87,9 +87,11 @@ impl ApiClients {
     }
 }
 
-/// Returns whether `error` means that the servers no longer accept this node's key.
+/// Returns whether `error` means that the servers no longer accept this node's key. A lagging
+/// follower also responds `unauthenticated` to a new node, but does not blame its certificate.
 pub(crate) fn is_node_removed(error: &ClientError) -> bool {
     error.has_code("unauthenticated")
+        && error.api().is_some_and(|api| api.field.as_deref() == Some("certificate"))
 }
 
 fn build(

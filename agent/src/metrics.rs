@@ -121,7 +121,8 @@ impl ControlMetrics {
         self.problems.set(count(status.problems.len()));
         self.exposed.set(count(status.exposed.len()));
         self.instances.clear();
-        for line in status.instances.values() {
+        // A client-only instance has no port. It would hide that its service cannot be called.
+        for line in status.instances.values().filter(|line| line.address.port() != 0) {
             for health in ["passing", "critical", "draining"] {
                 let labels = InstanceLabels { service: line.service.to_string(), health };
                 let matches = i64::from(line.health.as_str() == health);
@@ -139,9 +140,13 @@ fn count(n: usize) -> i64 {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
+    use std::collections::BTreeMap;
+
+    use mesh_core::catalog::Health;
     use mesh_core::time::UnixMillis;
 
     use super::*;
+    use crate::status::InstanceLine;
 
     #[test]
     fn status_becomes_metrics() {
@@ -154,5 +159,26 @@ mod tests {
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         assert!(text.contains("mesh_agent_connected 0\n"), "{text}");
         assert!(text.contains("mesh_agent_stale_since_timestamp_seconds 2.5\n"), "{text}");
+    }
+
+    #[test]
+    fn client_only_instance_does_not_count_as_passing() {
+        let mut registry = Registry::default();
+        let metrics = ControlMetrics::register(&mut registry);
+        let board = crate::status::StatusRegistry::new("web-7".parse().unwrap(), 1, UnixMillis(0));
+        for (id, port, health) in [("job", 0, Health::Passing), ("web", 80, Health::Critical)] {
+            let line = InstanceLine {
+                service: "web".parse().unwrap(),
+                address: ([127, 0, 0, 1], port).into(),
+                health,
+                failing: BTreeMap::new(),
+                out: None,
+            };
+            board.update(|status| drop(status.instances.insert(id.parse().unwrap(), line)));
+        }
+        metrics.show(&board.status());
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        assert!(text.contains("{service=\"web\",health=\"passing\"} 0\n"), "{text}");
     }
 }

@@ -85,11 +85,20 @@ impl HostState {
         all
     }
 
-    /// Returns a problem for each instance whose calls do not get the intended identity.
-    fn identity_problems(&self, options: &HostOptions) -> Vec<HostProblem> {
-        let instances = self.instances.iter();
-        let instances =
-            instances.filter_map(|(id, declared)| Some((&declared.file, options.get(id)?)));
+    /// Returns a problem for each instance whose calls do not get the intended identity. Users
+    /// whose names are in `uids` are compared by uid.
+    fn identity_problems(
+        &self, options: &HostOptions, uids: &BTreeMap<String, u32>,
+    ) -> Vec<HostProblem> {
+        let with_uid = |declared: &Arc<DeclaredInstance>| {
+            let mut file = declared.file.clone();
+            if let Some(uid) = file.user.as_ref().and_then(|name| uids.get(name)) {
+                file.user = Some(uid.to_string());
+            }
+            file
+        };
+        let files: Vec<InstanceFile> = self.instances.values().map(with_uid).collect();
+        let instances = files.iter().filter_map(|file| Some((file, options.get(&file.id)?)));
         let conflicts = identity_conflicts(instances).into_iter();
         conflicts
             .filter(|conflict| conflict.breaks_calls)

@@ -166,7 +166,11 @@ async fn serve_route(
     };
     server.rate_limits.take_request(&principal, address)?;
     if !permits(&principal, spec.permission) {
-        let denial = auth::access_denied(&principal, spec.permission);
+        let mut denial = auth::access_denied(&principal, spec.permission);
+        if principal == Principal::Anonymous && auth::is_revoked_node(server, peer) {
+            // The agent reports its removal only on this evidence.
+            denial.field = Some("certificate".to_owned());
+        }
         let reason = format!("{} {}: {}", spec.method, spec.path, denial.message);
         server.events.record_denial(&principal, &reason);
         if spec.permission == Permission::Tap {

@@ -23,7 +23,10 @@ pub(crate) use leases::Rules;
 use mesh_raft::Node;
 pub(crate) use reaper::FORGET_BATCH;
 pub(crate) use rebalance::Rebalancer;
-pub(crate) use rpc::{AGENTS, HEARTBEATS, all_agents, serve_agents, serve_heartbeats};
+pub(crate) use rpc::{
+    AGENTS, CONTESTED, HEARTBEATS, all_agents, is_contested, serve_agents, serve_contested,
+    serve_heartbeats,
+};
 pub(crate) use task::run;
 
 use crate::clock_skew::ClockSkew;

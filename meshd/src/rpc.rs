@@ -63,6 +63,7 @@ impl AppHandler for PeerRpcHandler {
             match name {
                 liveness::HEARTBEATS => liveness::serve_heartbeats(&targets.liveness, from, &body),
                 liveness::AGENTS => liveness::serve_agents(&targets.liveness, &body),
+                liveness::CONTESTED => liveness::serve_contested(&targets.liveness, &body),
                 autopilot::HEALTH => targets.autopilot.view.encode_response(),
                 quota::CALL => quota::handle_forwarded_demands(&targets.quota, &body),
                 _ => Err(format!("unknown RPC {name:?}")),

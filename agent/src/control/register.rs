@@ -35,7 +35,7 @@ const REGISTER_RECHECK: Duration = Duration::from_secs(300);
 const RETRY_REFUSED: Duration = Duration::from_secs(15);
 
 /// The minimum interval between comparisons that announced changes cause. It limits the writes of
-/// two agents that share one identity and undo each other's changes.
+/// two agents that share one identity, until the servers see both and stop announcing changes.
 const RESYNC_INTERVAL_MIN: Duration = Duration::from_secs(3);
 
 /// A set of instances, either as registered or as desired.

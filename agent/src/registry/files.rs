@@ -121,7 +121,8 @@ impl Loader {
             problems.push(problem(&self.services_dir, message));
         }
         let mut state = self.merge_files(&paths, problems);
-        let conflicts = state.identity_problems(&self.options(&state));
+        let conflicts =
+            state.identity_problems(&self.options(&state), &crate::accounts::user_ids());
         state.problems.extend(conflicts);
         state.problems.truncate(PROBLEMS_MAX);
         state

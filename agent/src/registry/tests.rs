@@ -236,6 +236,16 @@ fn ambiguous_caller_is_a_problem_until_its_identity_is_stated() {
 }
 
 #[test]
+fn calls_as_matches_a_user_name_with_its_uid() {
+    let text = format!("{WEB}user = \"app\"\n{DB}user = 7\ncalls_as = \"web\"\n");
+    let problems = |uid: u32| {
+        let uids = std::collections::BTreeMap::from([("app".to_owned(), uid)]);
+        host(&text).identity_problems(&options(&text), &uids).len()
+    };
+    assert_eq!((problems(7), problems(8)), (0, 1));
+}
+
+#[test]
 fn missing_directory_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let state = Loader::new(&dir.path().join("none"), dir.path()).scan();

@@ -41,6 +41,11 @@ pub(crate) enum RequestError {
         "this port belongs to service {0}; for a test call, run `mesh exec {0} -- COMMAND` as root"
     )]
     PortOfOtherService(String),
+    /// The port belongs to the containers on a bridge network, and the caller is not one of them.
+    #[error(
+        "this port belongs to the containers of service {0}; call it from a container on its bridge network"
+    )]
+    PortOfContainers(String),
     /// The callee's access rules deny the request.
     #[error("denied by {rule}: {caller} may not call {service}")]
     Denied {
@@ -227,7 +232,7 @@ impl RequestError {
             Self::BadRequest(_) | Self::Rejected(_) => "bad_request",
             Self::CallerUnknown(_) => "caller_unknown",
             Self::CallerNoService(_) => "caller_no_service",
-            Self::PortOfOtherService(_) => "port_of_other",
+            Self::PortOfOtherService(_) | Self::PortOfContainers(_) => "port_of_other",
             Self::Denied { .. } => "denied",
             Self::RateLimited(_) | Self::ConnectionRateLimited(_) => "limited",
             Self::Withdrawn(_) => "withdrawn",
@@ -267,6 +272,7 @@ impl RequestError {
             Self::CallerUnknown(_)
             | Self::CallerNoService(_)
             | Self::PortOfOtherService(_)
+            | Self::PortOfContainers(_)
             | Self::Denied { .. }
             | Self::Withdrawn(_) => StatusCode::FORBIDDEN,
             Self::RateLimited(_) | Self::ConnectionRateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
@@ -303,6 +309,7 @@ impl RequestError {
             | Self::CallerUnknown(_)
             | Self::CallerNoService(_)
             | Self::PortOfOtherService(_)
+            | Self::PortOfContainers(_)
             | Self::NoService(..)
             | Self::NoRoutes(_)
             | Self::CircuitOpen(_)

@@ -315,7 +315,7 @@ impl Worker {
                     // Every process on the host can connect, and must not fill the listener.
                     let stranger = Caller::Unknown { reason: UnknownReason::Gone };
                     self.shared.non_service_limit.count(&stranger, registration);
-                    Err(RequestError::PortOfOtherService(source.to_string()))
+                    Err(RequestError::PortOfContainers(source.to_string()))
                 }
             }
             // The port alone identifies the caller, because the service specifies neither a unit

@@ -7,15 +7,16 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use mesh_net::fair_pool::FairPool;
 use mesh_net::peer::network;
-use tokio::sync::Semaphore;
 
+use super::caller_key::CallerKey;
 use super::error::{Failure, FailureKind};
 
 const GUESSES_MAX: usize = 10;
 const GUESSES_TOTAL_MAX: usize = 100;
 pub(super) const ISSUES_MAX: usize = 60;
-const ANONYMOUS_WATCHES_MAX: usize = 256;
+pub(super) const ANONYMOUS_WATCHES_MAX: usize = 256;
 
 /// The API rate limits of one server. State kind: *ephemeral*.
 #[derive(Debug)]
@@ -24,8 +25,8 @@ pub(crate) struct Budgets {
     guesses: Mutex<MinuteCounters<IpAddr>>,
     issues: Mutex<MinuteCounters<String>>,
     /// Limits blocking queries from unauthenticated clients, so that they cannot use up the slots
-    /// of all clients.
-    pub(super) anonymous_watches: Semaphore,
+    /// of all clients. When it is full, the client that has the most gives one up.
+    pub(super) anonymous_watches: FairPool<CallerKey>,
 }
 
 impl Budgets {
@@ -34,7 +35,7 @@ impl Budgets {
             started_at: Instant::now(),
             guesses: Mutex::new(MinuteCounters::new(GUESSES_MAX, GUESSES_TOTAL_MAX)),
             issues: Mutex::new(MinuteCounters::new(ISSUES_MAX, usize::MAX)),
-            anonymous_watches: Semaphore::new(ANONYMOUS_WATCHES_MAX),
+            anonymous_watches: FairPool::new("anonymous blocking queries", ANONYMOUS_WATCHES_MAX),
         }
     }
 

@@ -161,6 +161,15 @@ pub(super) fn access_denied(principal: &Principal, permission: Permission) -> Fa
     }
 }
 
+/// Returns whether `peer` presented a node certificate that is on the deny list, as that of a
+/// removed node is. A node that this server merely does not know yet is not.
+pub(super) fn is_revoked_node(server: &Server, peer: Option<&Peer>) -> bool {
+    peer.and_then(|peer| peer.identity.as_ref()).is_some_and(|identity| {
+        matches!(identity.id.subject, Subject::Node { .. })
+            && server.node.trust().is_named(&identity.id, &identity.key, &identity.serial)
+    })
+}
+
 fn invalid_token() -> Failure {
     let text = "the token is unknown, expired or not for the API: ask for a new one";
     Failure::new(FailureKind::Unauthenticated, "token_invalid", text)

@@ -310,7 +310,7 @@ fn authorize(
     }
     let mut warnings = consent::check(state, &change.files, principal)?;
     warnings.extend(external::check(state, &change.files, principal)?);
-    external::mark_remote_only(state, change, principal);
+    warnings.extend(external::mark_remote_only(state, change, principal));
     warnings.extend(ownership::drop_files_without_objects(state, change, principal));
     Ok(warnings)
 }

@@ -22,6 +22,7 @@ use mesh_net::{clock, hash};
 use mesh_raft::Role;
 use tokio::time::{Instant, timeout_at};
 
+use super::caller_key::CallerKey;
 use super::error::{Failure, FailureKind};
 use super::rate_limit::WATCH_RETRY_SECONDS;
 use super::request::ApiRequest;
@@ -74,23 +75,34 @@ fn check_leader(request: &ApiRequest) -> Result<(), Failure> {
 /// Returns immediately if `index` is from another epoch, because a restore invalidates earlier
 /// revisions.
 async fn wait_for_change(request: &ApiRequest, index: Revision) -> Result<(), Failure> {
-    let node = &request.server.node;
-    let _caller_permit =
-        request.server.rate_limits.acquire_watch(&request.principal, request.address())?;
-    let text = "too many blocking queries wait on this server";
-    let permits = match &request.principal {
+    let (server, principal) = (&request.server, &request.principal);
+    let _caller_permit = server.rate_limits.acquire_watch(principal, request.address())?;
+    let too_many = || {
+        let text = "too many blocking queries wait on this server";
+        Failure::new(FailureKind::TooManyRequests, "too_many_watches", text)
+            .retry_after(WATCH_RETRY_SECONDS)
+    };
+    match principal {
         Principal::Anonymous | Principal::Service(_) | Principal::ExpiredNode(_) => {
-            &request.server.attempt_limits.anonymous_watches
+            let caller = CallerKey::of(principal, request.address());
+            let pool = &server.attempt_limits.anonymous_watches;
+            let slot = pool.try_admit_with(caller, || {}).ok_or_else(too_many)?;
+            slot.run(block(request, index)).await.ok_or_else(too_many)
         }
         Principal::Server(_)
         | Principal::Node(_)
         | Principal::Token { .. }
-        | Principal::Operator { .. } => &request.server.blocking_queries,
-    };
-    let _permit = permits.try_acquire().map_err(|_| {
-        Failure::new(FailureKind::TooManyRequests, "too_many_watches", text)
-            .retry_after(WATCH_RETRY_SECONDS)
-    })?;
+        | Principal::Operator { .. } => {
+            let _permit = server.blocking_queries.try_acquire().map_err(|_| too_many())?;
+            block(request, index).await;
+            Ok(())
+        }
+    }
+}
+
+/// Does the waiting for `wait_for_change`, once the query is admitted.
+async fn block(request: &ApiRequest, index: Revision) {
+    let node = &request.server.node;
     let wait = request.query.wait.unwrap_or(WAIT_DEFAULT);
     let deadline = Instant::now() + wait + jitter(wait);
     let mut changed = node.changed();
@@ -99,14 +111,14 @@ async fn wait_for_change(request: &ApiRequest, index: Revision) -> Result<(), Fa
         let state = node.state();
         let other_epoch = state.revision.epoch != index.epoch;
         if other_epoch || modified(request, &state) > index {
-            return Ok(());
+            return;
         }
         // Both branches are cancel safe.
         tokio::select! {
             result = timeout_at(deadline, changed.changed()) => if !matches!(result, Ok(Ok(()))) {
-                return Ok(());
+                return;
             },
-            () = request.server.stop.cancelled() => return Ok(()),
+            () = request.server.stop.cancelled() => return,
         }
     }
 }

@@ -20,7 +20,7 @@ use mesh_net::log_throttle::LogThrottle;
 use mesh_raft::ProposeError;
 
 use super::acks;
-use super::stream::{AgentStream, lock};
+use super::stream::{AgentStream, LOG_LINES_MAX, lock};
 
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
 
@@ -83,7 +83,10 @@ impl AgentStream<'_> {
             Ok(_) => {}
             // A retry would fail in the same way.
             Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge { .. })) => {
-                tracing::warn!(%node, %error, "an agent's health report was rejected");
+                static THROTTLE: LogThrottle = LogThrottle::per_minute(LOG_LINES_MAX);
+                if let Some(suppressed) = THROTTLE.allow() {
+                    tracing::warn!(%node, %error, suppressed, "an agent's health report was rejected");
+                }
             }
             Err(error) => {
                 tracing::warn!(%node, %error, "cannot write health changes, retrying");

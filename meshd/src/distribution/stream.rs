@@ -28,6 +28,7 @@ use mesh_core::stream::{
     ServerHello1, Servers1, Shares1, ToAgent, ToServer,
 };
 use mesh_net::clock;
+use mesh_net::log_throttle::LogThrottle;
 use mesh_net::tls::PeerIdentity;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -39,7 +40,7 @@ use super::subscribers::{EMPTY_EVERY, Subscription};
 use super::wire::{CHUNKS_MAX, Incoming, MessageReader, MessageWriter};
 use super::{Distributor, options};
 use crate::controllers::quota;
-use crate::liveness::AgentStreamId;
+use crate::liveness::{AgentStreamId, is_contested};
 use crate::query::QueryChannel;
 
 /// The maximum number of one agent's reports that wait to be counted.
@@ -52,6 +53,8 @@ const GOODBYE_MAX: Duration = Duration::from_secs(1);
 const GUARD_EVERY: Duration = Duration::from_secs(1);
 /// The feature level from which agents understand `ToAgent::NodeRecord`.
 const NODE_RECORD_LEVEL: u32 = 4;
+/// The maximum number of log lines per minute of each kind that an agent can cause.
+pub(super) const LOG_LINES_MAX: u32 = 60;
 
 /// The authenticated agent that opened the stream.
 #[derive(Clone, Debug)]
@@ -91,7 +94,10 @@ pub(crate) fn open(
         let last = match result {
             Ok(()) => return,
             Err(CloseReason::Goodbye(reason)) => {
-                tracing::info!(node = %caller.node, reason, "an agent's stream ended");
+                static THROTTLE: LogThrottle = LogThrottle::per_minute(LOG_LINES_MAX);
+                if let Some(suppressed) = THROTTLE.allow() {
+                    tracing::info!(node = %caller.node, reason, suppressed, "an agent's stream ended");
+                }
                 ToAgent::Goodbye(Goodbye1 { reason })
             }
             Err(CloseReason::Redirect(redirect)) => {
@@ -125,7 +131,10 @@ async fn run(
         return Err(CloseReason::Redirect(Redirect1 { reason, server: None, pause_ms }));
     }
     let stream = AgentStream::new(distributor, caller, &hello)?;
-    tracing::info!(node = %caller.node, generation = hello.generation, "an agent opened its stream");
+    static THROTTLE: LogThrottle = LogThrottle::per_minute(LOG_LINES_MAX);
+    if let Some(suppressed) = THROTTLE.allow() {
+        tracing::info!(node = %caller.node, generation = hello.generation, suppressed, "an agent opened its stream");
+    }
     // Cancelling a branch drops its pending work, as closing the stream would anyway.
     let result = tokio::select! {
         result = stream.read(&mut reader) => result.map_err(CloseReason::from),
@@ -236,7 +245,10 @@ impl<'a> AgentStream<'a> {
                     self.observe_propagation(ack.revision);
                 }
                 ToServer::Nack(nack) => {
-                    tracing::warn!(%node, revision = %nack.revision, "an agent rejected a batch");
+                    static THROTTLE: LogThrottle = LogThrottle::per_minute(LOG_LINES_MAX);
+                    if let Some(suppressed) = THROTTLE.allow() {
+                        tracing::warn!(%node, revision = %nack.revision, suppressed, "an agent rejected a batch");
+                    }
                     self.distributor.metrics.nacks.inc();
                     agents.record_nack(node, self.id, nack.revision, &nack.error);
                 }
@@ -456,6 +468,9 @@ impl<'a> AgentStream<'a> {
 
     /// Returns when the agent is no longer authorized or should be redirected, even if it is not
     /// reading. Until then, tells the agent about changes to its node.
+    ///
+    /// Changes are withheld while the node has two live agents, because each would undo the other's
+    /// registration. The survivor is told once the other one is gone.
     async fn supervise(&self) -> Result<(), CloseReason> {
         let (distributor, node, started_at) =
             (self.distributor, &self.distributor.node, Instant::now());
@@ -463,7 +478,10 @@ impl<'a> AgentStream<'a> {
         loop {
             self.check_caller(&node.state())?;
             let current = self.current_record(&node.state());
-            if let Some(record) = current.filter(|_| current != announced) {
+            if let Some(record) = current.filter(|_| current != announced)
+                && (announced.is_none()
+                    || !Box::pin(is_contested(&distributor.liveness, &self.caller.node)).await)
+            {
                 self.node_record.put(record);
                 announced = current;
             }

@@ -255,6 +255,12 @@ impl Agents {
         }
     }
 
+    /// Returns whether two agents of `node` have sent a heartbeat in the last `window_ms`.
+    pub(crate) fn has_two_agents(&self, node: &NodeName, window_ms: u64) -> bool {
+        let since = Tick(self.now().0.saturating_sub(window_ms));
+        self.lock().entries.get(node).is_some_and(|entry| entry.senders.has_two_since(since))
+    }
+
     /// Returns the number of connected agents per server, as far as this server knows.
     pub(crate) fn by_server(&self) -> BTreeMap<ServerName, usize> {
         let mut counts = BTreeMap::new();

@@ -68,6 +68,13 @@ impl HeartbeatSenders {
         };
         self.0.iter().any(|a| self.0.iter().any(|b| overlap(a, b)))
     }
+
+    /// Returns whether two processes of one version have both sent a heartbeat at or after `since`.
+    /// Unlike `has_duplicate`, this reacts at once, but may be true during a handover.
+    pub(super) fn has_two_since(&self, since: Tick) -> bool {
+        let live = || self.0.iter().filter(|sender| sender.last >= since);
+        live().any(|a| live().any(|b| a.source != b.source && a.version == b.version))
+    }
 }
 
 #[cfg(test)]
@@ -110,5 +117,13 @@ mod tests {
         assert!(senders.has_duplicate());
         senders.record(HeartbeatSource::Stream(1), "1", &active(), Tick(27_000));
         assert!(!senders.has_duplicate());
+    }
+
+    #[test]
+    fn second_process_is_live_from_its_first_heartbeat_until_it_misses_one() {
+        let senders = after("1", &active(), 0);
+        assert!(senders.has_two_since(Tick(0)) && !senders.has_two_since(Tick(1)));
+        assert!(!after("1", &Heartbeat1::default(), 12_000).has_two_since(Tick(0)), "handed over");
+        assert!(!after("0", &active(), 12_000).has_two_since(Tick(0)), "an upgrade");
     }
 }

@@ -24,6 +24,13 @@ const CALL_MAX: Duration = Duration::from_secs(5);
 pub(crate) const HEARTBEATS: &str = "heartbeats";
 /// The RPC that fetches all agents from the leader.
 pub(crate) const AGENTS: &str = "agents";
+/// The RPC that asks the leader whether a node has two live agents.
+pub(crate) const CONTESTED: &str = "contested";
+/// The timeout of `CONTESTED`. It is short because the stream's other checks wait for it.
+const CONTESTED_CALL_MAX: Duration = Duration::from_secs(1);
+/// How late a heartbeat may reach the leader before its agent stops counting as live, in
+/// milliseconds.
+const HEARTBEAT_LATE_MS_MAX: u64 = 3_000;
 
 /// The body of the `HEARTBEATS` RPC.
 #[derive(Serialize, Deserialize)]
@@ -60,6 +67,32 @@ pub(crate) fn serve_heartbeats(
 pub(crate) fn serve_agents(tracker: &LivenessTracker, body: &[u8]) -> Result<Bytes, String> {
     let AgentsAfter { after } = decode_rpc(body)?;
     page(tracker, after.as_ref())
+}
+
+/// Handles [`CONTESTED`] on the leader.
+///
+/// # Errors
+/// The body cannot be decoded.
+pub(crate) fn serve_contested(tracker: &LivenessTracker, body: &[u8]) -> Result<Bytes, String> {
+    let node: NodeName = decode_rpc(body)?;
+    write(&is_contested_here(tracker, &node))
+}
+
+/// Returns whether two live agents act for `node`, as on a cloned host. Only the leader knows of
+/// agents on different servers. If it does not respond, the result is false.
+pub(crate) async fn is_contested(tracker: &LivenessTracker, node: &NodeName) -> bool {
+    let is_contested = is_contested_here(tracker, node);
+    if is_contested || tracker.node.is_leader() {
+        return is_contested;
+    }
+    let (Some(leader), Ok(body)) = (tracker.node.leader(), write(node)) else { return false };
+    let response = tracker.node.call(&leader, CONTESTED, body, CONTESTED_CALL_MAX).await;
+    response.is_ok_and(|body| matches!(decode_rpc(&body), Ok(true)))
+}
+
+fn is_contested_here(tracker: &LivenessTracker, node: &NodeName) -> bool {
+    let window_ms = tracker.rules.heartbeat.saturating_add(HEARTBEAT_LATE_MS_MAX);
+    tracker.agents.has_two_agents(node, window_ms)
 }
 
 /// Returns all agents as the leader knows them, fetching them from the leader if that is another

@@ -499,6 +499,8 @@ fn leader_reports_a_clone_that_is_connected_to_another_server() {
     }
     let duplicate = mesh_core::diagnosis::AgentWarning::Duplicate.to_string();
     assert_eq!(agents.all()[0].report.warnings, [duplicate]);
+    assert!(agents.has_two_agents(&name(0), 60_000));
     agents.merge(vec![report("ctl-3", 2, 0, false), report("ctl-2", 1, 0, true)]);
+    assert!(!agents.has_two_agents(&name(0), 60_000));
     assert!(agents.all()[0].report.warnings.is_empty());
 }

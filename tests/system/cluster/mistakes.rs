@@ -111,10 +111,16 @@ fn original_recovers_from_its_clone(mesh: &Mesh) {
     let mut command = mesh.net.host("db-2").mesh("mesh-agent");
     command.arg("--config").arg(clone.join("agent.toml"));
     let mut process = Process::start(command, &clone.join("log"));
-    eventually("the original notices the clone", SOON, || {
-        let log = fs::read_to_string(original.join("log")).ok()?;
-        log.contains("the servers have another address for this node").then_some(())
+    // The report takes 8 s, in which agents that take turns would each write several times.
+    eventually("the servers report the clone", SOON, || {
+        mesh.cli(&["status"]).stdout.contains("two agents are running").then_some(())
     });
+    let takeovers = |log: std::path::PathBuf| {
+        let log = fs::read_to_string(log).unwrap();
+        log.matches("the servers have another address for this node").count()
+    };
+    let takeovers = takeovers(original.join("log")) + takeovers(clone.join("log"));
+    assert!(takeovers <= 2, "the agents took the address from each other {takeovers} times");
     process.stop(SOON);
     wait_until_db_1_serves(mesh);
 }

@@ -30,6 +30,9 @@ pub struct IdentityConflict {
 type Selector<'a> = (Option<UnitPath>, Option<&'a str>);
 
 /// Returns the conflicts among the `instances` of one host.
+///
+/// Only `root` has the same uid everywhere. A caller that runs on the host should replace the other
+/// user names with their uids first.
 pub fn identity_conflicts<'a>(
     instances: impl IntoIterator<Item = (&'a InstanceFile, &'a InstanceOptions)>,
 ) -> Vec<IdentityConflict> {
@@ -37,7 +40,8 @@ pub fn identity_conflicts<'a>(
     for (file, options) in instances {
         let unit: Option<UnitPath> = file.unit.as_deref().and_then(|unit| unit.parse().ok());
         if unit.is_some() || file.user.is_some() {
-            let group = groups.entry((unit, file.user.as_deref())).or_default();
+            let user = file.user.as_deref().map(|user| if user == "root" { "0" } else { user });
+            let group = groups.entry((unit, user)).or_default();
             group.push((file, options.calls_as.as_ref()));
         }
     }
@@ -111,6 +115,7 @@ mod tests {
             ),
             ("stated", calling, "user = 'mq'\ncalls_as = 'a'", None),
             ("stated for another user", user, "user = 'web'\ncalls_as = 'a'", Some(("b", true))),
+            ("root by name and by uid", "user = 'root'", "user = 0\ncalls_as = 'a'", None),
             ("unknown service", user, "user = 'mq'\ncalls_as = 'c'", Some(("b", true))),
         ];
         for (name, a, b, want) in cases {

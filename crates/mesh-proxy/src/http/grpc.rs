@@ -94,6 +94,7 @@ pub(crate) fn status(error: &RequestError) -> u16 {
         RequestError::CallerUnknown(_)
         | RequestError::CallerNoService(_)
         | RequestError::PortOfOtherService(_)
+        | RequestError::PortOfContainers(_)
         | RequestError::Denied { .. }
         | RequestError::Withdrawn(_) => PERMISSION_DENIED,
         RequestError::RateLimited(_) | RequestError::ConnectionRateLimited(_) => RESOURCE_EXHAUSTED,

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use addresses::AddressIndex;
 use mesh_core::intercept::{self, Net, Ports};
+use mesh_core::name::ServiceName;
 use mesh_http::Transport;
+use mesh_net::fair_pool::{FairPool, Slot};
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_sys::original_dst::original_dst;
 use mesh_telemetry::access_log::{AccessRecord, ByteCounts, LogValue};
 use rustix::net::sockopt::set_socket_keepalive;
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::accept::ConnectionSpread;
@@ -61,7 +62,7 @@ struct TransparentShared {
     /// Whether connections to addresses outside the mesh are passed through.
     passthrough: bool,
     /// Limits the number of passthrough connections.
-    permits: Arc<Semaphore>,
+    passthrough_slots: FairPool<PassthroughOwner>,
     /// The user id of this process.
     own_uid: u32,
     /// The address that this process probes to detect the redirect rule.
@@ -101,7 +102,7 @@ impl TransparentListener {
         let shared = TransparentShared {
             addresses: AddressIndex::default(),
             passthrough,
-            permits: Arc::new(Semaphore::new(PASSED_MAX)),
+            passthrough_slots: FairPool::new("passthrough connections", PASSED_MAX),
             own_uid: rustix::process::geteuid().as_raw(),
             probe_address: virtual_ip::rule_probe_address(ports.first()).into(),
         };
@@ -208,7 +209,7 @@ impl TransparentShared {
         if !self.passthrough {
             return refuse(&worker, &stream, Some(destination), RejectReason::PassthroughDisabled);
         }
-        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+        let Some(slot) = admit(&self.passthrough_slots, &caller, &registration) else {
             return refuse(&worker, &stream, Some(destination), RejectReason::PassthroughFull);
         };
         let (src, service) = match caller {
@@ -216,14 +217,30 @@ impl TransparentShared {
             Caller::Other { .. } | Caller::Unknown { .. } => ("unknown".to_owned(), None),
         };
         registration.set_check(AuthzCheck::Local(service));
-        ServeFuture(Box::pin(pass_through(
-            worker,
-            stream,
-            destination,
-            src,
-            (permit, registration),
-        )))
+        ServeFuture(Box::pin(pass_through(worker, stream, destination, src, (slot, registration))))
     }
+}
+
+/// The caller that a passthrough connection counts against.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum PassthroughOwner {
+    Service(ServiceName),
+    User(u32),
+    Unknown,
+}
+
+/// Takes a passthrough slot. At the limit, the caller with the most connections gets no more, and
+/// loses its oldest one to any other caller.
+fn admit(
+    slots: &FairPool<PassthroughOwner>, caller: &Caller, registration: &Registration,
+) -> Option<Slot<PassthroughOwner>> {
+    let owner = match caller {
+        Caller::Service(service) => PassthroughOwner::Service(service.clone()),
+        Caller::Other { uid } => PassthroughOwner::User(*uid),
+        Caller::Unknown { .. } => PassthroughOwner::Unknown,
+    };
+    let close = registration.close.clone();
+    slots.try_admit_with(owner, move || close.close())
 }
 
 /// Returns the connection's original destination, or `None` if that is the listener itself.
@@ -271,10 +288,12 @@ fn refuse(
 /// Relays a connection to its original destination.
 async fn pass_through(
     worker: Arc<Worker>, mut caller: TcpStream, destination: SocketAddr, src: String,
-    (_permit, registration): (OwnedSemaphorePermit, Registration),
+    (slot, registration): (Slot<PassthroughOwner>, Registration),
 ) {
     let started_at = Instant::now();
-    let (code, bytes, error) = match connect(&caller, destination).await {
+    let connected = slot.run(connect(&caller, destination)).await;
+    let connected = connected.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
+    let (code, bytes, error) = match connected {
         Ok(mut callee) => {
             let _open = worker.recorder.count_open_stream(Side::Outbound, &src, OUTSIDE);
             let (copied, ended) = tcp::copy(
@@ -314,4 +333,24 @@ async fn connect(caller: &TcpStream, destination: SocketAddr) -> io::Result<TcpS
         set_socket_keepalive(stream, true)?;
     }
     Ok(callee)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::tracker::ConnectionTracker;
+
+    #[test]
+    fn one_user_cannot_keep_all_passthrough_slots() {
+        let (slots, tracker) = (FairPool::new("connections", 4), ConnectionTracker::new());
+        let open = |uid: u32| {
+            let registration = tracker.register(AuthzCheck::Opening);
+            admit(&slots, &Caller::Other { uid }, &registration).map(|slot| (slot, registration))
+        };
+        let flood: Vec<_> = (0..10).filter_map(|_| open(1)).collect();
+        let other: Vec<_> = (0..10).filter_map(|_| open(2)).collect();
+        assert_eq!((flood.len(), other.len()), (4, 2));
+        let closed: Vec<_> = flood.iter().map(|(_, one)| one.close.is_closed()).collect();
+        assert_eq!(closed, [true, true, false, false]);
+    }
 }

@@ -70,6 +70,12 @@ mod tests {
         Bridge { interface: interface.to_owned(), source: "127.0.0.0/8".parse().unwrap() }
     }
 
+    #[test]
+    fn rejection_points_to_the_containers() {
+        let text = crate::error::RequestError::PortOfContainers("web".to_owned()).to_string();
+        assert!(text.contains("from a container") && !text.contains("mesh exec"), "{text}");
+    }
+
     #[tokio::test]
     async fn process_on_the_host_is_not_a_container() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -594,6 +594,7 @@ pub(super) fn outcome_of_error(error: &RequestError) -> Option<Outcome> {
         | RequestError::CallerUnknown(_)
         | RequestError::CallerNoService(_)
         | RequestError::PortOfOtherService(_)
+        | RequestError::PortOfContainers(_)
         | RequestError::Denied { .. }
         | RequestError::RateLimited(_)
         | RequestError::ConnectionRateLimited(_)

@@ -94,6 +94,7 @@ fn verdict_and_rule<'a>(
             RequestError::CallerUnknown(_)
             | RequestError::CallerNoService(_)
             | RequestError::PortOfOtherService(_)
+            | RequestError::PortOfContainers(_)
             | RequestError::Withdrawn(_),
         ) => return (Verdict::Denied, None),
         Some(RequestError::RateLimited(exceeded)) => {

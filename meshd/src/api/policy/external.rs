@@ -60,22 +60,32 @@ pub(super) fn check(
 
 /// Marks the hosts that an operator adds as remote-only. A host keeps its mark until an admin
 /// applies its file.
+///
+/// The history does not store the mark, so this returns a warning for each host that an admin's
+/// rollback brings back.
 pub(super) fn mark_remote_only(
     state: &MeshState, change: &mut PolicyChange, principal: &Principal,
-) {
-    let is_admin = is_admin(principal);
+) -> Vec<String> {
+    let (is_admin, mut warnings) = (is_admin(principal), Vec::new());
     if state.feature_level < ProxyOptions::LEVEL || (is_admin && change.kind != ChangeKind::Rewrite)
     {
-        return;
+        return warnings;
     }
     for object in change.files.iter_mut().flat_map(|file| &mut file.objects) {
         let PolicyObject::External(external) = object else { continue };
         let stored = stored_external(state, &external.service);
         for host in &mut external.hosts {
-            let mark = stored_host(stored, host).map_or(!is_admin, ExternalHost::is_remote_only);
-            *host = host.with_remote_only(mark);
+            let mark = stored_host(stored, host).map(ExternalHost::is_remote_only);
+            if is_admin && mark.is_none() {
+                warnings.push(format!(
+                    "{}: external.{} gets the host {host} back with an admin's permission, so it may resolve to each caller's own host; if an operator added it, remove it and let the operator apply it again",
+                    external.origin, external.service
+                ));
+            }
+            *host = host.with_remote_only(mark.unwrap_or(!is_admin));
         }
     }
+    warnings
 }
 
 fn stored_external<'a>(state: &'a MeshState, service: &ServiceName) -> Option<&'a External> {

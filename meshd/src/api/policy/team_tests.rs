@@ -243,6 +243,23 @@ fn hosts_that_an_operator_adds_are_remote_only_until_an_admin_applies_them() {
 }
 
 #[test]
+fn admin_is_warned_when_a_rollback_brings_back_an_external_host() {
+    let rollback = || PolicyChange {
+        expected: None,
+        files: vec![file("x.toml", "[external.shop-x]\nhosts = ['new.example:1']\n")],
+        remove: Vec::new(),
+        message: String::new(),
+        warnings: Vec::new(),
+        kind: ChangeKind::Rewrite,
+    };
+    let world = &mut new_world();
+    assert_warned(commit(world, &admin(), rollback()), "gets the host new.example:1 back");
+    assert!(commit(world, &admin(), rollback()).unwrap().is_empty(), "the host is stored already");
+    let by_operator = commit(&mut new_world(), &operator(&["shop-*"]), rollback());
+    assert!(by_operator.unwrap().is_empty(), "the host is marked");
+}
+
+#[test]
 fn operator_leaves_room_for_other_teams_and_admins() {
     let (world, shop) = (&mut new_world(), &operator(&["shop-*"]));
     let skipped = put(world, shop, &[("a.toml", "# a\n"), ("b.toml", "")], &[]);

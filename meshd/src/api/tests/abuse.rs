@@ -22,6 +22,8 @@ use tokio::time::{Instant, sleep};
 
 use super::raw_client::{TestCredentials, raw_request};
 use super::world::{TestServer, config, init_options};
+use crate::api::attempt_limit::ANONYMOUS_WATCHES_MAX;
+use crate::api::caller_key::CallerKey;
 use crate::bootstrap::init::init;
 use crate::distribution::{self, Caller};
 
@@ -43,8 +45,14 @@ async fn anonymous_clients_cannot_exhaust_blocking_queries() {
     let anonymous = world.client().build().unwrap();
     assert!(anonymous.bundle(waits).await.is_ok());
     let strangers = &world.server.attempt_limits.anonymous_watches;
-    let all = u32::try_from(strangers.available_permits()).unwrap();
-    let taken = strangers.acquire_many(all).await.unwrap();
+    let fill = |address: [u8; 4]| -> Vec<_> {
+        let caller = CallerKey::of(&Principal::Anonymous, address.into());
+        (0..ANONYMOUS_WATCHES_MAX).map(|_| strangers.admit(caller.clone())).collect()
+    };
+    let taken = fill([192, 0, 2, 1]);
+    assert!(anonymous.bundle(waits).await.is_ok(), "another address holds every slot");
+    drop(taken);
+    let taken = fill([127, 0, 0, 1]);
     let refused = anonymous.bundle(waits).await.unwrap_err();
     assert!(refused.has_code("too_many_watches"), "{refused}");
     assert!(world.admin.bundle(waits).await.is_ok());

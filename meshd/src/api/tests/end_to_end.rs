@@ -284,5 +284,6 @@ async fn instances_are_added_and_removed() {
     world.admin.remove_node(&"web-7".parse().unwrap()).await.unwrap();
     let refused = node.client.own_instances(ReadOptions::default()).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Forbidden, "{refused}");
+    assert_eq!(refused.api().unwrap().field.as_deref(), Some("certificate"));
     world.stop().await;
 }
