@@ -180,7 +180,8 @@ impl Lab {
         let well = format!("{all} mesh status");
         let write = format!("{all} mesh token create --role metrics");
         self.at("ctl-1").until(&well, 0, STEP_TIMEOUT);
-        let votes = format!("test 3 = \"$({all} mesh server list | grep -cE ' (leader|voter) ')\"");
+        let votes =
+            format!("test 3 = \"$({all} mesh server list | grep -cE '^[^ ]+ +(leader|voter) ')\"");
         self.at("ctl-1").until(&votes, 0, STEP_TIMEOUT);
         for lost in ["ctl-1", "ctl-2", "ctl-3"] {
             self.at_mut(lost).systemctl("stop meshd");
