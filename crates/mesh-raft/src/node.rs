@@ -305,15 +305,6 @@ impl Node {
         membership.nodes().map(member).collect()
     }
 
-    /// Returns whether `id` is a voter whose promotion is complete. During joint consensus, a new
-    /// voter cannot yet make up for the loss of an old one.
-    pub fn is_full_voter(&self, id: u64) -> bool {
-        let metrics = self.cluster.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let configs = metrics.membership_config.get_joint_config();
-        !configs.is_empty() && configs.iter().all(|voters| voters.contains(&id))
-    }
-
     /// Transfers leadership to `to`, or to the most up-to-date voter.
     ///
     /// # Errors

@@ -317,7 +317,7 @@ pub(super) fn servers(
             id: record.id,
             api_address: record.api_address.clone(),
             raft_address: record.raft_address.clone(),
-            voter: request.server.node.is_full_voter(record.id),
+            voter: member.is_some_and(|member| member.voter),
             leader: member.is_some_and(|member| member.leader),
             feature_level: record.feature_level,
             health: healths.get(&record.id).cloned(),

@@ -71,10 +71,8 @@ async fn interrupted_promotion_is_completed() {
         leader.is_leader() && leader.metrics().joint
     })
     .await;
-    assert!(leader.is_full_voter(1) && !leader.is_full_voter(2));
     leader.settle().await.unwrap();
     until("the change is complete", || !leader.metrics().joint).await;
-    assert!(leader.is_full_voter(2));
     assert!(leader.members().iter().all(|member| member.voter), "{:?}", leader.members());
     world.end().await;
 }
