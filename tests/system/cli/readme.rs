@@ -195,7 +195,7 @@ impl Lab {
         // cli.toml names only ctl-1, so the CLI must learn the other servers.
         let (well, write) = ("mesh status", "mesh token create --role metrics");
         self.at("ctl-1").until(well, 0, STEP_TIMEOUT);
-        let votes = "test 3 = \"$(mesh server list | grep -cE ' (leader|voter) ')\"";
+        let votes = "test 3 = \"$(mesh server list | grep -cE '^[^ ]+ +(leader|voter) ')\"";
         self.at("ctl-1").until(votes, 0, STEP_TIMEOUT);
         self.at("ctl-1").until(
             "mesh nodes && grep ctl-3 /etc/mesh/cli.servers.json",
