@@ -239,7 +239,7 @@ fn ambiguous_caller_is_a_problem_until_its_identity_is_stated() {
 fn calls_as_matches_a_user_name_with_its_uid() {
     let text = format!("{WEB}user = \"app\"\n{DB}user = 7\ncalls_as = \"web\"\n");
     let problems = |uid: u32| {
-        let uids = std::collections::BTreeMap::from([("app".to_owned(), uid)]);
+        let uids = BTreeMap::from([("app".to_owned(), uid)]);
         host(&text).identity_problems(&options(&text), &uids).len()
     };
     assert_eq!((problems(7), problems(8)), (0, 1));

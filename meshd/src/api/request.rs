@@ -102,6 +102,12 @@ impl ApiRequest {
             Kinds::None => (Bytes::new(), None),
             Kinds::Stream => (Bytes::new(), Some(body)),
             Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary => {
+                // A client that waits for 100 Continue reliably receives this error. One that is
+                // still uploading when the connection closes may only see a reset.
+                let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+                if head.headers.contains_key(header::EXPECT) && declared > body_max(spec.id) {
+                    return Err(body_too_large(spec.id));
+                }
                 let (address, bytes) = (address_of(peer.as_ref()), expected_bytes(spec.id, &body));
                 let permit = server.rate_limits.bodies.reserve(&principal, address, bytes)?;
                 body_permit = permit.map(Arc::new);
@@ -367,12 +373,7 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     })?;
     collected.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
-            let mut text = format!("the body has over {max} bytes, expected at most {max}");
-            if id == RouteId::ApplyPolicy {
-                let files_max = POLICY_APPLY_BYTES_MAX >> 20;
-                text.push_str(&format!(" as JSON, for at most {files_max} MiB of policy files"));
-            }
-            return Failure::new(FailureKind::TooLarge, "too_large", text);
+            return body_too_large(id);
         }
         Failure::new(
             FailureKind::Invalid,
@@ -380,6 +381,16 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
             format!("the request body was truncated: {error}"),
         )
     })
+}
+
+fn body_too_large(id: RouteId) -> Failure {
+    let max = body_max(id);
+    let mut text = format!("the body has over {max} bytes, expected at most {max}");
+    if id == RouteId::ApplyPolicy {
+        let files_max = POLICY_APPLY_BYTES_MAX >> 20;
+        text.push_str(&format!(" as JSON, for at most {files_max} MiB of policy files"));
+    }
+    Failure::new(FailureKind::TooLarge, "too_large", text)
 }
 
 /// Returns the first backquoted word of an error message, which is the field name.

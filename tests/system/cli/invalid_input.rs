@@ -67,7 +67,7 @@ pub(crate) fn apply_by_api(mesh: &Mesh, text: &str) -> (String, String) {
     // Use HTTP/1.1, because over HTTP/2 curl treats a response that arrives before the whole body
     // was sent as an error.
     curl.args(["-skS", "--http1.1", "-w", " %{http_code}", "--max-time", "10", "-X", "POST"]);
-    curl.args(["-H", "content-type: application/json"]);
+    curl.args(["--expect100-timeout", "10", "-H", "content-type: application/json"]);
     curl.args(["-H", &format!("@{}", header.display())]);
     curl.args(["--data-binary", &format!("@{}", body.display())]);
     curl.arg(format!("https://{}/v1/policy/apply", server.api()));

@@ -142,8 +142,7 @@ async fn expired_certificate_can_only_renew() {
     let refused = client.own_instances(ReadOptions::default()).await.unwrap_err();
     assert!(refused.has_code("certificate_expired"), "{refused}");
     // This is how a new node looks to a lagging follower. It must not be told that it was removed.
-    let unknown_id: mesh_core::identity::SpiffeId =
-        id.to_string().replace("web-7", "web-8").parse().unwrap();
+    let unknown_id: SpiffeId = id.to_string().replace("web-7", "web-8").parse().unwrap();
     let unknown = issuer.issue(&unknown_id, &key, Duration::from_secs(600), clock::now()).unwrap();
     let unknown = SvidSource::new(Svid::from_pem(&unknown.pem(), &node.key).unwrap());
     let unknown = world.client().identity(unknown).build().unwrap();
