@@ -346,7 +346,7 @@ mod tests {
 
     #[tokio::test]
     async fn shared_process_has_only_the_stated_identity() {
-        let text = "[instance.admin]\nservice = \"admin\"\nport = 1\nuser = 7\ncalls_as = \"mq\"\n\
+        let text = "[instance.mq-ui]\nservice = \"mq-ui\"\nport = 1\nuser = 7\ncalls_as = \"mq\"\n\
                     [instance.mq]\nservice = \"mq\"\nport = 2\nuser = 7\n";
         let host = host(text);
         let users = resolve_users(&host, &Users::new()).await;

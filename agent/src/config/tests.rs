@@ -146,10 +146,11 @@ fn errors_include_location() {
 fn every_key_can_be_set_by_flag() {
     let mut settings = Config::settings("agent.toml", "").unwrap();
     for key in SETTINGS.keys {
-        let text = key.example.trim_matches(['[', ']', '"']).to_owned();
+        let item = key.example.strip_prefix('[').and_then(|list| list.strip_suffix(']'));
+        let text = item.unwrap_or(key.example).trim_matches('"').to_owned();
         settings.set(key.name, text);
     }
-    assert!(Config::resolve(&settings, "").is_ok());
+    Config::resolve(&settings, "").unwrap();
 }
 
 #[test]

@@ -187,7 +187,7 @@ fn invalid_command_lines_exit_with_2() {
         "mesh why web",
         "mesh why web orders GET",
         "mesh why Web orders",
-        "mesh why node:Web orders",
+        "mesh why node:web! orders",
         "mesh services -o xml",
         "mesh services --stale --consistent",
         "mesh services --timeout 10",

@@ -66,7 +66,7 @@ fn tokens_are_validated_before_connecting() {
     };
     assert!(wrong(&token(TokenKind::JoinNode)).contains("is a join token for a node"));
     let garbage = wrong("hunter2");
-    assert!(garbage.contains("token has 1 parts") && !garbage.contains("hunter2"), "{garbage}");
+    assert!(garbage.contains("not a mesh token") && !garbage.contains("hunter2"), "{garbage}");
     let api = token(TokenKind::Api);
     assert!(context(&["--settings", &path, "--token", &api]).unwrap().client().is_ok());
 }

@@ -101,6 +101,7 @@ fn only_a_called_service_needs_an_endpoint() {
 fn routes_decide_which_service_needs_an_endpoint() {
     let mut world = world(&["shop"]);
     let route = "[service.shop]\nprotocol = \"http\"\n[[service.shop.route]]\nto = [{ service = \"orders\" }]\n";
+    world.policy("orders.toml", "[service.orders]\nprotocol = \"http\"\n");
     world.policy("shop.toml", route);
     assert!(idle_messages(&world).is_empty(), "shop needs no instances");
     stop_orders(&mut world);

@@ -158,8 +158,9 @@ async fn unrecorded_operator_certificate_is_anonymous() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_an_admin_may_log_in_as_admin() {
     let world = TestServer::new().await;
-    let (_, viewer) = token(&world, Role::Viewer).await;
-    let refused = log_in(&world, &viewer, "admin").await.err().unwrap();
+    let role = Role::Operator { services: vec!["pay-*".parse().unwrap()] };
+    let (_, operator) = token(&world, role).await;
+    let refused = log_in(&world, &operator, "admin").await.err().unwrap();
     assert!(refused.has_code("forbidden") && refused.to_string().contains("--name"), "{refused}");
     assert!(log_in(&world, &world.admin, "admin").await.is_ok());
     world.stop().await;

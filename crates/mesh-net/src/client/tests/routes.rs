@@ -125,6 +125,9 @@ async fn writes(client: &Client) {
     let _ = client.create_token(&create).await;
     let _ = client.delete_token(&token).await;
     let _ = client.enrol(&enrol).await;
+    let EnrolRequest { token: join_token, secret, node: joining, .. } = enrol;
+    let check = mesh_core::api::EnrolCheckRequest { token: join_token, secret, node: joining };
+    let _ = client.check_enrol(&check).await;
     let _ = client.renew(&RenewRequest { csr_pem: text() }).await;
     let _ = client.issue(&issue).await;
     let _ = client.sync_instances(&sync).await;
