@@ -7,10 +7,12 @@
 //!
 //! [`ring`] holds the totals by time, [`dedup`] tracks counted reports, [`aggregate`] combines both,
 //! and [`store`] persists them. [`bootstrap`] copies them from a peer, and [`query`] serves queries.
+//! [`endpoints`] is separate from them, and holds the traffic by subset and instance.
 
 mod aggregate;
 mod bootstrap;
 mod dedup;
+pub(crate) mod endpoints;
 mod query;
 mod records;
 mod ring;
@@ -27,6 +29,7 @@ use std::time::Duration;
 use aggregate::FlowTable;
 pub(crate) use bootstrap::{CALL as ALL, SOON};
 use bytes::Bytes;
+use endpoints::EndpointStore;
 use mesh_core::flow::{FlowKey, FlowReport1, FlowsTaken1, OTHER, Verdict, Wire};
 use mesh_core::name::{NodeName, ServerName, ServiceName};
 use mesh_core::state::MeshState;
@@ -61,6 +64,7 @@ pub(crate) const CALL: &str = "flows";
 /// The flows that a server knows. State kind: *ephemeral*, although they are persisted.
 #[derive(Debug)]
 pub(crate) struct Flows {
+    pub(crate) endpoints: EndpointStore,
     table: Mutex<FlowTable>,
     snapshot: bootstrap::BootstrapSnapshot,
     /// The start time of this process.
@@ -79,6 +83,7 @@ impl Flows {
     /// Creates an empty instance.
     pub(crate) fn new() -> Self {
         Self {
+            endpoints: EndpointStore::new(clock::now()),
             table: Mutex::default(),
             snapshot: bootstrap::BootstrapSnapshot::default(),
             started_at: clock::now(),

@@ -47,6 +47,10 @@ impl AppHandler for PeerRpcHandler {
                     &acks::wait_for_local_acks(&targets.distributor, decode_rpc(&body)?).await,
                 );
             }
+            if name == flows::endpoints::CALL {
+                let query: flows::endpoints::EndpointQuery = decode_rpc(&body)?;
+                return write(&targets.flows.endpoints.query(&query));
+            }
             if name == flows::SOON {
                 targets.flows.expect_bootstrap(&from);
                 return Ok(Bytes::new());

@@ -315,6 +315,9 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         attempt_limits: Budgets::new(),
         rate_limits: CallerRateLimits::new(),
         blocking_queries: Semaphore::new(config.limits.watches),
+        live_streams: Default::default(),
+        lints: Default::default(),
+        problems: Default::default(),
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),
         metrics,
@@ -375,6 +378,7 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
     tasks.spawn("trials", auto_rollback::run(node(), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
+    tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));
     tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));
     tasks.spawn(
         "backups",

@@ -8,17 +8,19 @@ use mesh_core::api::HostSockets;
 use mesh_core::limits::{
     ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX, TAP_SECONDS_MAX,
 };
+use mesh_core::name::InstanceId;
 use mesh_core::query::{AgentQuery, QueryResponseV1, QueryV1, ResponsePart, TapFilter};
 use mesh_net::report::Files;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::Viewer;
 use mesh_proxy::attest::SocketLister;
 use serde::Serialize;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use crate::admin::Admin;
+use crate::registry::{HostCommand, OutOfServiceChange};
 
 /// Maximum number of queued response parts, so that other stream messages can interleave.
 const PARTS_WAIT: usize = 4;
@@ -35,6 +37,8 @@ pub(crate) struct QueryContext {
     pub(crate) viewer: Viewer,
     /// The agent's settings, formatted for display.
     pub(crate) settings: String,
+    /// Changes the host's instances.
+    pub(crate) commands: mpsc::Sender<HostCommand>,
 }
 
 /// The in-flight queries of one stream. They are cancelled when the stream ends. State kind:
@@ -117,7 +121,26 @@ impl QueryContext {
             AgentQuery::Report => responder.send_json(&self.report().report()).await,
             AgentQuery::Slow(filter) => responder.send_json(&self.viewer.slow(&filter)).await,
             AgentQuery::Tap(filter) => self.tap(filter, limit, responder).await,
+            AgentQuery::Maintenance { instance, reason } => {
+                match self.set_maintenance(instance, reason).await {
+                    Ok(instances) => responder.send_json(&instances).await,
+                    Err(error) => responder.send_part(ResponsePart::Failed(error)).await,
+                }
+            }
         }
+    }
+
+    /// Does what `mesh service maintenance` does on this host. Returns the affected instances.
+    async fn set_maintenance(
+        &self, name: InstanceId, reason: Option<String>,
+    ) -> Result<Vec<InstanceId>, String> {
+        tracing::info!(instance = %name, ?reason, "an admin changes maintenance through the API");
+        let (change, (reply, replied)) =
+            (OutOfServiceChange::Maintenance(reason), oneshot::channel());
+        let stopping = || "the agent is stopping".to_owned();
+        let command = HostCommand::Change { name, change, reply };
+        self.commands.send(command).await.map_err(|_| stopping())?;
+        replied.await.map_err(|_| stopping())?
     }
 
     /// Collects the files for a debug bundle.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mesh_core::flow::EndpointReport1;
 use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::stream::{
@@ -36,6 +37,8 @@ use crate::{Clock, backoff};
 
 /// How often the demand on global rate limits is reported to the servers.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
+/// How often the attempts on each instance are reported to the servers.
+const ENDPOINTS_EVERY: Duration = Duration::from_secs(5);
 const STREAM_OPEN: Duration = Duration::from_secs(15);
 const STREAM_GREETING: Duration = Duration::from_secs(10);
 const STREAM_SEND: Duration = Duration::from_secs(10);
@@ -165,6 +168,8 @@ struct OpenStream {
     subscriptions: BTreeSet<ResourceKey>,
     /// Whether the shutdown was announced, after which no health is reported.
     leaving: bool,
+    /// Whether the server has shown that it can read `ToServer::Endpoints`.
+    accepts_endpoints: bool,
     heartbeat: Interval,
     queries: ActiveQueries,
 }
@@ -216,6 +221,9 @@ impl ControlStream {
         // The previous stream may have ended before a response arrived.
         drain_requests.mark_changed();
         let mut demands = every(REPORT_EVERY);
+        // Attempts that were counted without a stream would appear as a burst.
+        drop(self.query_context.viewer.take_endpoint_counts());
+        let mut endpoints = every(ENDPOINTS_EVERY);
         loop {
             let is_active = !self.leaving.replaced.is_cancelled();
             // Cancel safe: `recv` retains partial input, and the other branches consume nothing.
@@ -236,6 +244,7 @@ impl ControlStream {
                         stream.send(ToServer::Demands(report)).await?;
                     }
                 }
+                _ = endpoints.tick() => self.report_endpoints(&mut stream).await?,
                 response = stream.queries.next() => stream.send(ToServer::Told(response)).await?,
                 report = self.outbox.next() => stream.send(ToServer::Flows(report)).await?,
                 () = self.leaving.requested.cancelled(), if !stream.leaving => {
@@ -310,6 +319,7 @@ impl ControlStream {
             session,
             subscriptions,
             leaving: false,
+            accepts_endpoints: false,
             heartbeat,
             queries,
         })
@@ -334,6 +344,18 @@ impl ControlStream {
     fn wanted(&self) -> BTreeSet<ResourceKey> {
         let declared = self.host.borrow().wanted();
         subscriptions::wanted(&declared, &self.config_store.wanted(), &self.config_store.load())
+    }
+
+    /// Sends the attempts since the last call, or discards them if the server is too old.
+    async fn report_endpoints(&mut self, stream: &mut OpenStream) -> Result<(), DisconnectReason> {
+        let counts = self.query_context.viewer.take_endpoint_counts();
+        if stream.accepts_endpoints {
+            for chunk in counts.chunks(EndpointReport1::ENDPOINTS_MAX) {
+                let report = EndpointReport1 { endpoints: chunk.to_vec() };
+                stream.send(ToServer::Endpoints(report)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends any subscription changes to the server.
@@ -365,6 +387,7 @@ impl ControlStream {
                 Ok(())
             }
             SessionEvent::NodeRecord(record) => {
+                stream.accepts_endpoints = true;
                 self.node_record.send_replace(Some(record));
                 Ok(())
             }

@@ -139,7 +139,12 @@ impl RunningAgent {
         let files = HostFileHandles::new(loader);
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
-        let query_context = QueryContext { admin: admin.clone(), viewer: proxy.viewer(), settings };
+        let query_context = QueryContext {
+            admin: admin.clone(),
+            viewer: proxy.viewer(),
+            settings,
+            commands: files.commands.clone(),
+        };
         Ok(Self {
             proxy_tasks: parts.spawn_proxy_support(
                 (publisher, attestation),

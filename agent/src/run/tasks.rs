@@ -113,7 +113,7 @@ pub(super) struct AdminState {
 /// The loader of the host's files, and the channels for commands that change them.
 #[derive(Clone)]
 pub(super) struct HostFileHandles {
-    commands: mpsc::Sender<HostCommand>,
+    pub(super) commands: mpsc::Sender<HostCommand>,
     /// The task that reads the files holds both this receiver and the loader.
     commands_rx: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>,
     loader: Arc<Mutex<Option<Loader>>>,

@@ -6,10 +6,13 @@ mod certificates;
 mod diagnostics;
 mod events;
 mod flows;
+mod live;
 mod nodes;
 mod policy;
 mod proxy;
 mod routes;
+mod rules;
+mod series;
 mod server;
 mod services;
 
@@ -19,11 +22,14 @@ pub use certificates::*;
 pub use diagnostics::*;
 pub use events::*;
 pub use flows::*;
+pub use live::*;
 pub use nodes::*;
 pub use policy::*;
 pub use proxy::*;
 pub use routes::*;
+pub use rules::*;
 use serde::{Deserialize, Serialize};
+pub use series::*;
 pub use server::*;
 pub use services::*;
 

@@ -115,6 +115,16 @@ pub enum CommandKind {
     },
     /// Like `RemoveNode1`, but proposed by the node itself.
     LeaveNode1(NodeName),
+    /// Records in the audit log that an agent is asked to start or end the maintenance of an
+    /// instance. It changes no other state, because the agent owns that setting.
+    RequestMaintenance1 {
+        /// The instance's node.
+        node: NodeName,
+        /// The instance.
+        instance: InstanceId,
+        /// A human-readable reason. `None` ends the maintenance.
+        reason: Option<String>,
+    },
 }
 
 impl CommandKind {
@@ -151,7 +161,7 @@ impl CommandKind {
             | Self::AcceptLoss1(_)
             | Self::ForgetNodes1(_) => 2,
             Self::SetAccess1 { .. } => 3,
-            Self::LeaveNode1(_) => 4,
+            Self::LeaveNode1(_) | Self::RequestMaintenance1 { .. } => 4,
             Self::Asked1(wrapper) => wrapper.kind.level().max(2),
         }
     }
@@ -181,6 +191,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         | CommandKind::Restore1(_) => trust::permits(principal, Admin),
         CommandKind::DrainNode1(_)
         | CommandKind::AcceptLoss1(_)
+        | CommandKind::RequestMaintenance1 { .. }
         | CommandKind::SetAccess1 { .. } => trust::permits(principal, Admin),
         CommandKind::RemoveServer1(_) | CommandKind::StageCa1(_) | CommandKind::ForgetNodes1(_) => {
             is_server || trust::permits(principal, Admin)

@@ -74,7 +74,8 @@ impl ProblemKind {
     }
 
     fn problem(self, message: String, fix: String) -> TrafficProblem {
-        TrafficProblem { kind: self.as_str().to_owned(), service: None, node: None, message, fix }
+        let kind = self.as_str().to_owned();
+        TrafficProblem { kind, service: None, node: None, message, fix, since: None }
     }
 }
 

@@ -4,6 +4,7 @@
 //! them, and servers merge the reports. Both limit cardinality by folding rare flows into `OTHER`,
 //! so totals stay complete.
 
+mod endpoint;
 mod latency;
 mod report;
 mod template;
@@ -12,6 +13,7 @@ mod traffic;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use endpoint::{EndpointCounts1, EndpointReport1};
 pub use latency::Latency;
 pub use report::{FlowReport1, FlowsTaken1, Gap};
 use serde::{Deserialize, Serialize};

@@ -9,6 +9,7 @@ pub use slow::{SlowCall, SlowFilter, Stages, slowest};
 pub use tap::{InvalidCodes, TapCandidate, TapCodes, TapFilter, TappedCall, TappedCalls};
 
 use crate::limits::ANSWER_PIECE_BYTES_MAX;
+use crate::name::InstanceId;
 
 /// A query to an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +26,14 @@ pub enum AgentQuery {
     /// The host's slowest recent outbound requests, up to `SLOW_CALLS_MAX`. The response is a list
     /// of `SlowCall` in JSON.
     Slow(SlowFilter),
+    /// Starts or ends the maintenance of an instance. The response is a list of the affected
+    /// instances in JSON. Only sent to agents of feature level 4 or higher.
+    Maintenance {
+        /// The instance.
+        instance: InstanceId,
+        /// A human-readable reason. `None` ends the maintenance.
+        reason: Option<String>,
+    },
 }
 
 /// The payload of `ToAgent::Ask`, which starts a query.

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::HealthChange;
-use crate::flow::{FlowReport1, FlowsTaken1};
+use crate::flow::{EndpointReport1, FlowReport1, FlowsTaken1};
 use crate::limits::STREAM_MESSAGE_BYTES_MAX;
 use crate::name::{InstanceId, NodeName, ServerName};
 use crate::policy::LimitId;
@@ -214,6 +214,9 @@ messages! {
         Flows(FlowReport1) = (90, 1);
         /// Asks to be notified when all callers know that these instances are out of service.
         Drain(Drain1) = (104, 1);
+        /// Recent attempts by destination instance. Only sent after `ToAgent::NodeRecord`, which
+        /// shows that the server supports feature level 4.
+        Endpoints(EndpointReport1) = (105, 1);
     }
 }
 

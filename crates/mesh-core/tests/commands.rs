@@ -178,6 +178,15 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
         ),
         ("set_access_1", admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce }),
         ("leave_node_1", agent("n-1"), CommandKind::LeaveNode1(name("n-1"))),
+        (
+            "request_maintenance_1",
+            admin(),
+            CommandKind::RequestMaintenance1 {
+                node: name("n-1"),
+                instance: name("web-1"),
+                reason: Some("a disk".to_owned()),
+            },
+        ),
     ];
     samples.extend(ca_samples());
     samples
@@ -258,6 +267,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::TapDenied1(_) => "tap_denied_1",
         CommandKind::SetAccess1 { .. } => "set_access_1",
         CommandKind::LeaveNode1(_) => "leave_node_1",
+        CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
     }
 }
 

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use mesh_core::catalog::{Health, Liveness};
 use mesh_core::compile;
 use mesh_core::flow::{
-    Class, FlowKey, FlowReport1, FlowsTaken1, Gap, Latency, Sums, Verdict, Wire,
+    Class, EndpointCounts1, EndpointReport1, FlowKey, FlowReport1, FlowsTaken1, Gap, Latency, Sums,
+    Verdict, Wire,
 };
 use mesh_core::policy::LimitId;
 use mesh_core::query::{
@@ -189,6 +190,16 @@ fn to_server() -> Vec<ToServer> {
     all.extend(query_responses());
     all.push(ToServer::Flows(flows()));
     all.push(ToServer::Drain(Drain1 { number: 3, instances: vec![name("orders-1")] }));
+    let counts = EndpointCounts1 {
+        service: name("orders"),
+        node: name("n-1"),
+        instance: name("orders-1"),
+        calls: 7,
+        failed: 1,
+        denied: 2,
+        latency: Latency::of(&[4]),
+    };
+    all.push(ToServer::Endpoints(EndpointReport1 { endpoints: vec![counts] }));
     all
 }
 

@@ -1,11 +1,12 @@
 //! Reports the proxy's current state to operators of the host.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::api::{EndpointStatus, NameStatus, ProxyView, RetryBudgetStatus};
-use mesh_core::flow::Flows;
+use mesh_core::flow::{EndpointCounts1, Flows, Traffic};
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
 use mesh_core::query::{SlowCall, SlowFilter, slowest};
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use crate::listener::virtual_ip::VirtualIpStates;
 use crate::runtime::ProxyHandle;
 use crate::telemetry::tap::Taps;
-use crate::upstream::endpoints::balance_of;
+use crate::upstream::endpoints::{EndpointKey, balance_of};
 use crate::upstream::pool::UnreachableAgent;
 use crate::worker::Worker;
 
@@ -105,6 +106,22 @@ impl Viewer {
     /// Returns the flows that each worker has counted since the last call.
     pub fn take_flows(&self) -> Vec<Flows> {
         self.0.iter().map(|worker| worker.recorder.cache.take_flows()).collect()
+    }
+
+    /// Returns the attempts on each instance in the mesh since the last call.
+    pub fn take_endpoint_counts(&self) -> Vec<EndpointCounts1> {
+        let snapshot = self.0[0].load();
+        let mut all: BTreeMap<EndpointKey, Traffic> = BTreeMap::new();
+        for (key, traffic) in self.0.iter().flat_map(|worker| worker.balancer.take_attempts()) {
+            if snapshot.outside(&key.0).is_none() {
+                all.entry(key).or_default().add(&traffic);
+            }
+        }
+        all.into_iter()
+            .map(|((service, node, instance), Traffic { calls, failed, denied, latency, .. })| {
+                EndpointCounts1 { service, node, instance, calls, failed, denied, latency }
+            })
+            .collect()
     }
 
     /// Returns the slowest recent requests that match `filter`, slowest first.

@@ -24,7 +24,7 @@ pub(super) fn list(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 }
 
 /// Returns the token's note, or its role if it has none.
-fn describe(token: &Token) -> &str {
+pub(super) fn describe(token: &Token) -> &str {
     match &token.grant {
         _ if !token.note.is_empty() => token.note.as_str(),
         TokenGrant::Api { role: Role::Admin } => "admin",

@@ -1,14 +1,17 @@
-//! Diagnostic queries to agents and to this server: reports, taps and slow requests.
+//! Diagnostic queries to agents and to this server: reports, taps and slow requests. Maintenance
+//! requests travel the same way.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use mesh_core::api::TapRequest;
+use mesh_core::api::{MaintenanceRequest, TapRequest, WriteResponse};
 use mesh_core::attribute::Attribute;
 use mesh_core::catalog::Liveness;
 use mesh_core::command::{Asked1, CommandKind, Tap1, TapDenied1};
-use mesh_core::limits::{SLOW_NODES_MAX, TAP_NODES_MAX, TAP_SECONDS_MAX, TAP_TEXT_BYTES_MAX};
+use mesh_core::limits::{
+    OUT_REASON_BYTES_MAX, SLOW_NODES_MAX, TAP_NODES_MAX, TAP_SECONDS_MAX, TAP_TEXT_BYTES_MAX,
+};
 use mesh_core::name::{NodeName, RequestId};
 use mesh_core::query::{AgentQuery, SlowCall, SlowFilter, TapFilter, TappedCall};
 use mesh_core::state::MeshState;
@@ -44,6 +47,41 @@ pub(super) async fn node(
     let response = query::fetch_document(&request.server.queries, &node, agent_query).await;
     let bytes = response.map_err(|error| query_failure(&state, &node, &error))?;
     Ok(HandlerResponse::of(bytes, JSON, None))
+}
+
+/// Asks a node's agent to start or end the maintenance of an instance. The request is recorded in
+/// the audit log before the agent sees it.
+pub(super) async fn set_maintenance(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let MaintenanceRequest { instance, reason } = request.json()?;
+    check_text("reason", reason.as_deref().unwrap_or_default(), OUT_REASON_BYTES_MAX)?;
+    let (node, state): (NodeName, _) = (request.name()?, request.server.node.state());
+    check_node(&state, &node)?;
+    if !state.instances_on(&node).any(|known| known.spec.id == instance) {
+        return Err(Failure::not_found("instance", format!("{node}/{instance}")));
+    }
+    let queries = &request.server.queries;
+    let permit = queries.dispatcher.acquire_permit(&request.principal);
+    let _permit = permit.map_err(|error| query_failure(&state, &node, &error))?;
+    let agent_query =
+        AgentQuery::Maintenance { instance: instance.clone(), reason: reason.clone() };
+    // This is rejected below feature level 4, where another server could not relay the query.
+    let audited = CommandKind::RequestMaintenance1 { node: node.clone(), instance, reason };
+    let revision = request.propose(audited).await?.revision()?;
+    let response = query::fetch_document(queries, &node, agent_query).await;
+    response.map_err(|error| match &error {
+        // Clients repeat a request after a 503, but the agent would reject this one again.
+        QueryError::Failed(_) => {
+            Failure::new(FailureKind::Conflict, "conflict", format!("node {node}: {error}"))
+        }
+        QueryError::Timeout(_) => {
+            let text = format!("node {node}: {error}; check the instance before you try again");
+            Failure::new(FailureKind::OutcomeUnknown, "outcome_unknown", text)
+        }
+        QueryError::Unreachable(_) | QueryError::TooManyPending(_) => {
+            query_failure(&state, &node, &error)
+        }
+    })?;
+    HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 /// Returns this server's diagnostic report.

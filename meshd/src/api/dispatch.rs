@@ -10,8 +10,9 @@ use mesh_net::metrics::MetricsResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
-    BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, logins,
-    node_commands, node_lifecycle, nodes, openapi, policy, problems, read, scrape, servers, tokens,
+    BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, live,
+    logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules, scrape,
+    series, servers, tokens,
 };
 use crate::distribution::{self, Caller};
 
@@ -87,6 +88,12 @@ pub(super) async fn dispatch(
         RouteId::Events => read::events(&request),
         RouteId::Problems => problems::problems(&request).await,
         RouteId::Time => problems::time(&request),
+        RouteId::Live => live::open(request),
+        RouteId::Series => series::series(&request).await,
+        RouteId::Topology => series::topology(&request),
+        RouteId::ServiceRules => rules::get(&request),
+        RouteId::LintPolicy => policy::lint::lint(&request).await,
+        RouteId::SetMaintenance => diagnostics::set_maintenance(&request).await,
     }
 }
 

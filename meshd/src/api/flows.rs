@@ -43,14 +43,20 @@ pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-fn build_flow_query<F: Fn(&FlowKey) -> bool>(request: &ApiRequest, filter: F) -> FlowQuery<F> {
+pub(super) fn build_flow_query<F: Fn(&FlowKey) -> bool>(
+    request: &ApiRequest, filter: F,
+) -> FlowQuery<F> {
+    FlowQuery { since_ms: since_ms(request), filter, series: request.query.series }
+}
+
+/// Returns the requested look-back period, in milliseconds.
+pub(super) fn since_ms(request: &ApiRequest) -> u64 {
     let since: Duration = request.query.since.unwrap_or(FLOWS_SINCE);
-    let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-    FlowQuery { since_ms, filter, series: request.query.series }
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns whether a flow involves the requested service and the caller may see it.
-fn is_visible(request: &ApiRequest, key: &FlowKey) -> bool {
+pub(super) fn is_visible(request: &ApiRequest, key: &FlowKey) -> bool {
     let ends = [&key.src, &key.dst];
     let requested = request.query.service.as_ref();
     requested.is_none_or(|service| ends.contains(&&service.to_string()))

@@ -113,6 +113,8 @@ fn parameters(route: &RouteSpec) -> Vec<Value> {
             "index" => schema::body("Revision"),
             "wait" | "id" | "since" => json!({ "type": "string" }),
             "service" => schema::body("Name"),
+            "by" => json!({ "type": "string", "enum": ["subset", "instance"] }),
+            "of" => json!({ "type": "string", "enum": ["admins", "operators", "nodes"] }),
             "before" | "after" | "limit" => json!({ "type": "integer", "minimum": 0 }),
             _ => json!({ "type": "boolean" }),
         };
@@ -141,6 +143,25 @@ mod tests {
         for name in names {
             assert!(schemas.contains_key(&name), "no schema {name}");
         }
+    }
+
+    /// The dashboard's API types are generated from this file.
+    #[test]
+    fn committed_openapi_document_is_current() -> Result<(), Box<dyn std::error::Error>> {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../ui/openapi.json");
+        // The order of keys and the version must not depend on the build.
+        let mut document = document();
+        document["info"]["version"] = "1".into();
+        document.sort_all_objects();
+        if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
+            std::fs::write(path, format!("{document:#}\n"))?;
+        }
+        let committed: Value = serde_json::from_str(&std::fs::read_to_string(path)?)?;
+        assert!(
+            committed == document,
+            "ui/openapi.json is out of date: run `MESH_GOLDEN=write cargo test -p meshd openapi`"
+        );
+        Ok(())
     }
 
     /// Each line of the file has a released component and its properties. Generated clients depend

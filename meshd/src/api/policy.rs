@@ -6,6 +6,7 @@ mod diff;
 mod empty_targets;
 mod external;
 mod history;
+pub(super) mod lint;
 mod ownership;
 mod quota;
 mod size_check;

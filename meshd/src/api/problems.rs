@@ -1,45 +1,159 @@
 //! Serves the diagnosis of the mesh's traffic, and the time that agents compare their clocks with.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
 use mesh_core::api::{AgentStatus, ProblemsResponse, ServerTime, TrafficProblem};
 use mesh_core::diagnosis::diagnose;
+use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::time::UnixMillis;
+use mesh_core::trust::{Principal, Role};
 use mesh_net::clock;
+use mesh_net::tasks::Stop;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
 
-use super::HandlerResponse;
 use super::error::Failure;
 use super::flows::{may_see, run_blocking};
 use super::request::ApiRequest;
+use super::{HandlerResponse, Server};
 use crate::liveness;
 
 /// The maximum number of problems in one response.
 const PROBLEMS_MAX: usize = 500;
+/// How often the mesh is diagnosed while a live stream is open, and otherwise.
+const WATCHED_EVERY: Duration = Duration::from_secs(1);
+const IDLE_EVERY: Duration = Duration::from_secs(15);
+/// In a large mesh, the pause after a diagnosis is this many times as long as it took.
+const PAUSE_FACTOR: u32 = 10;
+
+/// What identifies a problem while its message changes: its kind, service and node.
+type ProblemKey = (String, Option<ServiceName>, Option<NodeName>);
+
+/// Remembers when each current problem began. State kind: *ephemeral*.
+#[derive(Debug, Default)]
+pub(crate) struct ProblemTracker {
+    since: Mutex<BTreeMap<ProblemKey, UnixMillis>>,
+    latest: watch::Sender<Arc<Diagnosis>>,
+    subscribed: Notify,
+}
+
+/// The result of one periodic diagnosis, which all live streams share.
+#[derive(Debug, Default)]
+pub(super) struct Diagnosis {
+    /// Increases when a problem begins or ends.
+    pub(super) generation: u64,
+    problems: Vec<TrafficProblem>,
+    agents: Vec<AgentStatus>,
+}
+
+impl ProblemTracker {
+    /// Returns a receiver of future diagnoses, and asks for one now.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Arc<Diagnosis>> {
+        let receiver = self.latest.subscribe();
+        self.subscribed.notify_one();
+        receiver
+    }
+
+    /// Sets the `since` of each problem, which is `now` for a new one.
+    fn stamp(&self, problems: &mut [TrafficProblem], now: UnixMillis) {
+        let mut since = self.lock();
+        for problem in problems {
+            problem.since = Some(*since.entry(key_of(problem)).or_insert(now));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ProblemKey, UnixMillis>> {
+        self.since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn key_of(problem: &TrafficProblem) -> ProblemKey {
+    (problem.kind.clone(), problem.service.clone(), problem.node.clone())
+}
+
+/// Diagnoses the mesh periodically until `stop`, so that problems have a start time even if nobody
+/// was looking.
+pub(crate) async fn track_problems(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+    tokio::select! {
+        never = diagnose_forever(&server) => match never {},
+        () = stop.requested() => Ok(()),
+    }
+}
+
+async fn diagnose_forever(server: &Server) -> Infallible {
+    let tracker = &server.problems;
+    let (mut generation, mut previous) = (0, BTreeSet::<ProblemKey>::new());
+    loop {
+        if tracker.latest.receiver_count() == 0 {
+            let _ = timeout(IDLE_EVERY, tracker.subscribed.notified()).await;
+        }
+        let started_at = Instant::now();
+        let agents = agents(server).await;
+        let problems = evaluate(server, None, &agents);
+        let current: BTreeSet<ProblemKey> = problems.iter().map(key_of).collect();
+        tracker.lock().retain(|key, _| current.contains(key));
+        generation += u64::from(current != previous);
+        previous = current;
+        // This fails if no stream is open, and then nothing needs to be kept.
+        let _ = tracker.latest.send(Arc::new(Diagnosis { generation, problems, agents }));
+        sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(WATCHED_EVERY, IDLE_EVERY)).await;
+    }
+}
 
 pub(super) async fn problems(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let tracker = &request.server.liveness;
-    // Without a leader, this server still knows its own agents.
-    let agents = liveness::all_agents(tracker).await.unwrap_or_else(|_| tracker.agents.all());
-    let mut problems = evaluate(request, &agents);
+    let server = &request.server;
+    let agents = agents(server).await;
+    let problems = evaluate(server, Some(&request.principal), &agents);
+    HandlerResponse::json(&truncate(problems), server.node.state().revision)
+}
+
+/// Returns the problems of `diagnosis` that the caller may see.
+pub(super) fn visible(request: &ApiRequest, diagnosis: &Diagnosis) -> ProblemsResponse {
+    let principal = &request.principal;
+    truncate(match principal.role() {
+        Some(Role::Operator { .. }) => {
+            evaluate(&request.server, Some(principal), &diagnosis.agents)
+        }
+        _ => diagnosis.problems.clone(),
+    })
+}
+
+fn truncate(mut problems: Vec<TrafficProblem>) -> ProblemsResponse {
     let omitted = problems.len().saturating_sub(PROBLEMS_MAX) as u64;
     problems.truncate(PROBLEMS_MAX);
-    let revision = request.server.node.state().revision;
-    HandlerResponse::json(&ProblemsResponse { problems, omitted }, revision)
+    ProblemsResponse { problems, omitted }
 }
 
 /// Updates `meshd_traffic_problems`. Only the leader knows all agents, so the others report 0.
 pub(super) fn update_metric(request: &ApiRequest) {
     let server = &request.server;
     let problems = match server.node.is_leader() {
-        true => evaluate(request, &server.liveness.agents.all()),
+        true => evaluate(server, Some(&request.principal), &server.liveness.agents.all()),
         false => Vec::new(),
     };
     server.metrics.set_traffic_problems(&problems);
 }
 
+async fn agents(server: &Server) -> Vec<AgentStatus> {
+    // Without a leader, this server still knows its own agents.
+    liveness::all_agents(&server.liveness).await.unwrap_or_else(|_| server.liveness.agents.all())
+}
+
 /// Diagnoses the mesh. An operator is told only of the failing requests of its own services.
-fn evaluate(request: &ApiRequest, agents: &[AgentStatus]) -> Vec<TrafficProblem> {
-    let server = &request.server;
+fn evaluate(
+    server: &Server, principal: Option<&Principal>, agents: &[AgentStatus],
+) -> Vec<TrafficProblem> {
     run_blocking(|| {
-        let traffic = server.flows.recent(clock::now());
-        diagnose(&server.node.state(), agents, &traffic, |ends| may_see(&request.principal, ends))
+        let now = clock::now();
+        let traffic = server.flows.recent(now);
+        let mut problems = diagnose(&server.node.state(), agents, &traffic, |ends| {
+            principal.is_none_or(|principal| may_see(principal, ends))
+        });
+        server.problems.stamp(&mut problems, now);
+        problems
     })
 }
 

@@ -10,7 +10,7 @@ use axum::extract::Query as Pairs;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri, Version, header};
 use bytes::Bytes;
-use mesh_core::api::{Body as Kinds, RouteId, RouteSpec};
+use mesh_core::api::{Body as Kinds, GroupBy, RouteId, RouteSpec};
 use mesh_core::audit::AuditScope;
 use mesh_core::command::{Asked1, CommandKind, Outcome};
 use mesh_core::limits::{
@@ -85,6 +85,8 @@ pub(super) struct Query {
     pub(super) service: Option<ServiceName>,
     /// Return a time series.
     pub(super) series: bool,
+    /// How to divide a service's traffic into series.
+    pub(super) by: Option<GroupBy>,
     /// Return only traffic that a rule or a rate limit rejected.
     pub(super) denied: bool,
 }
@@ -226,6 +228,10 @@ impl Query {
                     let service = value.parse().map_err(|_| invalid("the name of a service"))?;
                     query.service = Some(service);
                 }
+                "by" => {
+                    let by = GroupBy::parse(&value).ok_or_else(|| invalid("subset or instance"))?;
+                    query.by = Some(by);
+                }
                 "before" => {
                     let before = value.parse().map_err(|_| invalid("a version such as 12"))?;
                     query.before = Some(before);
@@ -277,11 +283,16 @@ pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
     let versions = (spec.id == RouteId::PolicyVersions).then_some(["before", "limit"]);
     allowed.extend(versions.into_iter().flatten());
     allowed.extend((spec.id == RouteId::PolicyObject).then_some("id"));
-    let flows = matches!(spec.id, RouteId::Flows | RouteId::Edges | RouteId::Slow);
+    let flows = matches!(
+        spec.id,
+        RouteId::Flows | RouteId::Edges | RouteId::Slow | RouteId::Series | RouteId::Topology
+    );
     let flows = flows.then_some(["since", "service"]);
     allowed.extend(flows.into_iter().flatten());
     allowed.extend((spec.id == RouteId::Flows).then_some("denied"));
     allowed.extend((spec.id == RouteId::Edges).then_some("series"));
+    allowed.extend((spec.id == RouteId::Series).then_some("by"));
+    allowed.extend((spec.id == RouteId::Live).then_some("wait"));
     allowed
 }
 
@@ -327,7 +338,7 @@ fn path_parameter(pattern: &str, path: &str) -> Option<String> {
 
 /// Returns the maximum body size of a route, in bytes.
 fn body_max(id: RouteId) -> usize {
-    if id == RouteId::ApplyPolicy {
+    if matches!(id, RouteId::ApplyPolicy | RouteId::LintPolicy) {
         // Leave headroom for JSON escaping of newlines and quotes. The texts themselves are
         // measured later.
         POLICY_APPLY_BYTES_MAX * 3 / 2

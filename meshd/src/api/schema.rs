@@ -49,8 +49,12 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::JoinServerResponse>();
     generator.subschema_for::<api::JoinServerRequest>();
     generator.subschema_for::<api::LeafResponse>();
+    generator.subschema_for::<api::LintRequest>();
+    generator.subschema_for::<api::LintResponse>();
+    generator.subschema_for::<api::LiveLine>();
     generator.subschema_for::<api::LoginInfo>();
     generator.subschema_for::<api::LoginRequest>();
+    generator.subschema_for::<api::MaintenanceRequest>();
     generator.subschema_for::<api::NodeResponse>();
     generator.subschema_for::<api::NodesWriteResponse>();
     generator.subschema_for::<api::PolicyHistory>();
@@ -66,10 +70,12 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::RollbackRequest>();
     generator.subschema_for::<api::RotateRequest>();
     generator.subschema_for::<api::ScrapeGroup>();
+    generator.subschema_for::<api::SeriesResponse>();
     generator.subschema_for::<api::ServerInfo>();
     generator.subschema_for::<api::ServerStatus>();
     generator.subschema_for::<api::ServerTime>();
     generator.subschema_for::<api::ServiceResponse>();
+    generator.subschema_for::<api::ServiceRules>();
     generator.subschema_for::<api::ServiceSummary>();
     generator.subschema_for::<api::SetAccessResponse>();
     generator.subschema_for::<api::SetAccessRequest>();
@@ -78,6 +84,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::TapLine>();
     generator.subschema_for::<api::TapRequest>();
     generator.subschema_for::<api::TokenInfo>();
+    generator.subschema_for::<api::TopologyResponse>();
     generator.subschema_for::<api::TransferRequest>();
     generator.subschema_for::<api::VersionTexts>();
     generator.subschema_for::<api::WriteResponse>();

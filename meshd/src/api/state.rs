@@ -8,6 +8,9 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use super::caller_slots::CallerSlots;
+use super::policy::lint::LintQueue;
+use super::problems::ProblemTracker;
 use super::{Budgets, CallerRateLimits};
 use crate::clock_skew::ClockSkew;
 use crate::controllers::autopilot::Autopilot;
@@ -43,6 +46,12 @@ pub(crate) struct Server {
     pub(crate) rate_limits: CallerRateLimits,
     /// Permits for blocking queries.
     pub(crate) blocking_queries: Semaphore,
+    /// The open live streams.
+    pub(crate) live_streams: CallerSlots,
+    /// The policy checks in progress.
+    pub(crate) lints: LintQueue,
+    /// When each current problem began. Ephemeral.
+    pub(crate) problems: ProblemTracker,
     /// The lifetime of agent and service certificates.
     pub(crate) leaf_ttl: Duration,
     /// The configuration in human-readable form.

@@ -17,9 +17,10 @@ use mesh_core::batch_plan::{
     subscribed_services,
 };
 use mesh_core::command::HealthChange;
-use mesh_core::flow::{FlowReport1, FlowsTaken1};
+use mesh_core::flow::{EndpointReport1, FlowReport1, FlowsTaken1};
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::name::{InstanceId, NodeName};
+use mesh_core::query::{AgentQuery, QueryResponseV1, QueryV1, ResponsePart};
 use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
@@ -53,6 +54,8 @@ const GOODBYE_MAX: Duration = Duration::from_secs(1);
 const GUARD_EVERY: Duration = Duration::from_secs(1);
 /// The feature level from which agents understand `ToAgent::NodeRecord`.
 const NODE_RECORD_LEVEL: u32 = 4;
+/// The feature level from which agents understand `AgentQuery::Maintenance`.
+const MAINTENANCE_LEVEL: u32 = 4;
 /// The maximum number of log lines per minute of each kind that an agent can cause.
 pub(super) const LOG_LINES_MAX: u32 = 60;
 
@@ -256,7 +259,19 @@ impl<'a> AgentStream<'a> {
                     self.restarting.store(leave.returns, Ordering::Relaxed);
                     self.leaving.cancel();
                 }
-                ToServer::Heartbeat(report) => agents.record_heartbeat(node, self.id, report),
+                ToServer::Heartbeat(report) => {
+                    if self.caller.level < EndpointReport1::LEVEL {
+                        self.distributor.flows.endpoints.record_older_agent(node, clock::now());
+                    }
+                    agents.record_heartbeat(node, self.id, report);
+                }
+                ToServer::Endpoints(report) => {
+                    if !report.is_sound() {
+                        return Err("an endpoint report exceeds its limits".to_owned());
+                    }
+                    let state = self.distributor.node.state();
+                    self.distributor.flows.endpoints.record(&state, &report, clock::now());
+                }
                 ToServer::Demands(demands) => self.demands.put(demands),
                 ToServer::Flows(report) => {
                     if self.flows.put([report]) > WAITING_MAX {
@@ -358,7 +373,7 @@ impl<'a> AgentStream<'a> {
             tokio::select! {
                 result = &mut until => return result,
                 shares = self.shares.take() => writer.message(&ToAgent::Shares(shares)).await?,
-                query = queries.next() => writer.message(&query).await?,
+                query = queries.next() => self.send_query(writer, query).await?,
                 acks = self.flow_acks.take() => {
                     for ack in acks {
                         writer.message(&ToAgent::FlowsTaken(ack)).await?;
@@ -372,6 +387,20 @@ impl<'a> AgentStream<'a> {
                 }
             }
         }
+    }
+
+    /// Sends `query`, or fails it if the agent is too old to decode it.
+    async fn send_query(&self, writer: &mut MessageWriter, query: ToAgent) -> Result<(), String> {
+        if let ToAgent::Ask(QueryV1 { id, question: AgentQuery::Maintenance { .. }, .. }) = &query
+            && self.caller.level < MAINTENANCE_LEVEL
+        {
+            let reason = "the agent is too old for this request: upgrade it, or run `mesh service maintenance` on its host";
+            let response =
+                QueryResponseV1 { id: *id, part: ResponsePart::Failed(reason.to_owned()) };
+            self.distributor.queries.deliver_part(&self.caller.node, response);
+            return Ok(());
+        }
+        writer.message(&query).await
     }
 
     /// Obtains quotas for the agent's global rate limit reports, one at a time.

@@ -11,6 +11,7 @@ use mesh_core::time::UnixMillis;
 
 use super::Flows;
 use super::aggregate::FlowTable;
+use super::endpoints::Timeline;
 use super::ring::Resolution;
 
 /// The longest interval between an agent's reports, in milliseconds.
@@ -68,6 +69,27 @@ impl Flows {
             slots: newest.into_iter().map(|(_, flows)| flows).collect(),
             called: called.into_iter().filter_map(|name| name.parse().ok()).collect(),
         }
+    }
+
+    /// Returns the sum of the selected flows over time, with its window and its step in
+    /// milliseconds.
+    pub(crate) fn timeline(
+        &self, query: &FlowQuery<impl Fn(&FlowKey) -> bool>, now: UnixMillis,
+    ) -> (Window, u64, Timeline) {
+        let table = self.lock();
+        let from = UnixMillis(now.0.saturating_sub(query.since_ms.min(EDGES_MS_MAX)));
+        let (resolution, slots) = table.ring.since(from, now, self.started_at, false);
+        let window = window(&table, resolution, from, now);
+        drop(table);
+        let mut timeline = Timeline::default();
+        for (at, flows) in &slots {
+            let mut traffic = Traffic::default();
+            for (key, sums) in flows.iter().filter(|(key, _)| (query.filter)(key)) {
+                traffic.count(key, sums);
+            }
+            timeline.add(*at, &traffic);
+        }
+        (window, resolution.step_ms(), timeline)
     }
 
     /// Returns the service-graph edges, for at most the last six hours.

@@ -71,3 +71,20 @@ async fn agent_responds_to_queries_without_leaking_secrets() {
     until(&server, "all questions sent", |seen| seen.questions.is_empty()).await;
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn server_can_start_the_maintenance_of_an_instance() {
+    let server = Server::start(ca()).await;
+    let host = TestHost::new(&server.ca);
+    host.declare("web-1", "web");
+    let agent = host.boot(&server.address.to_string());
+    let web = server.ca.service_id("web").to_string();
+    agent.until("certificate of web", |status| status.leaves.contains_key(&web)).await;
+    let (instance, reason) = ("web-1".parse().unwrap(), Some("a new disk".to_owned()));
+    seen(&server).questions = vec![query(1, AgentQuery::Maintenance { instance, reason })];
+    until(&server, "the response", |seen| query_response(seen, 1).is_some()).await;
+    assert_eq!(query_response(&seen(&server), 1).unwrap(), br#"["web-1"]"#);
+    let stored = fs::read(host.path("data").join("out-of-service")).unwrap();
+    assert!(String::from_utf8_lossy(&stored).contains("a new disk"));
+    agent.stop().await;
+}

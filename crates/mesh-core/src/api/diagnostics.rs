@@ -33,6 +33,9 @@ pub struct TrafficProblem {
     pub message: String,
     /// What to do next, as a command where possible.
     pub fix: String,
+    /// When the responding server first saw the problem. A restart of that server resets it.
+    #[serde(default)]
+    pub since: Option<UnixMillis>,
 }
 
 /// The response to `GET /v1/time`.

@@ -81,6 +81,18 @@ pub struct DrainRequest {
     pub reason: String,
 }
 
+/// `PUT /v1/nodes/{node}/maintenance`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct MaintenanceRequest {
+    /// The instance on that node.
+    pub instance: InstanceId,
+    /// Why the instance is taken out of service. Null ends the maintenance.
+    #[serde(deserialize_with = "Option::deserialize")]
+    pub reason: Option<String>,
+}
+
 /// `POST /v1/prune`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

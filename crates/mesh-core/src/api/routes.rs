@@ -133,6 +133,12 @@ routes! {
     Time "GET" "/v1/time" Node false Empty, Json("ServerTime"), "Get the servers' time, from which an agent measures its clock skew";
     CheckEnrol "POST" "/v1/enrol/check" Public false Json("EnrolCheckRequest"), Json("Ready"), "Check whether a join token can enroll a node, without using it up";
     CheckLeave "GET" "/v1/nodes/{node}/leave" Node false Empty, Json("object"), "Check whether the calling node can leave the mesh";
+    Live "GET" "/v1/live" Read false Empty, Lines("LiveLine"), "Stream revisions, events, problems and traffic totals, as one JSON object per line; `wait` limits the duration";
+    Series "GET" "/v1/series" Read false Empty, Json("SeriesResponse"), "Get request counts, errors and latency over the period `since` (up to six hours) for the mesh or for one `service`, optionally `by` subset or instance";
+    Topology "GET" "/v1/topology" Read false Empty, Json("TopologyResponse"), "Get the service graph for the period `since` (up to six hours) with latency percentiles and the share of mTLS; filter by `service`";
+    ServiceRules "GET" "/v1/services/{service}/rules" Read false Empty, Json("ServiceRules"), "Get a service's subsets, routes, access rules and rate limits, each with its file, line and author";
+    LintPolicy "POST" "/v1/policy/lint" Read false Json("LintRequest"), Json("LintResponse"), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
+    SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json("MaintenanceRequest"), Json("Written"), "Start or end the maintenance of an instance through its node's agent";
 }
 
 #[cfg(test)]
@@ -149,7 +155,7 @@ mod tests {
                 matches!(route.permission, Admin | Tokens | WritePolicy) && route.method != "GET";
             assert!(!(writes && route.watch), "{} watches and writes", route.path);
             let reads = matches!(route.permission, Read | Metrics);
-            let asks = route.id == RouteId::Why;
+            let asks = matches!(route.id, RouteId::Why | RouteId::LintPolicy);
             assert!(
                 !reads || asks || route.method == "GET",
                 "{} reads by {}",

@@ -101,7 +101,9 @@ impl MeshState {
             CommandKind::LogIn1(login) => self.log_in(login, at)?,
             CommandKind::EndTrial1(end) => return self.finish_pending(by, end, at),
             // These only add an audit entry.
-            CommandKind::Tap1(_) | CommandKind::TapDenied1(_) => {}
+            CommandKind::Tap1(_)
+            | CommandKind::TapDenied1(_)
+            | CommandKind::RequestMaintenance1 { .. } => {}
             // Nested wrappers are rejected before this point.
             CommandKind::Asked1(_) => return Err(Rejected::Forbidden { by: by.to_string() }),
         }

@@ -18,11 +18,16 @@ const LEVEL: u32 = 2;
 
 impl MeshState {
     /// Appends an audit entry for `command` if it changed the state from `before`, or if it records
-    /// a tap.
+    /// a tap or a maintenance request.
     pub(super) fn record_audit(&mut self, before: Self, command: &Command) {
         let (kind, _) = command.kind.asked();
         let Some(body) = describe(&before, self, kind) else { return };
-        let changes_nothing = matches!(kind, CommandKind::Tap1(_) | CommandKind::TapDenied1(_));
+        let changes_nothing = matches!(
+            kind,
+            CommandKind::Tap1(_)
+                | CommandKind::TapDenied1(_)
+                | CommandKind::RequestMaintenance1 { .. }
+        );
         if changes_nothing || !self.equals_ignoring_time(before) {
             self.append_audit(command, body);
         }
@@ -249,6 +254,10 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         }
         CommandKind::TapDenied1(denied) => {
             entry_body("tap_denied", "calls", none(), denied.why.clone())
+        }
+        CommandKind::RequestMaintenance1 { node, instance, reason } => {
+            let text = reason.as_ref().map_or("end".to_owned(), |why| format!("start: {why}"));
+            entry_body("request_maintenance", format!("{node}/{instance}"), none(), text)
         }
         // The caller has already unwrapped this.
         CommandKind::Asked1(asked) => return describe(before, after, &asked.kind),

@@ -9,14 +9,15 @@ use mesh_core::api::{
     AddressRequest, AgentStatus, ApplyRequest, ApplyResponse, AuditResponse, BundleResponse,
     CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateTokenRequest,
     CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse,
-    EnrolCheckRequest, EnrolRequest, EnrolResponse, EventsResponse, FlowsResponse, HostSockets,
-    ImportRequest, InstanceHealth, IssueRequest, JoinServerRequest, JoinServerResponse,
-    LeafResponse, LoginInfo, LoginRequest, NodeResponse, NodesWriteResponse, PolicyHistory,
-    PolicyList, PolicyText, ProblemsResponse, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest,
-    Report, RevokeRequest, RollbackRequest, RotateRequest, RouteId, RouteSpec, ScrapeGroup,
-    ServerInfo, ServerStatus, ServerTime, ServiceResponse, ServiceSummary, SetAccessRequest,
-    SetAccessResponse, SlowResponse, SyncRequest, TokenInfo, TransferRequest, VersionTexts,
-    WriteResponse,
+    EnrolCheckRequest, EnrolRequest, EnrolResponse, EventsResponse, FlowsResponse, GroupBy,
+    HostSockets, ImportRequest, InstanceHealth, IssueRequest, JoinServerRequest,
+    JoinServerResponse, LeafResponse, LintRequest, LintResponse, LoginInfo, LoginRequest,
+    MaintenanceRequest, NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText,
+    ProblemsResponse, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest,
+    RollbackRequest, RotateRequest, RouteId, RouteSpec, ScrapeGroup, SeriesResponse, ServerInfo,
+    ServerStatus, ServerTime, ServiceResponse, ServiceRules, ServiceSummary, SetAccessRequest,
+    SetAccessResponse, SlowResponse, SyncRequest, TokenInfo, TopologyResponse, TransferRequest,
+    VersionTexts, WriteResponse,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
@@ -127,6 +128,9 @@ methods! {
     /// Drains or undrains a node.
     drain_node(node: &NodeName, request: &DrainRequest) -> WriteResponse
         = DrainNode node.as_str(), (send request);
+    /// Starts or ends the maintenance of an instance on `node`.
+    set_maintenance(node: &NodeName, request: &MaintenanceRequest) -> WriteResponse
+        = SetMaintenance node.as_str(), (send request);
     /// Marks all suspect nodes as gone.
     accept_loss() -> NodesWriteResponse = AcceptLoss "", (send);
     /// Removes nodes that have been unreachable for a long time, or only lists them in a dry run.
@@ -188,6 +192,14 @@ methods! {
     /// time series.
     edges(since: Duration, service: Option<&ServiceName>, series: bool) -> Response<EdgesResponse>
         = Edges "", (get ReadOptions::default(), flow_query(since, service, series.then_some("series")));
+    /// Returns the traffic of the mesh or to one service over time. `by` requires a service.
+    series(since: Duration, service: Option<&ServiceName>, by: Option<GroupBy>) -> SeriesResponse
+        = Series "", (ask series_query(since, service, by));
+    /// Returns the service graph with latency percentiles, for one service or for all.
+    topology(since: Duration, service: Option<&ServiceName>) -> TopologyResponse
+        = Topology "", (ask flow_query(since, service, None));
+    /// Returns a service's routes and rules with their files, lines and authors.
+    service_rules(service: &ServiceName) -> ServiceRules = ServiceRules service.as_str(), (ask);
     /// Creates a CSR for a new root CA that an external CA will sign.
     ca_csr() -> CsrResponse = CaCsr "", (send);
     /// Starts a rotation to the root CA that an external CA has signed.
@@ -224,6 +236,15 @@ impl Client {
         // The request is a POST but changes nothing, so it is safe to retry.
         let request = ApiRequest { idempotent: true, ..call(RouteId::Why, "", Some(json(query)?)) };
         self.read(request).await
+    }
+
+    /// Checks policy files against the active policy without applying them.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn lint_policy(&self, files: &LintRequest) -> Result<LintResponse, ClientError> {
+        let request = call(RouteId::LintPolicy, "", Some(json(files)?));
+        Ok(self.read(ApiRequest { idempotent: true, ..request }).await?.value)
     }
 
     /// Like `why`, for a request from or to the calling node. Header values are omitted.
@@ -311,6 +332,14 @@ fn flow_query(
     let service = service.map(|name| ("service", name.to_string()));
     let flag = flag.map(|flag| (flag, "true".to_owned()));
     [Some(since), service, flag].into_iter().flatten().collect()
+}
+
+fn series_query(
+    since: Duration, service: Option<&ServiceName>, by: Option<GroupBy>,
+) -> Vec<(&'static str, String)> {
+    let mut query = flow_query(since, service, None);
+    query.extend(by.map(|by| ("by", by.as_str().to_owned())));
+    query
 }
 
 fn spec(id: RouteId) -> &'static RouteSpec {

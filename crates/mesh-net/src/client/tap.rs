@@ -1,7 +1,8 @@
-//! The streaming client for taps, which delivers a service's requests as they complete.
+//! Clients for the routes that stream JSON lines: taps and the live stream.
 
 use bytes::{Buf, BytesMut};
-use mesh_core::api::{RouteId, TapLine, TapRequest};
+use mesh_core::api::{LiveLine, RouteId, TapLine, TapRequest};
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
 use super::request::{ApiRequest, Client, RawResponse, next_chunk};
@@ -16,7 +17,21 @@ pub struct TapStream {
     buffer: BytesMut,
 }
 
+/// A stream of changes in the mesh. Dropping it closes the stream.
+#[derive(Debug)]
+pub struct LiveStream(TapStream);
+
 impl Client {
+    /// Opens the live stream of revisions, events, problems and traffic totals.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn live(&self) -> Result<LiveStream, ClientError> {
+        let deadline = Instant::now() + self.call_timeout;
+        let response = self.send(call(RouteId::Live, "", None), deadline).await?;
+        Ok(LiveStream(TapStream { response, buffer: BytesMut::new() }))
+    }
+
     /// Starts tapping a service's requests.
     ///
     /// # Errors
@@ -29,6 +44,16 @@ impl Client {
     }
 }
 
+impl LiveStream {
+    /// Returns the next line, or `None` when the stream has ended. Cancel safe.
+    ///
+    /// # Errors
+    /// As [`TapStream::next`].
+    pub async fn next(&mut self) -> Result<Option<LiveLine>, ClientError> {
+        self.0.next_line().await
+    }
+}
+
 impl TapStream {
     /// Returns the next line, or `None` when the tap has ended.
     ///
@@ -38,6 +63,10 @@ impl TapStream {
     /// `ClientError::Lost` or `ClientError::Timeout` if the server, which sends a keepalive every
     /// second, is gone. `ClientError::Malformed` if a line is invalid.
     pub async fn next(&mut self) -> Result<Option<TapLine>, ClientError> {
+        self.next_line().await
+    }
+
+    async fn next_line<T: DeserializeOwned>(&mut self) -> Result<Option<T>, ClientError> {
         loop {
             while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line = self.buffer.split_to(end);

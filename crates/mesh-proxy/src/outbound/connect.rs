@@ -244,6 +244,8 @@ async fn connect_with_retries(
             in_flight.done(true);
         } else if health_outcome == Some(Outcome::Unseen) {
             in_flight.record_not_sent();
+        } else if health_outcome.is_some() {
+            in_flight.count_denied();
         }
         if outcome.is_err() && health_outcome == Some(Outcome::Unseen) && external.is_some() {
             // External endpoints have no health checks.

@@ -1,6 +1,7 @@
 //! Per-worker endpoint statistics and load balancing. The state is ephemeral: it is stored outside
 //! the snapshot, survives snapshot swaps, and can safely be lost on restart.
 
+mod counters;
 mod group;
 mod load;
 
@@ -15,6 +16,7 @@ use group::{EndpointGroup, PickContext};
 use hashbrown::{Equivalent, HashMap};
 use load::EndpointLoad;
 pub(crate) use load::{AttemptTimings, InFlight};
+use mesh_core::flow::Traffic;
 use mesh_core::hash::GOLDEN;
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
@@ -27,7 +29,7 @@ use super::resilience::ResilienceMetrics;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// Identifies an instance uniquely across the mesh.
-type EndpointKey = (ServiceName, NodeName, InstanceId);
+pub(crate) type EndpointKey = (ServiceName, NodeName, InstanceId);
 
 /// A borrowed `EndpointKey` with the same hash.
 #[derive(Hash)]
@@ -268,6 +270,13 @@ impl LoadBalancer {
         let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
         let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
         loads.get(&key)?.backoff_remaining_ns(self.now_ns()).map(|left| left.div_ceil(1_000_000))
+    }
+
+    /// Returns the attempts on each endpoint since the last call. Idle endpoints are omitted.
+    pub(crate) fn take_attempts(&self) -> Vec<(EndpointKey, Traffic)> {
+        let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
+        let taken = loads.iter().filter_map(|(key, load)| Some((key, load.attempts.take()?)));
+        taken.map(|(key, traffic)| (key.clone(), traffic)).collect()
     }
 
     /// Forgets endpoints that are no longer in the snapshot.

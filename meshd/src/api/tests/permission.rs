@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
-use mesh_core::api::{ApiError, Body as Kinds, IssueRequest, ROUTES, RouteSpec, TokenPurpose};
+use mesh_core::api::{
+    ApiError, Body as Kinds, IssueRequest, ROUTES, RouteId, RouteSpec, TokenPurpose,
+};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Permission, Principal, Role, permits};
 use mesh_net::tls::{Svid, SvidSource};
@@ -204,7 +206,9 @@ async fn try_route(
         Kinds::None => "",
         Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary | Kinds::Stream => "nonsense",
     };
-    let (status, _, body) = raw_request(world, shown, route.method, &path.join("/"), body).await;
+    // The live stream would never end by itself.
+    let path = path.join("/") + if route.id == RouteId::Live { "?wait=0s" } else { "" };
+    let (status, _, body) = raw_request(world, shown, route.method, &path, body).await;
     (status, body)
 }
 

@@ -10,6 +10,7 @@ use mesh_traffic::balance::ewma::{Ewma, FAILURE_NS};
 use mesh_traffic::retry::Outcome;
 use prometheus_client::metrics::counter::Counter;
 
+use super::counters::AttemptCounters;
 use crate::http::grpc;
 use crate::upstream::resilience::{Permit, ResponseObserver};
 
@@ -21,6 +22,11 @@ const REFUSED_COOLDOWN: Duration = Duration::from_secs(1);
 const STATE_NEW: u8 = 0;
 const STATE_UNUSABLE: u8 = 1;
 const STATE_USABLE: u8 = 2;
+
+/// How an attempt is counted: not yet, as a success that may still fail, or for good.
+const COUNT_PENDING: u8 = 0;
+const COUNT_SUCCESS: u8 = 1;
+const COUNT_FINAL: u8 = 2;
 
 /// A sentinel timestamp meaning that no response has started.
 const UNANSWERED: u64 = u64::MAX;
@@ -40,6 +46,8 @@ pub(super) struct EndpointLoad {
     state: AtomicU8,
     /// Counts responses that were aborted after they started, across all endpoints of the service.
     aborted_responses: Counter,
+    /// The attempts that have not been reported to the servers yet.
+    pub(super) attempts: AttemptCounters,
 }
 
 impl EndpointLoad {
@@ -53,6 +61,7 @@ impl EndpointLoad {
             usable_since_ns: AtomicU64::new(now_ns),
             state: AtomicU8::new(STATE_NEW),
             aborted_responses,
+            attempts: AttemptCounters::new(),
         }
     }
 
@@ -132,6 +141,8 @@ pub(crate) struct InFlight {
     /// `origin`.
     started_ns: AtomicU64,
     responded_ns: AtomicU64,
+    /// `COUNT_PENDING`, `COUNT_SUCCESS` or `COUNT_FINAL`.
+    counted: AtomicU8,
     /// The application's processing time in microseconds, as reported by the endpoint's agent.
     app_us: u64,
     /// The request's concurrency permit.
@@ -149,6 +160,7 @@ impl InFlight {
             created_ns,
             started_ns: AtomicU64::new(created_ns),
             responded_ns: AtomicU64::new(UNANSWERED),
+            counted: AtomicU8::new(COUNT_PENDING),
             app_us: 0,
             permit: None,
             observer: None,
@@ -177,6 +189,7 @@ impl InFlight {
         }
         let failed = outcome.filter(|outcome| !outcome.is_good());
         if failed.is_some() {
+            self.count_failed();
             self.observe(FAILURE_NS);
         }
         if let Some(observer) = &mut self.observer {
@@ -194,6 +207,7 @@ impl InFlight {
     /// Records that the response was aborted after it started, which is as bad as no response.
     pub(crate) fn record_aborted(&mut self) {
         self.load.aborted_responses.inc();
+        self.count_failed();
         self.observe(FAILURE_NS);
         if let Some(permit) = &mut self.permit {
             permit.record_outcome(Outcome::Broken);
@@ -215,7 +229,29 @@ impl InFlight {
         self.responded_ns.store(now, Ordering::Relaxed);
         let took = now.saturating_sub(self.started_ns.load(Ordering::Relaxed));
         self.observe_at(if ok { took } else { took.max(FAILURE_NS) }, now);
+        if ok {
+            self.counted.store(COUNT_SUCCESS, Ordering::Relaxed);
+            self.load.attempts.count_timed(took);
+        } else {
+            self.count_failed();
+        }
         self.load.refusing_until_ns.store(0, Ordering::Relaxed);
+    }
+
+    /// Counts the attempt as failed, at most once. Load balancing is not affected.
+    fn count_failed(&self) {
+        match self.counted.swap(COUNT_FINAL, Ordering::Relaxed) {
+            COUNT_PENDING => self.load.attempts.count_failed(),
+            COUNT_SUCCESS => self.load.attempts.count_failed_late(),
+            _ => {}
+        }
+    }
+
+    /// Counts the attempt as rejected by a rule or a rate limit. Load balancing is not affected.
+    pub(crate) fn count_denied(&self) {
+        if self.counted.swap(COUNT_FINAL, Ordering::Relaxed) == COUNT_PENDING {
+            self.load.attempts.count_denied();
+        }
     }
 
     /// Records that the request never reached the application, because the endpoint refused it or
@@ -230,6 +266,7 @@ impl InFlight {
 
     /// Records that the mesh itself rejected the caller, which says nothing about the endpoint.
     pub(crate) fn record_rejected(&self) {
+        self.count_denied();
         self.responded_ns.store(elapsed_ns(self.origin), Ordering::Relaxed);
     }
 
@@ -271,7 +308,11 @@ impl Drop for InFlight {
             // Count the abandoned wait as a lower bound on latency. Otherwise an endpoint that
             // hangs would look fast forever.
             let now = elapsed_ns(self.origin);
-            let waited = now.saturating_sub(*self.started_ns.get_mut()).min(FAILURE_NS);
+            let waited = now.saturating_sub(*self.started_ns.get_mut());
+            if *self.counted.get_mut() == COUNT_PENDING {
+                self.load.attempts.count_timed(waited);
+            }
+            let waited = waited.min(FAILURE_NS);
             let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);
             *ewma = ewma.observe_least(waited, now);
         }

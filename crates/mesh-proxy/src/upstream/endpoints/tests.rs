@@ -461,3 +461,42 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn each_attempt_is_counted_once_by_its_outcome() {
+    type Finish = fn(&mut InFlight);
+    // What happens to the attempt, and the expected failures, denials and latency samples.
+    let cases: [(&str, Finish, [u64; 3]); 6] = [
+        ("success", |attempt| attempt.done(true), [0, 0, 1]),
+        ("unreachable", |attempt| attempt.record_not_sent(), [1, 0, 0]),
+        ("denied", |attempt| attempt.record_rejected(), [0, 1, 0]),
+        ("abandoned", |_| {}, [0, 0, 1]),
+        (
+            "aborted success",
+            |attempt| {
+                attempt.done(true);
+                attempt.record_aborted();
+            },
+            [1, 0, 1],
+        ),
+        (
+            "aborted error",
+            |attempt| {
+                attempt.done(false);
+                attempt.record_aborted();
+            },
+            [1, 0, 0],
+        ),
+    ];
+    let (balancer, all) = (endpoints(), service_endpoints(healthy(&["a"])));
+    for (name, finish, want) in cases {
+        let mut attempt = balancer.begin(&all.service, &all.endpoints[0]);
+        finish(&mut attempt);
+        drop(attempt);
+        let taken = balancer.take_attempts();
+        let traffic = &taken[0].1;
+        assert_eq!(traffic.calls, 1, "{name}");
+        assert_eq!([traffic.failed, traffic.denied, traffic.latency.calls()], want, "{name}");
+        assert!(balancer.take_attempts().is_empty(), "{name}");
+    }
+}
