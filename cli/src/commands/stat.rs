@@ -3,25 +3,29 @@
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::api::{Edge, EdgesResponse};
+use mesh_core::api::{Edge, EdgesResponse, GroupBy, SeriesPoint, SeriesResponse};
 use mesh_core::flow::Traffic;
 use mesh_core::name::ServiceName;
 
 use super::edges::table_of;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::table;
 use crate::util::numbers::{bytes, per_second, percent, percentile, rate, sparkline};
 use crate::util::parse::parse_since_6h;
-use crate::util::traffic::{notes, span};
+use crate::util::traffic::{notes, series_notes, series_totals, span};
 
 /// Maximum number of bars in a sparkline.
 const BARS: usize = 60;
+/// Maximum number of bars in a sparkline in a table.
+const TABLE_BARS: usize = 15;
 
 /// The arguments of `mesh stat`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Examples:
-  mesh stat orders --since 6h")]
+  mesh stat orders --since 6h
+  mesh stat orders --by subset --since 10m")]
 pub struct StatArgs {
     /// Service name
     pub service: ServiceName,
@@ -33,6 +37,50 @@ pub struct StatArgs {
 pub(crate) async fn run(context: &Context, args: StatArgs) -> Result<(), CliError> {
     let response = context.client()?.edges(args.since, Some(&args.service), true).await?.value;
     context.output.show(&response, || render(&args.service, &response))
+}
+
+/// Parses the value of `--by`.
+pub(crate) fn parse_group_by(text: &str) -> Result<GroupBy, String> {
+    GroupBy::parse(text).ok_or_else(|| "expected subset or instance".to_owned())
+}
+
+/// Runs `mesh stat`, with or without `--by`.
+pub(crate) async fn run_by(
+    context: &Context, args: StatArgs, by: Option<GroupBy>,
+) -> Result<(), CliError> {
+    let Some(by) = by else { return run(context, args).await };
+    let response = context.client()?.series(args.since, Some(&args.service), Some(by)).await?;
+    context.output.show(&response, || render_by(&args.service, by, &response))
+}
+
+/// Formats one row for each subset or instance.
+fn render_by(service: &ServiceName, by: GroupBy, response: &SeriesResponse) -> String {
+    let window = &response.window;
+    let rows = response.series.iter().map(|series| {
+        let (name, traffic) = series_totals(series);
+        let failures = |point: &SeriesPoint| per_second(point.stats.failed, point.duration_ms);
+        vec![
+            name,
+            rate(traffic.calls, window.known_ms()),
+            percent(traffic.failed, traffic.calls),
+            percent(traffic.denied + traffic.limited, traffic.calls),
+            percentile(&traffic.latency, 50),
+            percentile(&traffic.latency, 99),
+            sparkline(&series.points.iter().map(failures).collect::<Vec<f64>>(), TABLE_BARS),
+        ]
+    });
+    let first = by.as_str().to_uppercase();
+    let headers = [first.as_str(), "RATE", "FAILED", "REFUSED", "P50", "P99", "FAILURES"];
+    let body = match response.series.is_empty() {
+        true => "no traffic from callers with an agent".to_owned(),
+        false => table(&headers, rows),
+    };
+    let mut parts = vec![format!("{service} by {}, {}", by.as_str(), span(window)), body];
+    if window.known_since > window.from {
+        parts.push(format!("the servers only have complete data since {}", window.known_since));
+    }
+    parts.extend(series_notes(response));
+    parts.join("\n\n")
 }
 
 /// Formats one service's traffic over time, with its callers and upstreams.
@@ -103,6 +151,34 @@ mod tests {
 
     use super::*;
     use crate::commands::samples::edges_answer;
+
+    #[test]
+    fn stat_by_subset_compares_subsets_and_names_older_agents() {
+        let series = |name: &str, calls: u64, failed: u64| mesh_core::api::Series {
+            name: name.to_owned(),
+            total: mesh_core::api::TrafficStats { calls, failed, ..Default::default() },
+            latency: Default::default(),
+            points: Vec::new(),
+        };
+        let response = SeriesResponse {
+            window: edges_answer().window,
+            series: vec![series("", 15_000, 0), series("v2", 300, 30)],
+            older_agents: vec!["web-3".parse().unwrap()],
+            ..SeriesResponse::default()
+        };
+        let text = render_by(&"orders".parse().unwrap(), GroupBy::Subset, &response);
+        let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        let want = [
+            "orders by subset, the last 5m",
+            "",
+            "SUBSET RATE FAILED REFUSED P50 P99 FAILURES",
+            "(no subset) 50.0/s - - - -",
+            "v2 1.0/s 10 % - - -",
+            "",
+            "requests from hosts with older agents are not counted: web-3",
+        ];
+        assert_eq!(text.lines().map(words).collect::<Vec<_>>(), want);
+    }
 
     #[test]
     fn stat_shows_history_callers_and_upstreams() {

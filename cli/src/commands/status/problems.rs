@@ -425,6 +425,7 @@ mod tests {
             node: None,
             message: "orders is down".to_owned(),
             fix: "see `mesh x`".to_owned(),
+            since: None,
         };
         ProblemsResponse { problems: vec![problem], omitted: 2 }
     }

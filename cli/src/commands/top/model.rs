@@ -3,11 +3,12 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use mesh_core::api::FlowsResponse;
+use mesh_core::api::{FlowsResponse, GroupBy, SeriesResponse};
 use mesh_core::flow::{FlowKey, Traffic};
+use mesh_core::name::ServiceName;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use crate::util::traffic::request;
+use crate::util::traffic::{request, series_totals};
 
 /// Maximum length of a filter, in characters.
 const FILTER_MAX: usize = 64;
@@ -22,6 +23,10 @@ pub(super) enum View {
     Edges,
     /// By destination, caller and route.
     Routes,
+    /// One service by subset.
+    Subsets,
+    /// One service by instance.
+    Instances,
 }
 
 /// What rows are sorted by.
@@ -87,6 +92,8 @@ impl View {
             Self::Services => "services",
             Self::Edges => "edges",
             Self::Routes => "routes",
+            Self::Subsets => "subsets",
+            Self::Instances => "instances",
         }
     }
 
@@ -94,14 +101,23 @@ impl View {
         match self {
             Self::Services => Self::Edges,
             Self::Edges => Self::Routes,
-            Self::Routes => Self::Services,
+            Self::Routes | Self::Subsets | Self::Instances => Self::Services,
+        }
+    }
+
+    /// Returns how the view divides one service, or `None` if it shows flows.
+    fn group_by(self) -> Option<GroupBy> {
+        match self {
+            Self::Services | Self::Edges | Self::Routes => None,
+            Self::Subsets => Some(GroupBy::Subset),
+            Self::Instances => Some(GroupBy::Instance),
         }
     }
 
     fn names(self, flow: &FlowKey) -> Vec<String> {
         let all = [flow.dst.clone(), flow.src.clone(), request(flow)];
         let count = match self {
-            Self::Services => 1,
+            Self::Services | Self::Subsets | Self::Instances => 1,
             Self::Edges => 2,
             Self::Routes => 3,
         };
@@ -158,8 +174,26 @@ impl Model {
                 totals.entry(names).or_default().count(&one.flow, &one.sums);
             }
         }
-        let mut rows: Vec<Row> =
-            totals.into_iter().map(|(names, traffic)| Row { names, traffic }).collect();
+        self.arrange(totals.into_iter().map(|(names, traffic)| Row { names, traffic }).collect())
+    }
+
+    /// Returns the series that the view needs, or `None` if it shows flows.
+    pub(super) fn comparison(&self) -> Option<(ServiceName, GroupBy)> {
+        let by = self.view.group_by()?;
+        Some((self.drill_downs.last()?.names.first()?.parse().ok()?, by))
+    }
+
+    /// Returns the rows of the view by subset or instance, in order.
+    pub(super) fn series_rows(&self, response: &SeriesResponse) -> Vec<Row> {
+        let service = self.comparison().map(|(service, _)| service.to_string()).unwrap_or_default();
+        let totals = response.series.iter().map(series_totals);
+        let rows =
+            totals.map(|(name, traffic)| Row { names: vec![service.clone(), name], traffic });
+        self.arrange(rows.collect())
+    }
+
+    /// Filters and sorts `rows`.
+    fn arrange(&self, mut rows: Vec<Row>) -> Vec<Row> {
         rows.retain(|row| row.names.iter().any(|name| name.contains(&self.filter)));
         rows.sort_by(|a, b| self.sort.compare(a, b));
         if self.is_reversed {
@@ -214,6 +248,8 @@ impl Model {
                 let view = View::ALL.get(digit as usize - '1' as usize);
                 self.switch_view(view.copied().unwrap_or_default());
             }
+            KeyCode::Char('4') => self.compare(View::Subsets, rows),
+            KeyCode::Char('5') => self.compare(View::Instances, rows),
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Char('s') => self.sort = self.sort.next(),
             KeyCode::Char('r') => self.is_reversed = !self.is_reversed,
@@ -241,12 +277,24 @@ impl Model {
     /// Drills into the selected row.
     fn open(&mut self, rows: &[Row]) {
         let Some(row) = rows.get(self.selected) else { return };
-        if self.view != View::Routes {
+        if matches!(self.view, View::Services | View::Edges) {
             let (names, view, selected) = (row.names.clone(), self.view, self.selected);
             self.drill_downs.push(DrillDown { names, view, selected });
             (self.view, self.selected) = (self.view.next(), 0);
             self.filter.clear();
         }
+    }
+
+    /// Shows the selected row's service in `view`, which is by subset or by instance.
+    fn compare(&mut self, view: View, rows: &[Row]) {
+        if self.view.group_by().is_none() {
+            let service = rows.get(self.selected).and_then(|row| row.names.first());
+            let Some(service) = service else { return };
+            let (names, selected) = (vec![service.clone()], self.selected);
+            self.drill_downs.push(DrillDown { names, view: self.view, selected });
+        }
+        (self.view, self.selected) = (view, 0);
+        self.filter.clear();
     }
 
     /// Leaves the last drill-down, or clears the filter if there is none.

@@ -26,6 +26,7 @@ mesh top: press any key to return
   enter, right      Open the selected row
   esc, left         Go back
   1, 2, 3, tab      Group by service, by caller or by route
+  4, 5              Compare the selected service's subsets or instances
   /                 Filter by name
   s                 Sort by the next column
   r                 Reverse the order
@@ -44,6 +45,8 @@ pub(super) struct Screen<'a> {
     pub(super) window: &'a Window,
     /// Why the last refresh failed, if it did.
     pub(super) error: Option<&'a str>,
+    /// Why the data is incomplete, if it is.
+    pub(super) note: Option<&'a str>,
     pub(super) has_colors: bool,
 }
 
@@ -65,8 +68,10 @@ impl Screen<'_> {
                 if model.filter.is_empty() { "  no traffic" } else { "  no rows match the filter" };
             frame.render_widget(text, first_row);
         }
-        if let (Some(error), Some(last_row)) = (self.error, body.rows().next_back()) {
-            let text = sanitize(&format!("stale data: {error}"));
+        let stale = self.error.map(|error| format!("stale data: {error}"));
+        let warning = stale.as_deref().or(self.note);
+        if let (Some(warning), Some(last_row)) = (warning, body.rows().next_back()) {
+            let text = sanitize(warning);
             frame.render_widget(Clear, last_row);
             frame.render_widget(Line::styled(text, self.alert_style()), last_row);
         }
@@ -78,6 +83,8 @@ impl Screen<'_> {
             View::Services => &["SERVICE"],
             View::Edges => &["SERVICE", "FROM"],
             View::Routes => &["SERVICE", "FROM", "FOR"],
+            View::Subsets => &["SERVICE", "SUBSET"],
+            View::Instances => &["SERVICE", "INSTANCE"],
         };
         let hidden = drill_down_names(self.model).len();
         let headers = all.get(hidden..).unwrap_or_default();
@@ -168,7 +175,7 @@ fn numbers(traffic: &Traffic, window_ms: u64) -> [String; 5] {
 fn footer_line(model: &Model) -> String {
     let keys = match model.is_typing {
         true => "type part of a name   enter apply   esc clear",
-        false => "enter open  esc back  1-3 view  / filter  s sort  space hold  ? help  q quit",
+        false => "enter open  esc back  1-5 view  / filter  s sort  space hold  ? help  q quit",
     };
     keys.to_owned()
 }

@@ -1,7 +1,9 @@
 //! Tests that press keys over a small set of flows and check the resulting screen.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use mesh_core::api::{FlowSums, FlowsResponse, Window};
+use mesh_core::api::{
+    FlowSums, FlowsResponse, GroupBy, Series, SeriesResponse, TrafficStats, Window,
+};
 use mesh_core::flow::{Class, FlowKey, Latency, Sums, Verdict, Wire};
 use mesh_core::time::UnixMillis;
 use ratatui::Terminal;
@@ -49,7 +51,8 @@ type Line = (Color, String);
 fn draw(model: &Model, error: Option<&str>, (width, height): (u16, u16)) -> Vec<Line> {
     let answer = sample_flows();
     let rows = model.rows(&answer);
-    let screen = Screen { model, rows: &rows, window: &answer.window, error, has_colors: true };
+    let screen =
+        Screen { model, rows: &rows, window: &answer.window, error, note: None, has_colors: true };
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     let frame = terminal.draw(|frame| screen.draw(frame)).unwrap();
     let lines = frame.buffer.content.chunks(usize::from(width));
@@ -91,7 +94,7 @@ fn services_fill_a_screen_of_any_size() {
         "  SERVICE                               RATE   FAILED  REFUSED      P50      P99",
         "> orders                              56.0/s    1.8 %    8.9 %   1.3 ms   1.5 ms",
         "  payments                            10.0/s        -        -   1.3 ms   1.5 ms",
-        "enter open  esc back  1-3 view  / filter  s sort  space hold  ? help  q quit",
+        "enter open  esc back  1-5 view  / filter  s sort  space hold  ? help  q quit",
     ];
     assert_eq!(texts(&lines), want);
     for size in [(200, 60), (30, 5), (10, 2), (1, 1)] {
@@ -168,4 +171,25 @@ fn question_mark_shows_help_until_the_next_key() {
     assert_eq!(texts(&help)[0], "mesh top: press any key to return");
     assert_eq!(press_keys("?s", (80, 24)).1, press_keys("", (80, 24)).1);
     assert_eq!(press_keys("/?", (80, 24)).0.filter, "?");
+}
+
+#[test]
+fn selected_service_is_compared_by_subset_or_instance() {
+    let comparison = |keys: &str| press_keys(keys, (80, 24)).0.comparison();
+    assert_eq!(comparison("4"), Some(("orders".parse().unwrap(), GroupBy::Subset)));
+    assert_eq!(comparison("↓45"), Some(("payments".parse().unwrap(), GroupBy::Instance)));
+    assert_eq!(comparison("45\u{1b}"), None);
+
+    let series = |name: &str, calls: u64| Series {
+        name: name.to_owned(),
+        total: TrafficStats { calls, ..TrafficStats::default() },
+        latency: Latency::default(),
+        points: Vec::new(),
+    };
+    let series = vec![series("", 1), series("v2", 9)];
+    let (model, lines) = press_keys("4", (80, 24));
+    let rows = model.series_rows(&SeriesResponse { series, ..SeriesResponse::default() });
+    let names: Vec<String> = rows.iter().map(|row| row.names.join(" ")).collect();
+    assert_eq!(names, ["orders v2", "orders (no subset)"]);
+    assert!(lines[0].1.starts_with("mesh top: subsets of orders") && lines[1].1.contains("SUBSET"));
 }
