@@ -21,7 +21,7 @@ pub use crate::compat::settings_aliases::*;
 /// A setting's type in the file. Flags are always strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A string.
+    /// A string. If the key's example is `true` or `false`, a boolean.
     Text,
     /// A list of strings.
     List,
@@ -55,6 +55,10 @@ impl Key {
     /// Returns the setting's flag name: `token_file` becomes `--token-file`.
     pub fn flag(&self) -> String {
         self.name.replace(['_', '.'], "-")
+    }
+
+    fn is_boolean(&self) -> bool {
+        matches!(self.example, "true" | "false")
     }
 }
 
@@ -226,7 +230,7 @@ impl Settings {
     fn raw_value(
         &self, known: &Key, value: &Value<'_>, problems: &mut Vec<SettingProblem>,
     ) -> Option<RawValue> {
-        let text = as_text(known.kind, value);
+        let text = as_text(known, value);
         if text.is_none() {
             problems.push(self.at(value.span(), mismatch(known)));
         }
@@ -266,8 +270,9 @@ impl Settings {
     }
 }
 
-fn as_text(kind: Kind, value: &Value<'_>) -> Option<String> {
-    match (kind, value.get_ref()) {
+fn as_text(key: &Key, value: &Value<'_>) -> Option<String> {
+    match (key.kind, value.get_ref()) {
+        (Kind::Text, DeValue::Boolean(flag)) if key.is_boolean() => Some(flag.to_string()),
         (Kind::Text | Kind::TextOrTables(_), DeValue::String(text)) => Some(text.to_string()),
         (Kind::Number, DeValue::Integer(number)) => Some(number.to_string()),
         (Kind::List, DeValue::Array(items)) => {
@@ -280,6 +285,7 @@ fn as_text(kind: Kind, value: &Value<'_>) -> Option<String> {
 
 fn mismatch(key: &Key) -> String {
     let expected = match key.kind {
+        Kind::Text if key.is_boolean() => "a boolean",
         Kind::Text => "a string",
         Kind::List => "a list of strings",
         Kind::Number => "a number",

@@ -6,7 +6,7 @@ use crate::catalog::NodePolicy;
 use crate::name::{NodeName, OperatorName, ServerName, TokenId};
 use crate::revision::Revision;
 use crate::time::UnixMillis;
-use crate::trust::Role;
+use crate::trust::{Permission, Principal, Role, permits};
 
 /// What a new token is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,4 +117,65 @@ pub struct LoginInfo {
     pub at: UnixMillis,
     /// When it expires.
     pub expires_at: UnixMillis,
+}
+
+/// The caller of a request, and what it may do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Identity {
+    /// The caller as the audit log names it, such as `token:hxaas25cbw2n`.
+    pub name: String,
+    /// The note of the caller's token, which may be empty.
+    pub note: String,
+    /// The caller's role: `admin`, `operator`, `viewer`, `metrics` or `server`.
+    pub role: String,
+    /// The patterns of the services whose policy the caller may write, and which it may tap.
+    pub services: Vec<String>,
+    /// Whether the caller can change nothing, because of its role or a read-only dashboard.
+    pub read_only: bool,
+    /// Which of the permissions `read`, `write_policy`, `tap` and `admin` the caller has.
+    pub permissions: Vec<String>,
+    /// When the caller's token expires. Null for a caller without a token.
+    pub expires_at: Option<UnixMillis>,
+}
+
+impl Identity {
+    /// Describes a `principal` that has the read permission. `note` and `expires_at` are those of
+    /// its token.
+    pub fn new(principal: &Principal, note: String, expires_at: Option<UnixMillis>) -> Self {
+        let (role, services) = match principal.role() {
+            Some(Role::Admin) => ("admin", vec!["*".to_owned()]),
+            Some(Role::Operator { services }) => {
+                ("operator", services.iter().map(ToString::to_string).collect())
+            }
+            Some(Role::Viewer) => ("viewer", Vec::new()),
+            Some(Role::Metrics) => ("metrics", Vec::new()),
+            None => ("server", Vec::new()),
+        };
+        let permissions = [
+            (Permission::Read, "read"),
+            (Permission::WritePolicy, "write_policy"),
+            (Permission::Tap, "tap"),
+            (Permission::Admin, "admin"),
+        ];
+        let held =
+            permissions.into_iter().filter(|(permission, _)| permits(principal, *permission));
+        Self {
+            name: principal.to_string(),
+            note,
+            role: role.to_owned(),
+            services,
+            read_only: !permits(principal, Permission::WritePolicy),
+            permissions: held.map(|(_, name)| name.to_owned()).collect(),
+            expires_at,
+        }
+    }
+
+    /// Removes every permission except reading.
+    #[must_use]
+    pub fn into_read_only(mut self) -> Self {
+        self.permissions.retain(|permission| permission == "read");
+        Self { services: Vec::new(), read_only: true, ..self }
+    }
 }

@@ -92,15 +92,9 @@ impl ClientBuilder {
             Trust::Pin(pin) => (TrustStore::empty(), Expected::Pin(pin)),
         };
         let authorization = self.token.map(|token| bearer(&token)).transpose()?;
-        let shared = ClientShared::new(
-            addresses,
-            store,
-            expected,
-            self.identity,
-            authorization,
-            self.connect_timeout,
-        )?;
-        Ok(Client { shared: Arc::new(shared), call_timeout: self.call_timeout })
+        let shared =
+            ClientShared::new(addresses, store, expected, self.identity, self.connect_timeout)?;
+        Ok(Client { shared: Arc::new(shared), authorization, call_timeout: self.call_timeout })
     }
 }
 
@@ -122,7 +116,7 @@ pub(crate) fn check_addresses(addresses: Vec<String>) -> Result<Vec<String>, Cli
     Ok(addresses)
 }
 
-fn bearer(token: &Secret) -> Result<http::HeaderValue, ClientError> {
+pub(super) fn bearer(token: &Secret) -> Result<http::HeaderValue, ClientError> {
     let text = zeroize::Zeroizing::new(format!("Bearer {}", token.reveal()));
     let mut value = http::HeaderValue::from_str(&text).map_err(|_| ClientError::Token)?;
     value.set_sensitive(true);

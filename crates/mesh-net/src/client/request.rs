@@ -97,6 +97,8 @@ pub struct Response<T> {
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(super) shared: Arc<ClientShared>,
+    /// The `Authorization` header, which is marked as sensitive.
+    pub(super) authorization: Option<HeaderValue>,
     pub(super) call_timeout: Duration,
 }
 
@@ -124,7 +126,7 @@ impl Client {
     /// Returns a clone of the client with a different request timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { shared: self.shared.clone(), call_timeout: timeout }
+        Self { call_timeout: timeout, ..self.clone() }
     }
 
     /// Returns the server addresses, in order.
@@ -296,7 +298,7 @@ impl Client {
         if !api_request.query.is_empty() {
             request = request.query(&api_request.query);
         }
-        if let Some(value) = &self.shared.authorization {
+        if let Some(value) = &self.authorization {
             request = request.header(header::AUTHORIZATION, value.clone());
         }
         if let Some((content_type, body)) = &api_request.body {

@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use http::HeaderValue;
 use mesh_core::trust::Bundle;
 
 use super::ClientError;
@@ -21,7 +20,6 @@ pub(super) struct ClientShared {
     trust: Arc<TrustStore>,
     expected: Expected,
     identity: Option<Arc<SvidSource>>,
-    pub(super) authorization: Option<HeaderValue>,
     connect_timeout: Duration,
     http: ArcSwap<HttpClientState>,
 }
@@ -38,8 +36,7 @@ pub(super) struct HttpClientState {
 impl ClientShared {
     pub(super) fn new(
         addresses: Vec<String>, trust: Arc<TrustStore>, expected: Expected,
-        identity: Option<Arc<SvidSource>>, authorization: Option<HeaderValue>,
-        connect_timeout: Duration,
+        identity: Option<Arc<SvidSource>>, connect_timeout: Duration,
     ) -> Result<Self, ClientError> {
         let http = make_http(&trust, &expected, identity.as_ref(), connect_timeout)?;
         Ok(Self {
@@ -48,7 +45,6 @@ impl ClientShared {
             trust,
             expected,
             identity,
-            authorization,
             connect_timeout,
             http: ArcSwap::from_pointee(http),
         })

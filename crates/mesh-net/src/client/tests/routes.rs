@@ -76,6 +76,7 @@ async fn reads(client: &Client) {
     let _ = client.policy_versions(7, options).await;
     let _ = client.policy_version(7, options).await;
     let _ = client.logins(options).await;
+    let _ = client.whoami().await;
     let _ = client.scrape().await;
     let _ = client.why(&why()).await;
     let _ = client.node_why(&why()).await;
