@@ -10,7 +10,7 @@ use mesh_core::policy::AccessMode;
 
 use crate::bootstrap::init::InitOptions;
 use crate::bootstrap::join::JoinOptions;
-use crate::config::{Config, ConfigError, SETTINGS};
+use crate::config::{Config, ConfigError, DashboardConfig, SETTINGS, Settings};
 
 /// The maximum lifetime of the first admin token, in days.
 const TOKEN_DAYS_MAX: u64 = mesh_core::limits::TOKEN_SECONDS_MAX / 86_400;
@@ -125,21 +125,33 @@ fn with_settings(command: Command) -> Command {
 /// # Errors
 /// `ArgsError`. For `ArgsError::Usage`, the caller should print and exit as clap directs.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Action, ArgsError> {
-    let matches = command().try_get_matches_from(args)?;
-    match matches.subcommand() {
-        Some(("init", matches)) => Ok(Action::Init(init_options(matches, host)?)),
-        Some(("join", matches)) => {
-            let config = settings(matches, host)?;
-            let token_file = PathBuf::from(string_value(matches, "token-file"));
-            let (server, level) = (string_value(matches, "server"), FEATURE_LEVEL);
-            Ok(Action::Join(JoinOptions { config, token_file, server, level }))
-        }
-        Some(_) | None => Ok(Action::Run(settings(&matches, host)?)),
-    }
+    read_with_dashboard(args, host).map(|(action, _)| action)
 }
 
-fn init_options(matches: &ArgMatches, host: &str) -> Result<InitOptions, ArgsError> {
-    let config = settings(matches, host)?;
+/// Like [`read`], and also returns the `[ui]` settings if there are any.
+///
+/// # Errors
+/// The same as [`read`].
+pub fn read_with_dashboard(
+    args: impl IntoIterator<Item = OsString>, host: &str,
+) -> Result<(Action, Option<DashboardConfig>), ArgsError> {
+    let matches = command().try_get_matches_from(args)?;
+    let (subcommand, matches) = matches.subcommand().unwrap_or(("", &matches));
+    let settings = settings(matches)?;
+    let config = Config::resolve(&settings, host)?;
+    let action = match subcommand {
+        "init" => Action::Init(init_options(matches, config)?),
+        "join" => {
+            let token_file = PathBuf::from(string_value(matches, "token-file"));
+            let (server, level) = (string_value(matches, "server"), FEATURE_LEVEL);
+            Action::Join(JoinOptions { config, token_file, server, level })
+        }
+        _ => Action::Run(config),
+    };
+    Ok((action, DashboardConfig::resolve(&settings)?))
+}
+
+fn init_options(matches: &ArgMatches, config: Config) -> Result<InitOptions, ArgsError> {
     let flag = |flag, reason: String| ArgsError::Flag { flag, why: reason };
     let trust_domain = matches.get_one::<String>("trust-domain");
     let trust_domain = trust_domain.map(|text| text.parse()).transpose();
@@ -169,7 +181,7 @@ fn string_value(matches: &ArgMatches, name: &str) -> String {
 }
 
 /// Loads the settings. The default file may be missing, but a file named by `--config` must exist.
-fn settings(matches: &ArgMatches, host: &str) -> Result<Config, ArgsError> {
+fn settings(matches: &ArgMatches) -> Result<Settings, ArgsError> {
     let explicit_path = matches.get_one::<String>("config");
     let path = PathBuf::from(explicit_path.map_or(CONFIG_FILE, String::as_str));
     let text = match std::fs::read_to_string(&path) {
@@ -185,7 +197,7 @@ fn settings(matches: &ArgMatches, host: &str) -> Result<Config, ArgsError> {
             settings.set(key.name, text.clone());
         }
     }
-    Ok(Config::resolve(&settings, host)?)
+    Ok(settings)
 }
 
 #[cfg(test)]

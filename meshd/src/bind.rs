@@ -1,4 +1,4 @@
-//! Opening the API and Raft ports.
+//! Opening the server's ports.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ pub enum ListenError {
         "cannot listen on {address} ({what}): is another program using the port? `ss -ltnp` names it"
     )]
     Bind {
-        /// Which port: `api` or `raft`.
+        /// Which port: `api`, `raft` or `ui`.
         what: &'static str,
         /// The address to bind.
         address: SocketAddr,
@@ -27,6 +27,9 @@ pub enum ListenError {
     /// TLS cannot be set up.
     #[error("cannot set up TLS on the API")]
     Tls(#[from] TlsError),
+    /// The dashboard's certificate or key cannot be used.
+    #[error("cannot load the dashboard's certificate (ui.certificate and ui.key): {0}")]
+    DashboardCertificate(String),
 }
 
 /// Binds a port that closes with this process. `port_name` names it in the error.

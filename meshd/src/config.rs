@@ -2,6 +2,7 @@
 //!
 //! Every setting is one entry in `SETTINGS`.
 
+mod dashboard;
 mod kek;
 mod read;
 
@@ -9,6 +10,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use dashboard::DashboardConfig;
 pub(crate) use kek::{load_kek, load_passphrase};
 use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::name::ServerName;
@@ -181,7 +183,7 @@ impl Config {
 /// The table of all settings.
 pub(crate) static SETTINGS: Table = Table { env: "MESHD", keys: &KEYS };
 
-const KEYS: [Key; 26] = [
+const KEYS: [Key; 31] = [
     Key::new("name", Kind::Text, "\"ctl-1\"", "Name of this server [default: the host's name]"),
     Key::new("data_dir", Kind::Text, "\"/var/lib/meshd\"", "Directory for the log, state and keys"),
     Key::new("api", Kind::Text, "\"[::]:7300\"", "Listen address of the API"),
@@ -273,6 +275,26 @@ const KEYS: [Key; 26] = [
     Key::new("log_format", Kind::Text, "\"text\"", "Log format: text or json"),
     Key::new("limits.connections", Kind::Number, "16384", "Maximum number of open API connections"),
     Key::new("limits.watches", Kind::Number, "4096", "Maximum number of waiting blocking queries"),
+    Key::new(
+        "ui.listen",
+        Kind::Text,
+        "\"[::]:7310\"",
+        "Listen address of the dashboard [default: no dashboard]",
+    ),
+    Key::new(
+        "ui.certificate",
+        Kind::Text,
+        "\"/etc/mesh/ui.pem\"",
+        "PEM certificate chain of the dashboard, reloaded when it changes",
+    ),
+    Key::new("ui.key", Kind::Text, "\"/etc/mesh/ui.key\"", "PEM private key of the dashboard"),
+    Key::new(
+        "ui.hosts",
+        Kind::List,
+        "[\"mesh.example.com\"]",
+        "Host names under which browsers reach the dashboard",
+    ),
+    Key::new("ui.read_only", Kind::Text, "false", "Reject all changes and taps from the dashboard"),
 ];
 
 /// The default log filter. Below `warn`, openraft logs a lot that only its developers can

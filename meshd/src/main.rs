@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use mesh_net::listeners::Listeners;
 use mesh_net::telemetry::{self, Chain};
 use meshd::args::{Action, ArgsError};
+use meshd::config::DashboardConfig;
 use meshd::{Deps, RunError};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{SignalKind, signal};
@@ -22,8 +23,8 @@ fn main() -> ExitCode {
         eprintln!("meshd: cannot disable core dumps: {error}");
     }
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let action = match meshd::args::read(std::env::args_os(), &host) {
-        Ok(action) => action,
+    let (action, dashboard) = match meshd::args::read_with_dashboard(std::env::args_os(), &host) {
+        Ok(parsed) => parsed,
         Err(ArgsError::Usage(error)) => {
             // If printing fails, there is nowhere to report it.
             let _ = error.print();
@@ -37,14 +38,14 @@ fn main() -> ExitCode {
         return fail(&error, EXIT_CONFIG);
     }
     match tokio::runtime::Runtime::new() {
-        Ok(runtime) => runtime.block_on(run_action(action)),
+        Ok(runtime) => runtime.block_on(run_action(action, dashboard)),
         Err(error) => fail(&error, 1),
     }
 }
 
-async fn run_action(action: Action) -> ExitCode {
+async fn run_action(action: Action, dashboard: Option<DashboardConfig>) -> ExitCode {
     match action {
-        Action::Run(config) => match serve(config).await {
+        Action::Run(config) => match serve(config, dashboard).await {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 let remedy = error.remedy().map(|text| format!("; {text}")).unwrap_or_default();
@@ -79,7 +80,7 @@ async fn run_action(action: Action) -> ExitCode {
     }
 }
 
-async fn serve(config: meshd::Config) -> Result<(), RunError> {
+async fn serve(config: meshd::Config, dashboard: Option<DashboardConfig>) -> Result<(), RunError> {
     let shutdown = CancellationToken::new();
     let listeners = Listeners::of_service();
     let deps = Deps { shutdown: shutdown.clone(), notify: true, listeners, ..Deps::default() };
@@ -99,9 +100,15 @@ async fn serve(config: meshd::Config) -> Result<(), RunError> {
         }
         std::future::pending::<()>().await;
     };
+    let server = async move {
+        match dashboard {
+            Some(dashboard) => meshd::run::run_with_dashboard(config, dashboard, deps).await,
+            None => meshd::run(config, deps).await,
+        }
+    };
     // Neither the signal future nor the watchdog future ever completes.
     tokio::select! {
-        result = meshd::run(config, deps) => result,
+        result = server => result,
         () = signals => Ok(()),
         () = ping_watchdog() => Ok(()),
     }

@@ -15,8 +15,7 @@ use axum::body::Body;
 use axum::http::{Request, header};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
+use hyper_util::rt::TokioIo;
 use mesh_core::identity::CaRole;
 use mesh_core::trust::Principal;
 use mesh_net::fair_pool::{FairPool, Slot};
@@ -39,6 +38,7 @@ use super::auth::authenticate;
 use super::caller_key::CallerKey;
 use super::{Peer, Server, router};
 use crate::bind::ListenError;
+use crate::http_limits::{H2, HTTP1, connection_builder};
 
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// The limit on concurrent TLS handshakes. Each one only counts briefly, so that slow clients
@@ -53,14 +53,11 @@ const HANDSHAKES_PER_NETWORK: usize = 8;
 const CONNECTIONS_PER_CLIENT: usize = 64;
 /// How long a new connection waits for the one that was evicted for it to close.
 const EVICTION_WAIT_MAX: Duration = Duration::from_millis(100);
-const HEADER_MAX: Duration = Duration::from_secs(10);
 /// Clients without a certificate may hold at most one in this many connections, so that agents
 /// always find a slot.
 const ANONYMOUS_SHARE: usize = 4;
 /// A connection without a certificate is closed after this long without a request.
 const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(60);
-const PING_EVERY: Duration = Duration::from_secs(20);
-const PONG_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How long in-flight requests may take to finish on shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(4);
@@ -257,7 +254,7 @@ async fn serve_requests(
     let ListenerShared { server, routes, draining, .. } = shared;
     let is_authenticated = peer.identity.is_some();
     let (request_count, has_token) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let builder = connection_builder(&stream);
+    let builder = connection_builder(stream.get_ref().1.alpn_protocol() == Some(H2));
     let service = service_fn(|request: Request<Incoming>| {
         request_count.fetch_add(1, Ordering::Relaxed);
         let token = request.headers().get(header::AUTHORIZATION);
@@ -334,40 +331,10 @@ async fn tls_handshake(
     })
 }
 
-/// Returns a builder for the protocol that ALPN negotiated, with limits for unauthenticated
-/// clients. The defaults of hyper assume trusted clients.
-fn connection_builder(stream: &TlsStream<TcpStream>) -> Builder<TokioExecutor> {
-    let is_h2 = stream.get_ref().1.alpn_protocol() == Some(H2);
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_MAX)
-        .max_headers(100)
-        .max_buf_size(64 << 10)
-        .half_close(false);
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .max_concurrent_streams(100)
-        .initial_stream_window_size(256 << 10)
-        .initial_connection_window_size(1 << 20)
-        .max_header_list_size(16 << 10)
-        .max_pending_accept_reset_streams(20)
-        .max_local_error_reset_streams(200)
-        .max_send_buf_size(64 << 10)
-        .keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PONG_MAX);
-    // Choose the protocol by ALPN, never by sniffing bytes that may not arrive.
-    if is_h2 { builder.http2_only() } else { builder.http1_only() }
-}
-
 /// The certificate roles that the API accepts. A service certificate is authenticated but has no
 /// permissions yet.
 const ACCEPTED_ROLES: [CaRole; 4] = CaRole::ALL;
 const EVICTED: &str = "evicted to make room for another connection";
-const H2: &[u8] = b"h2";
-const HTTP1: &[u8] = b"http/1.1";
 
 #[cfg(test)]
 mod tests {

@@ -7,6 +7,7 @@ mod audit;
 mod ca;
 mod certificates;
 mod cluster;
+mod dashboard;
 mod diagnostics;
 mod end_to_end;
 mod flows;

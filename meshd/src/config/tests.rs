@@ -67,3 +67,28 @@ fn errors_name_the_file_position() {
         assert!(error.contains(want), "{text:?}: {error}");
     }
 }
+
+#[test]
+fn dashboard_settings_are_complete_or_absent() {
+    let resolve = |text: &str| -> Result<Option<DashboardConfig>, ConfigError> {
+        DashboardConfig::resolve(&Config::settings("meshd.toml", text)?)
+    };
+    assert_eq!(resolve(""), Ok(None));
+    let base = "[ui]\nlisten = \"[::]:7310\"\ncertificate = \"/ui.pem\"\nkey = \"/ui.key\"\n";
+    let text = format!("{base}hosts = [\"Mesh.example\", \"[fd00::1]\"]\nread_only = true");
+    let config = resolve(&text).unwrap().unwrap();
+    assert_eq!(config.hosts, ["mesh.example", "fd00::1"]);
+    assert!(config.read_only);
+    let cases = [
+        (base.to_owned(), "ui.hosts is not set"),
+        ("[ui]\nread_only = true".to_owned(), "ui.listen is not set"),
+        (format!("{base}hosts = [\"mesh.example:7310\"]"), "without a scheme, port or wildcard"),
+        (format!("{base}hosts = [\"a\"]\nread_only = \"yes\""), "expected a boolean"),
+        (format!("{base}hosts = [\"a\"]\nread_only = 1"), "expected a boolean"),
+        ("name = true".to_owned(), "expected a string"),
+    ];
+    for (text, want) in cases {
+        let error = resolve(&text).unwrap_err().to_string();
+        assert!(error.contains(want), "{text:?}: {error}");
+    }
+}
