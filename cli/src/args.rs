@@ -18,6 +18,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 pub use crate::commands::exec::ExecArgs;
 pub use crate::commands::leave::LeaveArgs;
 pub use crate::commands::setup::SetupArgs;
+pub use crate::commands::ui::UiArgs;
 pub use crate::compat::args::*;
 use crate::util::parse::parse_version;
 
@@ -237,6 +238,8 @@ Examples:
         #[arg(long, env = "MESH_ROLLBACK_YES", value_parser = FalseyValueParser::new())]
         yes: bool,
     },
+    /// Serve the web dashboard on loopback and print a sign-in link
+    Ui(UiArgs),
 }
 
 /// Parses a command line.

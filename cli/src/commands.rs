@@ -51,6 +51,7 @@ pub(crate) mod status;
 pub(crate) mod tap;
 pub(crate) mod token;
 pub(crate) mod top;
+pub(crate) mod ui;
 pub(crate) mod version;
 pub(crate) mod wait;
 pub(crate) mod why;

@@ -7,7 +7,7 @@ use crate::commands::{
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, server, service, services, setup,
-    show, slow, snapshot, stat, status, tap, token, top, version, wait, why,
+    show, slow, snapshot, stat, status, tap, token, top, ui, version, wait, why,
 };
 use crate::context::Context;
 use crate::error::CliError;
@@ -83,5 +83,6 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Exec(args) => exec::run(args).await,
         Command::Setup(args) => setup::run(context, args).await,
         Command::Leave(args) => leave::run(context, args).await,
+        Command::Ui(args) => ui::run(context, args).await,
     }
 }

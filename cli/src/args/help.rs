@@ -13,7 +13,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Policy",
         &["apply", "lint", "get", "delete", "log", "show", "diff", "rollback", "confirm", "wait"],
     ),
-    ("Traffic", &["top", "edges", "stat", "tap", "slow", "denied"]),
+    ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),
     ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
     ("Cluster", &["server", "node", "snapshot"]),
     ("Security", &["access", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),

@@ -179,6 +179,7 @@ fn valid_command_lines_parse() {
 fn invalid_command_lines_exit_with_2() {
     let bad = [
         "mesh nonsense",
+        "mesh ui --listen 0.0.0.0:7310",
         "mesh stat",
         "mesh edges --since 7h",
         "mesh denied --since 61m",
