@@ -7,6 +7,8 @@ mod audit;
 mod ca;
 mod certificates;
 mod cluster;
+mod dashboard;
+mod live_data;
 mod diagnostics;
 mod end_to_end;
 mod flows;
