@@ -28,6 +28,7 @@ pub(super) fn to_released(command: Command) -> Command {
         }
         Command::JoinMesh { args, yes: false } => Command::Join(args),
         Command::RollbackPolicy { args, yes: false } => Command::Rollback(args),
+        Command::DevMesh { args, demo: false } => Command::Dev(args),
         other => other,
     }
 }

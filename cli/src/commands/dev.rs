@@ -1,8 +1,8 @@
 //! `mesh dev`: runs a whole mesh in one process on loopback, without root.
 //!
-//! It starts real servers and agents, sample applications, traffic and a live table. Only the hosts
-//! are simulated, each by its own loopback address. All state is stored in a directory that is
-//! removed on exit, unless the user specified it.
+//! It starts real servers and agents, sample applications, traffic and the dashboard. Only the
+//! hosts are simulated, each by its own loopback address. All state is stored in a directory that
+//! is removed on exit, unless the user specified it.
 
 mod apps;
 pub(crate) mod args;
@@ -12,6 +12,7 @@ mod place;
 mod run;
 mod sample;
 mod servers;
+mod shop;
 mod table;
 mod traffic;
 

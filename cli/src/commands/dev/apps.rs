@@ -39,13 +39,26 @@ pub(super) struct App {
 pub(super) async fn bind(
     app: App, stop: CancellationToken,
 ) -> Result<impl Future<Output = ()>, CliError> {
-    let listener = TcpListener::bind(app.listen).await.map_err(|error| {
-        CliError::Unavailable(format!("cannot listen on {} for {}: {error}", app.listen, app.name))
-    })?;
-    Ok(serve(app, listener, stop))
+    let listener = listen(&app.name, app.listen).await?;
+    Ok(serve(listener, stop, move |stream| {
+        let app = app.clone();
+        serve_http(stream, move |request| handle_request(app.clone(), request))
+    }))
 }
 
-async fn serve(app: App, listener: TcpListener, stop: CancellationToken) {
+/// Binds `address` for the application `name`.
+pub(super) async fn listen(name: &str, address: SocketAddr) -> Result<TcpListener, CliError> {
+    TcpListener::bind(address).await.map_err(|error| {
+        CliError::Unavailable(format!("cannot listen on {address} for {name}: {error}"))
+    })
+}
+
+/// Runs `handle` as a task for each connection, until `stop` is cancelled.
+pub(super) async fn serve<H, F>(listener: TcpListener, stop: CancellationToken, handle: H)
+where
+    H: Fn(TcpStream) -> F,
+    F: Future<Output = ()> + Send + 'static,
+{
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -55,16 +68,21 @@ async fn serve(app: App, listener: TcpListener, stop: CancellationToken) {
             () = stop.cancelled() => break,
         };
         if let Ok((stream, _)) = accepted {
-            connections.spawn(serve_connection(app.clone(), stream));
+            connections.spawn(handle(stream));
         }
     }
     connections.shutdown().await;
 }
 
-async fn serve_connection(app: App, stream: TcpStream) {
-    let service = service_fn(|request| {
-        let app = &app;
-        async move { Ok::<_, Infallible>(handle_request(app, request).await) }
+/// Responds to the HTTP/1.1 requests on `stream` with `handle`.
+pub(super) async fn serve_http<H, F>(stream: TcpStream, handle: H)
+where
+    H: Fn(Request<Incoming>) -> F,
+    F: Future<Output = Response<Full<Bytes>>>,
+{
+    let service = service_fn(move |request: Request<Incoming>| {
+        let response = handle(request);
+        async move { Ok::<_, Infallible>(response.await) }
     });
     let served = server::Builder::new()
         .timer(TokioTimer::new())
@@ -72,11 +90,11 @@ async fn serve_connection(app: App, stream: TcpStream) {
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {
-        tracing::debug!(app = app.name, %error, "connection ended");
+        tracing::debug!(%error, "connection ended");
     }
 }
 
-async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<Bytes>> {
+async fn handle_request(app: App, request: Request<Incoming>) -> Response<Full<Bytes>> {
     if request.uri().path() == "/health" {
         return Response::new(Full::from("ok\n"));
     }
@@ -106,11 +124,19 @@ async fn handle_request(app: &App, request: Request<Incoming>) -> Response<Full<
 pub(super) async fn get(
     address: SocketAddr, path: &str, headers: &[(&'static str, &'static str)],
 ) -> Result<(StatusCode, String), String> {
+    send(address, "GET", path, headers).await
+}
+
+/// Like [`get`], with any method.
+pub(super) async fn send(
+    address: SocketAddr, method: &str, path: &str, headers: &[(&'static str, &'static str)],
+) -> Result<(StatusCode, String), String> {
     let exchange = async {
         let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         let (mut sender, connection) =
             client::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-        let mut request = Request::get(path).header("host", address.to_string());
+        let mut request =
+            Request::builder().method(method).uri(path).header("host", address.to_string());
         for (name, value) in headers {
             request = request.header(*name, *value);
         }

@@ -8,10 +8,12 @@ use clap::builder::FalseyValueParser;
 /// The arguments of `mesh dev`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Starts servers, agents, sample applications and traffic. Does not need root.
+Starts servers, agents, sample applications and traffic, and prints a link to the dashboard. \
+Does not need root.
 
 Examples:
   mesh dev
+  mesh dev --demo
   mesh dev --servers 3 --check")]
 pub struct DevArgs {
     /// Number of control servers: 1, 3 or 5

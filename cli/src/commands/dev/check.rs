@@ -46,7 +46,7 @@ fn step(what: &str, outcome: Result<String, String>) -> Result<(), CliError> {
 }
 
 /// Polls `probe` every 50 ms until it succeeds. Returns its last error on timeout.
-async fn poll_until_ok<T>(
+pub(super) async fn poll_until_ok<T>(
     limit: Duration, mut probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
     let deadline = Instant::now() + limit;

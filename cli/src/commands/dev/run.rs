@@ -1,5 +1,6 @@
 //! Runs `mesh dev`.
 
+use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
@@ -12,10 +13,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::args::DevArgs;
 use super::place::{ADMIN, AddressBlock, DNS, DevDir};
-use super::sample::{BATCH_TO_ORDERS, HOSTS, POLICY, WEB_TO_ORDERS};
+use super::sample::{self, BATCH_TO_ORDERS, HOSTS, PolicyChange, SampleHost, WEB_TO_ORDERS};
 use super::servers::{Servers, failed};
 use super::traffic::{self, TrafficSource, TrafficStats};
-use super::{apps, check, hosts, table};
+use super::{apps, check, hosts, shop, table};
+use crate::commands::ui;
 use crate::error::CliError;
 
 /// How often the table is printed.
@@ -35,34 +37,32 @@ struct DevMesh {
     dev_dir: DevDir,
 }
 
-/// Runs the sample mesh until Ctrl-C, or checks that it works with `--check`.
+/// Runs the sample mesh, or with `demo` the shop, until Ctrl-C. With `--check`, tests the sample
+/// mesh instead.
 ///
 /// # Errors
 /// Returns a `CliError` if a component fails or does not start, or if a check fails.
-pub(crate) async fn run(args: DevArgs) -> Result<(), CliError> {
+pub(crate) async fn run(args: DevArgs, demo: bool) -> Result<(), CliError> {
+    if demo && args.check {
+        let error = "--check cannot test --demo, whose services fail on purpose; use one of them";
+        return Err(CliError::Usage(error.to_owned()));
+    }
     let started_at = Instant::now();
     let mut dev = DevMesh::start(&args, started_at).await?;
-    let wanted = if args.check { 3 } else { args.servers };
-    let grown = dev.servers.grow(wanted, &dev.block, &dev.dev_dir).await;
-    let outcome = match grown {
-        Ok(()) => {
-            dev.client = dev.servers.client()?;
-            if args.check { dev.check().await } else { dev.show(args.dir.is_some()).await }
-        }
-        Err(error) => Err(error),
-    };
+    let outcome = dev.run(&args, demo, started_at).await;
     dev.shut_down().await;
     outcome
 }
 
 impl DevMesh {
+    /// Starts the first server.
     async fn start(args: &DevArgs, started_at: Instant) -> Result<Self, CliError> {
         let dev_dir = DevDir::take(args.dir.as_ref())?;
         let block = AddressBlock::take()?;
         print_progress(started_at, "starting a control server");
         let servers = Servers::first(&block, &dev_dir).await?;
         let client = servers.client()?;
-        let mut dev = Self {
+        Ok(Self {
             block,
             servers,
             client,
@@ -70,21 +70,58 @@ impl DevMesh {
             tasks: JoinSet::new(),
             stop: CancellationToken::new(),
             dev_dir,
-        };
-        print_progress(started_at, "starting applications, and an agent on each of 4 hosts");
-        dev.start_hosts().await?;
-        dev.apply_policy().await?;
-        // Requests sent before registration would find no endpoints and show up as failures in the
-        // statistics.
-        check::wait_until_registered(&dev.client).await.map_err(CliError::Unavailable)?;
-        dev.wait_for_first_responses(started_at).await?;
-        dev.start_traffic();
-        Ok(dev)
+        })
     }
 
-    async fn start_hosts(&mut self) -> Result<(), CliError> {
+    async fn run(
+        &mut self, args: &DevArgs, demo: bool, started_at: Instant,
+    ) -> Result<(), CliError> {
+        if demo {
+            self.start_shop(started_at).await?;
+        } else {
+            self.start_sample(started_at).await?;
+        }
+        let wanted = if args.check { 3 } else { args.servers };
+        self.servers.grow(wanted, &self.block, &self.dev_dir).await?;
+        self.client = self.servers.client()?;
+        if args.check { self.check().await } else { self.show(demo, args.dir.is_some()).await }
+    }
+
+    async fn start_sample(&mut self, started_at: Instant) -> Result<(), CliError> {
         for host in &HOSTS {
             hosts::start_apps(host, &self.block, &self.stop, &mut self.tasks).await?;
+        }
+        self.start_agents(&HOSTS, started_at).await?;
+        self.apply_policy(sample::history()).await?;
+        // Requests sent before registration would find no endpoints and show up as failures in the
+        // statistics.
+        check::wait_until_registered(&self.client).await.map_err(CliError::Unavailable)?;
+        self.wait_for_first_responses(started_at).await?;
+        self.start_traffic();
+        Ok(())
+    }
+
+    async fn start_shop(&mut self, started_at: Instant) -> Result<(), CliError> {
+        shop::start_apps(&self.block, &self.stop, &mut self.tasks).await?;
+        self.start_agents(&shop::HOSTS, started_at).await?;
+        self.apply_policy(shop::history()).await?;
+        tokio::select! {
+            ready = shop::wait_until_ready(&self.client, &self.block) => {
+                ready.map_err(CliError::Unavailable)?;
+            }
+            Some(result) = self.tasks.join_next() => return Err(unexpected_exit(result)),
+        }
+        print_progress(started_at, "first request through the mesh answered");
+        shop::start_traffic(&self.block, &self.stop, &mut self.tasks);
+        Ok(())
+    }
+
+    async fn start_agents(
+        &mut self, all: &[SampleHost], started_at: Instant,
+    ) -> Result<(), CliError> {
+        let what = format!("starting applications, and an agent on each of {} hosts", all.len());
+        print_progress(started_at, &what);
+        for host in all {
             hosts::start_agent(
                 host,
                 &self.block,
@@ -99,19 +136,22 @@ impl DevMesh {
         Ok(())
     }
 
-    async fn apply_policy(&self) -> Result<(), CliError> {
-        for (name, text) in POLICY {
-            self.dev_dir.write(&format!("policy/{name}"), text)?;
+    /// Applies each change as a version, and leaves the final files in the `policy` directory.
+    async fn apply_policy(&self, history: Vec<PolicyChange>) -> Result<(), CliError> {
+        for PolicyChange { message, files } in history {
+            for (name, text) in &files {
+                self.dev_dir.write(&format!("policy/{name}"), text)?;
+            }
+            let request = ApplyRequest {
+                expected: None,
+                files: files.into_iter().map(|(name, text)| (name.to_owned(), text)).collect(),
+                prune: false,
+                dry_run: false,
+                message: message.to_owned(),
+                confirm_seconds: None,
+            };
+            self.client.apply_policy(&request).await.map_err(|error| failed("policy", &error))?;
         }
-        let request = ApplyRequest {
-            expected: None,
-            files: POLICY.map(|(name, text)| (name.to_owned(), text.to_owned())).to_vec(),
-            prune: false,
-            dry_run: false,
-            message: "mesh dev".to_owned(),
-            confirm_seconds: None,
-        };
-        self.client.apply_policy(&request).await.map_err(|error| failed("policy", &error))?;
         Ok(())
     }
 
@@ -164,49 +204,67 @@ impl DevMesh {
         check::run(&self.client, &mut self.servers, &self.stats).await
     }
 
-    /// Prints commands to try, then the traffic table every second until Ctrl-C.
-    async fn show(&mut self, keep: bool) -> Result<(), CliError> {
-        println!("{}", self.hints(keep));
-        let redraw = std::io::stdout().is_terminal();
+    /// Prints commands to try and a link to the dashboard, and serves it until Ctrl-C.
+    async fn show(&mut self, demo: bool, keep: bool) -> Result<(), CliError> {
         let mut terminated =
             signal(SignalKind::terminate()).map_err(|error| failed("signal", &error))?;
-        let mut before = self.stats.read();
-        let mut sampled_at = Instant::now();
-        let mut ticks = tokio::time::interval(REFRESH);
-        ticks.tick().await;
-        let mut lines = 0;
-        loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                _ = tokio::signal::ctrl_c() => return stopping(),
-                _ = terminated.recv() => return stopping(),
-                Some(result) = self.tasks.join_next() => return Err(unexpected_exit(result)),
-                error = self.servers.failure() => return Err(error),
-            }
-            let now = self.stats.read();
-            let text = table::render(&before, &now, sampled_at.elapsed());
-            if redraw && lines > 0 {
-                // Move the cursor up and overwrite the previous table.
-                print!("\x1b[{lines}A\x1b[J");
-            }
-            lines = text.lines().count();
-            print!("{text}");
-            before = now;
-            sampled_at = Instant::now();
+        let mut interrupted =
+            signal(SignalKind::interrupt()).map_err(|error| failed("signal", &error))?;
+        let dashboard = ui::start(self.client.clone(), None, false).await?;
+        let link = ui::new_link(&dashboard)?;
+        let another = if demo { "Press Enter" } else { "Run `mesh ui`" };
+        println!("{}", self.hints(demo, keep));
+        println!("Dashboard: {link}");
+        println!("The link works once. {another} for another. Ctrl-C stops the mesh.\n");
+        // Only the shop prints further links, because redrawing the table would erase them.
+        tokio::select! {
+            never = ui::print_links_on_enter(&dashboard), if demo => match never {},
+            never = print_tables(&self.stats), if !demo => match never {},
+            _ = interrupted.recv() => stopping(),
+            _ = terminated.recv() => stopping(),
+            Some(result) = self.tasks.join_next() => Err(unexpected_exit(result)),
+            error = self.servers.failure() => Err(error),
         }
     }
 
-    fn hints(&self, keep: bool) -> String {
-        let admin = self.block.port(HOSTS[0].number, ADMIN);
-        let web = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
-        let policy = self.dev_dir.dir.join("policy");
+    fn hints(&self, demo: bool, keep: bool) -> String {
+        let (summary, examples) = if demo {
+            (shop::SUMMARY, self.shop_examples())
+        } else {
+            let summary = "web calls orders v1 and v2, which call payments; batch is denied.";
+            (summary, self.sample_examples())
+        };
         let removal_note = if keep { "" } else { " (removed on exit; use --keep DIR to keep it)" };
         format!(
-            "\nweb calls orders v1 and v2, which call payments; batch is denied.\n\
+            "\n{summary}\n\
              Everything is in {dir}{removal_note}\n\n\
              Try, in another shell:\n\
              {path}\x20 export MESH_ADDR={addr} MESH_TOKEN_FILE={token} MESH_CACERT={ca}\n\
-             \x20 mesh services\n\
+             {examples}",
+            dir = self.dev_dir.dir.display(),
+            path = path_hint(),
+            addr = self.servers.addresses.join(","),
+            token = self.servers.token_file.display(),
+            ca = self.servers.ca_file.display(),
+        )
+    }
+
+    fn shop_examples(&self) -> String {
+        let web = self.block.port(hosts::app_octet(&shop::HOSTS[0]), shop::WEB_TO_ORDERS);
+        format!(
+            "  mesh status\n\
+             \x20 mesh top\n\
+             \x20 mesh why batch orders GET /v2/orders/export\n\
+             \x20 curl -H 'x-canary: 1' http://{web}/v2/orders  # as web, to the canary\n"
+        )
+    }
+
+    fn sample_examples(&self) -> String {
+        let admin = self.block.port(HOSTS[0].number, ADMIN);
+        let web = self.block.port(hosts::app_octet(&HOSTS[0]), WEB_TO_ORDERS);
+        let policy = self.dev_dir.dir.join("policy");
+        format!(
+            "  mesh services\n\
              \x20 mesh status\n\
              \x20 mesh edges                                # who calls whom, how much and how well\n\
              \x20 mesh top                                  # the same, live\n\
@@ -217,13 +275,7 @@ impl DevMesh {
              \x20 curl -H 'x-canary: 1' http://{web}/        # to v2\n\
              \x20 dig +short @{dns} -p {DNS} orders.mesh    # then call that address, port 8080, as web\n\
              \x20 $EDITOR {policy}/orders.toml && mesh apply {policy}\n\
-             \x20 curl http://{admin}/metrics               # of one agent\n\
-             Ctrl-C stops it.\n",
-            dir = self.dev_dir.dir.display(),
-            path = path_hint(),
-            addr = self.servers.addresses.join(","),
-            token = self.servers.token_file.display(),
-            ca = self.servers.ca_file.display(),
+             \x20 curl http://{admin}/metrics               # of one agent\n",
             policy = policy.display(),
             dns = self.block.ip(HOSTS[0].number),
         )
@@ -239,6 +291,29 @@ impl DevMesh {
         tasks.shutdown().await;
         servers.stop().await;
         drop(dev_dir);
+    }
+}
+
+/// Prints the traffic table every second.
+async fn print_tables(stats: &TrafficStats) -> Infallible {
+    let redraw = std::io::stdout().is_terminal();
+    let mut before = stats.read();
+    let mut sampled_at = Instant::now();
+    let mut ticks = tokio::time::interval(REFRESH);
+    ticks.tick().await;
+    let mut lines = 0;
+    loop {
+        ticks.tick().await;
+        let now = stats.read();
+        let text = table::render(&before, &now, sampled_at.elapsed());
+        if redraw && lines > 0 {
+            // Move the cursor up and overwrite the previous table.
+            print!("\x1b[{lines}A\x1b[J");
+        }
+        lines = text.lines().count();
+        print!("{text}");
+        before = now;
+        sampled_at = Instant::now();
     }
 }
 

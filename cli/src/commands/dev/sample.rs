@@ -24,6 +24,17 @@ pub(super) struct SampleApp {
     pub(super) port: u16,
     /// The services it calls, each with the port of its upstream listener.
     pub(super) upstreams: &'static [(&'static str, u16)],
+    /// The keys of its health check, in TOML.
+    pub(super) check: &'static str,
+}
+
+/// The files that one policy version adds or replaces.
+#[derive(Clone, Debug)]
+pub(super) struct PolicyChange {
+    /// The version's message.
+    pub(super) message: &'static str,
+    /// The name and text of each file.
+    pub(super) files: Vec<(&'static str, String)>,
 }
 
 /// The upstream port through which `web` calls `orders`.
@@ -64,11 +75,18 @@ const fn app(
     instance: &'static str, service: &'static str, version: &'static str, port: u16,
     upstreams: &'static [(&'static str, u16)],
 ) -> SampleApp {
-    SampleApp { instance, service, version, port, upstreams }
+    let check = "http = \"/health\"\ninterval = \"1s\"\ntimeout = \"500ms\"\nrise = 1";
+    SampleApp { instance, service, version, port, upstreams, check }
+}
+
+/// Returns the sample's only policy version.
+pub(super) fn history() -> Vec<PolicyChange> {
+    let files = POLICY.map(|(name, text)| (name, text.to_owned())).to_vec();
+    vec![PolicyChange { message: "mesh dev", files }]
 }
 
 /// The policy files, by name.
-pub(super) const POLICY: [(&str, &str); 2] = [
+const POLICY: [(&str, &str); 2] = [
     (
         "orders.toml",
         r#"# Who calls orders, and where the calls go.
@@ -135,10 +153,7 @@ pub(super) fn host_file(host: &SampleHost, ip: std::net::IpAddr, user: u32) -> S
         if app.service == "web" {
             text.push_str(&format!("user = \"{user}\"\n"));
         }
-        text.push_str(&format!(
-            "\n[[instance.{}.check]]\nhttp = \"/health\"\ninterval = \"1s\"\ntimeout = \"500ms\"\nrise = 1\n\n",
-            app.instance
-        ));
+        text.push_str(&format!("\n[[instance.{}.check]]\n{}\n\n", app.instance, app.check));
     }
     text
 }
