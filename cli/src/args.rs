@@ -153,7 +153,8 @@ Examples:
     Why(WhyArgs),
     /// Show traffic between services: rate, errors, latency, mTLS
     Edges(EdgesArgs),
-    /// Show a service's request rate, errors and latency over time
+    /// The same as `StatBy` without `by`.
+    #[command(skip)]
     Stat(StatArgs),
     /// List recently denied requests and the rule that denied them
     Denied(DeniedArgs),
@@ -186,7 +187,8 @@ Examples:
     /// Back up and restore the cluster state
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Run a complete demo mesh in one process, on loopback
+    /// The same as `DevMesh` without `demo`.
+    #[command(skip)]
     Dev(DevArgs),
     /// Print a shell completion script
     #[command(after_help = "\
@@ -240,6 +242,26 @@ Examples:
     },
     /// Serve the web dashboard on loopback and print a sign-in link
     Ui(UiArgs),
+    /// Show a service's request rate, errors and latency over time
+    #[command(name = "stat")]
+    StatBy {
+        /// The service and the time window.
+        #[command(flatten)]
+        args: StatArgs,
+        /// Compare by subset or by instance, as callers see them
+        #[arg(long, env = "MESH_STAT_BY", value_name = "GROUP", value_parser = crate::commands::stat::parse_group_by)]
+        by: Option<mesh_core::api::GroupBy>,
+    },
+    /// Run a complete demo mesh in one process, on loopback
+    #[command(name = "dev")]
+    DevMesh {
+        /// The servers and the directory.
+        #[command(flatten)]
+        args: DevArgs,
+        /// Run a shop of 11 services, with faults to find in the dashboard
+        #[arg(long, env = "MESH_DEV_DEMO", value_parser = FalseyValueParser::new())]
+        demo: bool,
+    },
 }
 
 /// Parses a command line.

@@ -41,6 +41,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod whoami;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

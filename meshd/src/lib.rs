@@ -6,6 +6,7 @@
 //! - [`bootstrap`]: commands that create or recover a server's data directory.
 //! - `api`: the HTTPS API. `rpc`: requests from other servers.
 //! - [`auth`]: tokens. [`ca`]: the certificate authority.
+//! - [`dashboard`]: the web server of the dashboard, which `mesh ui` also uses.
 //! - `distribution`: pushes configuration to agents.
 //! - `liveness`: agent heartbeats and leases.
 //! - `query`: forwards diagnostic queries to agents.
@@ -18,6 +19,7 @@ pub mod auth;
 pub mod bootstrap;
 pub mod ca;
 pub mod config;
+pub mod dashboard;
 pub mod error;
 pub mod run;
 
@@ -31,6 +33,7 @@ mod disk;
 mod distribution;
 mod events;
 mod flows;
+mod http_limits;
 mod liveness;
 mod metrics;
 mod query;

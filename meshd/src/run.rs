@@ -1,10 +1,13 @@
 //! Assembles and runs a server. This is the only module that depends on every component.
 
+mod dashboard;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub use dashboard::run_with_dashboard;
 use mesh_core::command::{FEATURE_LEVEL, ServerRecord};
 use mesh_net::listeners::Listeners;
 use mesh_net::tasks::{TaskError, Tasks};

@@ -26,6 +26,7 @@ pub(super) fn to_released(command: Command) -> Command {
         Command::Service(ServiceCommand::SetMaintenance { args, yes: false }) => {
             Command::Service(ServiceCommand::Maintenance(args))
         }
+        Command::StatBy { args, by: None } => Command::Stat(args),
         Command::JoinMesh { args, yes: false } => Command::Join(args),
         Command::RollbackPolicy { args, yes: false } => Command::Rollback(args),
         Command::DevMesh { args, demo: false } => Command::Dev(args),

@@ -38,7 +38,7 @@ pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
 pub use forward::ForwardedResponse;
 pub use request::{Client, Consistency, ReadOptions, Response, Wait};
-pub use tap::TapStream;
+pub use tap::{LiveStream, TapStream};
 pub use watch::Watch;
 
 #[doc(hidden)]

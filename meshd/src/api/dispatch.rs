@@ -51,6 +51,7 @@ pub(super) async fn dispatch(
         RouteId::RemoveServer => servers::remove(&request).await,
         RouteId::CreateToken => tokens::create(&request).await,
         RouteId::DeleteToken => tokens::delete(&request).await,
+        RouteId::WhoAmI => super::whoami::whoami(&request),
         RouteId::Login => logins::login(&request).await,
         RouteId::Enrol => enrol::enrol(&request).await,
         RouteId::CheckEnrol => enrol::check(&request).await,

@@ -43,6 +43,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::EventsResponse>();
     generator.subschema_for::<api::FlowsResponse>();
     generator.subschema_for::<api::HostSockets>();
+    generator.subschema_for::<api::Identity>();
     generator.subschema_for::<api::ImportRequest>();
     generator.subschema_for::<api::InstanceHealth>();
     generator.subschema_for::<api::IssueRequest>();

@@ -139,6 +139,7 @@ routes! {
     ServiceRules "GET" "/v1/services/{service}/rules" Read false Empty, Json("ServiceRules"), "Get a service's subsets, routes, access rules and rate limits, each with its file, line and author";
     LintPolicy "POST" "/v1/policy/lint" Read false Json("LintRequest"), Json("LintResponse"), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
     SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json("MaintenanceRequest"), Json("Written"), "Start or end the maintenance of an instance through its node's agent";
+    WhoAmI "GET" "/v1/whoami" Read false Empty, Json("Identity"), "Get the caller's name, role and permissions";
 }
 
 #[cfg(test)]

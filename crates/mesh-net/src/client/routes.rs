@@ -72,6 +72,8 @@ methods! {
     ready() -> Ready = Ready "", (ask);
     /// Returns the API's OpenAPI document.
     openapi() -> serde_json::Value = OpenApi "", (ask);
+    /// Returns the caller's name, role and permissions.
+    whoami() -> mesh_core::api::Identity = WhoAmI "", (ask);
     /// Returns the trust bundle.
     bundle(options: ReadOptions) -> Response<BundleResponse> = Bundle "", (get options);
     /// Returns the status of the responding server and of the mesh.

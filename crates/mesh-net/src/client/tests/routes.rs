@@ -6,8 +6,9 @@ use bytes::Bytes;
 use mesh_core::api::{
     AddressRequest, ApplyRequest, CaStepAction, CaStepRequest, ConfirmRequest, CreateTokenRequest,
     DeleteRequest, DrainRequest, EnrolRequest, ImportRequest, IssueRequest, JoinServerRequest,
-    LoginRequest, PruneRequest, ROUTES, RenewRequest, RevokeRequest, RollbackRequest,
-    RotateRequest, RouteId, SetAccessRequest, SyncRequest, TapRequest, TokenPurpose,
+    LintRequest, LoginRequest, MaintenanceRequest, PruneRequest, ROUTES, RenewRequest,
+    RevokeRequest, RollbackRequest, RotateRequest, RouteId, SetAccessRequest, SyncRequest,
+    TapRequest, TokenPurpose,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::NodePolicy;
@@ -178,6 +179,13 @@ async fn remote_queries(client: &Client) {
     let _ = client.flows(minute, None, true).await;
     let _ = client.edges(minute, None, true).await;
     let _ = client.slow(minute, None).await;
+    let _ = client.live().await;
+    let _ = client.series(minute, None, None).await;
+    let _ = client.topology(minute, None).await;
+    let _ = client.service_rules(&"x".parse().unwrap()).await;
+    let _ = client.lint_policy(&LintRequest { files: Vec::new(), remove: Vec::new() }).await;
+    let end = MaintenanceRequest { instance: "x".parse().unwrap(), reason: None };
+    let _ = client.set_maintenance(&node, &end).await;
 }
 
 fn rollback() -> RollbackRequest {
