@@ -1,0 +1,102 @@
+// The event stream. Browsers allow six connections per server, so a tab has one stream, and only
+// while it is visible.
+
+import { now, setServerTime } from '../lib/clock';
+import { Store } from '../lib/store';
+import { jsonLines, request } from './http';
+import type { Schema } from './types';
+
+type Line = Schema['LiveLine'];
+type LineOf<T extends Line['type']> = Extract<Line, { type: T }>;
+
+/** The server sends a line every second. After this much silence, the stream counts as lost. */
+const SILENCE_MS = 3500;
+/** How long to wait for the first line. `mesh ui` may have to try several servers. */
+const CONNECT_MS = 15_000;
+const RECONNECT_MS = 1000;
+const EVENTS_MAX = 50;
+
+export type Connection =
+  { status: 'connecting' } | { status: 'live'; server: string } | { status: 'lost'; since: number };
+
+export const live = {
+  connection: new Store<Connection>({ status: 'connecting' }),
+  state: new Store<LineOf<'state'> | null>(null),
+  policyVersion: new Store<number | null>(null),
+  problems: new Store<LineOf<'problems'> | null>(null),
+  traffic: new Store<LineOf<'traffic'> | null>(null),
+  /** The newest events, oldest first. */
+  events: new Store<Schema['Event'][] | null>(null),
+};
+
+/** Keeps `live` up to date until the returned function is called. */
+export function startLive(): () => void {
+  let current = new AbortController();
+  const restart = () => {
+    current.abort();
+    current = new AbortController();
+    if (!document.hidden) void follow(current.signal);
+  };
+  restart();
+  document.addEventListener('visibilitychange', restart);
+  return () => {
+    document.removeEventListener('visibilitychange', restart);
+    current.abort();
+    live.connection.set({ status: 'connecting' });
+    for (const store of [live.state, live.problems, live.traffic, live.events]) store.set(null);
+  };
+}
+
+async function follow(stop: AbortSignal): Promise<void> {
+  const isStopped = () => stop.aborted;
+  let lastHeard = now();
+  while (!isStopped()) {
+    const attempt = new AbortController();
+    const abort = () => attempt.abort();
+    stop.addEventListener('abort', abort);
+    let watchdog = setTimeout(abort, CONNECT_MS);
+    let expired = false;
+    try {
+      let hasEvents = false;
+      const response = await request('GET', 'v1/live', { signal: attempt.signal });
+      for await (const line of jsonLines<Line>(response)) {
+        clearTimeout(watchdog);
+        watchdog = setTimeout(abort, SILENCE_MS);
+        receive(line, hasEvents);
+        lastHeard = now();
+        hasEvents ||= line.type === 'events';
+        expired = line.type === 'end' && line.reason === 'timeout';
+      }
+    } catch {
+      // Whatever the cause, the stream is shown as lost and opened again.
+    }
+    clearTimeout(watchdog);
+    stop.removeEventListener('abort', abort);
+    if (isStopped() || expired) continue;
+    live.connection.set({ status: 'lost', since: lastHeard });
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
+  }
+}
+
+function receive(line: Line, hasEvents: boolean): void {
+  switch (line.type) {
+    case 'hello':
+      setServerTime(line.now);
+      return live.connection.set({ status: 'live', server: line.server });
+    case 'heartbeat':
+      return setServerTime(line.now);
+    case 'state':
+      live.policyVersion.set(line.policy_version);
+      return live.state.set(line);
+    case 'problems':
+      return live.problems.set(line);
+    case 'traffic':
+      return live.traffic.set(line);
+    case 'events': {
+      const earlier = hasEvents ? (live.events.get() ?? []) : [];
+      return live.events.set([...earlier, ...line.events].slice(-EVENTS_MAX));
+    }
+    case 'end':
+      return;
+  }
+}

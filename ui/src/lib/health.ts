@@ -1,0 +1,38 @@
+// Summarizes the health of services and hosts as a word and a color.
+
+import type { Schema } from '../api/types';
+import { type Stats, type Tone, failedShare, isNotable } from './traffic';
+
+export interface Health {
+  tone: Tone;
+  label: string;
+}
+
+export function serviceHealth(service: Schema['ServiceSummary'] | undefined, stats: Stats): Health {
+  if (service?.instances && !service.healthy) return { tone: 'bad', label: 'Down' };
+  if (isNotable(failedShare(stats))) return { tone: 'bad', label: 'Failing' };
+  if (!service?.instances) return { tone: 'neutral', label: 'No instances' };
+  if (service.healthy < service.instances) return { tone: 'warn', label: 'Degraded' };
+  return { tone: 'good', label: 'Healthy' };
+}
+
+export function hostHealth(node: Schema['Node'], agent?: Schema['AgentStatus']): Health {
+  if (node.liveness === 'gone') return { tone: 'bad', label: 'Gone' };
+  if (node.liveness === 'suspect') return { tone: 'warn', label: 'Suspect' };
+  if (agent?.connected === false) return { tone: 'warn', label: 'Disconnected' };
+  if (node.drained != null) return { tone: 'warn', label: 'Drained' };
+  return { tone: 'good', label: 'Alive' };
+}
+
+export const ENDPOINT_HEALTH: Record<Schema['EndpointState'], Health> = {
+  healthy: { tone: 'good', label: 'Healthy' },
+  suspect: { tone: 'warn', label: 'Suspect' },
+  critical: { tone: 'bad', label: 'Critical' },
+  draining: { tone: 'warn', label: 'Draining' },
+  gone: { tone: 'bad', label: 'Host gone' },
+};
+
+/** Returns whether an agent lacks configuration that concerns it. Revisions are `EPOCH.INDEX`. */
+export function isBehind(agent: Schema['AgentStatus']): boolean {
+  return agent.report.applied.localeCompare(agent.wanted, 'en', { numeric: true }) < 0;
+}

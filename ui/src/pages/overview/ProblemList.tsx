@@ -1,0 +1,110 @@
+import { useState } from 'preact/hooks';
+import { live } from '../../api/live';
+import { type Query, useApi } from '../../api/query';
+import type { Schema } from '../../api/types';
+import { Badge } from '../../components/Badge';
+import { Card } from '../../components/Card';
+import { Icon } from '../../components/Icon';
+import { Loaded } from '../../components/Loaded';
+import { Prose } from '../../components/Notice';
+import { Ago } from '../../components/Time';
+import { now } from '../../lib/clock';
+import { useStore } from '../../lib/store';
+import './overview.css';
+import { type Problem, findProblems } from './problems';
+
+const SHOWN_AT_FIRST = 5;
+
+interface Props {
+  services: Query<Schema['ServiceSummary'][]>;
+  status?: Schema['ServerStatus'];
+}
+
+export function ProblemList({ services, status }: Props) {
+  const [expanded, setExpanded] = useState(false);
+  const omitted = useStore(live.problems)?.omitted ?? 0;
+  const query = useProblems({ services, status });
+  const total = (query.data?.length ?? 0) + omitted;
+  return (
+    <Card title="Problems" hint={total > 0 && <Badge tone={query.data?.[0]?.tone}>{total}</Badge>}>
+      <Loaded query={query}>
+        {(problems) => (
+          <ul class="list problems">
+            {problems.slice(0, expanded ? undefined : SHOWN_AT_FIRST).map((problem, index) => (
+              <ProblemItem key={index} {...problem} />
+            ))}
+            {!problems.length && (
+              <li class="good">
+                <Icon name="good" />
+                <p>No problems found in traffic, hosts, servers or certificates.</p>
+              </li>
+            )}
+          </ul>
+        )}
+      </Loaded>
+      {total > SHOWN_AT_FIRST && (
+        <div class="card-footer">
+          <button type="button" class="link" onClick={() => setExpanded(!expanded)}>
+            {expanded ? 'Show fewer' : `Show ${total - omitted - SHOWN_AT_FIRST} more`}
+          </button>
+          {omitted > 0 && `The server omitted ${omitted} more.`}
+        </div>
+      )}
+    </Card>
+  );
+}
+
+function useProblems({ services, status }: Props): Query<Problem[]> {
+  const diagnosed = useStore(live.problems)?.problems;
+  const events = useStore(live.events) ?? [];
+  const topology = useApi('/v1/topology', { since: '1m' }, 'traffic');
+  const nodes = useApi('/v1/nodes', {}, 'state');
+  const agents = useApi('/v1/agents', {}, 'traffic');
+  const servers = useApi('/v1/servers', {}, 'traffic');
+  const ca = useApi('/v1/ca', {}, 'traffic');
+  const queries = [services, topology, nodes, agents, servers, ca];
+  const failed = queries.find((query) => query.error);
+  const problems = findProblems({
+    now: now(),
+    diagnosed: diagnosed ?? [],
+    services: services.data ?? [],
+    edges: topology.data?.edges ?? [],
+    nodes: nodes.data ?? [],
+    agents: agents.data ?? [],
+    servers: servers.data ?? [],
+    ca: ca.data,
+    events,
+    status,
+  });
+  // "No problems" is true only if every source has answered.
+  const isComplete = diagnosed && queries.every((query) => query.data);
+  const data = isComplete || problems.length ? problems : undefined;
+  return { data, error: failed?.error, loadedAt: failed?.loadedAt };
+}
+
+function ProblemItem({ tone, title, detail, since, url }: Problem) {
+  return (
+    <li>
+      <span class={tone} role="img" aria-label={tone === 'bad' ? 'Critical' : 'Warning'}>
+        <Icon name={tone} />
+      </span>
+      <div>
+        <a href={url}>
+          <Prose text={title} />
+        </a>
+        {detail && (
+          <p class="muted small">
+            <Prose text={detail} />
+          </p>
+        )}
+      </div>
+      <span class="muted small nowrap">
+        {since == null ? null : (
+          <>
+            since <Ago at={since} />
+          </>
+        )}
+      </span>
+    </li>
+  );
+}

@@ -1,0 +1,140 @@
+// Collects what is wrong: the server's diagnosis of traffic, and the status of hosts, servers and
+// certificates.
+
+import type { Schema } from '../../api/types';
+import { percent, plural } from '../../lib/format';
+import { links } from '../../lib/links';
+import { href } from '../../lib/router';
+import { URGENCY, failedShare, isNotable } from '../../lib/traffic';
+
+export interface Problem {
+  tone: 'bad' | 'warn';
+  title: string;
+  detail?: string;
+  since?: number | null;
+  /** The view in which to investigate it. */
+  url: string;
+}
+
+export interface Inputs {
+  now: number;
+  diagnosed: Schema['TrafficProblem'][];
+  services: Schema['ServiceSummary'][];
+  edges: Schema['TopologyEdge'][];
+  nodes: Schema['Node'][];
+  agents: Schema['AgentStatus'][];
+  servers: Schema['ServerInfo'][];
+  events: Schema['Event'][];
+  status?: Schema['ServerStatus'];
+  ca?: Schema['CaStatus'];
+}
+
+/** An edge needs this many failed or denied requests to be a problem, and not a test by hand. */
+const CALLS_MIN = 3;
+
+/** The warnings of agents that the server already reports as a traffic problem. */
+const DIAGNOSED_WARNING =
+  /^(instance .* was rejected: |cannot reach |its clock is off |two agents )/;
+
+export function findProblems(inputs: Inputs): Problem[] {
+  return [
+    ...inputs.nodes.flatMap((node) => hostProblems(node, inputs)),
+    ...inputs.diagnosed.map(diagnosedProblem),
+    ...inputs.servers.flatMap((server) => serverProblems(server, inputs.now)),
+    ...edgeProblems(inputs),
+    ...inputs.services.flatMap((service) => instanceProblems(service, inputs)),
+    ...(inputs.ca?.warnings ?? []).map((text) => warning(text, href(['certificates']))),
+    ...(inputs.status?.warnings ?? []).map((text) => warning(text, href(['cluster']))),
+  ].sort((a, b) => URGENCY[a.tone] - URGENCY[b.tone]);
+}
+
+function warning(title: string, url: string, more?: Partial<Problem>): Problem {
+  return { tone: 'warn', title, url, ...more };
+}
+
+function diagnosedProblem(problem: Schema['TrafficProblem']): Problem {
+  const { kind, service, node, message, fix, since } = problem;
+  const tab = kind === 'failing_requests' ? 'requests' : 'instances';
+  const url = service ? links.service(service, tab) : node ? links.host(node) : href(['events']);
+  return { tone: 'bad', title: message, detail: fix, since, url };
+}
+
+function hostProblems(node: Schema['Node'], { agents, now }: Inputs): Problem[] {
+  const { name, liveness } = node;
+  const url = links.host(name);
+  const agent = agents.find((agent) => agent.node === name);
+  const problems: Problem[] = [];
+  if (liveness !== 'alive' || agent?.connected === false) {
+    problems.push({
+      tone: liveness === 'gone' ? 'bad' : 'warn',
+      title: `Host ${name} is ${liveness === 'alive' ? 'disconnected' : liveness}`,
+      detail: 'Its agent has no connection. `journalctl -u mesh-agent` there shows why.',
+      since: agent?.seen ?? node.last_seen,
+      url,
+    });
+  }
+  if (!agent) return problems;
+  const { leaves, exposed, warnings } = agent.report;
+  const expired = Object.values(leaves).filter((end) => end <= now);
+  if (expired.length) {
+    const title = `Host ${name} has ${plural(expired.length, 'expired certificate')}`;
+    problems.push({ tone: 'bad', title, since: Math.min(...expired), url });
+  }
+  if (agent.error) {
+    problems.push(warning(`Host ${name} rejected its configuration`, url, { detail: agent.error }));
+  }
+  for (const { instance, address } of exposed) {
+    const detail =
+      'No rule protects it there. Make it listen on 127.0.0.1, or set `public = true`.';
+    const title = `${instance} on ${name} is reachable at ${address} without its agent`;
+    problems.push(warning(title, url, { detail }));
+  }
+  for (const detail of warnings.filter((text) => !DIAGNOSED_WARNING.test(text))) {
+    problems.push(warning(`Host ${name} reports a problem`, url, { detail }));
+  }
+  return problems;
+}
+
+function serverProblems({ name, health }: Schema['ServerInfo'], now: number): Problem[] {
+  const url = href(['cluster']);
+  if (health?.same_state === false) {
+    return [{ tone: 'bad', title: `The state of server ${name} differs from the leader’s`, url }];
+  }
+  if (health?.well !== false) return [];
+  return [warning(`Server ${name} is unhealthy`, url, { since: now - health.for_ms })];
+}
+
+/** The server reports a service when most requests fail. This adds the lesser cases. */
+function edgeProblems({ edges, diagnosed }: Inputs): Problem[] {
+  const reported = new Set(diagnosed.map((problem) => problem.service));
+  return edges.flatMap(({ src, dst, stats }) => {
+    if (reported.has(dst)) return [];
+    const problem = (calls: number, outcome: string) =>
+      warning(
+        `${percent(calls / stats.calls)} of requests from ${src} to ${dst} ${outcome}`,
+        links.edge(src, dst),
+      );
+    const problems = [];
+    if (stats.failed >= CALLS_MIN && isNotable(failedShare(stats))) {
+      problems.push(problem(stats.failed, 'fail'));
+    }
+    if (stats.denied >= CALLS_MIN) problems.push(problem(stats.denied, 'are denied'));
+    return problems;
+  });
+}
+
+function instanceProblems(summary: Schema['ServiceSummary'], inputs: Inputs): Problem[] {
+  const { service, instances, healthy, out = [] } = summary;
+  const unhealthy = instances - healthy - out.length;
+  if (unhealthy <= 0) return [];
+  const isReported = (problem: Schema['TrafficProblem']) =>
+    problem.service === service && problem.kind === 'no_endpoint';
+  if (inputs.diagnosed.some(isReported)) return [];
+  const event = inputs.events.findLast(
+    ({ what, text }) => what === 'instance_critical' && text.startsWith(`of service ${service};`),
+  );
+  const title = `Service ${service} has ${plural(unhealthy, 'unhealthy instance')} of ${instances}`;
+  return [
+    warning(title, links.service(service, 'instances'), { since: event?.at, detail: event && `${event.subject} ${event.text}` }),
+  ];
+}

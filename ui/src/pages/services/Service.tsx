@@ -1,0 +1,107 @@
+import type { ComponentType } from 'preact';
+import { useApi } from '../../api/query';
+import type { Schema } from '../../api/types';
+import { Badge } from '../../components/Badge';
+import { Icon } from '../../components/Icon';
+import { Loaded } from '../../components/Loaded';
+import { NotFound } from '../../components/NotFound';
+import { Page, Tabs } from '../../components/Page';
+import { type Range, TimeRange, useRange } from '../../components/TimeRange';
+import { mesh } from '../../lib/command';
+import { plural } from '../../lib/format';
+import { serviceHealth } from '../../lib/health';
+import { links } from '../../lib/links';
+import { href } from '../../lib/router';
+import { NO_TRAFFIC } from '../../lib/traffic';
+import { Instances } from './Instances';
+import { Requests } from './Requests';
+import { Rules } from './Rules';
+import type { TabProps } from './tab';
+import { Traffic, useGrouping } from './Traffic';
+
+interface Tab {
+  path: string;
+  label: string;
+  component: ComponentType<TabProps>;
+  command: (name: string, view: { since: Range; by: string }) => string;
+  /** Whether the tab's content depends on the time range. */
+  timed?: boolean;
+}
+
+const TABS: Tab[] = [
+  {
+    path: '',
+    label: 'Traffic',
+    component: Traffic,
+    command: (name, view) => mesh('stat', [name], view),
+    timed: true,
+  },
+  {
+    path: 'requests',
+    label: 'Requests',
+    component: Requests,
+    command: (name) => mesh('top', [name]),
+    timed: true,
+  },
+  {
+    path: 'instances',
+    label: 'Instances',
+    component: Instances,
+    command: (name) => mesh('service show', [name]),
+  },
+  {
+    path: 'rules',
+    label: 'Routes and rules',
+    component: Rules,
+    command: (name) => mesh('get', [`service.${name}`]),
+  },
+];
+
+export function Service({ name, tab: path }: { name: string; tab: string }) {
+  const since = useRange();
+  const by = useGrouping();
+  const service = useApi('/v1/services/{service}', { service: name }, 'state');
+  const topology = useApi('/v1/topology', { service: name, since }, 'traffic');
+  const tab = TABS.find((tab) => tab.path === path);
+  if (!tab) return <NotFound />;
+
+  const stats = topology.data?.services.find((one) => one.name === name)?.stats ?? NO_TRAFFIC;
+  const health = service.data && serviceHealth(service.data.summary, stats);
+  const tabs = TABS.map(({ label, path }) => ({
+    label,
+    href: links.service(name, path),
+    current: path === tab.path,
+  }));
+  return (
+    <Page
+      title={name}
+      status={health && <Badge tone={health.tone}>{health.label}</Badge>}
+      description={service.data ? describe(service.data.summary) : '\u00a0'}
+      command={tab.command(name, { since, by })}
+      actions={
+        <>
+          <a class="button" href={href(['topology'], { focus: name })}>
+            <Icon name="topology" /> Graph
+          </a>
+          <a class="button" href={links.tap(name)}>
+            <Icon name="tap" /> Tap
+          </a>
+          {tab.timed && <TimeRange value={since} />}
+        </>
+      }
+      tabs={<Tabs label="Service" tabs={tabs} />}
+    >
+      <Loaded query={service}>
+        {(data) => <tab.component name={name} service={data} since={since} topology={topology} />}
+      </Loaded>
+    </Page>
+  );
+}
+
+function describe({ protocol, healthy, instances, access }: Schema['ServiceSummary']): string {
+  return [
+    (protocol ?? 'tcp').toUpperCase().replace('GRPC', 'gRPC'),
+    `${healthy} of ${plural(instances, 'instance')} healthy`,
+    access === 'audit' ? 'audit mode' : 'access rules enforced',
+  ].join(' · ');
+}

@@ -1,0 +1,132 @@
+import { useMemo, useState } from 'preact/hooks';
+import { useApi } from '../../api/query';
+import type { Schema } from '../../api/types';
+import { Status } from '../../components/Badge';
+import { Segments, submitting, useChoice } from '../../components/controls';
+import { Icon } from '../../components/Icon';
+import { Loaded } from '../../components/Loaded';
+import { Empty } from '../../components/Notice';
+import { Page } from '../../components/Page';
+import { TimeRange, useRange } from '../../components/TimeRange';
+import { mesh } from '../../lib/command';
+import { plural } from '../../lib/format';
+import { isService } from '../../lib/links';
+import { navigate, useParam, withParams } from '../../lib/router';
+import { EdgeTable } from '../../widgets/EdgeTable';
+import { ServiceSuggestions } from '../../widgets/names';
+import { NoServices } from '../../widgets/ServiceTable';
+import { GraphView, METRICS, type Selection } from './GraphView';
+import { Inspector } from './Inspector';
+import { buildGraph, edgesInFocus } from './model';
+import './topology.css';
+
+const VIEWS = { graph: 'Graph', table: 'Table' };
+
+export function Topology() {
+  const since = useRange('1m');
+  const focus = useParam('focus');
+  const view = useChoice('view', VIEWS, 'graph');
+  const metric = useChoice('label', METRICS, 'rate');
+  const selection = { node: useParam('node'), from: useParam('from'), to: useParam('to') };
+  const services = useApi('/v1/services', {}, 'state');
+  const topology = useApi('/v1/topology', { since }, 'traffic');
+  const isInspecting = topology.data && (selection.node || (selection.from && selection.to));
+  return (
+    <Page
+      title="Topology"
+      description="Who calls whom. Select a connection to see its requests and the rules behind them."
+      command={mesh('edges', [isService(focus) && focus], { since })}
+      actions={<TimeRange value={since} />}
+    >
+      <div class={isInspecting ? 'with-aside inspecting' : undefined}>
+        <div class="card">
+          <div class="card-header">
+            <FocusForm key={focus} focus={focus} />
+            <div class="row push">
+              {view === 'graph' && (
+                <Segments label="Labels" param="label" options={METRICS} value={metric} />
+              )}
+              <Segments label="View" param="view" options={VIEWS} value={view} />
+            </div>
+          </div>
+          <Loaded query={topology}>
+            {(data) =>
+              view === 'table' ? (
+                <EdgeTable
+                  label="Connections"
+                  edges={edgesInFocus(data.edges, focus)}
+                  window={data.window}
+                />
+              ) : (
+                <Loaded query={services}>
+                  {(services) => (
+                    <Drawing topology={data} {...{ services, focus, metric, selection }} />
+                  )}
+                </Loaded>
+              )
+            }
+          </Loaded>
+        </div>
+        {isInspecting && topology.data && (
+          <Inspector
+            selection={selection}
+            topology={topology.data}
+            services={services.data}
+            since={since}
+          />
+        )}
+      </div>
+    </Page>
+  );
+}
+
+function FocusForm({ focus }: { focus: string }) {
+  const [text, setText] = useState(focus);
+  const url = (focus: string) => withParams({ focus, node: null, from: null, to: null });
+  return (
+    <form class="row" onSubmit={submitting(() => navigate(url(text.trim())))}>
+      <label class="filter">
+        <Icon name="search" />
+        <input
+          list="services"
+          aria-label="Focus on a service"
+          placeholder="Focus on a service"
+          value={text}
+          onInput={(event) => setText(event.currentTarget.value)}
+        />
+      </label>
+      {focus && <a href={url('')}>Show all</a>}
+      <ServiceSuggestions />
+    </form>
+  );
+}
+
+interface DrawingProps {
+  services: Schema['ServiceSummary'][];
+  topology: Schema['TopologyResponse'];
+  focus: string;
+  metric: keyof typeof METRICS;
+  selection: Selection;
+}
+
+function Drawing({ services, topology, focus, ...view }: DrawingProps) {
+  const graph = useMemo(() => buildGraph(services, topology, focus), [services, topology, focus]);
+  if (!graph.nodes.length) {
+    return focus ? <Empty icon="search" title="No service has that name" /> : <NoServices />;
+  }
+  return (
+    <>
+      <GraphView key={focus} graph={graph} window={topology.window} {...view} />
+      <div class="card-footer">
+        <Status tone="bad" label="At least 1% errors" />
+        <Status tone="warn" label="Denied, rate limited or plaintext" />
+        <span class="push">
+          {graph.nodes.some((node) => node.members.length > 1) && 'Select a group to open it. '}
+          {graph.omitted > 0
+            ? `${plural(graph.omitted, 'more connection')} in the table.`
+            : 'Services show their inbound rate and p99 latency.'}
+        </span>
+      </div>
+    </>
+  );
+}

@@ -1,0 +1,132 @@
+import { useApi } from '../../api/query';
+import type { Schema } from '../../api/types';
+import { Badge, Status } from '../../components/Badge';
+import { Card, Facts } from '../../components/Card';
+import { Code } from '../../components/Code';
+import { Notice, Prose } from '../../components/Notice';
+import { latency, percent } from '../../lib/format';
+import { ENDPOINT_HEALTH } from '../../lib/health';
+import { HostLink } from '../../widgets/names';
+import { FileLine, Rule } from '../../widgets/Source';
+
+type Answer = Schema['WhyAnswer'];
+type Backend = Schema['WhyBackend'];
+
+export function Explanation({ from, to, answer }: { from: string; to: string; answer: Answer }) {
+  const { allowed, backends, route, steps, notes, resilience, path_before, path_after } = answer;
+  const isDenied = backends.some(({ weight, decision }) => weight && !decision.allowed);
+  const verdict = allowed ? 'Allowed' : isDenied ? 'Denied' : 'Fails';
+  const services = [...new Set(backends.map(({ service }) => service))];
+  return (
+    <>
+      <Notice tone={allowed ? 'good' : 'bad'}>
+        <strong>{verdict}:</strong> {from} → {to} {path_before}, under policy v{answer.version}.
+        {verdict === 'Fails' && ' A destination has no usable instance, or the caller is revoked.'}
+      </Notice>
+      {notes.map((note) => (
+        <Notice key={note}>
+          <Prose text={note} />
+        </Notice>
+      ))}
+      <div class="columns">
+        <div class="stack">
+          {services.map((service) => {
+            const backend = backends.find((one) => one.service === service);
+            return backend && <Access key={service} backend={backend} />;
+          })}
+        </div>
+        <Card title="Routing">
+          <Facts
+            facts={{
+              Route: <code>{route.id}</code>,
+              'Defined in': route.origin && <FileLine origin={route.origin} />,
+              Timeout: resilience.timeout_ms ? latency(resilience.timeout_ms * 1000) : 'None',
+              'Authorized path': path_after !== path_before && <code>{path_after}</code>,
+            }}
+          />
+          <ul class="list">
+            {steps.map((step) => (
+              <li key={step} class="wrap">
+                <Prose text={step} />
+              </li>
+            ))}
+            {backends.map((backend, index) => (
+              <Destination key={index} backend={backend} all={backends} />
+            ))}
+          </ul>
+        </Card>
+      </div>
+    </>
+  );
+}
+
+function Access({ backend: { service, decision, losers, limits } }: { backend: Backend }) {
+  const rules = useApi('/v1/services/{service}/rules', { service }, 'policy').data;
+  const { allowed, reason } = decision;
+  const winner = typeof reason === 'object' ? reason.rule.id : undefined;
+  const text = rules?.rules.find(({ id }) => id === winner)?.text;
+  return (
+    <Card title={`Access to ${service}`}>
+      <ul class="list">
+        <li class="stack tight">
+          <Status
+            tone={allowed ? 'good' : 'bad'}
+            label={
+              winner
+                ? `${allowed ? 'Allowed' : 'Denied'} by this rule`
+                : `No rule allows it${allowed ? ', but the service is in audit mode' : ''}`
+            }
+          />
+          {winner && <Rule id={winner} rules={rules} />}
+          {text && (
+            <div class="diff">
+              <Code text={text} numbered={false} />
+            </div>
+          )}
+        </li>
+        {losers.map(({ rule, why }) => (
+          <li key={rule.id}>
+            <p>
+              <Badge>Did not decide</Badge> {why}
+            </p>
+            <Rule id={rule.id} rules={rules} />
+          </li>
+        ))}
+        {limits.map(({ id }) => (
+          <li key={id}>
+            <Badge tone="warn">Rate limit</Badge>
+            <Rule id={id} rules={rules} />
+          </li>
+        ))}
+      </ul>
+    </Card>
+  );
+}
+
+function Destination({ backend, all }: { backend: Backend; all: Backend[] }) {
+  const { service, subset, weight, endpoints, outside } = backend;
+  const total = all.reduce((sum, one) => sum + one.weight, 0);
+  const members = endpoints.filter(({ endpoint }) => !subset || endpoint.subsets.includes(subset));
+  return (
+    <li class="stack tight">
+      <div class="row">
+        <span class="name">{service}</span>
+        {subset && <Badge>subset {subset}</Badge>}
+        <span class="push muted">{percent(total ? weight / total : 0)} of requests</span>
+      </div>
+      {members.map(({ endpoint: { instance, node, state } }) => (
+        <div key={`${node}/${instance}`} class="row">
+          <Status {...ENDPOINT_HEALTH[state]} />
+          <span>
+            {instance} on <HostLink name={node} />
+          </span>
+        </div>
+      ))}
+      {!members.length && (
+        <p class={outside.length ? 'muted' : 'bad'}>
+          {outside.length ? 'An external service' : 'No instances'}
+        </p>
+      )}
+    </li>
+  );
+}

@@ -1,0 +1,52 @@
+import type { Schema } from '../api/types';
+import { Status } from '../components/Badge';
+import { Empty } from '../components/Notice';
+import { Ago } from '../components/Time';
+import { words } from '../lib/format';
+import type { Tone } from '../lib/traffic';
+
+type Event = Schema['Event'];
+
+const TONES: Record<string, Tone> = {
+  node_gone: 'bad',
+  instance_critical: 'bad',
+  no_leader: 'bad',
+  node_suspect: 'warn',
+  instance_draining: 'warn',
+  certificate_refused: 'warn',
+  access_denied: 'warn',
+  node_alive: 'good',
+  instance_passing: 'good',
+  leader_back: 'good',
+};
+
+export function EventType({ event }: { event: Event }) {
+  return <Status tone={TONES[event.what] ?? 'neutral'} label={words(event.what)} />;
+}
+
+/** Shortens the SHA-256 hashes in the text of an event or audit entry, as git does. */
+export function abbreviateHashes(text: string): string {
+  return text.replaceAll(/\b([0-9a-f]{8})[0-9a-f]{56}\b/g, '$1…');
+}
+
+/** A compact list of events, which are given oldest first and shown newest first. */
+export function EventList({ events }: { events: Event[] }) {
+  if (!events.length) return <Empty icon="events" title="No recent events" />;
+  return (
+    <ul class="list">
+      {events.toReversed().map((event, index) => (
+        <li key={index}>
+          <div class="row">
+            <EventType event={event} />
+            <span class="push muted small">
+              <Ago at={event.at} />
+            </span>
+          </div>
+          <p class="event-text muted small" title={event.text}>
+            <strong>{event.subject}</strong> {abbreviateHashes(event.text)}
+          </p>
+        </li>
+      ))}
+    </ul>
+  );
+}

@@ -1,0 +1,73 @@
+import type { ComponentChildren } from 'preact';
+import type { Schema } from '../api/types';
+import { Status } from '../components/Badge';
+import { Empty } from '../components/Notice';
+import { Table } from '../components/Table';
+import { NONE } from '../lib/format';
+import { serviceHealth } from '../lib/health';
+import { NO_TRAFFIC, URGENCY } from '../lib/traffic';
+import { ServiceLink } from './names';
+import { trafficColumns } from './trafficColumns';
+
+interface Props {
+  services: Schema['ServiceSummary'][];
+  topology?: Schema['TopologyResponse'];
+  /** Adds the protocol and the access rules. */
+  detailed?: boolean;
+  pageSize?: number;
+  empty: ComponentChildren;
+}
+
+/** Services with their health and inbound traffic, the least healthy first. */
+export function ServiceTable({ services, topology, detailed = false, ...table }: Props) {
+  const traffic = new Map(topology?.services.map(({ name, stats }) => [name, stats]));
+  const rows = services
+    .map((summary) => {
+      const stats = traffic.get(summary.service) ?? NO_TRAFFIC;
+      return { ...summary, stats, health: serviceHealth(summary, stats) };
+    })
+    .sort((a, b) => URGENCY[a.health.tone] - URGENCY[b.health.tone]);
+  return (
+    <Table
+      {...table}
+      label="Services"
+      rows={rows}
+      rowKey={(row) => row.service}
+      columns={[
+        {
+          title: 'Service',
+          cell: (row) => <ServiceLink name={row.service} />,
+          sort: (row) => row.service,
+        },
+        {
+          title: 'Status',
+          cell: (row) => <Status {...row.health} />,
+          sort: (row) => URGENCY[row.health.tone],
+        },
+        detailed && { title: 'Protocol', secondary: true, cell: (row) => row.protocol ?? 'tcp' },
+        detailed && {
+          title: 'Rules',
+          secondary: true,
+          numeric: true,
+          cell: (row) => `${row.rules}${row.access === 'audit' ? ' (audit mode)' : ''}`,
+        },
+        {
+          title: 'Instances',
+          numeric: true,
+          secondary: true,
+          cell: (row) => (row.instances ? `${row.healthy} of ${row.instances}` : NONE),
+          sort: (row) => row.instances,
+        },
+        ...trafficColumns(topology?.window),
+      ]}
+    />
+  );
+}
+
+export function NoServices() {
+  return (
+    <Empty icon="service" title="No services yet">
+      Register one on a host that has joined the mesh: <code>mesh service add web --port 8080</code>
+    </Empty>
+  );
+}
