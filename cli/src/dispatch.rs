@@ -7,7 +7,7 @@ use crate::commands::{
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, server, service, services, setup,
-    show, slow, snapshot, stat, status, tap, token, top, version, wait, why,
+    show, slow, snapshot, stat, status, tap, token, top, ui, version, wait, why,
 };
 use crate::context::Context;
 use crate::error::CliError;
@@ -63,6 +63,7 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Why(args) => why::run(context, args).await,
         Command::Edges(args) => edges::run(context, args).await,
         Command::Stat(args) => stat::run(context, args).await,
+        Command::StatBy { args, by } => stat::run_by(context, args, by).await,
         Command::Denied(args) => denied::run(context, args).await,
         Command::Top(args) => top::run(context, args).await,
         Command::Status(args) => status::run(context, args).await,
@@ -76,12 +77,14 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Audit(command) => audit::run(context, command).await,
         Command::Ca(command) => ca::run(context, command).await,
         Command::Snapshot(command) => snapshot::run(context, command).await,
-        Command::Dev(args) => dev::run(args).await,
+        Command::Dev(args) => dev::run(args, false).await,
+        Command::DevMesh { args, demo } => dev::run(args, demo).await,
         Command::Completions { shell } => line(&completions::completions(shell, Cli::command())),
         Command::Man { dir } => man::run(&dir, Cli::command()),
         Command::Version => version::run(context),
         Command::Exec(args) => exec::run(args).await,
         Command::Setup(args) => setup::run(context, args).await,
         Command::Leave(args) => leave::run(context, args).await,
+        Command::Ui(args) => ui::run(context, args).await,
     }
 }

@@ -1,10 +1,13 @@
 //! Assembles and runs a server. This is the only module that depends on every component.
 
+mod dashboard;
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+pub use dashboard::run_with_dashboard;
 use mesh_core::command::{FEATURE_LEVEL, ServerRecord};
 use mesh_net::listeners::Listeners;
 use mesh_net::tasks::{TaskError, Tasks};
@@ -315,6 +318,9 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         attempt_limits: Budgets::new(),
         rate_limits: CallerRateLimits::new(),
         blocking_queries: Semaphore::new(config.limits.watches),
+        live_streams: Default::default(),
+        lints: Default::default(),
+        problems: Default::default(),
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),
         metrics,
@@ -375,6 +381,7 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
     tasks.spawn("trials", auto_rollback::run(node(), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
+    tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));
     tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));
     tasks.spawn(
         "backups",

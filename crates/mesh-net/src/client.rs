@@ -26,6 +26,7 @@ mod builder;
 mod duplex;
 mod error;
 mod failover;
+mod forward;
 mod request;
 mod routes;
 mod shared;
@@ -35,8 +36,9 @@ mod watch;
 pub use builder::{ClientBuilder, Trust};
 pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
+pub use forward::ForwardedResponse;
 pub use request::{Client, Consistency, ReadOptions, Response, Wait};
-pub use tap::TapStream;
+pub use tap::{LiveStream, TapStream};
 pub use watch::Watch;
 
 #[doc(hidden)]

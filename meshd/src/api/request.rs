@@ -10,7 +10,7 @@ use axum::extract::Query as Pairs;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri, Version, header};
 use bytes::Bytes;
-use mesh_core::api::{Body as Kinds, RouteId, RouteSpec};
+use mesh_core::api::{Body as Kinds, GroupBy, RouteId, RouteSpec};
 use mesh_core::audit::AuditScope;
 use mesh_core::command::{Asked1, CommandKind, Outcome};
 use mesh_core::limits::{
@@ -85,6 +85,8 @@ pub(super) struct Query {
     pub(super) service: Option<ServiceName>,
     /// Return a time series.
     pub(super) series: bool,
+    /// How to divide a service's traffic into series.
+    pub(super) by: Option<GroupBy>,
     /// Return only traffic that a rule or a rate limit rejected.
     pub(super) denied: bool,
 }
@@ -102,6 +104,12 @@ impl ApiRequest {
             Kinds::None => (Bytes::new(), None),
             Kinds::Stream => (Bytes::new(), Some(body)),
             Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary => {
+                // A client that waits for 100 Continue reliably receives this error. One that is
+                // still uploading when the connection closes may only see a reset.
+                let declared = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+                if head.headers.contains_key(header::EXPECT) && declared > body_max(spec.id) {
+                    return Err(body_too_large(spec.id));
+                }
                 let (address, bytes) = (address_of(peer.as_ref()), expected_bytes(spec.id, &body));
                 let permit = server.rate_limits.bodies.reserve(&principal, address, bytes)?;
                 body_permit = permit.map(Arc::new);
@@ -226,6 +234,10 @@ impl Query {
                     let service = value.parse().map_err(|_| invalid("the name of a service"))?;
                     query.service = Some(service);
                 }
+                "by" => {
+                    let by = GroupBy::parse(&value).ok_or_else(|| invalid("subset or instance"))?;
+                    query.by = Some(by);
+                }
                 "before" => {
                     let before = value.parse().map_err(|_| invalid("a version such as 12"))?;
                     query.before = Some(before);
@@ -277,11 +289,16 @@ pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
     let versions = (spec.id == RouteId::PolicyVersions).then_some(["before", "limit"]);
     allowed.extend(versions.into_iter().flatten());
     allowed.extend((spec.id == RouteId::PolicyObject).then_some("id"));
-    let flows = matches!(spec.id, RouteId::Flows | RouteId::Edges | RouteId::Slow);
+    let flows = matches!(
+        spec.id,
+        RouteId::Flows | RouteId::Edges | RouteId::Slow | RouteId::Series | RouteId::Topology
+    );
     let flows = flows.then_some(["since", "service"]);
     allowed.extend(flows.into_iter().flatten());
     allowed.extend((spec.id == RouteId::Flows).then_some("denied"));
     allowed.extend((spec.id == RouteId::Edges).then_some("series"));
+    allowed.extend((spec.id == RouteId::Series).then_some("by"));
+    allowed.extend((spec.id == RouteId::Live).then_some("wait"));
     allowed
 }
 
@@ -327,7 +344,7 @@ fn path_parameter(pattern: &str, path: &str) -> Option<String> {
 
 /// Returns the maximum body size of a route, in bytes.
 fn body_max(id: RouteId) -> usize {
-    if id == RouteId::ApplyPolicy {
+    if matches!(id, RouteId::ApplyPolicy | RouteId::LintPolicy) {
         // Leave headroom for JSON escaping of newlines and quotes. The texts themselves are
         // measured later.
         POLICY_APPLY_BYTES_MAX * 3 / 2
@@ -367,12 +384,7 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     })?;
     collected.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
-            let mut text = format!("the body has over {max} bytes, expected at most {max}");
-            if id == RouteId::ApplyPolicy {
-                let files_max = POLICY_APPLY_BYTES_MAX >> 20;
-                text.push_str(&format!(" as JSON, for at most {files_max} MiB of policy files"));
-            }
-            return Failure::new(FailureKind::TooLarge, "too_large", text);
+            return body_too_large(id);
         }
         Failure::new(
             FailureKind::Invalid,
@@ -380,6 +392,16 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
             format!("the request body was truncated: {error}"),
         )
     })
+}
+
+fn body_too_large(id: RouteId) -> Failure {
+    let max = body_max(id);
+    let mut text = format!("the body has over {max} bytes, expected at most {max}");
+    if id == RouteId::ApplyPolicy {
+        let files_max = POLICY_APPLY_BYTES_MAX >> 20;
+        text.push_str(&format!(" as JSON, for at most {files_max} MiB of policy files"));
+    }
+    Failure::new(FailureKind::TooLarge, "too_large", text)
 }
 
 /// Returns the first backquoted word of an error message, which is the field name.

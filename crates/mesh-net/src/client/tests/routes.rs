@@ -6,8 +6,9 @@ use bytes::Bytes;
 use mesh_core::api::{
     AddressRequest, ApplyRequest, CaStepAction, CaStepRequest, ConfirmRequest, CreateTokenRequest,
     DeleteRequest, DrainRequest, EnrolRequest, ImportRequest, IssueRequest, JoinServerRequest,
-    LoginRequest, PruneRequest, ROUTES, RenewRequest, RevokeRequest, RollbackRequest,
-    RotateRequest, RouteId, SetAccessRequest, SyncRequest, TapRequest, TokenPurpose,
+    LintRequest, LoginRequest, MaintenanceRequest, PruneRequest, ROUTES, RenewRequest,
+    RevokeRequest, RollbackRequest, RotateRequest, RouteId, SetAccessRequest, SyncRequest,
+    TapRequest, TokenPurpose,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::NodePolicy;
@@ -76,6 +77,7 @@ async fn reads(client: &Client) {
     let _ = client.policy_versions(7, options).await;
     let _ = client.policy_version(7, options).await;
     let _ = client.logins(options).await;
+    let _ = client.whoami().await;
     let _ = client.scrape().await;
     let _ = client.why(&why()).await;
     let _ = client.node_why(&why()).await;
@@ -125,6 +127,9 @@ async fn writes(client: &Client) {
     let _ = client.create_token(&create).await;
     let _ = client.delete_token(&token).await;
     let _ = client.enrol(&enrol).await;
+    let EnrolRequest { token: join_token, secret, node: joining, .. } = enrol;
+    let check = mesh_core::api::EnrolCheckRequest { token: join_token, secret, node: joining };
+    let _ = client.check_enrol(&check).await;
     let _ = client.renew(&RenewRequest { csr_pem: text() }).await;
     let _ = client.issue(&issue).await;
     let _ = client.sync_instances(&sync).await;
@@ -174,6 +179,13 @@ async fn remote_queries(client: &Client) {
     let _ = client.flows(minute, None, true).await;
     let _ = client.edges(minute, None, true).await;
     let _ = client.slow(minute, None).await;
+    let _ = client.live().await;
+    let _ = client.series(minute, None, None).await;
+    let _ = client.topology(minute, None).await;
+    let _ = client.service_rules(&"x".parse().unwrap()).await;
+    let _ = client.lint_policy(&LintRequest { files: Vec::new(), remove: Vec::new() }).await;
+    let end = MaintenanceRequest { instance: "x".parse().unwrap(), reason: None };
+    let _ = client.set_maintenance(&node, &end).await;
 }
 
 fn rollback() -> RollbackRequest {
