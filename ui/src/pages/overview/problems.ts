@@ -135,6 +135,9 @@ function instanceProblems(summary: Schema['ServiceSummary'], inputs: Inputs): Pr
   );
   const title = `Service ${service} has ${plural(unhealthy, 'unhealthy instance')} of ${instances}`;
   return [
-    warning(title, links.service(service, 'instances'), { since: event?.at, detail: event && `${event.subject} ${event.text}` }),
+    warning(title, links.service(service, 'instances'), {
+      since: event?.at,
+      detail: event && `${event.subject} ${event.text}`,
+    }),
   ];
 }
