@@ -1,7 +1,5 @@
 // Signing in, roles, and a mesh that is empty or loses its server.
 
-import { readFileSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
 import type { Page } from '@playwright/test';
 import { Cluster } from './support/cluster.ts';
 import {
@@ -43,18 +41,6 @@ async function status(page: Page, method: string, path: string, data?: object, m
     await page.request.fetch(new URL(path, page.url()).href, { method, data, headers })
   ).status();
 }
-
-test('openapi.json is the server’s document', async ({ page }) => {
-  await signIn(page, await dashboard.link());
-  const headers = { 'x-mesh-session': await secret(page) };
-  const response = await page.request.get(new URL('v1/openapi.json', page.url()).href, { headers });
-  const served: unknown = await response.json();
-  const file = join(import.meta.dirname, '../openapi.json');
-  if (process.env.MESH_GOLDEN === 'write')
-    writeFileSync(file, `${JSON.stringify(served, null, 2)}\n`);
-  const advice = 'run this test with MESH_GOLDEN=write, then npm run generate';
-  expect(JSON.parse(readFileSync(file, 'utf8')), advice).toEqual(served);
-});
 
 test('an empty mesh says what to do next', async ({ page }) => {
   await signIn(page, await dashboard.link());

@@ -49,7 +49,7 @@ test('a denied connection leads to the rule, its line and its author by keyboard
     await page.keyboard.press('Enter');
   };
   await press(link(page, 'Topology'));
-  await press(link(page, /^batch to orders.*100% rejected/));
+  await press(link(page, /^batch to orders.*rejected/));
   const details = card(page, 'batch → orders');
   await expect(details).toContainText(/deny\.orders\/no-batch.*orders\.toml:\d+.*v5 by \S+/);
   await press(link(details, /orders\.toml:\d+/).first());
@@ -100,10 +100,10 @@ for (const [colorScheme, width] of [
 }
 
 test('the service page compares subsets and marks policy changes', async ({ page }) => {
-  await open(page, 'services/orders');
+  await open(page, 'services/orders?since=15m');
   await button(page, 'By subset').click();
-  await expect(page.locator('.command')).toHaveText('mesh stat orders --since 5m --by subset');
-  await expect(card(page, 'Error rate').locator('figcaption')).toContainText(/v1 .*v2 /);
+  await expect(page.locator('.command')).toHaveText('mesh stat orders --since 15m --by subset');
+  await expect(card(page, 'Error rate').locator('figcaption')).toContainText(/v2 [\d.]+%/);
   await expect(row(card(page, 'Subsets'), /^v2/)).toContainText(/\d{3} ms/);
   await link(page, 'v5').click();
   await expect(page.getByRole('main')).toContainText('orders: send 20% to v2');

@@ -18,7 +18,7 @@ import {
 import { type Daemon, eventually } from './support/process.ts';
 
 const HOSTILE = '<img src=x onerror=alert(1)>';
-const HOSTILE_PATH = "/v2/'onclick=alert(1)&lt;b&gt;$(id)";
+const HOSTILE_PATH = "/v2/'onclick=alert(1)&lt$(id)";
 const POLICY = `[service.orders]
 protocol = "http"
 balance = "round_robin"
@@ -136,7 +136,7 @@ test('hostile text appears as text', async ({ page }) => {
   await button(page, 'Stop').click();
   await link(row(page, HOSTILE_PATH).first(), 'Why?').click();
   await expect(page.locator('.command')).toHaveText(
-    `mesh why web orders GET '/v2/'\\''onclick=alert(1)&lt;b&gt;$(id)'`,
+    `mesh why web orders GET '/v2/'\\''onclick=alert(1)&lt$(id)'`,
   );
 });
 

@@ -7,12 +7,11 @@ import { Daemon, temporaryDirectory } from '../tests/support/process.ts';
 import { VIEWS } from '../tests/support/views.ts';
 
 /** How long the demo runs first, so that the charts have something to show. */
-const WARM_UP_SECONDS = Number(process.env.MESH_UI_WARM_UP_SECONDS ?? 240);
+const WARM_UP_SECONDS = Number(process.env.MESH_UI_WARM_UP_SECONDS ?? 100);
 
 const PUBLISHED: Record<string, string> = {
   'light-1440-': 'dashboard-overview.png',
-  'dark-1440-topology?from=batch&to=orders': 'dashboard-topology.png',
-  'light-1440-services/orders?by=subset': 'dashboard-service.png',
+  'dark-1440-topology': 'dashboard-topology.png',
 };
 
 test('screenshots', async ({ page }, info) => {

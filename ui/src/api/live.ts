@@ -82,21 +82,27 @@ function receive(line: Line, hasEvents: boolean): void {
   switch (line.type) {
     case 'hello':
       setServerTime(line.now);
-      return live.connection.set({ status: 'live', server: line.server });
+      live.connection.set({ status: 'live', server: line.server });
+      break;
     case 'heartbeat':
-      return setServerTime(line.now);
+      setServerTime(line.now);
+      break;
     case 'state':
       live.policyVersion.set(line.policy_version);
-      return live.state.set(line);
+      live.state.set(line);
+      break;
     case 'problems':
-      return live.problems.set(line);
+      live.problems.set(line);
+      break;
     case 'traffic':
-      return live.traffic.set(line);
+      live.traffic.set(line);
+      break;
     case 'events': {
       const earlier = hasEvents ? (live.events.get() ?? []) : [];
-      return live.events.set([...earlier, ...line.events].slice(-EVENTS_MAX));
+      live.events.set([...earlier, ...line.events].slice(-EVENTS_MAX));
+      break;
     }
-    case 'end':
-      return;
+    default:
+      break;
   }
 }

@@ -93,18 +93,18 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
   const timeLabel = (seconds: number, step: number) =>
     time(seconds * 1000).slice(0, step < 60 ? 8 : 5);
   return {
-    padding: [16, 20, 0, 0],
+    padding: [16, 26, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false }, sync: { key: 'time' } },
     scales: {
-      x: { time: false, range: (_, min, max) => timeRange(min, max, props().marks) },
+      x: { time: false, range: () => timeRange(props()) },
       y: { range: (_, __, max) => [0, Math.max((max || 0) * 1.15, props().floor)] },
     },
     axes: [
       {
         ...axis,
-        size: 24,
-        gap: 0,
+        size: 26,
+        gap: 8,
         space: 72,
         incrs: TIME_STEPS,
         grid: { show: false },
@@ -112,8 +112,8 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
       },
       {
         ...axis,
-        size: 58,
-        gap: 0,
+        size: 60,
+        gap: 6,
         space: 30,
         grid: { stroke: token('border'), width: 1 },
         values: (_, ticks) => ticks.map(props().format),
@@ -136,9 +136,9 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
 }
 
 /** Returns a range that includes the marks, which can be newer than the last point. */
-function timeRange(min: number, max: number, marks: Mark[]): [number, number] {
-  const end = Math.max(max, ...marks.map((mark) => mark.at / 1000));
-  return [Math.min(min, end - 30), end];
+function timeRange({ times, marks }: Props): [number, number] {
+  const end = Math.max(times.at(-1) ?? 0, ...marks.map((mark) => mark.at)) / 1000;
+  return [Math.min((times[0] ?? 0) / 1000, end - 30), end];
 }
 
 /** Returns the points that have no neighbor, which a line alone would not show. */
@@ -163,7 +163,7 @@ function drawMarks(plot: uPlot, marks: Mark[], token: (name: string) => string):
   let labeled = Infinity;
   for (const { at, label } of marks.toReversed()) {
     const x = Math.round(plot.valToPos(at / 1000, 'x', true));
-    if (x < bbox.left) continue;
+    if (x < bbox.left || labeled - x < 4 * scale) continue;
     ctx.beginPath();
     ctx.moveTo(x, bbox.top);
     ctx.lineTo(x, bbox.top + bbox.height);

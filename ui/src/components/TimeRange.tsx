@@ -1,10 +1,18 @@
+import { live } from '../api/live';
+import { useStore } from '../lib/store';
 import { Segments, useChoice } from './controls';
 
-const RANGES = { '1m': '1m', '5m': '5m', '15m': '15m', '1h': '1h', '6h': '6h' };
+/** The server keeps a point every 10 seconds for two minutes, and after that one per minute. */
+const RANGES = { '2m': '2m', '5m': '5m', '15m': '15m', '1h': '1h', '6h': '6h' };
 export type Range = keyof typeof RANGES;
 
-export function useRange(fallback: Range = '5m'): Range {
-  return useChoice('since', RANGES, fallback);
+/** A mesh with less history than this has too few points for a 15-minute chart. */
+const YOUNG_MS = 10 * 60_000;
+
+export function useRange(fallback?: Range): Range {
+  const window = useStore(live.traffic)?.window;
+  const isYoung = window !== undefined && window.to - window.known_since < YOUNG_MS;
+  return useChoice('since', RANGES, fallback ?? (isYoung ? '2m' : '15m'));
 }
 
 /** Paths and slow requests are kept for one hour, and totals for six. */

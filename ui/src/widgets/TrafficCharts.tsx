@@ -101,7 +101,15 @@ function PanelChart({ panel, data, compare }: { panel: Panel; data: Response } &
     .slice(0, COMPARED_MAX);
   const shown = data.series.filter((series) => busiest.includes(series));
   const [first] = shown;
-  if (!first) return <Empty icon="tap" title="No traffic in this time range" />;
+  if (!first) {
+    const isNew = data.series.some((series) => series.total.calls);
+    return (
+      <Empty
+        icon="tap"
+        title={isNew ? 'Collecting the first points' : 'No traffic in this time range'}
+      />
+    );
+  }
 
   const line = (series: Series, metric: Metric): Line => ({
     label: metric.label,

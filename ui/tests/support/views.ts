@@ -10,7 +10,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   'services/catalog/instances': '503',
   'services/orders/rules': '20%',
   'tap?service=orders': 'Start a tap',
-  events: 'Apply policy',
+  events: 'Instance passing',
   'policy?file=orders.toml': 'no-batch',
   'policy/history': 'orders: send 20% to v2',
   'policy/history/5': 'weight = 80',

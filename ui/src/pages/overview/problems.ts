@@ -111,14 +111,14 @@ function edgeProblems({ edges, diagnosed }: Inputs): Problem[] {
     if (reported.has(dst)) return [];
     const problem = (calls: number, outcome: string) =>
       warning(
-        `${percent(calls / stats.calls)} of requests from ${src} to ${dst} ${outcome}`,
+        `${percent(calls / stats.calls)} of requests from ${src} to ${dst} ${outcome} in the last minute`,
         links.edge(src, dst),
       );
     const problems = [];
     if (stats.failed >= CALLS_MIN && isNotable(failedShare(stats))) {
-      problems.push(problem(stats.failed, 'fail'));
+      problems.push(problem(stats.failed, 'failed'));
     }
-    if (stats.denied >= CALLS_MIN) problems.push(problem(stats.denied, 'are denied'));
+    if (stats.denied >= CALLS_MIN) problems.push(problem(stats.denied, 'were denied'));
     return problems;
   });
 }

@@ -7,10 +7,11 @@ import { Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
 import { Table } from '../../components/Table';
 import { percent, words } from '../../lib/format';
+import type { Tone } from '../../lib/traffic';
 import { Source } from '../../widgets/Source';
 import type { TabProps } from './tab';
 
-const RULE_TONES = { allow: 'good', deny: 'bad', limit: 'warn' } as const;
+const RULE_TONES: Record<string, Tone> = { allow: 'good', deny: 'bad', limit: 'warn' };
 
 export function Rules({ name, service }: TabProps) {
   const query = useApi('/v1/services/{service}/rules', { service: name }, 'state');

@@ -14,7 +14,7 @@ type Window = Schema['Window'];
 export const METRICS = { rate: 'Rate', errors: 'Errors', latency: 'p99', mtls: 'mTLS' };
 type Metric = keyof typeof METRICS;
 
-const NAME_CHARS_MAX = 15;
+const NAME_CHARS_MAX = 14;
 
 export interface Selection {
   node: string;
@@ -74,10 +74,13 @@ function Node(props: { node: GraphNode; at: Point; window: Window; isSelected: b
     <a
       class={`node ${health.tone} ${isSelected ? 'selected' : ''} ${node.isNeighbor ? 'neighbor' : ''}`}
       href={withParams({ ...target, from: null, to: null })}
-      aria-label={`${id}, ${health.label}, ${detail}`}
     >
-      <title>{id}</title>
-      <g transform={`translate(${at.x - NODE.width / 2} ${at.y - NODE.height / 2})`}>
+      <g
+        role="img"
+        aria-label={`${id}, ${health.label}, ${calls}`}
+        transform={`translate(${at.x - NODE.width / 2} ${at.y - NODE.height / 2})`}
+      >
+        <title>{id}</title>
         {isGroup && <rect {...NODE} x={4} y={-4} rx={8} />}
         <rect {...NODE} rx={8} />
         <circle cx={15} cy={16} r={4} />
@@ -123,18 +126,16 @@ function Link({ link, line, layout, window, metric, emphasis }: LinkProps) {
   const label = `${from} to ${to}: ${values.rate}, ${values.errors} errors${rejected}, ${values.mtls} mTLS`;
   const { path, arrow } = course(line, layout);
   return (
-    <a
-      class={`edge ${tone} ${emphasis}`}
-      href={withParams({ from, to, node: null })}
-      aria-label={label}
-    >
-      <title>{label}</title>
-      <path class="hit" d={path} />
-      <path class="line" d={path} stroke-width={Math.min(4, 1.1 + Math.log10(1 + calls))} />
-      <path class="arrow" d={arrow} />
-      <g transform={`translate(${line.label.x} ${line.label.y})`}>
-        <rect {...LABEL} x={-LABEL.width / 2} y={-LABEL.height / 2} rx={LABEL.height / 2} />
-        <text y={4}>{values[metric]}</text>
+    <a class={`edge ${tone} ${emphasis}`} href={withParams({ from, to, node: null })}>
+      <g role="img">
+        <title>{label}</title>
+        <path class="hit" d={path} />
+        <path class="line" d={path} stroke-width={Math.min(4, 1.1 + Math.log10(1 + calls))} />
+        <path class="arrow" d={arrow} />
+        <g transform={`translate(${line.label.x} ${line.label.y})`}>
+          <rect {...LABEL} x={-LABEL.width / 2} y={-LABEL.height / 2} rx={LABEL.height / 2} />
+          <text y={4}>{values[metric]}</text>
+        </g>
       </g>
     </a>
   );

@@ -23,7 +23,7 @@ import './topology.css';
 const VIEWS = { graph: 'Graph', table: 'Table' };
 
 export function Topology() {
-  const since = useRange('1m');
+  const since = useRange('2m');
   const focus = useParam('focus');
   const view = useChoice('view', VIEWS, 'graph');
   const metric = useChoice('label', METRICS, 'rate');

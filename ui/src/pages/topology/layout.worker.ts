@@ -2,7 +2,7 @@ import { Graph, layout } from '@dagrejs/dagre';
 import type { Layout, LayoutRequest, Point } from './layout';
 import { LABEL, NODE } from './sizes';
 
-const SPACING = { nodesep: 36, edgesep: 18, ranksep: 28, marginx: 24, marginy: 24 };
+const SPACING = { nodesep: 60, edgesep: 24, ranksep: 40, marginx: 24, marginy: 24 };
 
 onmessage = ({ data }: MessageEvent<LayoutRequest>) => postMessage(place(data));
 
