@@ -1,7 +1,6 @@
 // Prints the dashboard's performance figures. Nothing here gates a change.
 
 import { rmSync } from 'node:fs';
-import { userInfo } from 'node:os';
 import type { Locator } from '@playwright/test';
 import { Cluster } from '../tests/support/cluster.ts';
 import { connection, expect, open, row, signIn, test } from '../tests/support/fixtures.ts';
@@ -85,8 +84,13 @@ async function addServices(cluster: Cluster): Promise<void> {
   const name = (index: number) =>
     `team${Math.floor((index % SERVICES) / 20)}-app${index % SERVICES}`;
   const all = Array.from({ length: SERVICES }, (_, index) => index);
-  const port = (index: number, call: number) => 10_000 + index * 3 + call;
-  const steps = [1, 7, 45];
+  const port = (index: number, call: number) => 20_000 + index * 3 + call;
+  const steps = [0, 7, 25];
+  // Each third of the services calls the next, and the last third calls the last team.
+  const callee = (index: number, step: number) =>
+    index < 200
+      ? index - (index % 100) + 100 + ((index + step) % 100)
+      : 280 + ((index + step + 1) % 20);
   const policy = all.map(
     (index) =>
       `[service.${name(index)}]\nprotocol = "http"\n[[allow.${name(index)}]]\nname = "all"\nfrom = ["*"]\n`,
@@ -95,9 +99,9 @@ async function addServices(cluster: Cluster): Promise<void> {
   const instance = (index: number) => {
     const upstreams = steps.map(
       (step, call) =>
-        `{ service = "${name(index + step)}", listen = "${apps}:${port(index, call)}" }`,
+        `{ service = "${name(callee(index, step))}", listen = "${apps}:${port(index, call)}" }`,
     );
-    return `[instance.${name(index)}]\nservice = "${name(index)}"\naddress = "${apps}"\nport = ${8000 + index}\nuser = "${userInfo().uid}"\nupstreams = [${upstreams.join(', ')}]\n`;
+    return `[instance.${name(index)}]\nservice = "${name(index)}"\naddress = "${apps}"\nport = ${8000 + index}\nupstreams = [${upstreams.join(', ')}]\n`;
   };
   for (const index of all)
     await cluster.addApp(apps, 8000 + index, (_, response) => response.end());

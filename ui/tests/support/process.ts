@@ -40,6 +40,10 @@ export async function eventually<T>(attempt: () => T | Promise<T>): Promise<T> {
   }
 }
 
+/** No process outlives the tests, even after a failure. */
+const children: ChildProcessWithoutNullStreams[] = [];
+process.on('exit', () => children.forEach((child) => child.kill('SIGKILL')));
+
 export class Daemon {
   readonly #child: ChildProcessWithoutNullStreams;
   #output = '';
@@ -51,9 +55,7 @@ export class Daemon {
     for (const stream of [child.stdout, child.stderr]) {
       stream.on('data', (data: Buffer) => (this.#output += data.toString()));
     }
-    const kill = () => child.kill('SIGKILL');
-    process.on('exit', kill);
-    child.on('exit', () => process.off('exit', kill));
+    children.push(child);
   }
 
   /** Waits for the match of the global `pattern` with this index in the output. */

@@ -3,15 +3,22 @@ import type { Layout, LayoutRequest, Point } from './layout';
 import { LABEL, NODE } from './sizes';
 
 const SPACING = { nodesep: 60, edgesep: 24, ranksep: 40, marginx: 24, marginy: 24 };
+/** For a graph with many services in one column: closer rows, and more room to fan out. */
+const TALL_SPACING = { ...SPACING, nodesep: 16, edgesep: 8, ranksep: 180 };
+const TALL_HEIGHT = 800;
 
-onmessage = ({ data }: MessageEvent<LayoutRequest>) => postMessage(place(data));
+onmessage = ({ data }: MessageEvent<LayoutRequest>) => {
+  const first = place(data, SPACING);
+  const isTall = first.height > Math.max(TALL_HEIGHT, first.width / 2);
+  postMessage(isTall ? place(data, TALL_SPACING) : first);
+};
 
-function place({ nodes, links }: LayoutRequest): Layout {
+function place({ nodes, links }: LayoutRequest, spacing: typeof SPACING): Layout {
   // Dagre keeps nodes in plain objects, where a name such as `constructor` would collide.
   const key = (id: string) => `n${nodes.indexOf(id)}`;
   const connected = new Set(links.flatMap(({ from, to }) => [from, to]));
   const graph = new Graph();
-  const size = { rankdir: 'LR', ...SPACING, width: 0, height: 0 };
+  const size = { rankdir: 'LR', ...spacing, width: 0, height: 0 };
   graph.setGraph(size);
   const boxes = nodes
     .filter((id) => connected.has(id))
