@@ -9,17 +9,18 @@ from scenes.making import (
 )
 from scenes.newcomer import newcomer
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
+from scenes.single_host import single_host
 from scenes.sparing import intercepted, locked_out
 from scenes.typed import typed
 from scenes.web_server import port_80
 
 SCENES = [
-    packages, typed, newcomer, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, locked_out, again, no_other_mesh,
+    packages, typed, newcomer, single_host, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
     without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     purge, by_rpm, lintian,
 ]
 # Scenes on hosts of their own, which go on beside the others.
-BESIDE = [typed, newcomer]
+BESIDE = [typed, newcomer, single_host]
 # Scenes without which no other has anything to go by.
 GROUND = [packages, bootstrap, adopted, calls]

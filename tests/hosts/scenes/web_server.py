@@ -24,7 +24,7 @@ START = "systemd-run --quiet --unit=front nginx -c /run/front.conf -g 'daemon of
 
 
 def port_80(fleet: Fleet) -> None:
-    """On a new install, nginx on *:80 proxies to a mesh name, whether it starts before or after the agent."""
+    """On a new install, nginx on *:80 proxies to a mesh name, in either start order."""
 
     def run(line: str, check: bool = True) -> str:
         return fleet.sh("app-1", line, check=check)
@@ -47,7 +47,10 @@ def port_80(fleet: Fleet) -> None:
         code = run("curl -s -m 5 -o /dev/null -w '%{http_code}' http://127.0.0.1/")
         expect(code == "502", f"expected 502 while the agent is stopped, got {code}")
         log = run("cat /run/front.log")
-        expect("Connection refused" in log and "worker_connections" not in log, f"the request looped: {log}")
+        expect(
+            "Connection refused" in log and "worker_connections" not in log,
+            f"the request looped: {log}",
+        )
         run("systemctl start mesh-agent")
         eventually("the agent starts after nginx and serves its requests", 10, is_proxied)
         run("mesh doctor dns")
