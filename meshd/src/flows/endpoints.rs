@@ -136,22 +136,49 @@ impl EndpointStore {
     }
 
     /// Evaluates `query` on all servers. Also returns the servers that did not respond.
+    ///
+    /// Rates are computed over the time since `known_since`. If one server has lost its earlier
+    /// counts, those of the others are therefore left out too.
     pub(crate) async fn gather(
         &self, node: &Node, query: &EndpointQuery,
     ) -> (EndpointSeries, Vec<ServerName>) {
-        let others = super::other_servers(node);
-        let parts = join_all(others.iter().map(|server| fetch_part(node, server, query))).await;
-        let (mut all, mut missing) = (self.query(query), Vec::new());
-        for (server, part) in others.into_iter().zip(parts) {
-            match part {
-                Ok(part) => all.merge(part),
+        let (mut servers, mut missing) = (super::other_servers(node), Vec::new());
+        let mut parts = self.fetch_parts(node, query, &mut servers, &mut missing).await;
+        let known_since = common_start(&parts, query.step_ms);
+        let from = UnixMillis(known_since.0 - known_since.0 % query.step_ms);
+        if from > query.from && parts.iter().any(|part| part.known_since < from) {
+            let query = EndpointQuery { from, ..query.clone() };
+            parts = self.fetch_parts(node, &query, &mut servers, &mut missing).await;
+        }
+        let mut all = EndpointSeries { known_since, ..EndpointSeries::default() };
+        for part in parts {
+            all.merge(part);
+        }
+        (all, missing)
+    }
+
+    /// Returns the parts of this server and of `servers`. A server that does not respond is moved
+    /// to `missing`.
+    async fn fetch_parts(
+        &self, node: &Node, query: &EndpointQuery, servers: &mut BTreeSet<ServerName>,
+        missing: &mut Vec<ServerName>,
+    ) -> Vec<EndpointSeries> {
+        let others = std::mem::take(servers);
+        let results = join_all(others.iter().map(|server| fetch_part(node, server, query))).await;
+        let mut parts = vec![self.query(query)];
+        for (server, result) in others.into_iter().zip(results) {
+            match result {
+                Ok(part) => {
+                    parts.push(part);
+                    servers.insert(server);
+                }
                 Err(error) => {
                     tracing::debug!(%server, why = error, "cannot get series from a server");
                     missing.push(server);
                 }
             }
         }
-        (all, missing)
+        parts
     }
 
     /// Evaluates `query` on this server's reports.
@@ -178,6 +205,14 @@ impl EndpointStore {
     fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the time from which all `parts` have data. A slot cannot be split, so this is the start
+/// of the slot if some part has data from before then.
+fn common_start(parts: &[EndpointSeries], step_ms: u64) -> UnixMillis {
+    let starts = || parts.iter().map(|part| part.known_since);
+    let (first, last) = (starts().min().unwrap_or_default(), starts().max().unwrap_or_default());
+    first.max(UnixMillis(last.0 - last.0 % step_ms))
 }
 
 async fn fetch_part(
@@ -248,7 +283,6 @@ impl EndpointSeries {
                 sum.slots.entry(at).or_default().add(&traffic);
             }
         }
-        self.known_since = self.known_since.max(other.known_since);
         self.older_agents.extend(other.older_agents);
         self.omitted = self.omitted.max(other.omitted);
         self.truncate();
@@ -297,6 +331,19 @@ mod tests {
             EndpointQuery::new(name("orders"), GroupBy::Subset, 600_000, UnixMillis(2_010_000));
         let part = store.query(&query);
         assert_eq!((part.series[""].total.calls, part.known_since), (30, UnixMillis(1_980_000)));
+    }
+
+    #[test]
+    fn sum_starts_with_the_slot_in_which_the_last_server_started() {
+        let start = |known_since: &[u64]| {
+            let part = |at: &u64| EndpointStore::new(UnixMillis(*at));
+            let query = EndpointQuery::new(name("orders"), GroupBy::Subset, 0, UnixMillis(0));
+            let parts: Vec<_> = known_since.iter().map(|at| part(at).query(&query)).collect();
+            common_start(&parts, query.step_ms).0
+        };
+        assert_eq!(start(&[25_000]), 25_000);
+        assert_eq!(start(&[25_000, 22_000]), 22_000);
+        assert_eq!(start(&[0, 25_000, 3_000]), 20_000);
     }
 
     #[test]
