@@ -246,6 +246,8 @@ async fn connect_with_retries(
             in_flight.record_not_sent();
         } else if health_outcome.is_some() {
             in_flight.count_denied();
+        } else {
+            in_flight.count_failed();
         }
         if outcome.is_err() && health_outcome == Some(Outcome::Unseen) && external.is_some() {
             // External endpoints have no health checks.

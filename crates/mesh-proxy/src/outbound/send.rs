@@ -168,6 +168,11 @@ impl OutboundRequest<'_> {
             Ok(response) => in_flight.done(!self.is_failure_response(response)),
             Err(_) if outcome == Some(Outcome::Unseen) => in_flight.record_not_sent(),
             Err(_) if outcome.is_some() => in_flight.done(false),
+            // These are not the endpoint's fault, but must not appear as successes in its series.
+            Err(FailedAttempt {
+                error: RequestError::Timeout { .. } | RequestError::NoIdentity(_),
+                ..
+            }) => in_flight.count_failed(),
             Err(_) => {}
         }
         if let (Some(attempt), Some(outcome)) = (attempt, outcome) {

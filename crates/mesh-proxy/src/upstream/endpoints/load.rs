@@ -239,7 +239,7 @@ impl InFlight {
     }
 
     /// Counts the attempt as failed, at most once. Load balancing is not affected.
-    fn count_failed(&self) {
+    pub(crate) fn count_failed(&self) {
         match self.counted.swap(COUNT_FINAL, Ordering::Relaxed) {
             COUNT_PENDING => self.load.attempts.count_failed(),
             COUNT_SUCCESS => self.load.attempts.count_failed_late(),

@@ -466,11 +466,12 @@ proptest! {
 fn each_attempt_is_counted_once_by_its_outcome() {
     type Finish = fn(&mut InFlight);
     // What happens to the attempt, and the expected failures, denials and latency samples.
-    let cases: [(&str, Finish, [u64; 3]); 6] = [
+    let cases: [(&str, Finish, [u64; 3]); 7] = [
         ("success", |attempt| attempt.done(true), [0, 0, 1]),
         ("unreachable", |attempt| attempt.record_not_sent(), [1, 0, 0]),
         ("denied", |attempt| attempt.record_rejected(), [0, 1, 0]),
         ("abandoned", |_| {}, [0, 0, 1]),
+        ("caller's deadline", |attempt| attempt.count_failed(), [1, 0, 0]),
         (
             "aborted success",
             |attempt| {
