@@ -32,10 +32,20 @@ const PAUSE_FACTOR: u32 = 10;
 /// What identifies a problem while its message changes: its kind, service and node.
 type ProblemKey = (String, Option<ServiceName>, Option<NodeName>);
 
+/// A problem that returns within this time keeps its start, as one near a threshold does.
+const RECURRENCE_MS: u64 = 30_000;
+
+/// When a problem was first and last seen.
+#[derive(Debug)]
+struct Occurrence {
+    first: UnixMillis,
+    last: UnixMillis,
+}
+
 /// Remembers when each current problem began. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(crate) struct ProblemTracker {
-    since: Mutex<BTreeMap<ProblemKey, UnixMillis>>,
+    since: Mutex<BTreeMap<ProblemKey, Occurrence>>,
     latest: watch::Sender<Arc<Diagnosis>>,
     subscribed: Notify,
 }
@@ -61,11 +71,13 @@ impl ProblemTracker {
     fn stamp(&self, problems: &mut [TrafficProblem], now: UnixMillis) {
         let mut since = self.lock();
         for problem in problems {
-            problem.since = Some(*since.entry(key_of(problem)).or_insert(now));
+            let seen = since.entry(key_of(problem)).or_insert(Occurrence { first: now, last: now });
+            seen.last = now;
+            problem.since = Some(seen.first);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ProblemKey, UnixMillis>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ProblemKey, Occurrence>> {
         self.since.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -94,7 +106,10 @@ async fn diagnose_forever(server: &Server) -> Infallible {
         let agents = agents(server).await;
         let problems = evaluate(server, None, &agents);
         let current: BTreeSet<ProblemKey> = problems.iter().map(key_of).collect();
-        tracker.lock().retain(|key, _| current.contains(key));
+        let now = clock::now();
+        tracker
+            .lock()
+            .retain(|key, seen| current.contains(key) || now.since(seen.last) <= RECURRENCE_MS);
         generation += u64::from(current != previous);
         previous = current;
         // This fails if no stream is open, and then nothing needs to be kept.

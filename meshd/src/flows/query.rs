@@ -78,7 +78,10 @@ impl Flows {
     ) -> (Window, u64, Timeline) {
         let table = self.lock();
         let from = UnixMillis(now.0.saturating_sub(query.since_ms.min(EDGES_MS_MAX)));
-        let (resolution, slots) = table.ring.since(from, now, self.started_at, false);
+        // The finest tier is complete if the server has no data from before its start.
+        let is_new = table.since >= self.started_at;
+        let complete_since = if is_new { UnixMillis(0) } else { self.started_at };
+        let (resolution, slots) = table.ring.since(from, now, complete_since, false);
         let window = window(&table, resolution, from, now);
         drop(table);
         let mut timeline = Timeline::default();

@@ -33,8 +33,9 @@ def newcomer(fleet: Fleet) -> None:
                 host, file = re.search(r"On\s+`([^`]+)`", words)[1], block.split()[1]
                 lab.sh(host, f"cd; mkdir -p $(dirname {file}); cat >{file} <<'END'\n{block}\nEND")
             else:
+                at = "web-1" if re.search(r"On\s+`web-1`:|as `web`", words) else "ctl-1"
                 for line in block.splitlines():
-                    typed(lab, *re.match(r"(.*?)(?: +# (.*))?$", line).groups(default=""))
+                    typed(lab, at, *re.match(r"(.*?)(?: +# (.*))?$", line).groups(default=""))
         ask = lambda *how, unit=WEB: lab.sh("web-1", " ".join([unit, *how, "http://127.0.0.1:9001/v2/x"]), check=False)
         eventually("web reads orders", 15, lambda: ask() == "an order\n")
         code = "-o /dev/null -w '%{http_code}'"
@@ -90,10 +91,11 @@ def steps(page: str) -> list[tuple[str, str]]:
     return found
 
 
-def typed(lab: Fleet, command: str, comment: str) -> None:
+def typed(lab: Fleet, at: str, command: str, comment: str) -> None:
     wanted = (re.search(r"exit code:? (\d)", comment) or "00")[1]
+    status = re.search(r"status (\d{3})", comment)
     both = command.startswith("mesh join") or "mesh-agent" in command
-    for host in ("ctl-1", "web-1") if both else ("ctl-1",):
+    for host in ("ctl-1", "web-1") if both else (at,):
         other = re.search(r"on web-1: (\S+)", comment)
         if host == "web-1" and other:
             command = re.sub(r"\S+\.token", other[1], command)
@@ -103,10 +105,10 @@ def typed(lab: Fleet, command: str, comment: str) -> None:
         def works() -> bool:
             nonlocal said
             said = lab.sh(host, f"cd; set +e; {command} 2>&1; echo $?")
-            return said.split("\n")[-2] == wanted
+            return said.split("\n")[-2] == wanted and (not status or f" {status[1]} " in said)
 
         try:
             # "within a second", and a status is good once both agents have told
-            eventually(command, 15 if command == "mesh status" else 1, works)
+            eventually(command, 15 if command == "mesh status" or at == "web-1" else 1, works)
         except Failed as why:
             raise Failed(f"{host}# {command}: expected exit code {wanted}\n{said}") from why
