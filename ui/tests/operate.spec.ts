@@ -222,7 +222,7 @@ test('worked example: a host’s services are down', async ({ page }) => {
   const problems = card(page, 'Problems');
   await expect(
     problems.getByRole('listitem').filter({ hasText: 'Host db-2 is gone' }),
-  ).toContainText(/since \d+/);
+  ).toContainText(/for \d+ (s|min)/);
   await link(problems, /reports.*no usable endpoint/).click();
   await expect(row(page, 'reports-1')).toContainText('Host gone');
   await link(page, 'db-2').click();

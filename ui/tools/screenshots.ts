@@ -7,7 +7,7 @@ import { Daemon, temporaryDirectory } from '../tests/support/process.ts';
 import { VIEWS } from '../tests/support/views.ts';
 
 /** How long the demo runs first, so that the charts have something to show. */
-const WARM_UP_SECONDS = Number(process.env.MESH_UI_WARM_UP_SECONDS ?? 100);
+const WARM_UP_SECONDS = Number(process.env.MESH_UI_WARM_UP_SECONDS ?? 130);
 
 const PUBLISHED: Record<string, string> = {
   'light-1440-': 'dashboard-overview.png',

@@ -93,7 +93,7 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
   const timeLabel = (seconds: number, step: number) =>
     time(seconds * 1000).slice(0, step < 60 ? 8 : 5);
   return {
-    padding: [16, 26, 0, 0],
+    padding: [16, 28, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false }, sync: { key: 'time' } },
     scales: {
@@ -135,10 +135,11 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
   } satisfies Partial<uPlot.Options>;
 }
 
-/** Returns a range that includes the marks, which can be newer than the last point. */
+/** Returns a range that includes the marks, which can lie before or after the points. */
 function timeRange({ times, marks }: Props): [number, number] {
-  const end = Math.max(times.at(-1) ?? 0, ...marks.map((mark) => mark.at)) / 1000;
-  return [Math.min((times[0] ?? 0) / 1000, end - 30), end];
+  const seconds = [...times, ...marks.map((mark) => mark.at)].map((at) => at / 1000);
+  const end = Math.max(0, ...seconds);
+  return [Math.min(end - 30, ...seconds), end];
 }
 
 /** Returns the points that have no neighbor, which a line alone would not show. */

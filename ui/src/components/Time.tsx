@@ -11,6 +11,15 @@ export function Ago({ at }: { at: number }) {
   );
 }
 
+/** How long something has lasted since `at`, such as "for 5 min". It keeps counting. */
+export function Lasting({ at }: { at: number }) {
+  return (
+    <time dateTime={new Date(at).toISOString()} title={`Since ${dateTime(at)}`}>
+      for {duration(Math.max(0, useNow() - at))}
+    </time>
+  );
+}
+
 /** The time left until `at`, as minutes and seconds. */
 export function Countdown({ at }: { at: number }) {
   const seconds = Math.max(0, Math.ceil((at - useNow()) / 1000));

@@ -3,6 +3,9 @@
 import type { Schema } from '../api/types';
 import { type Stats, type Tone, failedShare, isNotable } from './traffic';
 
+/** The share of failed requests from which a service is failing, and not just degraded. */
+const FAILING_SHARE = 0.1;
+
 export interface Health {
   tone: Tone;
   label: string;
@@ -10,7 +13,9 @@ export interface Health {
 
 export function serviceHealth(service: Schema['ServiceSummary'] | undefined, stats: Stats): Health {
   if (service?.instances && !service.healthy) return { tone: 'bad', label: 'Down' };
-  if (isNotable(failedShare(stats))) return { tone: 'bad', label: 'Failing' };
+  const failed = failedShare(stats) ?? 0;
+  if (failed >= FAILING_SHARE) return { tone: 'bad', label: 'Failing' };
+  if (isNotable(failed)) return { tone: 'warn', label: 'Degraded' };
   if (!service?.instances) return { tone: 'neutral', label: 'No instances' };
   if (service.healthy < service.instances) return { tone: 'warn', label: 'Degraded' };
   return { tone: 'good', label: 'Healthy' };

@@ -10,7 +10,7 @@ import { mesh } from '../lib/command';
 import { count, dateTime, words } from '../lib/format';
 import { href, useParam, withParams } from '../lib/router';
 import { useAuthors } from '../widgets/authors';
-import { abbreviateHashes } from '../widgets/EventList';
+import { Subject, abbreviateHashes } from '../widgets/EventList';
 
 const LOGS = { admins: 'Admins', operators: 'Operators', nodes: 'Hosts' };
 const PAGE_ENTRIES = 500;
@@ -86,7 +86,7 @@ function Entries({ entries }: { entries: Schema['AuditEntry'][] }) {
         },
         { title: 'Time', cell: ({ at }) => <span class="muted time">{dateTime(at)}</span> },
         { title: 'Action', cell: ({ what }) => <span class="name">{words(what)}</span> },
-        { title: 'Target', cell: ({ target }) => <p class="subject">{target}</p> },
+        { title: 'Target', cell: ({ target }) => <Subject text={target} /> },
         { title: 'By', cell: ({ by }) => <p class="subject">{authors.label(by)}</p> },
         {
           title: 'Change',

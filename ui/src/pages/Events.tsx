@@ -6,7 +6,7 @@ import { Empty } from '../components/Notice';
 import { Page } from '../components/Page';
 import { Table } from '../components/Table';
 import { dateTime, words } from '../lib/format';
-import { EventType, abbreviateHashes } from '../widgets/EventList';
+import { EventType, Subject, abbreviateHashes } from '../widgets/EventList';
 
 export function Events() {
   const matches = useFilter();
@@ -40,7 +40,7 @@ export function Events() {
               columns={[
                 { title: 'Time', cell: ({ at }) => <span class="muted time">{dateTime(at)}</span> },
                 { title: 'Event', cell: (event) => <EventType event={event} /> },
-                { title: 'Subject', cell: ({ subject }) => <p class="subject">{subject}</p> },
+                { title: 'Subject', cell: ({ subject }) => <Subject text={subject} /> },
                 {
                   title: 'Details',
                   secondary: true,

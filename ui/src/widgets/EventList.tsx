@@ -50,3 +50,9 @@ export function EventList({ events }: { events: Event[] }) {
     </ul>
   );
 }
+
+/** What an event or audit entry is about. A list of files wraps after its commas. */
+export function Subject({ text }: { text: string }) {
+  const parts = text.split(/(?<=,)/);
+  return <p class="subject">{parts.flatMap((part, index) => [part, <wbr key={index} />])}</p>;
+}

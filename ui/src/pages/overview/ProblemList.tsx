@@ -7,7 +7,7 @@ import { Card } from '../../components/Card';
 import { Icon } from '../../components/Icon';
 import { Loaded } from '../../components/Loaded';
 import { Prose } from '../../components/Notice';
-import { Ago } from '../../components/Time';
+import { Lasting } from '../../components/Time';
 import { now } from '../../lib/clock';
 import { useStore } from '../../lib/store';
 import './overview.css';
@@ -31,7 +31,7 @@ export function ProblemList({ services, status }: Props) {
         {(problems) => (
           <ul class="list problems">
             {problems.slice(0, expanded ? undefined : SHOWN_AT_FIRST).map((problem, index) => (
-              <ProblemItem key={index} {...problem} />
+              <ProblemItem key={problemKey(problems, index)} {...problem} />
             ))}
             {!problems.length && (
               <li class="good">
@@ -52,6 +52,12 @@ export function ProblemList({ services, status }: Props) {
       )}
     </Card>
   );
+}
+
+/** Identifies a problem while others come and go, so that a focused link keeps its target. */
+function problemKey(problems: Problem[], index: number): string {
+  const url = problems[index]?.url;
+  return `${url} ${problems.slice(0, index).filter((other) => other.url === url).length}`;
 }
 
 function useProblems({ services, status }: Props): Query<Problem[]> {
@@ -98,13 +104,7 @@ function ProblemItem({ tone, title, detail, since, url }: Problem) {
           </p>
         )}
       </div>
-      <span class="muted small nowrap">
-        {since == null ? null : (
-          <>
-            since <Ago at={since} />
-          </>
-        )}
-      </span>
+      <span class="muted small nowrap">{since != null && <Lasting at={since} />}</span>
     </li>
   );
 }

@@ -144,8 +144,11 @@ function Link({ link, line, layout, window, metric, emphasis }: LinkProps) {
 /** Returns a smooth path that leaves and enters nodes horizontally, and its arrowhead. */
 function course({ from, to, points, label }: Layout['links'][number], { nodes }: Layout) {
   const [source = label, target = label] = [nodes.get(from), nodes.get(to)];
-  const middle = from === to ? [label] : points.slice(1, -1);
   const direction = target.x < source.x ? -1 : 1;
+  // A link runs level through a column of labels, so that it crosses no other link's label.
+  const level = ({ x, y }: Point) =>
+    [-1, 1].map((side) => ({ x: x + (side * direction * LABEL.width) / 2, y }));
+  const middle = from === to ? [label] : points.slice(1, -1).flatMap(level);
   // Links fan out along a node's side, in the order in which they approach it.
   const port = (node: Point, side: number, toward = node): Point => ({
     x: node.x + (side * NODE.width) / 2,

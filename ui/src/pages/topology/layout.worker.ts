@@ -2,7 +2,7 @@ import { Graph, layout } from '@dagrejs/dagre';
 import type { Layout, LayoutRequest, Point } from './layout';
 import { LABEL, NODE } from './sizes';
 
-const SPACING = { nodesep: 60, edgesep: 24, ranksep: 40, marginx: 24, marginy: 24 };
+const SPACING = { nodesep: 60, edgesep: 24, ranksep: 64, marginx: 24, marginy: 24 };
 /** For a graph with many services in one column: closer rows, and more room to fan out. */
 const TALL_SPACING = { ...SPACING, nodesep: 16, edgesep: 8, ranksep: 180 };
 const TALL_HEIGHT = 800;

@@ -1,4 +1,4 @@
 // The sizes of the graph's shapes, in pixels.
 
 export const NODE = { width: 132, height: 48 };
-export const LABEL = { width: 52, height: 20 };
+export const LABEL = { width: 48, height: 20 };
