@@ -99,7 +99,7 @@ test('worked example: some requests are slow', async ({ page }) => {
   await expectAccessible(page);
 
   await link(page, 'Hosts').click();
-  await link(page, 'web-7').click();
+  await link(page.getByRole('table', { name: 'Hosts' }), 'web-7').click();
   await expect(row(card(page, 'Upstream endpoints'), 'orders-2')).toContainText('Healthy');
   await link(row(page, 'orders-2'), 'db-2').click();
   const slow = row(card(page, 'Instances'), 'orders-2');
@@ -221,7 +221,7 @@ test('worked example: a host’s services are down', async ({ page }) => {
   await db2.kill();
   const problems = card(page, 'Problems');
   await expect(
-    problems.getByRole('listitem').filter({ hasText: 'Host db-2 is gone' }),
+    problems.getByRole('listitem').filter({ has: link(page, 'Host db-2 is gone') }),
   ).toContainText(/for \d+ (s|min)/);
   await link(problems, /reports.*no usable endpoint/).click();
   await expect(row(page, 'reports-1')).toContainText('Host gone');
