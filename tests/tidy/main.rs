@@ -153,6 +153,7 @@ fn the_core_is_pure() {
         "schemars",
         "toml",
         "toml_edit",
+        "toml_parser",
         "regex",
         "strsim",
         "imbl",

@@ -1,6 +1,5 @@
 //! Open downstream connections: who the peer is, and whether it is still authorized.
 
 pub(crate) mod close_signal;
-pub(crate) mod non_service;
 pub(crate) mod peer;
 pub(crate) mod tracker;

@@ -18,6 +18,7 @@ mod inbound;
 mod inspect;
 pub mod listener;
 mod log_throttle;
+mod non_service_limit;
 mod outbound;
 pub mod runtime;
 pub mod state;

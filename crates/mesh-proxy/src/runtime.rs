@@ -18,12 +18,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
-use crate::connection::non_service::NonServiceLimit;
 use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
 use crate::listener::explicit::{self, ListenerState};
 use crate::listener::virtual_ip::{self, VirtualIpSettings, VirtualIpStates};
 use crate::listener::{by_host, mtls, transparent};
+use crate::non_service_limit::NonServiceLimit;
 use crate::state::config_store::ConfigStore;
 use crate::state::identities::Identities;
 use crate::state::overload::OverloadState;

@@ -6,9 +6,9 @@
 
 use mesh_net::fair_pool::FairPool;
 
-use super::tracker::Registration;
 use crate::attest::Caller;
 use crate::config::LocalCallers;
+use crate::connection::tracker::Registration;
 
 /// The connections of callers that are no service, by user ID if that is known.
 #[derive(Debug)]
