@@ -185,7 +185,7 @@ def looked_at(fleet: Fleet) -> None:
         expect(findings and not wrong, f"{host}: {wrong or 'nothing was looked at'}")
     fleet.sh("app-2", "setpriv --reuid 65534 --clear-groups mesh doctor host")
     found = fleet.sh("app-2", "mesh adopt --minutes 0 | tee /root/found | mesh lint - >&2; cat /root/found")
-    expect("[instance.nginx]" in found, found)
+    expect("host.toml" in found and "[instance." not in found, f"declared units are proposed again: {found}")
 
 
 def operate(fleet: Fleet) -> None:
