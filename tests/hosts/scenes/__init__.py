@@ -20,6 +20,8 @@ SCENES = [
     without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     purge, by_rpm, lintian,
 ]
+# Scenes that --short leaves out.
+LONG = SCENES[SCENES.index(upgrade) : SCENES.index(lintian)]
 # Scenes on hosts of their own, which go on beside the others.
 BESIDE = [typed, newcomer, single_host]
 # Scenes without which no other has anything to go by.
