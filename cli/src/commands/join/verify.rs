@@ -29,7 +29,7 @@ pub(super) async fn verify(
         builder.call_timeout(REQUEST_TIMEOUT).build()
     };
     let clients: Vec<Client> = servers.iter().map(connect).collect::<Result<_, _>>()?;
-    let results = join_all(clients.iter().map(|client| client.ready())).await;
+    let results = join_all(clients.iter().map(check_ready)).await;
     let mut ready = None;
     for ((server, client), result) in servers.iter().zip(&clients).zip(results) {
         let Err(error) = result else {
@@ -54,6 +54,15 @@ pub(super) async fn verify(
     }
 }
 
+/// Asks whether the server is ready. A lost connection is tried again, so that a server that
+/// restarts is not taken for a wrong port.
+async fn check_ready(client: &Client) -> Result<(), ClientError> {
+    match client.ready().await {
+        Err(ClientError::Lost { .. }) => client.ready().await.map(drop),
+        result => result.map(drop),
+    }
+}
+
 /// Explains `error` if it shows that what listens at `server` is not the API of the token's mesh.
 fn wrong_server(server: &str, error: &ClientError) -> Option<String> {
     let text = error.to_string();
@@ -62,7 +71,8 @@ fn wrong_server(server: &str, error: &ClientError) -> Option<String> {
             "{server} does not have the CA that the token names: it belongs to another mesh, or the CA was rotated after the token was created"
         ));
     }
-    let is_other_port = matches!(error, ClientError::Rejected { .. })
+    // The Raft port closes the connection after the handshake, and its alert may not arrive.
+    let is_other_port = matches!(error, ClientError::Rejected { .. } | ClientError::Lost { .. })
         || text.contains("received corrupt message")
         || text.contains("received fatal alert");
     is_other_port.then(|| {
