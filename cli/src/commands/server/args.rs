@@ -129,6 +129,7 @@ pub struct ServerTransferArgs {
 /// The meshd settings of the commands that run on a server's host.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Server settings")]
+#[allow(rustdoc::broken_intra_doc_links, reason = "the help text has IPv6 addresses")]
 pub struct ServerSettings {
     /// meshd's settings file; created from these flags if it does not exist
     #[arg(long, env = "MESH_SERVER_CONFIG", default_value = "/etc/mesh/meshd.toml")]
