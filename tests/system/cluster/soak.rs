@@ -27,7 +27,7 @@ fn short_chaos_passes() {
         return;
     }
     // Allow enough time for the second fault to start, even if recovery from the first is slow.
-    let (length, longest) = (Duration::from_secs(10), Duration::from_secs(2));
+    let (length, longest) = (Duration::from_secs(30), Duration::from_secs(2));
     let options = chaos::Options { length, seed: 23, longest, rate: 100, shapes: false };
     let outcome = chaos::run(&options);
     assert_passed("chaos", &outcome);
