@@ -139,7 +139,7 @@ async function expectReadOnly(page: Page): Promise<void> {
   expect(await cluster.mesh('log', '-o', 'json')).toBe(before);
 }
 
-test('an operator is told when a service is not theirs', async ({ page }) => {
+test('an operator sees a permission error for a service outside its scope', async ({ page }) => {
   await cluster.apply('orders.toml', POLICY, 'Declare orders');
   const { token } = await cluster.token('carol', '--role', 'operator', '--service', 'pay-*');
   await signInWithToken(page, cluster.sharedUrl, token);

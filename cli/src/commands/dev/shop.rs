@@ -25,7 +25,7 @@ use crate::error::CliError;
 /// Timeout for the instances to register, and again for the first request to succeed.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the user is told about the shop.
+/// The description of the shop that `mesh dev --demo` prints.
 pub(super) const SUMMARY: &str = "\
 A shop of 11 services is running, with these faults to find:
   shipping   fails most requests, so `mesh status` reports a problem
