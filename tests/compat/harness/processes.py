@@ -82,6 +82,15 @@ class Processes:
         self._children[name].wait(COMMAND_SECONDS)
         del self._children[name]
 
+    def kill(self, name: str) -> None:
+        """Ends a server as a crash would."""
+        child = self._children.pop(name)
+        os.killpg(child.pid, signal.SIGKILL)
+        child.wait()
+
+    def pid(self, name: str) -> int:
+        return self._children[name].pid
+
     def run(self, *command, cwd=".", check=True):
         done = subprocess.run(
             [str(word) for word in command],

@@ -1,5 +1,6 @@
 """Third-party servers that several test modules use. Each function returns the server's port."""
 
+import sys
 from pathlib import Path
 
 from harness.processes import LOOPBACK, free_port
@@ -49,4 +50,11 @@ def start_nginx(processes, location, listen_options=""):
 def start_ntlm_server(processes):
     port = free_port()
     processes.start(f"ntlm-{port}", "node", APPS / "ntlm.js", port, port=port)
+    return port
+
+
+def start_python(processes, module):
+    """Runs a module in apps/ that takes its port as an argument."""
+    port = free_port()
+    processes.start(f"{module}-{port}", sys.executable, APPS / f"{module}.py", port, port=port)
     return port
