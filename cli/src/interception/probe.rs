@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mesh_core::intercept::SSH_PORT;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::DesiredRules;
@@ -83,8 +83,14 @@ pub(crate) async fn probe_all(
 /// Returns whether the agent is listening for redirected connections on `port`. It closes
 /// connections that were not redirected, which also proves that it is there.
 pub(crate) async fn agent_is_listening(port: u16) -> bool {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    match timeout(PROBE, TcpStream::connect(address)).await {
+    let connect = async {
+        let socket = TcpSocket::new_v4()?;
+        // From 127.0.0.1, the probe can collide with the conntrack entry of a redirected
+        // connection. The kernel then changes its source port, and our rules reject it.
+        socket.bind((Ipv4Addr::new(127, 0, 0, 2), 0).into())?;
+        socket.connect((Ipv4Addr::LOCALHOST, port).into()).await
+    };
+    match timeout(PROBE, connect).await {
         Ok(Ok(_)) => true,
         // The agent may close the connection before `connect` returns.
         Ok(Err(reason)) => reason.kind() == ErrorKind::ConnectionReset,
