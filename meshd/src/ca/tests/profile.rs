@@ -145,7 +145,8 @@ fn leaf_matches_the_svid_profile() {
         assert_eq!(cert.issuer(), issuer.subject());
         assert_eq!(cert.public_key().raw, key.spki());
         assert_serial(&cert);
-        assert_eq!(leaf.serial, hex::encode(cert.raw_serial()));
+        // DER adds a zero byte to a number whose highest bit is set.
+        assert_eq!(leaf.serial, hex::encode(cert.serial.to_bytes_be()));
         assert_eq!(leaf.key, key.hash());
         assert_eq!(lifetime_days(&cert, issued), 1);
         let seconds = |at: UnixMillis| i64::try_from(at.0 / 1000).unwrap();
