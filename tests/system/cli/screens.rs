@@ -60,13 +60,22 @@ impl<'a> Terminal<'a> {
 
     /// Like `wait_for_screen`, and also compares the screen with the golden file `name`.
     fn assert_screen(&self, name: &str, texts: &[&str]) {
-        assert_matches_golden(name, &self.wait_for_screen(texts));
+        let golden = fs::read_to_string(golden_file(name)).unwrap_or_default();
+        // `texts` can appear before the last key is handled or the frame is complete.
+        let settled = within(Duration::from_secs(30), || {
+            Some(self.wait_for_screen(texts)).filter(|screen| masked(screen) == golden)
+        });
+        assert_matches_golden(name, &settled.unwrap_or_else(|| self.wait_for_screen(texts)));
     }
+}
+
+fn golden_file(name: &str) -> String {
+    format!("{}/system/cli/screens/{name}.txt", env!("CARGO_MANIFEST_DIR"))
 }
 
 fn assert_matches_golden(name: &str, screen: &[String]) {
     let screen = masked(screen);
-    let file = format!("{}/system/cli/screens/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let file = golden_file(name);
     if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "write") {
         fs::create_dir_all(Path::new(&file).parent().unwrap()).unwrap();
         fs::write(&file, &screen).unwrap();
@@ -85,7 +94,7 @@ impl Drop for Terminal<'_> {
 fn masked(screen: &[String]) -> String {
     let line = |line: &String| {
         let words = line.split_whitespace().map(|word| {
-            let number = word.trim_start_matches("~").trim_end_matches([',', 'Z']);
+            let number = word.trim_start_matches(['~', '<']).trim_end_matches([',', 'Z']);
             let is_number = number.starts_with(|first: char| first.is_ascii_digit());
             let is_unit = ["ms", "us", "s", "%"].contains(&word);
             match (is_number || word == "-", is_unit) {
