@@ -6,6 +6,7 @@
 mod bridge;
 mod check;
 mod check_options;
+mod gateway;
 mod identity;
 mod instance;
 mod options;
@@ -13,6 +14,7 @@ mod print;
 
 use std::net::{IpAddr, SocketAddr};
 
+pub use gateway::GatewayListeners;
 pub use identity::{IdentityConflict, identity_conflicts};
 pub use options::{Bridge, CheckOptions, InstanceDefinition, InstanceOptions};
 pub use print::{print, print_definitions};
@@ -181,7 +183,7 @@ fn read(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceDefini
     for (key, span, value) in root.iter() {
         match key {
             "instance" => instances = instance::instances(reader, value),
-            "service" | "allow" | "deny" | "limit" => {
+            "service" | "allow" | "deny" | "limit" | "site" | "issuer" | "acme" => {
                 let message = format!("{key} tables belong in policy, not in a host's file");
                 let hint = "move them to a policy file and run \"mesh apply\"";
                 reader.error_with_hint(span, message, Some(hint.to_owned()));

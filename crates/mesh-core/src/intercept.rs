@@ -11,6 +11,7 @@ mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(crate) use cidr::read_client_networks;
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
 pub use nftables::{TABLE, register_unit_script, unit_set, units_of, virtual_ip_script};
 pub use rules::{Caller, Verdict};

@@ -204,6 +204,16 @@ names! {
     RuleName = "rule name", &[];
     /// The name of a human operator who authenticates with a certificate, such as `alice`.
     OperatorName = "operator name", &[];
+    /// The name of a site that a gateway serves, such as `shop`.
+    SiteName = "site name", &[];
+    /// The name of a secret within its service, such as `shop-cert`.
+    SecretName = "secret name", &[];
+    /// The name of an entry of `[service.NAME.users]`, such as `staff`.
+    UserSourceName = "user source name", &[];
+    /// The name of a set of API keys, such as `partners`.
+    KeySetName = "key set name", &[];
+    /// The name of an API key within its set, such as `acme`.
+    KeyName = "key name", &[];
     /// The public id of a token.
     TokenId = "token id", &[];
     /// The id of a request to the API.

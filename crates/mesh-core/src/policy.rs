@@ -9,6 +9,7 @@ mod cors;
 mod external;
 mod fault;
 mod headers;
+mod index;
 mod lint;
 mod matcher;
 mod options;
@@ -18,8 +19,10 @@ mod resilience;
 mod route_action;
 mod rule;
 mod service;
+mod site;
 mod stripped_headers;
 mod unused_settings;
+mod user;
 
 pub mod text;
 
@@ -44,9 +47,13 @@ pub use route_action::{
 pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
 use serde::{Deserialize, Serialize};
 pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
+pub use site::{AcmeChallenge, AcmeProvider, Site, SiteLogin, SiteMode};
 pub(crate) use stripped_headers::strip_reason;
 pub use stripped_headers::{is_forwarding_header, stripped_header_warnings};
 pub use unused_settings::unused;
+pub use user::{
+    AuthzProtocol, Claims, ConditionalSource, EndUser, ExternalAuthz, Issuer, JwtSource, UserSource,
+};
 
 #[doc(hidden)]
 pub use crate::compat::policy_aliases::*;
@@ -71,10 +78,17 @@ pub enum PolicyObject {
     External(External),
     /// The proxy options in `[service.NAME]`, if it sets any. It follows the service's own object.
     Options(ServiceOptions),
+    /// `[site.NAME]`.
+    Site(Box<Site>),
+    /// `[issuer.NAME]`.
+    Issuer(Issuer),
+    /// `[acme.NAME]`.
+    Acme(AcmeProvider),
 }
 
 impl PolicyObject {
-    /// Returns the service that the object applies to.
+    /// Returns the service that the object applies to: the name that an operator's token must
+    /// cover. For a site that is its gateway, and for an issuer or ACME provider its own name.
     pub fn service(&self) -> &ServiceName {
         match self {
             Self::Service(policy) => &policy.service,
@@ -82,6 +96,9 @@ impl PolicyObject {
             Self::Limit(limit) => &limit.id.service,
             Self::External(external) => &external.service,
             Self::Options(options) => &options.service,
+            Self::Site(site) => &site.gateway,
+            Self::Issuer(issuer) => &issuer.name,
+            Self::Acme(provider) => &provider.name,
         }
     }
 
@@ -93,6 +110,9 @@ impl PolicyObject {
             Self::Limit(limit) => &limit.origin,
             Self::External(external) => &external.origin,
             Self::Options(options) => &options.origin,
+            Self::Site(site) => &site.origin,
+            Self::Issuer(issuer) => &issuer.origin,
+            Self::Acme(provider) => &provider.origin,
         }
     }
 
@@ -104,6 +124,36 @@ impl PolicyObject {
             Self::Limit(limit) => limit.id.to_string(),
             Self::External(external) => format!("external.{}", external.service),
             Self::Options(options) => format!("service.{}/options", options.service),
+            Self::Site(site) => format!("site.{}", site.name),
+            Self::Issuer(issuer) => format!("issuer.{}", issuer.name),
+            Self::Acme(provider) => format!("acme.{}", provider.name),
+        }
+    }
+
+    /// Returns the routes of a service or a site. Other objects have none.
+    pub fn routes(&self) -> &[Route] {
+        match self {
+            Self::Service(policy) => &policy.routes,
+            Self::Site(site) => &site.routes,
+            Self::Rule(_)
+            | Self::Limit(_)
+            | Self::External(_)
+            | Self::Options(_)
+            | Self::Issuer(_)
+            | Self::Acme(_) => &[],
+        }
+    }
+
+    /// Returns whether the object needs feature level [`ProxyOptions::LEVEL`].
+    pub fn needs_level_4(&self) -> bool {
+        match self {
+            Self::Options(_) | Self::Site(_) | Self::Issuer(_) | Self::Acme(_) => true,
+            Self::External(external) => external.has_remote_only_hosts(),
+            Self::Service(policy) => {
+                policy.routes.iter().any(|route| route.secrets().next().is_some())
+            }
+            Self::Rule(rule) => rule.conditions().is_some(),
+            Self::Limit(limit) => limit.key.iter().any(LimitKey::needs_context),
         }
     }
 }
@@ -121,13 +171,8 @@ pub struct PolicyFile {
 }
 
 impl PolicyFile {
-    /// Whether it has [`ProxyOptions`] or [remote-only](ExternalHost::is_remote_only) hosts, which
-    /// need feature level [`ProxyOptions::LEVEL`].
+    /// Returns whether any of its objects needs feature level [`ProxyOptions::LEVEL`].
     pub fn needs_level_4(&self) -> bool {
-        self.objects.iter().any(|object| match object {
-            PolicyObject::Options(_) => true,
-            PolicyObject::External(external) => external.has_remote_only_hosts(),
-            PolicyObject::Service(_) | PolicyObject::Rule(_) | PolicyObject::Limit(_) => false,
-        })
+        self.objects.iter().any(PolicyObject::needs_level_4)
     }
 }

@@ -15,7 +15,7 @@ pub use meta::Meta;
 pub use origin::Origin;
 pub(crate) use value::{Table, Value, format_duration};
 pub(crate) use walk::{Keys, TomlReader, nearest, strip_bom};
-pub(crate) use write::{inline, key, list, string};
+pub(crate) use write::{inline, key, list, string, strings};
 
 /// Decodes `bytes` as UTF-8 and calls `read` on the text.
 ///

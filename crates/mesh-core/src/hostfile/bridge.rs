@@ -1,6 +1,5 @@
 //! Parses `bridge`, which lets the containers on a bridge network use an instance's upstreams.
 
-use super::instance::required;
 use super::{Bridge, UpstreamFile};
 use crate::intercept::Net;
 use crate::tomltext::{Keys, TomlReader, Value};
@@ -17,9 +16,11 @@ pub(super) fn bridge(
 ) -> Option<Bridge> {
     let table = reader.table("bridge", value, &format!("such as {BRIDGE_TEXT}"))?;
     reader.keys(&table, &BRIDGE);
-    let interface = required(reader, "bridge", &table, "interface", "\"br-shop\"")
+    let interface = reader
+        .required("bridge", &table, "interface", "\"br-shop\"")
         .and_then(|v| interface(reader, v));
-    let source = required(reader, "bridge", &table, "source", "\"172.18.0.0/24\"")
+    let source = reader
+        .required("bridge", &table, "source", "\"172.18.0.0/24\"")
         .and_then(|v| source(reader, v));
     if upstreams.iter().filter_map(|upstream| upstream.listen).all(|at| at.ip().is_loopback()) {
         let message = "bridge has no effect, expected an upstream that listens on the host's \

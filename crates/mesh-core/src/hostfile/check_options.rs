@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::instance::{boolean, port};
+use super::instance::port;
 use super::{CheckKind, CheckOptions};
 use crate::tomltext::{Table, TomlReader, Value};
 
@@ -32,7 +32,7 @@ pub(super) fn check_options(
     CheckOptions {
         port: table.get("port").and_then(|v| port(reader, v)),
         headers: table.get("header").map(|v| headers(reader, v)).unwrap_or_default(),
-        tls: table.get("tls").and_then(|v| boolean(reader, "tls", v)).unwrap_or(false),
+        tls: table.get("tls").and_then(|v| reader.boolean("tls", v)).unwrap_or(false),
     }
 }
 

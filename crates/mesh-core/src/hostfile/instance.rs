@@ -10,7 +10,7 @@ use super::bridge::{BRIDGE_TEXT, bridge};
 use super::check::{checks, path};
 use super::{
     CheckFile, CheckKind, InstanceDefinition, InstanceFile, InstanceOptions, MetricsFile,
-    UpstreamFile,
+    UpstreamFile, gateway,
 };
 use crate::catalog::InstanceSpec;
 use crate::intercept::Plaintext;
@@ -35,6 +35,7 @@ const INSTANCE: Keys = Keys {
         "public",
         "calls_as",
         "bridge",
+        "gateway",
     ],
     reserved: &["drain", "ports", "protocol", "tags"],
 };
@@ -79,13 +80,14 @@ fn instance(
     listens: &mut ListenAddresses,
 ) -> Option<InstanceDefinition> {
     reader.keys(table, &INSTANCE);
-    let service: Option<ServiceName> = required(reader, table_name, table, "service", "\"web\"")
+    let service: Option<ServiceName> = reader
+        .required(table_name, table, "service", "\"web\"")
         .and_then(|v| reader.parsed("service", v, "a service's name such as \"web\""));
     let port = table.get("port").map_or(Some(0), |v| port(reader, v));
     let weight =
         table.get("weight").and_then(|v| reader.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
     let address = table.get("address").and_then(|v| address(reader, v));
-    let unit = table.get("unit").and_then(|v| text(reader, "unit", v, UNIT_TEXT, is_unit));
+    let unit = table.get("unit").and_then(|v| reader.string_if("unit", v, UNIT_TEXT, is_unit));
     let user = table.get("user").and_then(|v| user(reader, v));
     let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
     let has_bridge = table.get("bridge").is_some();
@@ -102,6 +104,7 @@ fn instance(
         public: table.get("public").and_then(|v| public(reader, v, plaintext)).unwrap_or(false),
         calls_as: calls_as(reader, table, service.as_ref()),
         bridge: table.get("bridge").and_then(|v| bridge(reader, v, &upstreams)),
+        gateway: gateway::read(reader, table, listens),
         checks: check_options,
     };
     validate_checks(reader, table_name, table, id.as_ref(), &checks);
@@ -123,7 +126,7 @@ fn instance(
         plaintext,
         metrics,
     };
-    if file.is_client_only() {
+    if file.is_client_only() && table.get("gateway").is_none() {
         validate_client_only(reader, table_name, table, &file);
     }
     Some(InstanceDefinition { file, options })
@@ -155,7 +158,7 @@ fn has_selector(table: &Table<'_, '_>) -> bool {
 fn public(
     reader: &mut TomlReader<'_>, value: &Value<'_>, plaintext: Option<Plaintext>,
 ) -> Option<bool> {
-    let public = boolean(reader, "public", value)?;
+    let public = reader.boolean("public", value)?;
     if public && plaintext == Some(Plaintext::Strict) {
         let message = "public contradicts plaintext = \"strict\", which blocks clients outside the \
                        mesh: remove one of them";
@@ -223,24 +226,9 @@ fn validate_checks(
     }
 }
 
-pub(super) fn required<'a, 't>(
-    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'a, 't>, key: &str, example: &str,
-) -> Option<&'a Value<'t>> {
-    let value = table.get(key);
-    if value.is_none() {
-        let message = format!("{table_name} has no {key}, expected such as {key} = {example}");
-        reader.missing(table.span.clone(), message);
-    }
-    value
-}
-
 pub(super) fn port(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u16> {
     let port = reader.integer("port", value, 1..=u32::from(u16::MAX))?;
     u16::try_from(port).ok()
-}
-
-pub(super) fn boolean(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<bool> {
-    value.get_ref().as_bool().or_else(|| reader.mismatch(key, value, "true or false"))
 }
 
 /// Parses a user name, or a UID with or without quotes.
@@ -249,7 +237,7 @@ fn user(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
         // `(uid_t)-1` is not a user.
         return reader.integer("user", value, 0..=u32::MAX - 1).map(|uid| uid.to_string());
     }
-    text(reader, "user", value, USER_TEXT, is_user)
+    reader.string_if("user", value, USER_TEXT, is_user)
 }
 
 fn address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
@@ -265,14 +253,6 @@ fn is_unicast(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !ip.is_multicast() && ip != IpAddr::V4(Ipv4Addr::BROADCAST)
 }
 
-fn text(
-    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, expected: &str,
-    is_valid: impl Fn(&str) -> bool,
-) -> Option<String> {
-    let text = reader.string(key, value, expected)?;
-    if is_valid(text) { Some(text.to_owned()) } else { reader.mismatch(key, value, expected) }
-}
-
 /// Returns whether `text` is a unit name, or a path in which every part is a unit. Any other value
 /// would never match a caller.
 fn is_unit(text: &str) -> bool {
@@ -282,7 +262,20 @@ fn is_unit(text: &str) -> bool {
 
 /// The listen addresses used so far in the file, with the line of each first use.
 #[derive(Default)]
-struct ListenAddresses(BTreeMap<SocketAddr, u32>);
+pub(super) struct ListenAddresses(BTreeMap<SocketAddr, u32>);
+
+impl ListenAddresses {
+    /// Records that `address` is used at `span`, or reports that it is already in use.
+    pub(super) fn claim(
+        &mut self, reader: &mut TomlReader<'_>, span: Range<usize>, address: SocketAddr,
+    ) {
+        if let Some(first) = self.0.get(&address) {
+            let message = format!("listen address {address} is used twice, first at line {first}");
+            return reader.error(span, message);
+        }
+        self.0.insert(address, reader.origin(&span).line);
+    }
+}
 
 fn upstreams(
     reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses, has_bridge: bool,
@@ -318,7 +311,8 @@ fn upstream(
     }
     let table = reader.table("upstream", value, UPSTREAM_TEXT)?;
     reader.keys(&table, &UPSTREAM);
-    let service = required(reader, "upstream", &table, "service", "\"db\"")
+    let service = reader
+        .required("upstream", &table, "service", "\"db\"")
         .and_then(|v| reader.parsed("service", v, "a service's name such as \"db\""));
     let listen = table.get("listen").and_then(|v| listen(reader, v, listens, has_bridge));
     let at = table.get("at").and_then(|v| redirect_address(reader, v));
@@ -362,18 +356,6 @@ fn listen(
         }
         Ok(_) | Err(_) => return reader.mismatch("listen", value, expected),
     };
-    let span: Range<usize> = value.span();
-    let line = reader.origin(&span).line;
-    match listens.0.get(&address) {
-        Some(first) => {
-            reader.error(
-                span,
-                format!("listen address {address} is used twice, first at line {first}"),
-            );
-        }
-        None => {
-            listens.0.insert(address, line);
-        }
-    }
+    listens.claim(reader, value.span(), address);
     Some(address)
 }

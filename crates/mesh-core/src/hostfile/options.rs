@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::InstanceFile;
+use super::{GatewayListeners, InstanceFile};
 use crate::intercept::Net;
 use crate::name::ServiceName;
 
@@ -27,6 +27,8 @@ pub struct InstanceOptions {
     pub calls_as: Option<ServiceName>,
     /// The container network that may use the instance's non-loopback upstream ports.
     pub bridge: Option<Bridge>,
+    /// The public listeners, if the instance is a gateway that the agent serves itself.
+    pub gateway: Option<GatewayListeners>,
     /// The options of the checks that have any, by index into `InstanceFile::checks`.
     pub checks: BTreeMap<usize, CheckOptions>,
 }

@@ -6,7 +6,7 @@ use super::check::{FALL, INTERVAL_MS, RISE, default_timeout};
 use super::instance::METRICS_PATH;
 use super::{
     CheckFile, CheckKind, CheckOptions, InstanceDefinition, InstanceFile, InstanceOptions,
-    UpstreamFile,
+    UpstreamFile, gateway,
 };
 use crate::catalog::InstanceSpec;
 use crate::tomltext::{format_duration, inline, list, string};
@@ -69,6 +69,9 @@ fn print_instance(instance: &InstanceFile, options: &InstanceOptions) -> String 
 }
 
 fn print_options(lines: &mut Vec<String>, options: &InstanceOptions) {
+    if let Some(listeners) = &options.gateway {
+        lines.push(format!("gateway = {}", gateway::print(listeners)));
+    }
     if options.public {
         lines.push("public = true".to_owned());
     }

@@ -1,13 +1,20 @@
-//! CIDR networks and port ranges for the interception settings.
+//! CIDR networks and port ranges for policy, host files and the interception settings.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
+
+use crate::tomltext::{Table, TomlReader};
+
+/// The maximum number of networks in one list.
+const NETWORKS_MAX: usize = 4096;
 
 /// A network such as `10.0.0.0/8`, or a single address. Its host bits are always zero.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct Net(IpNet);
 
 /// Why a string is not a valid network.
@@ -42,12 +49,22 @@ impl Net {
         self.0.contains(&address)
     }
 
+    /// Returns whether the network contains all of `other`.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.0.contains(&other.0)
+    }
+
+    /// Returns whether the network consists of IPv4-mapped IPv6 addresses.
+    fn is_ipv4_mapped(&self) -> bool {
+        self.0.addr().to_canonical() != self.0.addr()
+    }
+
     /// Sorts `nets` and removes those that are contained in another.
     pub(super) fn merged(nets: &[Self]) -> Vec<Self> {
         let mut all = nets.to_vec();
         all.sort();
         all.dedup();
-        let within = |one: &Self, other: &Self| one != other && other.0.contains(&one.0);
+        let within = |one: &Self, other: &Self| one != other && other.covers(one);
         let outermost = all.iter().filter(|one| !all.iter().any(|other| within(one, other)));
         outermost.copied().collect()
     }
@@ -84,6 +101,20 @@ impl FromStr for Net {
     }
 }
 
+impl TryFrom<String> for Net {
+    type Error = InvalidNet;
+
+    fn try_from(text: String) -> Result<Self, InvalidNet> {
+        text.parse()
+    }
+}
+
+impl From<Net> for String {
+    fn from(net: Net) -> Self {
+        net.to_string()
+    }
+}
+
 impl fmt::Display for Net {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.prefix_len() == self.0.max_prefix_len() {
@@ -92,6 +123,20 @@ impl fmt::Display for Net {
             write!(f, "{}", self.0)
         }
     }
+}
+
+/// Reads the optional `key` as a list of networks that client addresses are compared with.
+pub(crate) fn read_client_networks(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str,
+) -> Vec<Net> {
+    reader.list_of(table, key, "10.0.0.0/8", NETWORKS_MAX, |reader, item| {
+        let net: Net = reader.parsed(key, item, "a network such as \"10.0.0.0/8\"")?;
+        // Client addresses are converted to IPv4 first, so such a network would never match.
+        if net.is_ipv4_mapped() {
+            return reader.mismatch(key, item, "its IPv4 form, without ::ffff:");
+        }
+        Some(net)
+    })
 }
 
 /// A single port or an inclusive port range. It never includes 0.

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::matcher::{header_name, is_header_value};
+use crate::name::SecretName;
 
 /// The lowercase name of a header that policy may change.
 ///
@@ -16,11 +17,20 @@ pub struct FieldName(String);
 
 /// A header that policy adds to a message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "(String, String)", into = "(String, String)")]
+#[serde(try_from = "EncodedField", into = "EncodedField")]
 pub struct Field {
     name: FieldName,
     value: String,
+    secret: Option<SecretName>,
 }
+
+/// `[name, value]`, or `[name, prefix, secret]`, which releases without secrets cannot decode.
+#[derive(Serialize, Deserialize)]
+struct EncodedField(
+    String,
+    String,
+    #[serde(default, skip_serializing_if = "Option::is_none")] Option<SecretName>,
+);
 
 /// Why a header change is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -116,7 +126,24 @@ impl Field {
         if !is_header_value(value) {
             return Err(InvalidField::Value(value.to_owned()));
         }
-        Ok(Self { name, value: value.to_owned() })
+        Ok(Self { name, value: value.to_owned(), secret: None })
+    }
+
+    /// Creates the header `name` whose value is `prefix` followed by the value of `secret`.
+    ///
+    /// # Errors
+    /// Fails like `new`, except that `prefix` may end with a space.
+    pub fn with_secret(name: &str, prefix: &str, secret: SecretName) -> Result<Self, InvalidField> {
+        let name = name.parse()?;
+        if !is_header_value(&format!("{prefix}x")) {
+            return Err(InvalidField::Value(prefix.to_owned()));
+        }
+        Ok(Self { name, value: prefix.to_owned(), secret: Some(secret) })
+    }
+
+    /// The secret whose value follows `value`, if any.
+    pub fn secret(&self) -> Option<&SecretName> {
+        self.secret.as_ref()
     }
 
     /// Its name, in lower case.
@@ -124,7 +151,7 @@ impl Field {
         self.name.as_str()
     }
 
-    /// Its value.
+    /// Its value, or the prefix of its secret.
     pub fn value(&self) -> &str {
         &self.value
     }
@@ -144,9 +171,27 @@ impl From<Field> for (String, String) {
     }
 }
 
+impl TryFrom<EncodedField> for Field {
+    type Error = InvalidField;
+
+    fn try_from(EncodedField(name, value, secret): EncodedField) -> Result<Self, InvalidField> {
+        match secret {
+            Some(secret) => Self::with_secret(&name, &value, secret),
+            None => Self::new(&name, &value),
+        }
+    }
+}
+
+impl From<Field> for EncodedField {
+    fn from(field: Field) -> Self {
+        Self(field.name.0, field.value, field.secret)
+    }
+}
+
 impl fmt::Display for Field {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.name(), self.value)
+        write!(f, "{}: {}", self.name(), self.value)?;
+        self.secret.iter().try_for_each(|secret| write!(f, "<secret {secret}>"))
     }
 }
 

@@ -1,11 +1,11 @@
 //! The keys of `[service.NAME]` that control how the proxy forwards messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Origin, Source};
-use crate::name::ServiceName;
+use super::{ExternalAuthz, Origin, Source, UserSource};
+use crate::name::{ServiceName, UserSourceName};
 
 /// How the proxy forwards the traffic of one service. The default is what a service gets that sets
 /// none of these keys.
@@ -35,6 +35,12 @@ pub struct ProxyOptions {
     /// it when policy is applied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub accept_routes_from: Vec<ServiceName>,
+    /// The end-user credentials that the service accepts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub users: BTreeMap<UserSourceName, UserSource>,
+    /// The external authorization service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authorize: Option<ExternalAuthz>,
 }
 
 impl ProxyOptions {
@@ -64,6 +70,8 @@ impl ProxyOptions {
         max_header_kib: None,
         max_concurrent_streams: None,
         accept_routes_from: Vec::new(),
+        users: BTreeMap::new(),
+        authorize: None,
     };
 
     /// The largest header section, in bytes.

@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::user::is_claim_name;
 use super::{HeaderMatch, HttpMatch, Origin};
 use crate::limits::RATE_COUNT_MAX;
 use crate::name::{RuleName, ServiceName};
@@ -49,7 +50,9 @@ pub enum InvalidLimit {
     )]
     Rate(String),
     /// Not a key.
-    #[error("key is {0:?}, expected \"identity\", \"route\" or \"header:NAME\"")]
+    #[error(
+        "key is {0:?}, expected \"identity\", \"route\", \"user\", \"client\", \"claim:NAME\" or \"header:NAME\""
+    )]
     Key(String),
 }
 
@@ -121,6 +124,22 @@ pub enum LimitKey {
     Route,
     /// All values of a request header, whose name is lowercase.
     Header(String),
+    /// The verified end user.
+    User,
+    /// All values of a claim of the verified end user.
+    Claim(String),
+    /// The client address that a trusted proxy reported.
+    Client,
+}
+
+impl LimitKey {
+    /// Returns whether the key depends on the end user or the client address.
+    pub fn needs_context(&self) -> bool {
+        match self {
+            Self::Identity | Self::Route | Self::Header(_) => false,
+            Self::User | Self::Claim(_) | Self::Client => true,
+        }
+    }
 }
 
 impl FromStr for LimitKey {
@@ -128,9 +147,14 @@ impl FromStr for LimitKey {
 
     fn from_str(text: &str) -> Result<Self, InvalidLimit> {
         let invalid = || InvalidLimit::Key(text.to_owned());
+        if let Some(name) = text.strip_prefix("claim:").filter(|name| is_claim_name(name)) {
+            return Ok(Self::Claim(name.to_owned()));
+        }
         match text {
             "identity" => Ok(Self::Identity),
             "route" => Ok(Self::Route),
+            "user" => Ok(Self::User),
+            "client" => Ok(Self::Client),
             _ => {
                 let name = text.strip_prefix("header:").ok_or_else(invalid)?.to_ascii_lowercase();
                 HeaderMatch::new(&name, "").map(|m| Self::Header(m.name)).map_err(|_| invalid())
@@ -145,6 +169,9 @@ impl fmt::Display for LimitKey {
             Self::Identity => f.write_str("identity"),
             Self::Route => f.write_str("route"),
             Self::Header(name) => write!(f, "header:{name}"),
+            Self::User => f.write_str("user"),
+            Self::Claim(name) => write!(f, "claim:{name}"),
+            Self::Client => f.write_str("client"),
         }
     }
 }
@@ -233,7 +260,11 @@ impl Limit {
     pub fn needs_http(&self) -> bool {
         let inspects_request = |key: &LimitKey| match key {
             LimitKey::Identity => false,
-            LimitKey::Route | LimitKey::Header(_) => true,
+            LimitKey::Route
+            | LimitKey::Header(_)
+            | LimitKey::User
+            | LimitKey::Claim(_)
+            | LimitKey::Client => true,
         };
         !self.http.is_empty() || self.key.iter().any(inspects_request)
     }
@@ -272,10 +303,10 @@ mod tests {
 
     #[test]
     fn keys_and_ids_round_trip() {
-        for text in ["identity", "route", "header:x-user"] {
+        for text in ["identity", "route", "header:x-user", "user", "client", "claim:orgId"] {
             assert_eq!(text.parse::<LimitKey>().unwrap().to_string(), text);
         }
-        for text in ["", "header", "header:", "header:x user", "path", "Identity"] {
+        for text in ["", "header", "header:", "header:x user", "path", "Identity", "claim:"] {
             assert!(text.parse::<LimitKey>().is_err(), "{text}");
         }
         let id: LimitId = "limit.orders/api".parse().unwrap();

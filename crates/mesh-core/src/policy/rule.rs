@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HttpMatch, Origin};
+use super::{ConditionalSource, HttpMatch, Origin};
 use crate::identity::SpiffeId;
 use crate::name::{Datacenter, NodeName, RuleName, ServiceName};
 
@@ -114,6 +114,9 @@ pub enum Source {
     Node(NodeName),
     /// `spiffe://...`, compared byte for byte.
     Spiffe(SpiffeId),
+    /// Callers with conditions on the end user or the client address. It occurs only as the single
+    /// source of a rule, so that a release that does not know the conditions cannot ignore them.
+    Conditional(Box<ConditionalSource>),
 }
 
 impl fmt::Display for Source {
@@ -124,6 +127,7 @@ impl fmt::Display for Source {
             Self::Service { service, dc: Some(dc) } => write!(f, "{service}@{dc}"),
             Self::Node(node) => write!(f, "node:{node}"),
             Self::Spiffe(id) => write!(f, "{id}"),
+            Self::Conditional(source) => write!(f, "{source}"),
         }
     }
 }
@@ -155,4 +159,19 @@ pub struct Rule {
     pub mode: Mode,
     /// Where it is defined.
     pub origin: Origin,
+}
+
+impl Rule {
+    /// Returns the rule's `user`, `claims` and `client` conditions, if it has any.
+    pub fn conditions(&self) -> Option<&ConditionalSource> {
+        self.from.iter().find_map(|source| match source {
+            Source::Conditional(conditions) => Some(&**conditions),
+            Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => None,
+        })
+    }
+
+    /// Returns the callers as written in `from`, without the conditions.
+    pub fn callers(&self) -> &[Source] {
+        self.conditions().map_or(&self.from, |conditions| &conditions.from)
+    }
 }

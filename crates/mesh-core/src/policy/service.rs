@@ -6,10 +6,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Balance, Fallback, Fault, HeaderMatch, Meta, Method, Origin, PathMatch, Percent, QueryMatch,
-    Resilience, RouteActions, Source,
+    Balance, Fallback, Fault, Field, HeaderMatch, Meta, Method, Origin, PathMatch, Percent,
+    QueryMatch, Resilience, RouteActions, Source,
 };
-use crate::name::{ServiceName, SubsetName};
+use crate::name::{SecretName, ServiceName, SubsetName};
 use crate::path::Spellings;
 
 /// The protocol a service speaks. Undeclared services are opaque TCP.
@@ -168,6 +168,11 @@ impl Route {
     pub fn destinations(&self) -> impl Iterator<Item = &ServiceName> {
         let mirror = self.steering.mirror.as_ref().and_then(|mirror| mirror.service.as_ref());
         self.to.iter().filter_map(|target| target.service.as_ref()).chain(mirror)
+    }
+
+    /// Returns the secrets that its request headers use, possibly with duplicates.
+    pub fn secrets(&self) -> impl Iterator<Item = &SecretName> {
+        self.steering.headers.request.fields().filter_map(Field::secret)
     }
 }
 

@@ -50,11 +50,15 @@ const SET_BY_AGENTS: [&str; 2] = ["x-mesh-caller", "x-mesh-mirror"];
 
 /// Returns the headers that `object` uses, each with the origin of the table that names it.
 fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
+    let routes = object.routes().iter().flat_map(|route| {
+        route.matches.headers.iter().map(move |header| (&route.origin, &*header.name))
+    });
     match object {
+        // The gateway sets the forwarding headers itself.
+        PolicyObject::Site(_) => {
+            routes.filter(|(_, name)| !is_forwarding_header(name.as_bytes())).collect()
+        }
         PolicyObject::Service(policy) => {
-            let routes = policy.routes.iter().flat_map(|route| {
-                route.matches.headers.iter().map(move |header| (&route.origin, &*header.name))
-            });
             let key = match policy.balance.by.key() {
                 Some(HashKey::Header(name)) => Some((&policy.origin, name.as_str())),
                 Some(HashKey::Caller | HashKey::Cookie { .. }) | None => None,
@@ -67,11 +71,18 @@ fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
         PolicyObject::Limit(limit) => {
             let keys = limit.key.iter().filter_map(|key| match key {
                 LimitKey::Header(name) => Some(name.as_str()),
-                LimitKey::Identity | LimitKey::Route => None,
+                LimitKey::Identity
+                | LimitKey::Route
+                | LimitKey::User
+                | LimitKey::Claim(_)
+                | LimitKey::Client => None,
             });
             without_agent_headers(&limit.origin, matched_header_names(&limit.http).chain(keys))
         }
-        PolicyObject::External(_) | PolicyObject::Options(_) => BTreeSet::new(),
+        PolicyObject::External(_)
+        | PolicyObject::Options(_)
+        | PolicyObject::Issuer(_)
+        | PolicyObject::Acme(_) => BTreeSet::new(),
     }
 }
 

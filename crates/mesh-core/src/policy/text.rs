@@ -6,6 +6,7 @@
 //! Values have several spellings in text, but only one in the parsed objects and in `print`. Servers
 //! and agents exchange the objects, so an older release never has to decode a newer spelling.
 
+mod authorize;
 mod balance;
 mod check;
 mod direct_response;
@@ -13,11 +14,14 @@ mod external;
 mod matches;
 mod options;
 mod print;
+mod provider;
 mod rate_limit;
 mod resilience;
 mod route_action;
 mod rule;
 mod service;
+mod site;
+mod user;
 mod values;
 
 pub(crate) use check::run_checks;
@@ -29,10 +33,12 @@ pub use rule::content_name;
 
 use super::{PolicyFile, PolicyObject};
 pub use crate::tomltext::Diagnostic;
-use crate::tomltext::{Keys, Table, TomlReader, from_bytes, strip_bom};
+use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
-const TOP: Keys =
-    Keys { known: &["service", "allow", "deny", "limit", "external"], reserved: &["defaults"] };
+const TOP: Keys = Keys {
+    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "acme"],
+    reserved: &["defaults"],
+};
 
 /// Parses the policy file `name`.
 ///
@@ -63,6 +69,9 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "allow" | "deny" => rule::rules(reader, key, value, &mut parsed),
             "external" => external::externals(reader, value, &mut parsed),
             "limit" => rate_limit::limits(reader, value, &mut parsed),
+            "site" => parsed.extend(named_tables(reader, key, value, site::read)),
+            "issuer" => parsed.extend(named_tables(reader, key, value, provider::read_issuer)),
+            "acme" => parsed.extend(named_tables(reader, key, value, provider::read_acme)),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";
@@ -73,6 +82,23 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
     }
     parsed.sort_by_key(|(offset, _)| *offset);
     parsed.into_iter().map(|(_, object)| object).collect()
+}
+
+/// Parses each `[KEY.NAME]` table with `read`, which gets `KEY.NAME`, the table and, if it is valid,
+/// the name.
+fn named_tables<N: std::str::FromStr<Err: std::fmt::Display>>(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+    read: impl Fn(&mut TomlReader<'_>, &str, &Table<'_, '_>, Option<N>) -> Option<PolicyObject>,
+) -> Vec<PositionedObject> {
+    let expected = format!("a table, written [{key}.NAME]");
+    let Some(tables) = reader.table(key, value, &expected) else { return Vec::new() };
+    let objects = tables.iter().filter_map(|(name, span, value)| {
+        let table_name = format!("{key}.{name}");
+        let table = reader.table(&table_name, value, &expected)?;
+        let name = reader.accept(span, name.parse());
+        Some((table.span.start, read(reader, &table_name, &table, name)?))
+    });
+    objects.collect()
 }
 
 /// An object with its byte offset in the file.

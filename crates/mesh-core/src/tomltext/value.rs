@@ -77,6 +77,57 @@ impl TomlReader<'_> {
         self.accept(value.span(), text.parse())
     }
 
+    /// Reads `value` as a string that satisfies `is_valid`.
+    pub(crate) fn string_if(
+        &mut self, label: &str, value: &Value<'_>, expected: &str, is_valid: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        let text = self.string(label, value, expected)?;
+        if is_valid(text) { Some(text.to_owned()) } else { self.mismatch(label, value, expected) }
+    }
+
+    /// Reads `value` as a boolean.
+    pub(crate) fn boolean(&mut self, label: &str, value: &Value<'_>) -> Option<bool> {
+        value.get_ref().as_bool().or_else(|| self.mismatch(label, value, "true or false"))
+    }
+
+    /// Returns the value of `key`, or reports that it is missing.
+    pub(crate) fn required<'a, 't>(
+        &mut self, table_name: &str, table: &Table<'a, 't>, key: &str, example: &str,
+    ) -> Option<&'a Value<'t>> {
+        let value = table.get(key);
+        if value.is_none() {
+            let message = format!("{table_name} has no {key}, expected such as {key} = {example}");
+            self.missing(table.span.clone(), message);
+        }
+        value
+    }
+
+    /// Reads the required `key` as a name.
+    pub(crate) fn required_name<T: FromStr<Err: std::fmt::Display>>(
+        &mut self, table_name: &str, table: &Table<'_, '_>, key: &str, example: &str,
+    ) -> Option<T> {
+        let value = self.required(table_name, table, key, &format!("{example:?}"))?;
+        self.parsed(key, value, &format!("a name such as {example:?}"))
+    }
+
+    /// Reads the optional `key` as a list of 1 to `max` values like the string `example`.
+    pub(crate) fn list_of<T>(
+        &mut self, table: &Table<'_, '_>, key: &str, example: &str, max: usize,
+        mut read: impl FnMut(&mut Self, &Value<'_>) -> Option<T>,
+    ) -> Vec<T> {
+        let Some(value) = table.get(key) else { return Vec::new() };
+        let example = value.get_ref().as_str().unwrap_or(example);
+        let items = self.array(key, value, &format!("a list such as [{example:?}]"), max);
+        items.unwrap_or_default().iter().filter_map(|item| read(self, item)).collect()
+    }
+
+    /// Reports each of `keys` that `table` has. `context` says where they have no effect.
+    pub(crate) fn reject_keys(&mut self, table: &Table<'_, '_>, keys: &[&str], context: &str) {
+        for (key, span, _) in table.iter().filter(|(key, _, _)| keys.contains(key)) {
+            self.error(span, format!("{key} has no effect {context}: remove it"));
+        }
+    }
+
     /// Unwraps `result`, or reports its error at `span`.
     pub(crate) fn accept<T, E: std::fmt::Display>(
         &mut self, span: Range<usize>, result: Result<T, E>,

@@ -38,3 +38,8 @@ pub(crate) fn inline<K: AsRef<str>>(pairs: impl IntoIterator<Item = (K, String)>
         pairs.into_iter().map(|(k, value)| format!("{} = {value}", key(k.as_ref()))).collect();
     if pairs.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", pairs.join(", ")) }
 }
+
+/// Formats `items` as a list of strings.
+pub(crate) fn strings<T: ToString>(items: &[T]) -> String {
+    list(items.iter().map(|item| string(&item.to_string())))
+}

@@ -14,7 +14,7 @@ pub(super) fn covers_route(outer: &RouteMatch, inner: &RouteMatch) -> bool {
     };
     // In a route, `*` does not match a SPIFFE ID of another trust domain.
     let is_covered = |caller: &Source| match caller {
-        Source::Spiffe(_) => outer.from.contains(caller),
+        Source::Spiffe(_) | Source::Conditional(_) => outer.from.contains(caller),
         Source::Any | Source::Service { .. } | Source::Node(_) => {
             covers_caller(&outer.from, caller)
         }

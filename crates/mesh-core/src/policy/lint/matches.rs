@@ -17,8 +17,8 @@ pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
         warnings.extend(problems.map(|problem| format!("{origin}: {} has {problem}", object.id())));
     };
     match object {
-        PolicyObject::Service(policy) => {
-            for route in &policy.routes {
+        PolicyObject::Service(_) | PolicyObject::Site(_) => {
+            for route in object.routes() {
                 check(&route.origin, &route.matches.path, &route.matches.methods);
             }
         }
@@ -28,7 +28,10 @@ pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
         PolicyObject::Limit(limit) => {
             limit.http.iter().for_each(|http| check(&limit.origin, &http.path, &http.methods));
         }
-        PolicyObject::External(_) | PolicyObject::Options(_) => {}
+        PolicyObject::External(_)
+        | PolicyObject::Options(_)
+        | PolicyObject::Issuer(_)
+        | PolicyObject::Acme(_) => {}
     }
     warnings
 }

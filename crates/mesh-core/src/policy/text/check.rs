@@ -1,5 +1,9 @@
 //! Validation that involves several objects, across all policy files of an apply.
 
+mod authorize;
+mod site;
+mod user;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,6 +13,7 @@ use crate::limits::{
     POLICY_FILES_MAX, RULES_PER_SERVICE_MAX,
 };
 use crate::name::{ServiceName, SubsetName};
+use crate::policy::index::PolicyIndex;
 use crate::policy::{
     DirectResponse, External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, PathMatch,
     PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteActions,
@@ -37,8 +42,13 @@ pub(crate) fn run_checks(
     files: &[&PolicyFile], scope: Option<&BTreeSet<&ServiceName>>, is_proposed: bool,
 ) -> Vec<Diagnostic> {
     let in_scope = |object: &&PolicyObject| scope.is_none_or(|all| all.contains(object.service()));
-    let mut checker =
-        Checker { findings: Vec::new(), services: BTreeMap::new(), externals: BTreeMap::new() };
+    let index = PolicyIndex::new(files.iter().flat_map(|file| &file.objects));
+    let mut checker = Checker {
+        findings: Vec::new(),
+        services: BTreeMap::new(),
+        externals: BTreeMap::new(),
+        index,
+    };
     checker.files(files);
     checker.ids(files);
     for (file_index, file) in files.iter().enumerate() {
@@ -56,11 +66,14 @@ pub(crate) fn run_checks(
                 PolicyObject::Rule(rule) => checker.rule(file_index, rule),
                 PolicyObject::Limit(limit) => checker.limit(file_index, limit),
                 PolicyObject::Options(options) => checker.options(file_index, options),
-                PolicyObject::External(_) => {}
+                PolicyObject::Site(site) => checker.site(file_index, site),
+                PolicyObject::External(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {}
             }
         }
     }
     checker.patterns(files);
+    checker.site_conflicts(files);
+    checker.authorize_cycle(files);
     checker.findings.sort();
     checker.findings.truncate(DIAGNOSTICS_MAX);
     let diagnostic = |finding: Finding| {
@@ -82,6 +95,7 @@ struct Checker<'a> {
     findings: Vec<Finding>,
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
     externals: BTreeMap<&'a ServiceName, &'a Origin>,
+    index: PolicyIndex<'a>,
 }
 
 impl<'a> Checker<'a> {
@@ -154,7 +168,10 @@ impl<'a> Checker<'a> {
                         self.error(file_index, origin.line, message);
                     }
                 }
-                PolicyObject::Options(_) => {}
+                PolicyObject::Options(_)
+                | PolicyObject::Site(_)
+                | PolicyObject::Issuer(_)
+                | PolicyObject::Acme(_) => {}
                 PolicyObject::External(External { service, origin, .. }) => {
                     self.externals.entry(service).or_insert(origin);
                 }
@@ -173,6 +190,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that a rule with HTTP matches is for an HTTP service.
     fn rule(&mut self, file: usize, rule: &Rule) {
+        self.conditions(file, rule);
         if rule.http.is_empty() {
             return;
         }
@@ -184,6 +202,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that a limit that inspects requests is for an HTTP service.
     fn limit(&mut self, file: usize, limit: &Limit) {
+        self.limit_keys(file, limit);
         if let Some(reason) =
             limit.needs_http().then(|| self.non_http_reason(&limit.id.service)).flatten()
         {
@@ -195,6 +214,8 @@ impl<'a> Checker<'a> {
     /// `accept_routes_from` is for any service, `proxy_protocol` is for TCP services of the mesh,
     /// and all other options are for HTTP.
     fn options(&mut self, file: usize, service_options: &ServiceOptions) {
+        self.users(file, service_options);
+        self.authorize(file, service_options);
         let (name, not_http) =
             (&service_options.service, self.non_http_reason(&service_options.service));
         for key in super::option_keys(&service_options.options) {
@@ -203,6 +224,9 @@ impl<'a> Checker<'a> {
                     format!(
                         "external.{name} is outside of the mesh, where callers are not disclosed"
                     )
+                }
+                ("users" | "authorize", _) if self.externals.contains_key(name) => {
+                    format!("external.{name} is outside of the mesh, where no agent enforces it")
                 }
                 ("proxy_protocol", None) => {
                     "it speaks HTTP: remove the key, and read the caller from x-mesh-caller"
@@ -298,7 +322,8 @@ impl<'a> Checker<'a> {
     fn patterns(&mut self, files: &[&PolicyFile]) {
         let mut counts: BTreeMap<&ServiceName, usize> = BTreeMap::new();
         for (file_index, file) in files.iter().enumerate() {
-            for object in &file.objects {
+            // Sites have a higher limit, which `site_conflicts` checks.
+            for object in file.objects.iter().filter(|one| !matches!(one, PolicyObject::Site(_))) {
                 let count = counts.entry(object.service()).or_default();
                 let before = *count;
                 *count += patterns(object);
@@ -440,15 +465,18 @@ fn patterns(object: &PolicyObject) -> usize {
     let value = |value: &ValueMatch| usize::from(matches!(value, ValueMatch::Regex(_)));
     let headers = |all: &[HeaderMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
     match object {
-        PolicyObject::Service(policy) => {
-            let matches = policy.routes.iter().map(|route| &route.matches);
+        PolicyObject::Service(_) | PolicyObject::Site(_) => {
+            let matches = object.routes().iter().map(|route| &route.matches);
             let query = |all: &[QueryMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
             matches.map(|m| path(&m.path) + headers(&m.headers) + query(&m.query)).sum()
         }
         PolicyObject::Rule(Rule { http, .. }) | PolicyObject::Limit(Limit { http, .. }) => {
             http.iter().map(|m| path(&m.path) + headers(&m.headers)).sum()
         }
-        PolicyObject::External(_) | PolicyObject::Options(_) => 0,
+        PolicyObject::External(_)
+        | PolicyObject::Options(_)
+        | PolicyObject::Issuer(_)
+        | PolicyObject::Acme(_) => 0,
     }
 }
 
@@ -464,7 +492,10 @@ fn duplicate_message(object: &PolicyObject, id: &str, first: &Origin) -> String 
         | PolicyObject::Service(_)
         | PolicyObject::Limit(_)
         | PolicyObject::Options(_)
-        | PolicyObject::External(_) => {
+        | PolicyObject::External(_)
+        | PolicyObject::Site(_)
+        | PolicyObject::Issuer(_)
+        | PolicyObject::Acme(_) => {
             format!("{id} is declared twice, first at {first}")
         }
     }

@@ -27,7 +27,7 @@ pub(super) fn read(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Respon
         let message = format!("body has {len} bytes, expected at most {RESPOND_BODY_BYTES_MAX}");
         reader.error(table.get("body").map_or(table.span.clone(), Value::span), message);
     }
-    let headers = table.get("headers").map(|value| fields(reader, "headers", value));
+    let headers = table.get("headers").map(|value| fields(reader, "headers", value, false));
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
         let span = status_value.map_or(table.span.clone(), Value::span);
         reader.error(span, format!("a {status} response cannot have a body"));
@@ -54,7 +54,7 @@ fn grpc(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, code: &Value<'_>) ->
             false => reader.mismatch("message", value, expected),
         }
     });
-    let headers = table.get("headers").map(|value| fields(reader, "headers", value));
+    let headers = table.get("headers").map(|value| fields(reader, "headers", value, false));
     let message = message.unwrap_or_default();
     match Respond::grpc(code.unwrap_or(14), message, headers.unwrap_or_default()) {
         Ok(response) => response,

@@ -3,6 +3,7 @@
 use super::print::print_sources;
 use super::rule::sources_of;
 use super::values::kib;
+use super::{authorize, user};
 use crate::path::Spellings;
 use crate::policy::{ProxyOptions, is_http_upgrade, is_upgrade_protocol};
 use crate::tomltext::{Table, TomlReader, Value, list, string};
@@ -34,6 +35,9 @@ pub(super) fn read(
         options.accept_routes_from =
             items.iter().filter_map(|item| reader.parsed(key, item, expected)).collect();
     }
+    options.users =
+        table.get("users").and_then(|v| user::read_users(reader, v)).unwrap_or_default();
+    options.authorize = table.get("authorize").and_then(|value| authorize::read(reader, value));
     options.preserve_header_case = flag(reader, table, "preserve_header_case");
     options.proxy_protocol = flag(reader, table, "proxy_protocol");
     options.max_header_kib = table.get("max_header_size").and_then(|value| {
@@ -49,7 +53,7 @@ pub(super) fn read(
 
 fn flag(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str) -> bool {
     let Some(value) = table.get(key) else { return false };
-    value.get_ref().as_bool().or_else(|| reader.mismatch(key, value, "true or false")) == Some(true)
+    reader.boolean(key, value) == Some(true)
 }
 
 fn upgrades(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
@@ -109,6 +113,8 @@ pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'stat
         max_header_kib,
         max_concurrent_streams,
         accept_routes_from,
+        users,
+        authorize,
     } = options;
     let routing_services = accept_routes_from.iter().map(|service| string(service.as_str()));
     let named = Spellings::NAMED.iter().filter(|(_, one)| spellings.cover(*one));
@@ -123,6 +129,8 @@ pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'stat
         ("max_header_size", max_header_kib.map(|kib| string(&format!("{kib}KiB")))),
         ("max_concurrent_streams", max_concurrent_streams.map(|streams| streams.to_string())),
         ("accept_routes_from", (!accept_routes_from.is_empty()).then(|| list(routing_services))),
+        ("users", (!users.is_empty()).then(|| user::print_users(users))),
+        ("authorize", authorize.as_ref().map(authorize::print)),
     ];
     pairs.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
 }

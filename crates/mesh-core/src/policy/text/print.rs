@@ -1,12 +1,12 @@
 //! Serializes policy objects as TOML.
 
 use super::route_action::{print_fault, print_steering};
-use super::{options, resilience};
+use super::{options, provider, resilience, site};
 use crate::path::Spellings;
 use crate::policy::{
-    AccessMode, Balance, External, ExternalTls, HeaderMatch, HttpMatch, Limit, LimitScope, Method,
-    Mode, OnLoss, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch, Rule, ServicePolicy,
-    Source, Target, ValueMatch,
+    AccessMode, Balance, ConditionalSource, External, ExternalTls, HeaderMatch, HttpMatch, Limit,
+    LimitScope, Method, Mode, OnLoss, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch,
+    Rule, ServicePolicy, Source, Target, ValueMatch,
 };
 use crate::tomltext::{format_duration, inline, key, list, string};
 
@@ -31,6 +31,9 @@ pub fn print(objects: &[PolicyObject]) -> String {
                     Some(_) | None => print_service(&mut out, policy, &ProxyOptions::DEFAULT),
                 }
             }
+            PolicyObject::Site(one) => site::print(&mut out, one),
+            PolicyObject::Issuer(issuer) => provider::print_issuer(&mut out, issuer),
+            PolicyObject::Acme(acme) => provider::print_acme(&mut out, acme),
             PolicyObject::Rule(rule) => print_rule(&mut out, rule),
             PolicyObject::Limit(limit) => print_limit(&mut out, limit),
             PolicyObject::External(external) => print_external(&mut out, external),
@@ -74,7 +77,7 @@ fn print_service(out: &mut String, policy: &ServicePolicy, options: &ProxyOption
     }
 }
 
-fn print_route(out: &mut String, route: &Route) {
+pub(super) fn print_route(out: &mut String, route: &Route) {
     let matches = print_route_match(&route.matches);
     pair(out, "match", (matches != "{}").then_some(matches));
     pair(out, "to", (!route.to.is_empty()).then(|| list(route.to.iter().map(print_target))));
@@ -96,7 +99,10 @@ fn print_target(target: &Target) -> String {
 pub(super) fn print_rule(out: &mut String, rule: &Rule) {
     line(out, &format!("[[{}.{}]]", rule.id.kind.as_str(), rule.id.service));
     pair(out, "name", rule.named.then(|| string(rule.id.name.as_str())));
-    pair(out, "from", Some(print_sources(&rule.from)));
+    pair(out, "from", Some(print_sources(rule.callers())));
+    for (key, value) in rule.conditions().into_iter().flat_map(ConditionalSource::pairs) {
+        pair(out, key, Some(value));
+    }
     let http = |m: &HttpMatch| print_match(&m.methods, &m.path, &m.headers);
     pair(out, "http", (!rule.http.is_empty()).then(|| list(rule.http.iter().map(http))));
     match rule.mode {
@@ -189,17 +195,17 @@ fn print_value(value: &ValueMatch) -> String {
     inline(pairs)
 }
 
-fn duration(ms: u64) -> String {
+pub(super) fn duration(ms: u64) -> String {
     string(&format_duration(ms))
 }
 
-fn pair(out: &mut String, name: &str, value: Option<String>) {
+pub(super) fn pair(out: &mut String, name: &str, value: Option<String>) {
     if let Some(value) = value {
         line(out, &format!("{} = {value}", key(name)));
     }
 }
 
-fn line(out: &mut String, text: &str) {
+pub(super) fn line(out: &mut String, text: &str) {
     out.push_str(text);
     out.push('\n');
 }

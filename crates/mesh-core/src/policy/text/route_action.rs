@@ -23,6 +23,7 @@ const RESPOND: Keys =
 const REWRITE: Keys = Keys { known: &["path_prefix", "host"], reserved: &["path_regex"] };
 const HEADERS: Keys = Keys { known: &["request", "response"], reserved: &[] };
 const CHANGES: Keys = Keys { known: &["set", "add", "remove"], reserved: &[] };
+const SECRET: Keys = Keys { known: &["secret", "prefix"], reserved: &[] };
 const CORS: Keys = Keys {
     known: &["origins", "methods", "headers", "expose", "credentials", "max_age"],
     reserved: &[],
@@ -53,7 +54,10 @@ pub(super) fn read(
     RouteActions {
         answer,
         rewrite: table.get("rewrite").and_then(|value| rewrite(reader, value, path_match)),
-        headers: table.get("headers").map(|value| headers(reader, value)).unwrap_or_default(),
+        headers: table
+            .get("headers")
+            .map(|value| headers(reader, value, !has_direct_response(table)))
+            .unwrap_or_default(),
         cors: table.get("cors").and_then(|value| cors(reader, value)),
         mirror: table.get("mirror").and_then(|value| mirror(reader, value)),
         fault: table.get("fault").and_then(|value| fault(reader, value)),
@@ -125,7 +129,7 @@ fn host(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
     Some(canonical)
 }
 
-fn path(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<String> {
+pub(super) fn path(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<String> {
     let text = reader.string(key, value, "a string such as \"/v2\"")?;
     let canonical = match values::encode_non_ascii(text) {
         Some(encoded) => encoded,
@@ -155,24 +159,28 @@ fn rewrite(
     Some(Rewrite { path_prefix, host })
 }
 
-fn headers(reader: &mut TomlReader<'_>, value: &Value<'_>) -> HeaderChanges {
+fn headers(reader: &mut TomlReader<'_>, value: &Value<'_>, is_forwarded: bool) -> HeaderChanges {
     let expected = "a table such as { request = { set = { x-tier = \"gold\" } } }";
     let Some(table) = reader.table("headers", value, expected) else {
         return HeaderChanges::default();
     };
     reader.keys(&table, &HEADERS);
-    let mut read =
-        |key| table.get(key).map(|value| changes(reader, key, value)).unwrap_or_default();
-    HeaderChanges { request: read("request"), response: read("response") }
+    let mut read = |key, allows_secrets| {
+        table.get(key).map(|value| changes(reader, key, value, allows_secrets)).unwrap_or_default()
+    };
+    HeaderChanges { request: read("request", is_forwarded), response: read("response", false) }
 }
 
-fn changes(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> FieldChanges {
+fn changes(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, allows_secrets: bool,
+) -> FieldChanges {
     let expected = "a table such as { set = { x-tier = \"gold\" }, remove = [\"x-debug\"] }";
     let Some(table) = reader.table(key, value, expected) else { return FieldChanges::default() };
     reader.keys(&table, &CHANGES);
+    let mut read = |key| table.get(key).map(|value| fields(reader, key, value, allows_secrets));
     FieldChanges {
-        set: table.get("set").map(|value| fields(reader, "set", value)).unwrap_or_default(),
-        add: table.get("add").map(|value| fields(reader, "add", value)).unwrap_or_default(),
+        set: read("set").unwrap_or_default(),
+        add: read("add").unwrap_or_default(),
         remove: table.get("remove").map(|value| removed_names(reader, value)).unwrap_or_default(),
     }
 }
@@ -187,7 +195,9 @@ fn removed_names(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<FieldNam
 }
 
 /// Parses a table of headers.
-pub(super) fn fields(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Field> {
+pub(super) fn fields(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, allows_secrets: bool,
+) -> Vec<Field> {
     let expected = "a table such as { x-tier = \"gold\" }";
     let Some(table) = reader.table(key, value, expected) else { return Vec::new() };
     let count = table.entries.len();
@@ -197,11 +207,26 @@ pub(super) fn fields(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) 
     }
     let mut fields = Vec::with_capacity(count);
     for (name, span, value) in values::header_entries(reader, &table) {
-        if let Some(text) = reader.string(&format!("header {name:?}"), value, "a string") {
+        if value.get_ref().is_table() && allows_secrets {
+            fields.extend(secret_field(reader, &name, value));
+        } else if value.get_ref().as_table().is_some_and(|table| table.contains_key("secret")) {
+            let message = "a secret can be used only in headers.request of a route that forwards";
+            reader.error(value.span(), message.to_owned());
+        } else if let Some(text) = reader.string(&format!("header {name:?}"), value, "a string") {
             fields.extend(reader.accept(span, Field::new(&name, text)));
         }
     }
     fields
+}
+
+/// Parses the header value `{ secret, prefix }`.
+fn secret_field(reader: &mut TomlReader<'_>, name: &str, value: &Value<'_>) -> Option<Field> {
+    let label = format!("header {name:?}");
+    let table = reader.table(&label, value, "a table")?;
+    reader.keys(&table, &SECRET);
+    let prefix = table.get("prefix").and_then(|value| reader.string("prefix", value, "a string"));
+    let secret = reader.required_name(&label, &table, "secret", "mail-key")?;
+    reader.accept(value.span(), Field::with_secret(name, prefix.unwrap_or_default(), secret))
 }
 
 /// Parses a list of strings, each as a `T`.

@@ -3,6 +3,7 @@
 use super::PositionedObject;
 use super::matches::read_match;
 use super::print::print_rule;
+use super::user::with_conditions;
 use crate::hash::fnv1a;
 use crate::limits::{HTTP_MATCHES_PER_RULE_MAX, RULES_PER_SERVICE_MAX, SOURCES_PER_RULE_MAX};
 use crate::name::{RuleName, ServiceName};
@@ -10,8 +11,8 @@ use crate::policy::{HttpMatch, Mode, PathMatch, PolicyObject, Rule, RuleId, Rule
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const RULE: Keys = Keys {
-    known: &["name", "from", "http", "mode"],
-    reserved: &["claims", "expires", "grpc", "unless", "when"],
+    known: &["name", "from", "http", "mode", "user", "claims", "client"],
+    reserved: &["expires", "grpc", "unless", "when"],
 };
 const MODES: [(&str, Mode); 2] = [("enforce", Mode::Enforce), ("audit", Mode::Audit)];
 const FROM: &str = "at least one caller such as \"web\", \"web@dc2\", \"node:web-7\" or \"*\"";
@@ -52,6 +53,7 @@ fn rule(
             Vec::new()
         }
     };
+    let from = with_conditions(reader, table, from);
     let mut http = table.get("http").map(|value| http(reader, value)).unwrap_or_default();
     if kind == RuleKind::Deny {
         http.iter_mut().for_each(|matcher| expand_trailing_wildcard(&mut matcher.path));
@@ -142,11 +144,17 @@ pub(super) fn http(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<HttpMa
 /// Returns the generated name of an unnamed rule: `h-` and eight hex digits of a hash of its
 /// normalized text.
 ///
-/// The hash ignores the rule's name and origin, and the order of its callers, matches, methods and
-/// headers.
+/// The hash ignores the rule's name and origin, and the order of its callers, conditions, matches,
+/// methods and headers.
 pub fn content_name(rule: &Rule) -> RuleName {
     let mut rule = Rule { named: false, ..rule.clone() };
     sort(&mut rule.from);
+    if let [Source::Conditional(conditions)] = rule.from.as_mut_slice() {
+        sort(&mut conditions.from);
+        sort(&mut conditions.user);
+        sort(&mut conditions.client);
+        conditions.claims.values_mut().for_each(sort);
+    }
     for matcher in &mut rule.http {
         sort(&mut matcher.methods);
         sort(&mut matcher.headers);

@@ -43,6 +43,8 @@ const SERVICE: Keys = Keys {
         "max_header_size",
         "max_concurrent_streams",
         "accept_routes_from",
+        "users",
+        "authorize",
     ],
     reserved: &["mirror", "shed"],
 };
@@ -227,10 +229,6 @@ fn routes(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Route> {
 }
 
 fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
-    check_keys(reader, table, &ROUTE);
-    let matches = table.get("match").and_then(|value| read_route_match(reader, value));
-    let matches = matches.unwrap_or_default();
-    let steering = route_action::read(reader, table, &matches.path);
     let to = match table.get("to") {
         Some(value) => targets(reader, value),
         None if has_direct_response(table) => Vec::new(),
@@ -240,6 +238,17 @@ fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
             Vec::new()
         }
     };
+    route_to(reader, table, to)
+}
+
+/// Parses the keys that the routes of services and of sites share, which is all but `to`.
+pub(super) fn route_to(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, to: Vec<Target>,
+) -> Route {
+    check_keys(reader, table, &ROUTE);
+    let matches = table.get("match").and_then(|value| read_route_match(reader, value));
+    let matches = matches.unwrap_or_default();
+    let steering = route_action::read(reader, table, &matches.path);
     Route {
         matches,
         to,
@@ -250,7 +259,7 @@ fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
     }
 }
 
-fn targets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Target> {
+pub(super) fn targets(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Target> {
     let expected = "at least one destination such as { subset = \"v2\", weight = 10 }";
     let Some(items) = reader.array("to", value, expected, TARGETS_PER_ROUTE_MAX) else {
         return Vec::new();

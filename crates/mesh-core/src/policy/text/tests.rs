@@ -84,6 +84,12 @@ fn without_origins(mut objects: Vec<PolicyObject>) -> Vec<PolicyObject> {
             PolicyObject::Rule(rule) => rule.origin = Origin::default(),
             PolicyObject::Limit(limit) => limit.origin = Origin::default(),
             PolicyObject::External(external) => external.origin = Origin::default(),
+            PolicyObject::Site(site) => {
+                site.origin = Origin::default();
+                site.routes.iter_mut().for_each(|route| route.origin = Origin::default());
+            }
+            PolicyObject::Issuer(issuer) => issuer.origin = Origin::default(),
+            PolicyObject::Acme(provider) => provider.origin = Origin::default(),
         }
     }
     objects

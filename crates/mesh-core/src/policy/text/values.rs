@@ -1,7 +1,8 @@
-//! Readers for the kinds of values that several policy keys share: percentages, sizes, header names
-//! and paths.
+//! Readers for the kinds of values that several policy keys share: percentages, sizes, header names,
+//! hosts and paths.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::{Range, RangeInclusive};
 
 use toml::de::DeValue;
@@ -9,7 +10,7 @@ use toml::de::DeValue;
 use crate::path::canonical;
 use crate::policy::Percent;
 use crate::quantity::parse_size;
-use crate::tomltext::{Table, TomlReader, Value};
+use crate::tomltext::{Table, TomlReader, Value, string};
 
 const MILLIONTHS_PER_PERCENT: u32 = 10_000;
 
@@ -92,4 +93,24 @@ pub(super) fn encode_non_ascii(path: &str) -> Option<String> {
     };
     let encoded: String = path.bytes().map(encode).collect();
     Some(canonical(&encoded).ok()?.into_owned())
+}
+
+/// Returns the IP address that the canonical `host` is, if it is not a name.
+pub(super) fn host_address(host: &str) -> Option<IpAddr> {
+    host.trim_matches(['[', ']']).parse().ok()
+}
+
+/// Returns whether the canonical `host` is `localhost` or a loopback address.
+pub(super) fn is_loopback_host(host: &str) -> bool {
+    host == "localhost" || host_address(host).is_some_and(|address| address.is_loopback())
+}
+
+/// Returns whether `text` can be a client ID, an audience or the value of a claim.
+pub(super) fn is_identifier(text: &str) -> bool {
+    (1..=1024).contains(&text.len()) && !text.contains(char::is_control)
+}
+
+/// Formats the name that `choices` has for `value`.
+pub(super) fn choice_name<T: PartialEq>(choices: &[(&str, T)], value: &T) -> Option<String> {
+    choices.iter().find(|(_, choice)| choice == value).map(|(name, _)| string(name))
 }

@@ -58,7 +58,13 @@ fn print_redirect(redirect: &Redirect) -> String {
 
 /// Formats headers as an inline table.
 pub(crate) fn print_fields(fields: &[Field]) -> String {
-    inline(fields.iter().map(|field| (field.name(), string(field.value()))))
+    inline(fields.iter().map(|field| (field.name(), print_field_value(field))))
+}
+
+fn print_field_value(field: &Field) -> String {
+    let Some(secret) = field.secret() else { return string(field.value()) };
+    let prefix = (!field.value().is_empty()).then(|| ("prefix", string(field.value())));
+    inline([("secret", string(secret.as_str()))].into_iter().chain(prefix))
 }
 
 fn print_changes(changes: &FieldChanges) -> String {

@@ -7,7 +7,7 @@ const CASES: &[(&str, &str)] = &[
     ("[service.a]\nprotocal = \"http\"", "2:1: unknown key \"protocal\", expected \"protocol\""),
     (
         "[service.a]\nxyz = 1",
-        "2:1: unknown key \"xyz\", expected \"protocol\", \"timeout\", \"connect_timeout\", \"access\", \"balance\", \"fault\", \"subset\", \"route\", \"per_try_timeout\", \"idle_timeout\", \"stream_timeout\", \"retry\", \"hedge\", \"outlier\", \"circuit\", \"concurrency\", \"trace\", \"path_allows\", \"trusted_proxies\", \"upgrades\", \"preserve_header_case\", \"proxy_protocol\", \"max_header_size\", \"max_concurrent_streams\" or \"accept_routes_from\"",
+        "2:1: unknown key \"xyz\", expected \"protocol\", \"timeout\", \"connect_timeout\", \"access\", \"balance\", \"fault\", \"subset\", \"route\", \"per_try_timeout\", \"idle_timeout\", \"stream_timeout\", \"retry\", \"hedge\", \"outlier\", \"circuit\", \"concurrency\", \"trace\", \"path_allows\", \"trusted_proxies\", \"upgrades\", \"preserve_header_case\", \"proxy_protocol\", \"max_header_size\", \"max_concurrent_streams\", \"accept_routes_from\", \"users\" or \"authorize\"",
     ),
     (
         "[service.a]\n\"рrotocol\" = \"http\"",
@@ -65,8 +65,8 @@ const CASES: &[(&str, &str)] = &[
         "3:11: on_loss is given without scope = \"mesh\", expected both or neither",
     ),
     (
-        "[[limit.a]]\nrate = \"1/s\"\nkey = [\"user\"]",
-        "3:8: key is \"user\", expected \"identity\", \"route\" or \"header:NAME\"",
+        "[[limit.a]]\nrate = \"1/s\"\nkey = [\"path\"]",
+        "3:8: key is \"path\", expected \"identity\", \"route\", \"user\", \"client\", \"claim:NAME\" or \"header:NAME\"",
     ),
     (
         "[limit.a]\nrate = \"1/s\"",

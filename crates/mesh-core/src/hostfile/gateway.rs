@@ -1,0 +1,108 @@
+//! `gateway`: an instance that the agent serves itself.
+
+use std::net::SocketAddr;
+
+use super::instance::ListenAddresses;
+use crate::intercept::{Net, read_client_networks};
+use crate::tomltext::{Keys, Table, TomlReader, Value, inline, string, strings};
+
+const GATEWAY: Keys = Keys {
+    known: &[
+        "https",
+        "http",
+        "tcp",
+        "proxy_protocol_from",
+        "max_connections_per_client",
+        "max_handshakes_per_client",
+    ],
+    reserved: &["egress", "http3"],
+};
+/// The keys of an instance that describe an application's process.
+const APPLICATION_KEYS: [&str; 12] = [
+    "port",
+    "address",
+    "weight",
+    "unit",
+    "user",
+    "upstreams",
+    "check",
+    "plaintext",
+    "metrics",
+    "public",
+    "calls_as",
+    "bridge",
+];
+const TCP_LISTENERS_MAX: usize = 256;
+const PER_CLIENT_MAX: u32 = 1_000_000;
+
+/// The public listeners of a gateway instance. At least one is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GatewayListeners {
+    /// Terminates or passes through TLS.
+    pub https: Option<SocketAddr>,
+    /// Answers ACME challenges, redirects to HTTPS and serves plaintext sites.
+    pub http: Option<SocketAddr>,
+    /// Serve the TCP sites that name their ports.
+    pub tcp: Vec<SocketAddr>,
+    /// The networks whose connections must begin with a PROXY protocol header.
+    pub proxy_protocol_from: Vec<Net>,
+    /// Overrides the limit on open connections per client address.
+    pub max_connections_per_client: Option<u32>,
+    /// Overrides the limit on TLS handshakes per second and client address.
+    pub max_handshakes_per_client: Option<u32>,
+}
+
+/// Parses the `gateway` key of `instance`, if it has one.
+pub(super) fn read(
+    reader: &mut TomlReader<'_>, instance: &Table<'_, '_>, listens: &mut ListenAddresses,
+) -> Option<GatewayListeners> {
+    let expected = "a table such as { https = \"[::]:443\", http = \"[::]:80\" }";
+    let table = reader.table("gateway", instance.get("gateway")?, expected)?;
+    reader.keys(&table, &GATEWAY);
+    reader.reject_keys(instance, &APPLICATION_KEYS, "on a gateway, which the agent serves itself");
+    if ["https", "http", "tcp"].iter().all(|key| table.get(key).is_none()) {
+        reader.missing(table.span.clone(), format!("gateway has no listener, expected {expected}"));
+    }
+    if table.get("https").is_none() {
+        reader.reject_keys(&table, &["max_handshakes_per_client"], "without https");
+    }
+    let mut limit = |key| reader.integer(key, table.get(key)?, 1..=PER_CLIENT_MAX);
+    Some(GatewayListeners {
+        max_connections_per_client: limit("max_connections_per_client"),
+        max_handshakes_per_client: limit("max_handshakes_per_client"),
+        https: table.get("https").and_then(|value| address(reader, "https", value, listens)),
+        http: table.get("http").and_then(|value| address(reader, "http", value, listens)),
+        tcp: reader.list_of(&table, "tcp", "[::]:5432", TCP_LISTENERS_MAX, |reader, item| {
+            address(reader, "tcp", item, listens)
+        }),
+        proxy_protocol_from: read_client_networks(reader, &table, "proxy_protocol_from"),
+    })
+}
+
+fn address(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, listens: &mut ListenAddresses,
+) -> Option<SocketAddr> {
+    let expected = "an IP address and port such as \"[::]:443\" or \"0.0.0.0:443\"";
+    match reader.string(key, value, expected)?.parse::<SocketAddr>() {
+        Ok(address) if address.port() != 0 && !address.ip().is_multicast() => {
+            listens.claim(reader, value.span(), address);
+            Some(address)
+        }
+        Ok(_) | Err(_) => reader.mismatch(key, value, expected),
+    }
+}
+
+/// Formats the value of `gateway`.
+pub(super) fn print(gateway: &GatewayListeners) -> String {
+    let address = |address: SocketAddr| string(&address.to_string());
+    let proxies = &gateway.proxy_protocol_from;
+    let pairs = [
+        ("https", gateway.https.map(address)),
+        ("http", gateway.http.map(address)),
+        ("tcp", (!gateway.tcp.is_empty()).then(|| strings(&gateway.tcp))),
+        ("proxy_protocol_from", (!proxies.is_empty()).then(|| strings(proxies))),
+        ("max_connections_per_client", gateway.max_connections_per_client.map(|n| n.to_string())),
+        ("max_handshakes_per_client", gateway.max_handshakes_per_client.map(|n| n.to_string())),
+    ];
+    inline(pairs.into_iter().filter_map(|(key, value)| Some((key, value?))))
+}

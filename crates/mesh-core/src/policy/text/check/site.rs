@@ -1,0 +1,103 @@
+//! Validates sites against the rest of the policy.
+
+use std::collections::BTreeMap;
+
+use super::{Checker, patterns};
+use crate::limits::PATTERNS_PER_SERVICE_MAX;
+use crate::name::ServiceName;
+use crate::policy::{PolicyFile, PolicyObject, Site, SiteMode};
+
+/// The maximum number of sites of one gateway.
+const SITES_PER_GATEWAY_MAX: usize = 1024;
+/// The maximum number of regexes in all sites of one gateway.
+const PATTERNS_PER_GATEWAY_MAX: usize = 16 * PATTERNS_PER_SERVICE_MAX;
+
+impl Checker<'_> {
+    /// Checks everything that `site` refers to.
+    pub(super) fn site(&mut self, file: usize, site: &Site) {
+        let mut problems = Vec::new();
+        if self.externals.contains_key(&site.gateway) {
+            problems
+                .push(format!("has the gateway {}, which is outside of the mesh", site.gateway));
+        }
+        if let SiteMode::Acme(name) = &site.mode
+            && !self.index.acme.contains(name)
+        {
+            problems.push(format!("uses acme = \"{name}\", but there is no [acme.{name}] table"));
+        }
+        problems.extend(site.login.as_ref().and_then(|login| self.missing_issuer(&login.issuer)));
+        problems.extend(site.to.as_ref().and_then(|to| self.destination_problem(site, to)));
+        for problem in problems {
+            self.error(file, site.origin.line, format!("site.{} {problem}", site.name));
+        }
+        for route in &site.routes {
+            let mirror = route.steering.mirror.iter().map(|to| (&to.service, &to.subset));
+            for (service, subset) in
+                route.to.iter().map(|to| (&to.service, &to.subset)).chain(mirror)
+            {
+                let problem = service.as_ref().and_then(|to| self.destination_problem(site, to));
+                let problem = problem.or_else(|| {
+                    let (to, subset) = (service.as_ref().or(site.to.as_ref())?, subset.as_ref()?);
+                    let reason = self.missing_subset_reason(to, subset)?;
+                    Some(format!("sends requests to subset {subset}, but {reason}"))
+                });
+                if let Some(problem) = problem {
+                    self.error(file, route.origin.line, format!("route {problem}"));
+                }
+            }
+        }
+    }
+
+    fn destination_problem(&self, site: &Site, to: &ServiceName) -> Option<String> {
+        let reason = match (site.mode.is_http(), self.non_http_reason(to)) {
+            _ if *to == site.gateway => "that is the gateway itself".to_owned(),
+            _ if self.externals.contains_key(to) => {
+                format!("external.{to} is outside of the mesh, expected a service of the mesh")
+            }
+            (true, Some(reason)) => reason,
+            (false, None) => format!(
+                "service.{to} accepts only HTTP requests, and a passthrough or TCP site needs \
+                 protocol = \"tcp\""
+            ),
+            (true, None) | (false, Some(_)) => return None,
+        };
+        Some(format!("sends traffic to {to}, but {reason}"))
+    }
+
+    /// Checks that each host name, and each port of a gateway, belongs to one site, and that no
+    /// gateway exceeds its limits.
+    pub(super) fn site_conflicts(&mut self, files: &[&PolicyFile]) {
+        let mut owners: BTreeMap<String, &Site> = BTreeMap::new();
+        let mut totals: BTreeMap<&ServiceName, [usize; 2]> = BTreeMap::new();
+        for (file_index, file) in files.iter().enumerate() {
+            for object in &file.objects {
+                let PolicyObject::Site(site) = object else { continue };
+                let (gateway, line) = (&site.gateway, site.origin.line);
+                let mut claims: Vec<_> =
+                    site.hosts.iter().map(|host| format!("host {host}")).collect();
+                if let SiteMode::Tcp(port) = site.mode {
+                    claims.push(format!("port {port} of gateway {gateway}"));
+                }
+                for claim in claims {
+                    if let Some(Site { name, origin, .. }) = owners.get(&claim) {
+                        let message = format!("{claim} already belongs to site.{name} ({origin})");
+                        self.error(file_index, line, message);
+                    } else {
+                        owners.insert(claim, site);
+                    }
+                }
+                let [sites, regexes] = totals.entry(gateway).or_default();
+                for (what, total, added, max) in [
+                    ("sites", sites, 1, SITES_PER_GATEWAY_MAX),
+                    ("patterns", regexes, patterns(object), PATTERNS_PER_GATEWAY_MAX),
+                ] {
+                    if *total <= max && *total + added > max {
+                        let message = format!("gateway {gateway} has more than {max} {what}");
+                        self.error(file_index, line, message);
+                    }
+                    *total += added;
+                }
+            }
+        }
+    }
+}
