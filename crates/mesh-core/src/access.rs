@@ -1,12 +1,15 @@
-//! Authorization. `decide` is the only evaluator, and is shared by the proxy, the CLI and policy
-//! plans.
+//! Authorization. `decide_with` is the only evaluator, and is shared by the proxy, the CLI and
+//! policy plans.
 //!
 //! Allow rules are additive, any matching deny rule wins, and a request that matches no rule is
 //! denied. Evaluation fails closed: if a rule cannot be evaluated (an HTTP rule on an opaque
-//! connection), an allow rule does not match and a deny rule does.
+//! connection, or a condition on a missing user or client address), an allow rule does not match
+//! and a deny rule does.
 
+mod conditions;
 mod path_variants;
 
+pub use conditions::RequestContext;
 use path_variants::PathCover;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +17,8 @@ use crate::identity::{SpiffeId, TrustDomain};
 #[doc(hidden)]
 pub use crate::policy::HttpRequest;
 use crate::policy::{
-    AccessMode, HeaderMatch, HttpMatch, Mode, Origin, RuleId, RuleKind, Source, ValueMatch,
+    AccessMode, ConditionalSource, HeaderMatch, HttpMatch, LimitKey, Mode, Origin, RuleId,
+    RuleKind, Source, ValueMatch,
 };
 use crate::resource::{CompiledLimit, CompiledRule, ServiceAccess};
 
@@ -99,12 +103,21 @@ impl From<&CompiledRule> for RuleRef {
     }
 }
 
-/// Authorizes `request` against `access`. The result depends only on the arguments.
+/// Authorizes a `request` that has no end user and no client address.
 pub fn decide(access: &ServiceAccess, request: &AccessRequest<'_>) -> Decision {
+    decide_with(access, request, RequestContext::default())
+}
+
+/// Authorizes `request` against `access`. The result depends only on the arguments.
+pub fn decide_with(
+    access: &ServiceAccess, request: &AccessRequest<'_>, context: RequestContext<'_>,
+) -> Decision {
     let cover = &PathCover::default();
     let matching = |kind: RuleKind, mode: Mode| {
         access.rules.iter().filter(move |rule| {
-            rule.id.kind == kind && rule.mode == mode && rule_matches(access, rule, request, cover)
+            rule.id.kind == kind
+                && rule.mode == mode
+                && rule_matches(access, rule, request, context, cover)
         })
     };
     let audited = |kind| matching(kind, Mode::Audit).map(RuleRef::from).collect();
@@ -121,7 +134,48 @@ pub fn decide(access: &ServiceAccess, request: &AccessRequest<'_>) -> Decision {
     Decision { allowed: audit_only, reason, audited: audited(RuleKind::Allow) }
 }
 
+/// Returns whether `request` is denied only because it has no end user. That calls for 401, whereas
+/// a request that no credential could help gets 403.
+pub fn needs_user(
+    access: &ServiceAccess, request: &AccessRequest<'_>, context: RequestContext<'_>,
+) -> bool {
+    if context.user.is_some() || decide_with(access, request, context).allowed {
+        return false;
+    }
+    let cover = &PathCover::default();
+    // Assume a user who satisfies every allow rule and no deny rule.
+    let would_match = |kind: RuleKind| {
+        let deny = kind == RuleKind::Deny;
+        let holds = |conditions: &ConditionalSource| {
+            context.user_matches(conditions).unwrap_or(!deny)
+                && context.client_matches(conditions).unwrap_or(deny)
+        };
+        access
+            .rules
+            .iter()
+            .filter(|rule| rule.id.kind == kind && rule.mode == Mode::Enforce)
+            .any(|rule| rule_matches_if(access, rule, request, cover, holds))
+    };
+    would_match(RuleKind::Allow) && !would_match(RuleKind::Deny)
+}
+
+impl CompiledRule {
+    /// Returns the rule's `user`, `claims` and `client` conditions, if it has any.
+    pub fn conditions(&self) -> Option<&ConditionalSource> {
+        self.from.iter().find_map(|source| match source {
+            Source::Conditional(conditions) => Some(&**conditions),
+            Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => None,
+        })
+    }
+}
+
 impl ServiceAccess {
+    /// Returns whether any rule or rate limit depends on the end user or the client address.
+    pub fn has_conditions(&self) -> bool {
+        self.rules.iter().any(|rule| rule.conditions().is_some())
+            || self.limits.iter().flat_map(|limit| &limit.key).any(LimitKey::needs_context)
+    }
+
     /// Returns whether any rule or rate limit matches on headers. If none does, callers may omit
     /// them.
     pub fn looks_at_headers(&self) -> bool {
@@ -133,14 +187,43 @@ impl ServiceAccess {
 
 /// Whether `rule` matches `request`.
 pub fn matches(access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>) -> bool {
-    rule_matches(access, rule, request, &PathCover::default())
+    rule_matches(access, rule, request, RequestContext::default(), &PathCover::default())
+}
+
+/// Whether `rule` matches `request` for some end user and client address.
+pub(crate) fn could_match(
+    access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>,
+) -> bool {
+    rule_matches_if(access, rule, request, &PathCover::default(), |_| true)
 }
 
 fn rule_matches(
-    access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover,
+    access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>,
+    context: RequestContext<'_>, cover: &PathCover,
 ) -> bool {
     let deny = rule.id.kind == RuleKind::Deny;
-    let is_match = |source| source_matches(&access.id.trust_domain, source, request.caller, deny);
+    rule_matches_if(access, rule, request, cover, |conditions| {
+        context.user_matches(conditions).unwrap_or(deny)
+            && context.client_matches(conditions).unwrap_or(deny)
+    })
+}
+
+/// Returns whether `rule` matches `request`, where `holds` evaluates the rule's conditions.
+fn rule_matches_if(
+    access: &ServiceAccess, rule: &CompiledRule, request: &AccessRequest<'_>, cover: &PathCover,
+    holds: impl Fn(&ConditionalSource) -> bool,
+) -> bool {
+    let deny = rule.id.kind == RuleKind::Deny;
+    let is_caller =
+        |source: &Source| source_matches(&access.id.trust_domain, source, request.caller, deny);
+    let is_match = |source: &Source| match source {
+        Source::Conditional(conditions) => {
+            conditions.from.iter().any(is_caller) && holds(conditions)
+        }
+        Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => {
+            is_caller(source)
+        }
+    };
     let by_caller = rule.from.iter().any(is_match);
     by_caller && (rule.http.is_empty() || http_matches(rule, request, cover))
 }
@@ -178,8 +261,8 @@ fn source_matches(
     match source {
         Source::Spiffe(id) => return id == caller,
         // Denying `*` denies every identity, even one that another rule allows by its SPIFFE ID.
-        Source::Any if deny => return true,
-        Source::Any | Source::Service { .. } | Source::Node(_) => {}
+        Source::Any | Source::Conditional(_) if deny => return true,
+        Source::Any | Source::Service { .. } | Source::Node(_) | Source::Conditional(_) => {}
     }
     if caller.trust_domain != *trust_domain {
         return false;
@@ -192,6 +275,8 @@ fn source_matches(
         }),
         Source::Node(node) => caller.as_node() == Some(node),
         Source::Spiffe(id) => id == caller,
+        // Conditions are valid only at the top level of a rule.
+        Source::Conditional(_) => false,
     }
 }
 

@@ -1,13 +1,18 @@
 //! Compiles the replicated state into per-service resources. All functions are pure.
 //!
 //! A resource depends only on one service's policy and instances. A change is therefore compiled
-//! once for each affected service, and all subscribed agents share the encoded result.
+//! once for each affected service, and all subscribed agents share the encoded result. The
+//! exception is [`EdgeIndex`], for which an apply also marks the dependent services as changed.
 
 mod affected;
+mod downgrade;
+mod edge;
 
 use std::net::SocketAddr;
 
 pub use affected::{Touched, touched};
+pub use edge::EdgeIndex;
+pub(crate) use edge::site_routes;
 
 use crate::catalog::{Health, Instance, Liveness};
 use crate::name::{ServiceName, SubsetName};
@@ -61,12 +66,7 @@ pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
 pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes> {
     let entry = state.policy.services.get(service);
     let policy = entry.and_then(|entry| entry.service.as_ref());
-    // gRPC clients set their own deadlines, and streams can be idle for a long time.
-    let default_timeout_ms = match policy.and_then(|p| p.protocol) {
-        Some(Protocol::Grpc) => GRPC_TIMEOUT_MS_DEFAULT,
-        Some(Protocol::Tcp | Protocol::Http | Protocol::Http2) | None => TIMEOUT_MS_DEFAULT,
-    };
-    let timeout_ms = policy.and_then(|p| p.timeout_ms).unwrap_or(default_timeout_ms);
+    let timeout_ms = request_timeout_ms(policy);
     let resilience = policy.map(|p| p.resilience.clone()).unwrap_or_default();
     let routes = policy.map_or(&[][..], |p| &p.routes);
     let compiled = routes
@@ -106,6 +106,15 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
         routes: compiled,
         outside: external.and_then(compile_external),
     })
+}
+
+fn request_timeout_ms(policy: Option<&ServicePolicy>) -> u64 {
+    // gRPC clients set their own deadlines, and streams can be idle for a long time.
+    let default_timeout_ms = match policy.and_then(|p| p.protocol) {
+        Some(Protocol::Grpc) => GRPC_TIMEOUT_MS_DEFAULT,
+        Some(Protocol::Tcp | Protocol::Http | Protocol::Http2) | None => TIMEOUT_MS_DEFAULT,
+    };
+    policy.and_then(|p| p.timeout_ms).unwrap_or(default_timeout_ms)
 }
 
 fn compile_route(

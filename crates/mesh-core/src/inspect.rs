@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use crate::access::{AccessRequest, counts, decide, is_caller};
+use crate::access::{AccessRequest, could_match, counts, decide, is_caller};
 use crate::identity::SpiffeId;
 use crate::path::{self, Escapes, PATH_LEN_MAX, PathError};
 use crate::policy::{
@@ -69,29 +69,37 @@ impl<'a> Inspector<'a> {
         Self { access, routes, options }
     }
 
-    /// Whether a rule, limit or route matches on paths, or a route rewrites them.
+    /// Whether a rule, limit or route matches on paths, a route rewrites them, or an
+    /// authorization hook receives them.
     pub fn inspects_paths(&self) -> bool {
         let rewrites = |route: &CompiledRoute| {
             route.steering.rewrite.as_ref().is_some_and(|to| to.path_prefix.is_some())
         };
-        self.matches().any(|matcher| matcher.path != PathMatch::Any)
+        self.options.authorize.is_some()
+            || self.matches().any(|matcher| matcher.path != PathMatch::Any)
             || self.routes().any(|route| route.matches.path != PathMatch::Any || rewrites(route))
     }
 
-    /// Whether a rule, limit or route matches on methods.
+    /// Whether a rule, limit or route matches on methods, or an authorization hook receives them.
     pub fn inspects_methods(&self) -> bool {
-        self.matches().any(|matcher| !matcher.methods.is_empty())
+        self.options.authorize.is_some()
+            || self.matches().any(|matcher| !matcher.methods.is_empty())
             || self.routes().any(|route| !route.matches.methods.is_empty())
     }
 
-    /// The request headers that policy matches on, counts by, balances by or changes.
+    /// The request headers that policy matches on, counts by, balances by or changes, and those
+    /// that an authorization hook lists.
     pub fn header_names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let matched = self.matches().flat_map(|matcher| &matcher.headers);
         let matched = matched.chain(self.routes().flat_map(|route| &route.matches.headers));
         let limits = self.access.into_iter().flat_map(|access| &access.limits);
         let counted = limits.flat_map(|limit| &limit.key).filter_map(|key| match key {
             LimitKey::Header(name) => Some(name.as_str()),
-            LimitKey::Identity | LimitKey::Route => None,
+            LimitKey::Identity
+            | LimitKey::Route
+            | LimitKey::User
+            | LimitKey::Claim(_)
+            | LimitKey::Client => None,
         });
         let balanced = self.routes.and_then(|routes| match routes.balance.by.key()? {
             HashKey::Header(name) => Some(name.as_str()),
@@ -103,7 +111,12 @@ impl<'a> Inspector<'a> {
             let removed = changes.remove.iter().map(|name| name.as_str());
             removed.chain(changes.fields().map(|field| field.name()))
         });
-        matched.map(|header| header.name.as_str()).chain(counted).chain(balanced).chain(changed)
+        let of_hook = self.options.authorize.iter().flat_map(|hook| {
+            let set = hook.set_headers.iter().map(|name| name.as_str());
+            hook.send_headers.iter().map(String::as_str).chain(set)
+        });
+        let matched = matched.map(|header| header.name.as_str());
+        matched.chain(counted).chain(balanced).chain(changed).chain(of_hook)
     }
 
     /// Returns whether `header_names` contains `name`.
@@ -143,14 +156,16 @@ impl<'a> Inspector<'a> {
         !is_http_upgrade(protocol)
             && (is_protocol("websocket")
                 || self.options.upgrades.iter().any(|listed| is_protocol(listed))
-                || !rules.any(|rule| rule.mode == Mode::Enforce && !rule.http.is_empty()))
+                || self.options.authorize.is_none()
+                    && !rules.any(|rule| rule.mode == Mode::Enforce && !rule.http.is_empty()))
     }
 
     /// Decides which spelling of the path in `target` to forward. `request` must hold the
     /// `visible_path`.
     ///
     /// If policy inspects paths, the original is forwarded only if it has no dot or empty segment
-    /// and gets the same decision, limits and route however an application decodes it.
+    /// and gets the same decision, limits and route however an application decodes it. That is
+    /// unknown for an authorization hook, so the hook and the application get the canonical path.
     ///
     /// # Errors
     /// Returns `PathError` if policy inspects paths and this path has no canonical form.
@@ -166,7 +181,7 @@ impl<'a> Inspector<'a> {
         if path::canonical_with(original, &allowed)? == original {
             return Ok(Forward::Original);
         }
-        if path::has_dot_or_empty_segment(original) {
+        if self.options.authorize.is_some() || path::has_dot_or_empty_segment(original) {
             return Ok(Forward::Canonical);
         }
         let with_spaces = original.replace('+', "%20");
@@ -186,15 +201,20 @@ impl<'a> Inspector<'a> {
     fn treats_alike(&self, request: &RouteRequest<'_>, path: &str) -> bool {
         let other = RouteRequest { http: HttpRequest { path, ..request.http }, ..*request };
         let same_access = |access: &ServiceAccess| {
-            let decision = |candidate: &RouteRequest<'_>| {
-                decide(
-                    access,
-                    &AccessRequest { caller: candidate.caller, http: Some(candidate.http) },
-                )
+            let one = AccessRequest { caller: request.caller, http: Some(request.http) };
+            let two = AccessRequest { http: Some(other.http), ..one };
+            // Which rule decides can depend on the user, so then each rule must match both or neither.
+            let same_decision = if access.has_conditions() {
+                access
+                    .rules
+                    .iter()
+                    .all(|rule| could_match(access, rule, &one) == could_match(access, rule, &two))
+            } else {
+                decide(access, &one) == decide(access, &two)
             };
             let counted =
                 |limit| counts(limit, Some(&request.http)) == counts(limit, Some(&other.http));
-            decision(request) == decision(&other) && access.limits.iter().all(counted)
+            same_decision && access.limits.iter().all(counted)
         };
         self.access.is_none_or(same_access)
             && self

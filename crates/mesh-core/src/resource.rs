@@ -4,10 +4,12 @@
 //! on, and never contain the policy as users wrote it.
 
 mod delta;
+mod edge;
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 pub use delta::EndpointsDelta;
+pub use edge::{CompiledSite, ServiceEdge};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -54,6 +56,10 @@ pub enum Resource {
     /// Routes without it imply the default options. It is sent only to agents that announce
     /// `ProxyOptions::LEVEL`.
     Options(Box<ServiceOptions>),
+    /// Follows the access rules of a service that has sites, secrets or end users, in the same batch
+    /// and under the same key. Access rules without it imply that there are none. It is sent only to
+    /// agents that announce `ProxyOptions::LEVEL`.
+    Edge(Box<ServiceEdge>),
 }
 
 impl Resource {
@@ -64,6 +70,7 @@ impl Resource {
             Self::Routes(routes) => ResourceKey::Routes(routes.service.clone()),
             Self::Endpoints(endpoints) => ResourceKey::Endpoints(endpoints.service.clone()),
             Self::Access(access) => ResourceKey::Access(access.service.clone()),
+            Self::Edge(edge) => ResourceKey::Access(edge.service.clone()),
             Self::Options(options) => ResourceKey::Routes(options.service.clone()),
         }
     }

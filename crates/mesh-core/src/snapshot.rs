@@ -143,8 +143,8 @@ impl ProxySnapshot {
                 Resource::Endpoints(new) => {
                     drop(next.endpoints.insert(new.service.clone(), Arc::new(new)));
                 }
-                // The agent stores options outside the snapshot.
-                Resource::Options(_) => {}
+                // The agent stores these outside the snapshot.
+                Resource::Options(_) | Resource::Edge(_) => {}
                 Resource::Access(new) => {
                     drop(next.access.insert(new.service.clone(), Arc::new(new)))
                 }

@@ -1,19 +1,12 @@
 //! Sends proxy options to agents, including older agents that do not support them.
 //!
-//! An older agent ignores most options safely, because they only let more through. There are two
-//! exceptions. Without `proxy_protocol` a caller could write the header that the application
-//! trusts, and without `trusted_proxies` a deny on a forwarding header would match nothing.
-//!
-//! An older agent also cannot enforce remote-only external hosts. It denies every caller of such a
-//! service, unless the host is an address or TLS verifies its name.
-
-use std::net::IpAddr;
+//! `for_older_agent` in mesh-core decides what an older agent gets in place of a resource that it
+//! cannot read or enforce.
 
 use mesh_core::batch_plan::HeldRevisions;
 use mesh_core::compile;
-use mesh_core::inspect::Inspector;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{AccessMode, External, ProxyOptions, ServiceOptions};
+use mesh_core::policy::{ProxyOptions, ServiceOptions};
 use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
@@ -33,53 +26,33 @@ pub(super) fn to_send<'a>(
 pub(super) fn substitute(state: &MeshState, key: &ResourceKey, level: u32) -> Option<Resource> {
     match key {
         _ if level >= ProxyOptions::LEVEL => None,
-        ResourceKey::Access(service) => denial(state, service),
-        ResourceKey::Routes(service) => routes_without_remote_only(state, service),
-        ResourceKey::Bundle | ResourceKey::Endpoints(_) => None,
+        ResourceKey::Access(service) if has_newer_policy(state, service) => {
+            let options = state.options(service).map(|table| table.options.clone());
+            let access = compile::access(state, service)?;
+            access.for_older_agent(&options.unwrap_or_default()).map(Resource::Access)
+        }
+        ResourceKey::Routes(service) if has_newer_policy(state, service) => {
+            compile::routes(state, service)?.for_older_agent().map(Box::new).map(Resource::Routes)
+        }
+        ResourceKey::Access(_)
+        | ResourceKey::Routes(_)
+        | ResourceKey::Bundle
+        | ResourceKey::Endpoints(_) => None,
     }
 }
 
-/// Returns routes that an older agent can read, if `service` has remote-only hosts.
-fn routes_without_remote_only(state: &MeshState, service: &ServiceName) -> Option<Resource> {
-    let External { hosts, tls, .. } = remote_only_external(state, service)?;
-    let mut routes = compile::routes(state, service)?;
-    let external = routes.outside.as_mut()?;
-    external.hosts = hosts.iter().map(|host| host.with_remote_only(false)).collect();
-    let verifies_name = tls.as_ref().is_some_and(|tls| tls.name.is_none());
-    let mut remote_only = hosts.iter().filter(|host| host.is_remote_only());
-    if !verifies_name && remote_only.any(|host| host.name().parse::<IpAddr>().is_err()) {
-        external.access.mode = AccessMode::Enforce;
-        external.access.rules.clear();
-    }
-    Some(Resource::Routes(Box::new(routes)))
+/// Returns whether the routes or access rules of `service` can depend on the agent's level.
+fn has_newer_policy(state: &MeshState, service: &ServiceName) -> bool {
+    state.options(service).is_some()
+        || state.policy.services.get(service).is_some_and(|entry| entry.needs_downgrade())
 }
 
-fn remote_only_external<'a>(state: &'a MeshState, service: &ServiceName) -> Option<&'a External> {
-    let (external, _) = state.policy.services.get(service)?.external.as_ref()?;
-    external.has_remote_only_hosts().then_some(external)
-}
-
-/// Returns an access resource that denies every caller, if an older agent cannot enforce the
-/// options of `service`.
-fn denial(state: &MeshState, service: &ServiceName) -> Option<Resource> {
-    let options = &state.options(service)?.options;
-    let mut access = compile::access(state, service)?;
-    if !options.proxy_protocol
-        && !Inspector::new(Some(&access), None, options).restricts_by_forwarding_header()
-    {
-        return None;
-    }
-    access.mode = AccessMode::Enforce;
-    access.rules.clear();
-    Some(Resource::Access(access))
-}
-
-/// Makes a new stream resend the services that have options or remote-only hosts. The agent may have
+/// Makes a new stream resend the services whose resources depend on the agent's level. It may have
 /// been upgraded or downgraded since it received them, which their revision does not show.
 pub(super) fn resend(state: &MeshState, held: &mut HeldRevisions) {
     for (key, revision) in held {
         if let ResourceKey::Routes(service) | ResourceKey::Access(service) = key
-            && (state.options(service).is_some() || remote_only_external(state, service).is_some())
+            && has_newer_policy(state, service)
         {
             *revision = Revision::ZERO;
         }
@@ -92,6 +65,23 @@ mod tests {
 
     use super::*;
     use crate::testing::{World, admin, file, files, name};
+
+    #[test]
+    fn older_agent_responds_with_503_instead_of_sending_a_secret() {
+        let mut world = World::new();
+        world.level(ProxyOptions::LEVEL);
+        world.policy(
+            "a.toml",
+            "[service.a]\nprotocol = 'http'\n[[service.a.route]]\nto = [{}]\n\
+             headers.request.set.authorization = { secret = 'key' }",
+        );
+        let sent = substitute(&world.state, &ResourceKey::Routes(name("a")), 0);
+        let Some(Resource::Routes(routes)) = sent else { panic!("{sent:?}") };
+        let actions = &routes.routes[0].steering;
+        assert!(actions.answer.is_some() && actions.headers.request.is_empty(), "{actions:?}");
+        let shown = compile::routes(&world.state, &name("a")).unwrap().for_display();
+        assert_eq!(shown.for_older_agent(), None);
+    }
 
     #[test]
     fn older_agent_denies_remote_only_names_unless_tls_verifies_them() {
@@ -128,6 +118,12 @@ mod tests {
             ("protocol = 'tcp'\nproxy_protocol = true", "", true),
             ("protocol = 'http'\ntrusted_proxies = ['nginx']", by_address, true),
             ("protocol = 'http'\ntrusted_proxies = ['nginx']", "", false),
+            ("protocol = 'http'\nusers.api = { keys = 'api' }", "", true),
+            (
+                "protocol = 'http'\nauthorize = { service = 'b', by = 'forward', path = '/' }",
+                "[service.b]\nprotocol = 'http'",
+                true,
+            ),
         ];
         let (routes, access) = (ResourceKey::Routes(name("a")), ResourceKey::Access(name("a")));
         let (new, old) = (ProxyOptions::LEVEL, 0);

@@ -242,3 +242,25 @@ fn no_spelling_bypasses_a_rule() {
         }
     });
 }
+
+#[test]
+fn conditional_allow_does_not_cover_another_spelling() {
+    let service = Service::new("users.api = { keys = 'api' }\n", &format!("{ALLOW}user = ['api']"));
+    for (target, want) in [("/%70ub/x", Forward::Canonical), ("/pub/%78", Forward::Original)] {
+        let http = HttpRequest { method: "GET", path: "/pub/x", headers: &[] };
+        let request = RouteRequest { caller: &service.access.id, http, query: None };
+        assert_eq!(service.inspector().forward(target, &request), Ok(want), "{target}");
+    }
+}
+
+#[test]
+fn application_gets_the_path_that_the_hook_sees() {
+    let hook = "authorize = { service = 'opa', by = 'opa', path = '/v1/data/a' }\n\
+        [service.opa]\nprotocol = 'http'\n";
+    let service = Service::new(hook, NO_PATH_RULES);
+    for target in ["/admin", "/%61dmin", "/pub/../admin", "//admin"] {
+        assert_eq!(service.forwarded(target).as_deref(), Ok("/admin"), "{target}");
+    }
+    assert_eq!(service.forwarded("/pub%2F..%2Fadmin"), Err(400));
+    assert!(!service.inspector().allows_upgrade("spdy/3.1"));
+}

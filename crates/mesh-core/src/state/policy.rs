@@ -1,6 +1,7 @@
 //! Applies policy files as new versions, and indexes them by service.
 
 mod delta;
+mod edge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -62,6 +63,7 @@ impl MeshState {
         let before = std::mem::replace(&mut self.policy.files, files);
         self.policy.version = current_version + 1;
         self.store_index(entries);
+        self.mark_edge_dependents(&before);
         let found = self.policy.services.len();
         at_most("number of services in policy", found, limits::SERVICES_MAX)?;
         self.record_version(&before, by, &apply.message);
@@ -144,7 +146,7 @@ impl MeshState {
         let empty = |name: &ServiceName| (name.clone(), PolicyOfService::default());
         let mut entries: IndexEntries = self.policy.services.keys().map(empty).collect();
         for active_file in files.values() {
-            for object in &active_file.file.objects {
+            for object in active_file.file.objects.iter().filter(|one| edge::is_indexed(one)) {
                 entries
                     .entry(object.service().clone())
                     .or_default()
@@ -209,6 +211,8 @@ impl PolicyOfService {
             }
             // Options are looked up in the service's file. See `MeshState::options`.
             PolicyObject::Options(_) => {}
+            // See `compile::EdgeIndex`.
+            PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {}
             PolicyObject::Rule(rule) => self.rules.push((rule.clone(), version)),
             PolicyObject::External(external) => self.external = Some((external.clone(), version)),
             PolicyObject::Limit(limit) => self.limits.push((limit.clone(), version)),

@@ -3,12 +3,13 @@
 //! If the policy before the change is valid, the results equal those for the whole policy. That
 //! holds because a service's validity depends only on its own objects and on its destinations.
 //! Unrelated files are only counted, and unrelated routes only searched for a changed destination.
+//! A change that involves sites, end users or an authorization hook is checked against all files.
 
 use std::collections::BTreeSet;
 
 use imbl::ordmap::DiffItem;
 
-use super::{Files, IndexEntries, check_all};
+use super::{Files, IndexEntries, check_all, edge};
 use crate::limits::{POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX};
 use crate::name::ServiceName;
 use crate::policy::PolicyObject;
@@ -27,17 +28,10 @@ pub(super) struct PolicyDelta<'a> {
 
 impl<'a> PolicyDelta<'a> {
     pub(super) fn new(before: &'a Policy, after: &'a Files) -> Self {
-        let (mut written, mut services) = (Vec::new(), BTreeSet::new());
-        for item in before.files.diff(after) {
-            let (old, new) = match item {
-                DiffItem::Add(_, new) => (None, Some(new)),
-                DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
-                DiffItem::Remove(_, old) => (Some(old), None),
-            };
-            written.extend(new.map(|new| new.file.name.as_str()));
-            let objects = old.into_iter().chain(new).flat_map(|active| &active.file.objects);
-            services.extend(objects.map(PolicyObject::service));
-        }
+        let written = changed_files(&before.files, after).filter_map(|(_, new)| new);
+        let written = written.map(|new| new.file.name.as_str()).collect();
+        let indexed = changed_objects(&before.files, after).filter(|one| edge::is_indexed(one));
+        let services = indexed.map(PolicyObject::service).collect();
         Self { before, after, written, services }
     }
 
@@ -53,6 +47,15 @@ impl<'a> PolicyDelta<'a> {
             if policy.destinations().any(|to| self.services.contains(to)) {
                 scope.insert(&policy.service);
             }
+        }
+        let objects = self.after.values().flat_map(|active| &active.file.objects);
+        let referring: Vec<_> = objects.filter(|one| edge::has_cross_references(one)).collect();
+        if changed_objects(&self.before.files, self.after).any(edge::has_cross_references)
+            || referring.iter().any(|object| edge::involves(object, &scope))
+        {
+            scope.extend(referring.into_iter().map(PolicyObject::service));
+            let files: Vec<_> = self.after.values().map(|active| &active.file).collect();
+            return text::run_checks(&files, Some(&scope), is_proposed);
         }
         let mut needed = scope.clone();
         for object in self.files_about(&scope).into_iter().flat_map(|active| &active.file.objects) {
@@ -90,6 +93,25 @@ impl<'a> PolicyDelta<'a> {
         }
         names.into_iter().filter_map(|name| after.get(name)).map(|active| &**active).collect()
     }
+}
+
+/// Returns the objects in the old and the new text of every file that differs.
+pub(super) fn changed_objects<'a>(
+    before: &'a Files, after: &'a Files,
+) -> impl Iterator<Item = &'a PolicyObject> {
+    let files = changed_files(before, after).flat_map(|(old, new)| old.into_iter().chain(new));
+    files.flat_map(|active| &active.file.objects)
+}
+
+/// Returns the old and the new version of every file that differs.
+fn changed_files<'a>(
+    before: &'a Files, after: &'a Files,
+) -> impl Iterator<Item = (Option<&'a ActiveFile>, Option<&'a ActiveFile>)> {
+    before.diff(after).map(|item| match item {
+        DiffItem::Add(_, new) => (None, Some(&**new)),
+        DiffItem::Update { old: (_, old), new: (_, new) } => (Some(&**old), Some(&**new)),
+        DiffItem::Remove(_, old) => (Some(&**old), None),
+    })
 }
 
 #[cfg(test)]
