@@ -254,7 +254,7 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
             continue;
         }
         checked.host_files += 1;
-        match hostfile::parse_bytes(&file.path.display().to_string(), &file.bytes) {
+        match hostfile::parse_definitions_bytes(&file.path.display().to_string(), &file.bytes) {
             Ok(instances) => {
                 checked.instances += instances.len();
                 host_files.push((file, instances));

@@ -151,10 +151,14 @@ fn weighted_subsets(files: &[(String, String)]) -> BTreeSet<ServiceSubset> {
     let parsed = candidates.filter_map(|(name, source)| text::parse(name, source).ok());
     let mut weighted = BTreeSet::new();
     for object in parsed.flat_map(|file| file.objects) {
-        let PolicyObject::Service(policy) = object else { continue };
-        let targets = policy.routes.iter().flat_map(|route| &route.to);
+        let (routes, default) = match &object {
+            PolicyObject::Service(policy) => (&policy.routes, &policy.service),
+            PolicyObject::Site(site) => (&site.routes, site.to.as_ref().unwrap_or(&site.gateway)),
+            _ => continue,
+        };
+        let targets = routes.iter().flat_map(|route| &route.to);
         for target in targets.filter(|target| target.weight > 0) {
-            let service = target.service.as_ref().unwrap_or(&policy.service);
+            let service = target.service.as_ref().unwrap_or(default);
             weighted.extend(target.subset.clone().map(|subset| (service.clone(), subset)));
         }
     }

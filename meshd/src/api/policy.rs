@@ -8,6 +8,7 @@ mod external;
 mod history;
 pub(super) mod lint;
 mod ownership;
+mod providers;
 mod quota;
 mod size_check;
 mod source;
@@ -175,7 +176,10 @@ async fn propose_version(
             tracing::info!(version, by = %request.principal, "policy was applied");
             Ok((version, revision))
         }
-        Outcome::Done(_) | Outcome::Server { .. } | Outcome::Rejected(_) => {
+        Outcome::Done(_)
+        | Outcome::Server { .. }
+        | Outcome::Secret { .. }
+        | Outcome::Rejected(_) => {
             Err(Failure::new(FailureKind::Internal, "internal", "an apply gave no policy version"))
         }
     }
@@ -309,6 +313,7 @@ fn authorize(
     if change.kind == (ChangeKind::Apply { force: false }) {
         source::check_replacements(state, &change.files)?;
     }
+    providers::check(state, &change.files, principal)?;
     let mut warnings = consent::check(state, &change.files, principal)?;
     warnings.extend(external::check(state, &change.files, principal)?);
     warnings.extend(external::mark_remote_only(state, change, principal));
@@ -363,8 +368,12 @@ fn preview(
 fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
     let (current_level, needed) = (state.feature_level, ProxyOptions::LEVEL);
     for object in files.iter().flat_map(|file| &file.objects).filter(|_| current_level < needed) {
-        if let PolicyObject::Options(one) = object {
-            let (origin, keys) = (&one.origin, text::option_keys(&one.options).join(", "));
+        if object.needs_level_4() {
+            let origin = object.origin();
+            let keys = match object {
+                PolicyObject::Options(one) => text::option_keys(&one.options).join(", "),
+                other => other.id(),
+            };
             let text = format!(
                 "{origin}: {keys} needs feature level {needed}, but the mesh is at level {current_level}: \
                  upgrade all servers first (`mesh server list`)"

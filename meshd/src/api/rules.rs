@@ -4,7 +4,7 @@ use mesh_core::api::{
     Definition, PolicyChangeInfo, RouteInfo, RouteTargetInfo, RuleInfo, ServiceRules, SubsetInfo,
 };
 use mesh_core::name::{ServiceName, TokenId};
-use mesh_core::policy::{Mode, Origin, PolicyObject, Route, text};
+use mesh_core::policy::{Mode, Origin, PolicyObject, Route, Rule, text};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 
@@ -75,7 +75,8 @@ fn describe(state: &MeshState, service: &ServiceName) -> ServiceRules {
     described.rules.extend(entry.rules.iter().map(|(rule, version)| RuleInfo {
         id: rule.id.to_string(),
         kind: rule.id.kind.as_str().to_owned(),
-        from: rule.from.iter().map(ToString::to_string).collect(),
+        from: rule.callers().iter().map(ToString::to_string).collect(),
+        conditions: conditions(rule),
         audit: rule.mode == Mode::Audit,
         text: text::print(&[PolicyObject::Rule(rule.clone())]),
         definition: definition(state, &rule.origin, *version),
@@ -84,11 +85,27 @@ fn describe(state: &MeshState, service: &ServiceName) -> ServiceRules {
         id: limit.id.to_string(),
         kind: "limit".to_owned(),
         from: vec!["*".to_owned()],
+        conditions: Vec::new(),
         audit: false,
         text: text::print(&[PolicyObject::Limit(limit.clone())]),
         definition: definition(state, &limit.origin, *version),
     }));
     described
+}
+
+fn conditions(rule: &Rule) -> Vec<String> {
+    fn describe(name: &str, values: &[impl ToString]) -> Option<String> {
+        let values: Vec<String> = values.iter().map(ToString::to_string).collect();
+        (!values.is_empty()).then(|| format!("{name}: {}", values.join(", ")))
+    }
+    let Some(all) = rule.conditions() else { return Vec::new() };
+    let claims =
+        all.claims.iter().filter_map(|(name, values)| describe(&format!("claim {name}"), values));
+    describe("user", &all.user)
+        .into_iter()
+        .chain(claims)
+        .chain(describe("client", &all.client))
+        .collect()
 }
 
 fn targets(service: &ServiceName, route: &Route) -> Vec<RouteTargetInfo> {

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mesh_agent::registry::validate::{IN_SUBDIRECTORY, find_conflicts};
-use mesh_core::hostfile::{Diagnostic, InstanceFile};
+use mesh_agent::registry::validate::{IN_SUBDIRECTORY, find_conflicts, find_gateway_conflicts};
+use mesh_core::hostfile::{Diagnostic, InstanceDefinition};
 
 use super::{CheckedFiles, InputFile};
 
 /// A valid host file and its instances.
-pub(super) type HostFile<'a> = (&'a InputFile, Vec<InstanceFile>);
+pub(super) type HostFile<'a> = (&'a InputFile, Vec<InstanceDefinition>);
 
 /// Adds the conflicts between `files`, and the files that the agent would not find, to `checked`.
 pub(super) fn check(files: &[HostFile<'_>], checked: &mut CheckedFiles) {
@@ -31,8 +31,11 @@ pub(super) fn check(files: &[HostFile<'_>], checked: &mut CheckedFiles) {
         }
         let by_path: BTreeMap<String, &InputFile> =
             files.iter().map(|file| (file.0.path.display().to_string(), file.0)).collect();
-        let instances = files.iter().flat_map(|file| file.1.iter().cloned()).collect();
-        for (origin, message) in find_conflicts(instances) {
+        let definitions: Vec<_> = files.iter().flat_map(|file| file.1.iter().cloned()).collect();
+        let mut conflicts =
+            find_conflicts(definitions.iter().map(|one| one.file.clone()).collect());
+        conflicts.extend(find_gateway_conflicts(&definitions));
+        for (origin, message) in conflicts {
             if let Some(file) = by_path.get(&origin.file) {
                 report(file, origin.line, message, is_error, checked);
             }

@@ -100,6 +100,9 @@ pub struct RuleInfo {
     pub kind: String,
     /// The callers that it applies to, as written in `from`.
     pub from: Vec<String>,
+    /// Its `user`, `claims` and `client` conditions, such as `user: staff, api`. All must hold.
+    #[serde(default)]
+    pub conditions: Vec<String>,
     /// Whether its matches are only counted, and not enforced.
     pub audit: bool,
     /// The whole rule as TOML.

@@ -4,15 +4,20 @@
 //! headers. The destination consents with `accept_routes_from`. A route that is already stored
 //! needs no consent while only its weights, timeouts and retries change. A fallback receives
 //! requests as their route changed them, so such a route needs the fallback's consent too.
+//!
+//! The destinations of a site consent to its gateway, and an authorization service to the service
+//! that asks it, in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::name::{ServiceName, SubsetName};
-use mesh_core::policy::{PolicyFile, PolicyObject, Route, ServiceOptions, ServicePolicy};
+use mesh_core::policy::{
+    Origin, PolicyFile, PolicyObject, Route, ServiceOptions, ServicePolicy, Site,
+};
 use mesh_core::state::MeshState;
 use mesh_core::trust::{Principal, may_write};
 
-use super::diff::DIFF_WARNINGS_MAX;
+use super::diff::{DIFF_WARNINGS_MAX, destinations};
 use super::ownership::{forbidden, is_admin};
 use crate::api::error::Failure;
 
@@ -35,8 +40,14 @@ pub(super) fn check(
             }
             PolicyObject::Options(options) => {
                 declared.insert(&options.service, Some(options));
+                warnings.extend(check_hook(state, options, principal)?);
             }
-            PolicyObject::Rule(_) | PolicyObject::Limit(_) | PolicyObject::External(_) => {}
+            PolicyObject::Site(site) => warnings.extend(check_site(state, site, principal)?),
+            PolicyObject::Issuer(_)
+            | PolicyObject::Acme(_)
+            | PolicyObject::Rule(_)
+            | PolicyObject::Limit(_)
+            | PolicyObject::External(_) => {}
         }
     }
     check_changed_requests(state, files, principal)?;
@@ -62,16 +73,66 @@ fn check_service(
             None => stored.fallback_service() == Some(to),
         });
         let origin = route.map_or(&policy.origin, |route| &route.origin);
-        let problem = format!("{origin}: service.{from} sends traffic to {to} without its consent");
-        let fix = format!(
-            "the owner of {to} can add accept_routes_from = [\"{from}\"] to [service.{to}]"
-        );
-        if !is_stored {
-            return Err(forbidden(format!("{problem}: {fix}, or an admin can apply this file")));
-        }
-        warnings.insert(format!("{problem}; this stays active, but cannot be changed: {fix}"));
+        warnings.insert(missing_consent(&format!("service.{from}"), origin, from, to, is_stored)?);
     }
     Ok(warnings)
+}
+
+fn check_site(
+    state: &MeshState, site: &Site, principal: &Principal,
+) -> Result<BTreeSet<String>, Failure> {
+    let (from, id) = (&site.gateway, format!("site.{}", site.name));
+    let lacks_consent =
+        |to: &&ServiceName| !may_write(principal, to) && !accepts(state.options(to), from);
+    let destinations: BTreeSet<_> = site.destinations().filter(lacks_consent).collect();
+    let is_stored = !destinations.is_empty() && state.sites().any(|old| is_same_site(old, site));
+    destinations
+        .into_iter()
+        .map(|to| missing_consent(&id, &site.origin, from, to, is_stored))
+        .collect()
+}
+
+/// Returns whether both sites expose the same instances to the same requests and clients.
+fn is_same_site(old: &Site, new: &Site) -> bool {
+    let settings =
+        |site: &Site| Site { routes: Vec::new(), origin: new.origin.clone(), ..site.clone() };
+    let targets = |route: &Route| -> BTreeSet<_> {
+        route.to.iter().map(|to| (to.service.clone(), to.subset.clone())).collect()
+    };
+    let is_same = |(old, new): (&Route, &Route)| {
+        old.matches == new.matches && old.steering == new.steering && targets(old) == targets(new)
+    };
+    settings(old) == settings(new)
+        && old.routes.len() == new.routes.len()
+        && old.routes.iter().zip(&new.routes).all(is_same)
+}
+
+fn check_hook(
+    state: &MeshState, table: &ServiceOptions, principal: &Principal,
+) -> Result<Option<String>, Failure> {
+    let Some(hook) = &table.options.authorize else { return Ok(None) };
+    let (from, to) = (&table.service, &hook.service);
+    if may_write(principal, to) || accepts(state.options(to), from) {
+        return Ok(None);
+    }
+    let stored = state.options(from).and_then(|old| old.options.authorize.as_ref());
+    let is_stored =
+        stored.is_some_and(|old| (&old.service, old.by, &old.path) == (to, hook.by, &hook.path));
+    missing_consent(&format!("service.{from}.authorize"), &table.origin, from, to, is_stored)
+        .map(Some)
+}
+
+/// Returns the warning for traffic of the object `id` that is already stored, or else the error.
+fn missing_consent(
+    id: &str, origin: &Origin, from: &ServiceName, to: &ServiceName, is_stored: bool,
+) -> Result<String, Failure> {
+    let problem = format!("{origin}: {id} sends traffic to {to} without its consent");
+    let fix =
+        format!("the owner of {to} can add accept_routes_from = [\"{from}\"] to [service.{to}]");
+    if !is_stored {
+        return Err(forbidden(format!("{problem}: {fix}, or an admin can apply this file")));
+    }
+    Ok(format!("{problem}; this stays active, but cannot be changed: {fix}"))
 }
 
 /// Rejects a new route that changes the path, host or headers of requests to one of the operator's
@@ -126,13 +187,13 @@ fn incoming_warnings(
     principal: &Principal,
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
-    for policy in state.policy.services.values().filter_map(|entry| entry.service.as_ref()) {
-        let (from, origin) = (&policy.service, &policy.origin);
-        for to in policy.destinations() {
+    for object in state.policy_objects() {
+        let (from, origin) = (object.service(), object.origin());
+        for to in destinations(object) {
             let is_refused = declared.get(to).is_some_and(|options| !accepts(*options, from));
             if is_refused && !may_write(principal, from) && warnings.len() < DIFF_WARNINGS_MAX {
                 warnings.insert(format!(
-                    "service.{from} ({origin}) sends traffic to {to}, which does not list it in accept_routes_from; this stays active until its owner or an admin removes it"
+                    "{} ({origin}) sends traffic to {to}, which does not list it in accept_routes_from; this stays active until its owner or an admin removes it", object.id()
                 ));
             }
         }

@@ -44,7 +44,12 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         .filter_map(|object| match object {
             PolicyObject::Service(policy) => Some(&policy.service),
             PolicyObject::External(external) => Some(&external.service),
-            PolicyObject::Rule(_) | PolicyObject::Limit(_) | PolicyObject::Options(_) => None,
+            PolicyObject::Rule(_)
+            | PolicyObject::Limit(_)
+            | PolicyObject::Options(_)
+            | PolicyObject::Site(_)
+            | PolicyObject::Issuer(_)
+            | PolicyObject::Acme(_) => None,
         })
         .collect();
     let local_datacenter = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
@@ -81,14 +86,12 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
 }
 
 /// Returns the active files, other than those that `files` replace, about the same services and
-/// about all that their routes lead to.
+/// about all that their routes lead to, and those with sites.
 fn related_files<'a>(state: &'a MeshState, files: &[PolicyFile]) -> Vec<&'a PolicyFile> {
     let mut pending: Vec<&ServiceName> = Vec::new();
     for object in files.iter().flat_map(|file| &file.objects) {
         pending.push(object.service());
-        if let PolicyObject::Service(policy) = object {
-            pending.extend(policy.destinations());
-        }
+        pending.extend(destinations(object));
     }
     let mut services = BTreeSet::new();
     while let Some(service) = pending.pop() {
@@ -100,11 +103,28 @@ fn related_files<'a>(state: &'a MeshState, files: &[PolicyFile]) -> Vec<&'a Poli
     }
     let entries = services.into_iter().filter_map(|service| state.policy.services.get(service));
     let mut names: BTreeSet<&str> = entries.flat_map(|entry| entry.file_names()).collect();
+    names.extend(state.sites().map(|site| site.origin.file.as_str()));
     for file in files {
         names.remove(file.name.as_str());
     }
     let active = names.into_iter().filter_map(|name| state.policy.files.get(name));
     active.map(|active_file| &active_file.file).collect()
+}
+
+/// Returns the services that the routes, the site or the authorization hook in `object` call.
+pub(super) fn destinations(object: &PolicyObject) -> Vec<&ServiceName> {
+    match object {
+        PolicyObject::Service(policy) => policy.destinations().collect(),
+        PolicyObject::Site(site) => site.destinations().collect(),
+        PolicyObject::Options(table) => {
+            table.options.authorize.iter().map(|hook| &hook.service).collect()
+        }
+        PolicyObject::Rule(_)
+        | PolicyObject::Limit(_)
+        | PolicyObject::External(_)
+        | PolicyObject::Issuer(_)
+        | PolicyObject::Acme(_) => Vec::new(),
+    }
 }
 
 /// A name in policy that can be misspelled without making the policy invalid.
@@ -129,14 +149,19 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
         }
         PolicyObject::Rule(rule) => {
             let called = ReferencedName::Service(&rule.id.service);
-            rule.from.iter().flat_map(names_in_source).chain([called]).collect()
+            rule.callers().iter().flat_map(names_in_source).chain([called]).collect()
         }
         PolicyObject::Limit(limit) => BTreeSet::from([ReferencedName::Service(&limit.id.service)]),
         PolicyObject::Options(one) => {
             let routing = one.options.accept_routes_from.iter().map(ReferencedName::Service);
             one.options.trusted_proxies.iter().flat_map(names_in_source).chain(routing).collect()
         }
-        PolicyObject::External(_) => BTreeSet::new(),
+        PolicyObject::Site(site) => {
+            site.destinations().chain([&site.gateway]).map(ReferencedName::Service).collect()
+        }
+        PolicyObject::External(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {
+            BTreeSet::new()
+        }
     }
 }
 
@@ -145,7 +170,7 @@ fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> 
     let (service, dc, node) = match source {
         Source::Service { service, dc } => (Some(service), dc.as_ref(), None),
         Source::Node(node) => (None, None, Some(node)),
-        Source::Any | Source::Spiffe(_) => (None, None, None),
+        Source::Any | Source::Spiffe(_) | Source::Conditional(_) => (None, None, None),
     };
     let location =
         dc.map(ReferencedName::Datacenter).into_iter().chain(node.map(ReferencedName::Node));

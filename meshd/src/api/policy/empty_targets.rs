@@ -16,9 +16,21 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
     let stored = stored.filter(|policy| !proposed.services.contains_key(&policy.service));
     let mut warnings = Vec::new();
     for policy in proposed.services.values().copied().chain(stored) {
+        let is_affected = |target: &&Target| {
+            let mut services = target.service.iter().chain([&policy.service]);
+            services.any(|service| proposed.services.contains_key(service))
+        };
         for route in &policy.routes {
             let check = |target| proposed.check_target(&policy.service, route, target);
-            warnings.extend(route.to.iter().filter_map(check));
+            warnings.extend(route.to.iter().filter(is_affected).filter_map(check));
+        }
+    }
+    for object in files.iter().flat_map(|file| &file.objects) {
+        let PolicyObject::Site(site) = object else { continue };
+        let default = site.to.as_ref().unwrap_or(&site.gateway);
+        for route in &site.routes {
+            warnings
+                .extend(route.to.iter().filter_map(|to| proposed.check_target(default, route, to)));
         }
     }
     warnings
@@ -47,8 +59,7 @@ impl<'a> ProposedPolicy<'a> {
     /// Returns the warning for `target`, which belongs to `route` of the service `source`.
     fn check_target(&self, source: &ServiceName, route: &Route, target: &Target) -> Option<String> {
         let service = target.service.as_ref().unwrap_or(source);
-        let is_affected = self.services.contains_key(source) || self.services.contains_key(service);
-        if !is_affected || target.weight == 0 {
+        if target.weight == 0 {
             return None;
         }
         let stored = self.state.policy.services.get(service);

@@ -32,7 +32,7 @@ pub(super) fn check(
     state: &MeshState, change: &PolicyChange, principal: &Principal,
 ) -> Result<(), Failure> {
     if let Some(object) = change.files.iter().find_map(|file| foreign_object(file, principal)) {
-        let text = format!("{principal} may not write policy about service {}", object.service());
+        let text = format!("{principal} may not write {}", describe(object));
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     let check_file = |name: &String, advice: &str| -> Result<(), Failure> {
@@ -41,7 +41,7 @@ pub(super) fn check(
             return Ok(());
         };
         let what = match foreign_object(&active.file, principal) {
-            Some(object) => format!("policy about service {}", object.service()),
+            Some(object) => describe(object),
             None => "an admin's comments".to_owned(),
         };
         Err(forbidden(format!(
@@ -79,6 +79,16 @@ pub(super) fn drop_files_without_objects(
 pub(super) fn forbidden(text: String) -> Failure {
     let field = Some("files".to_owned());
     Failure { field, ..Failure::new(FailureKind::Forbidden, "forbidden", text) }
+}
+
+/// Describes `object` by the name that a token must cover.
+fn describe(object: &PolicyObject) -> String {
+    match object {
+        PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {
+            format!("{} (its token does not cover that name)", object.id())
+        }
+        other => format!("policy about service {}", other.service()),
+    }
 }
 
 fn is_stored(state: &MeshState, file: &PolicyFile) -> bool {

@@ -1,20 +1,25 @@
 //! Checks that compiled policy fits in a stream message. A resource above the message size limit
 //! would reach no agent, and agents would keep using the previous version.
 
-use mesh_core::compile;
+use mesh_core::compile::{self, EdgeIndex};
 use mesh_core::limits::STREAM_MESSAGE_BYTES_MAX;
-use mesh_core::resource::ResourceKey;
+use mesh_core::resource::{ResourceKey, ServiceEdge};
 use mesh_core::state::MeshState;
 use mesh_net::{msgpack, stream};
 
 use crate::api::error::{Failure, FailureKind};
 
+/// The share of a message for the sites and users of a service. The rest is for its secrets and keys.
+const EDGE_POLICY_BYTES_MAX: usize = 1 << 20;
+
 /// Rejects a change from `state` to `next` that makes the routes or access resource of a service too
 /// large for a message. A resource that was already too large is allowed if it does not grow, so
 /// that it can be shrunk in steps.
 pub(super) fn check(state: &MeshState, next: &MeshState) -> Result<(), Failure> {
+    let edges = EdgeIndex::new(next);
     let services = next.policy.services.iter();
     for (service, _) in services.filter(|(_, entry)| entry.modified == next.revision) {
+        edges.edge(next, service).iter().try_for_each(check_edge)?;
         for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())] {
             let Some(body) = encoded_resource(next, &key)? else { continue };
             if stream::encode_resource_frame(&body).is_err()
@@ -29,6 +34,18 @@ pub(super) fn check(state: &MeshState, next: &MeshState) -> Result<(), Failure> 
         }
     }
     Ok(())
+}
+
+fn check_edge(edge: &ServiceEdge) -> Result<(), Failure> {
+    let found = msgpack::to_vec(edge).map_err(|error| Failure::internal(&error))?.len();
+    if found <= EDGE_POLICY_BYTES_MAX {
+        return Ok(());
+    }
+    let text = format!(
+        "the compiled sites and users of service {} have {found} bytes, expected at most {EDGE_POLICY_BYTES_MAX}: use fewer routes, or move sites to another gateway",
+        edge.service
+    );
+    Err(Failure::new(FailureKind::TooLarge, "too_large", text))
 }
 
 /// Returns the encoded resource that agents receive for `key`.

@@ -282,3 +282,47 @@ fn operator_leaves_room_for_other_teams_and_admins() {
     put(world, &admin(), &[("deny.toml", "[[deny.web]]\nfrom = ['*']\n")], &[]).unwrap();
     assert!(world.state.has_service(&name("web")));
 }
+
+#[test]
+fn sites_and_hooks_need_the_consent_of_their_destinations() {
+    let site = "[site.shop]\ngateway = 'shop'\nhosts = ['old.example']\ntls = false\n";
+    let cases = [
+        format!("{site}to = 'pay'"),
+        format!("{site}[[site.shop.route]]\nto = [{{ service = 'pay' }}]"),
+        "[service.shop]\nprotocol = 'http'\n\
+         authorize = { service = 'pay', by = 'forward', path = '/old' }"
+            .to_owned(),
+    ];
+    for text in cases {
+        let (world, shop, pay) = (&mut new_world(), &operator(&["shop"]), &operator(&["pay"]));
+        let (table, own) = ("[service.pay]\nprotocol = 'http'\n", [("shop.toml", text.as_str())]);
+        put(world, pay, &[("pay.toml", table)], &[]).unwrap();
+        assert_rejected(put(world, shop, &own, &[]), "forbidden", "without its consent");
+        let consent = format!("{table}accept_routes_from = ['shop']");
+        put(world, pay, &[("pay.toml", &consent)], &[]).unwrap();
+        put(world, shop, &own, &[]).unwrap();
+        assert_warned(put(world, pay, &[("pay.toml", table)], &[]), "does not list it");
+        assert_warned(put(world, shop, &own, &[]), "cannot be changed");
+        let changed = put(world, shop, &[("shop.toml", &text.replace("old", "new"))], &[]);
+        assert_rejected(changed, "forbidden", "without its consent");
+        assert_rejected(remove(world, pay, "service.pay"), "policy_invalid", "shop.toml");
+    }
+}
+
+#[test]
+fn only_admins_add_local_providers() {
+    let cases = [
+        "[issuer.shop]\nurl = 'https://localhost:9'",
+        "[issuer.shop]\nurl = 'https://a.example'\njwks_url = 'https://localhost:9/keys'",
+        "[acme.shop]\ndirectory = 'https://localhost:9/dir'\naccept_terms = true",
+    ];
+    for text in cases {
+        let (world, shop, local) = (&mut new_world(), &operator(&["shop"]), [("a.toml", text)]);
+        assert_rejected(put(&mut World::new(), &admin(), &local, &[]), "feature_level", "level 4");
+        assert_rejected(put(world, &operator(&["pay"]), &local, &[]), "forbidden", "that name");
+        put(world, shop, &[("a.toml", &text.replace("localhost", "b.example"))], &[]).unwrap();
+        assert_rejected(put(world, shop, &local, &[]), "forbidden", "only an admin");
+        put(world, &admin(), &local, &[]).unwrap();
+        put(world, shop, &local, &[]).unwrap();
+    }
+}
