@@ -106,3 +106,44 @@ pub(super) fn print(gateway: &GatewayListeners) -> String {
     ];
     inline(pairs.into_iter().filter_map(|(key, value)| Some((key, value?))))
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::hostfile::{parse_definitions, print_definitions};
+
+    const HEADER: &str = "[instance.edge]\nservice = 'edge'\n";
+
+    #[test]
+    fn every_key_survives_printing() {
+        let text = format!(
+            "{HEADER}[instance.edge.gateway]\nhttps = '[::]:443'\nhttp = '0.0.0.0:80'\n\
+             tcp = ['[::]:5432']\nproxy_protocol_from = ['10.0.0.0/8']\n\
+             max_connections_per_client = 5\nmax_handshakes_per_client = 6"
+        );
+        let parsed = parse_definitions("a.toml", &text).unwrap();
+        assert!(parsed[0].file.is_client_only());
+        let printed = print_definitions(&parsed);
+        assert_eq!(printed.matches(" = ").count(), 8, "{printed}");
+        assert_eq!(parse_definitions("a.toml", &printed).unwrap(), parsed);
+    }
+
+    #[test]
+    fn invalid_gateways_are_rejected() {
+        for (keys, expected) in [
+            ("gateway = {}", "has no listener"),
+            ("gateway.http = ':80'", "an IP address and port"),
+            ("gateway.http = '[::]:0'", "an IP address and port"),
+            ("gateway = { http = '[::]:80', tcp = ['[::]:80'] }", "used twice"),
+            ("gateway = { http = '[::]:80', http3 = true }", "not supported"),
+            ("gateway = { http = '[::]:80', max_handshakes_per_client = 1 }", "without https"),
+            ("gateway.http = '[::]:80'\nport = 80", "port has no effect"),
+            ("gateway.http = '[::]:80'\nuser = 'web'", "user has no effect"),
+        ] {
+            let errors = parse_definitions("a.toml", &format!("{HEADER}{keys}")).unwrap_err();
+            assert!(
+                errors.len() == 1 && errors[0].message.contains(expected),
+                "{keys}: {errors:?}"
+            );
+        }
+    }
+}

@@ -1,11 +1,14 @@
 //! Warnings about policy that is valid but probably not what its author meant.
 
+mod access;
+mod budget;
 mod coverage;
 mod matches;
 mod overlap;
 
 use std::collections::BTreeSet;
 
+use access::AccessLinter;
 use overlap::OverlapFinder;
 
 use super::stripped_headers::stripped_header_warnings_except;
@@ -19,6 +22,7 @@ pub fn lint<'a>(
 ) -> impl Iterator<Item = String> {
     let context: Vec<&PolicyObject> = context.collect();
     let mut overlaps = OverlapFinder::new(&context);
+    let mut access = AccessLinter::new(&context);
     let behind_proxies: BTreeSet<_> = context
         .into_iter()
         .filter_map(|object| match object {
@@ -40,6 +44,7 @@ pub fn lint<'a>(
             .chain(case_sensitive(object))
             .chain(matches::warnings(object))
             .chain(overlaps.warnings(object))
+            .chain(access.warnings(object))
     })
 }
 

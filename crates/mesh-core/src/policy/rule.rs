@@ -164,10 +164,10 @@ pub struct Rule {
 impl Rule {
     /// Returns the rule's `user`, `claims` and `client` conditions, if it has any.
     pub fn conditions(&self) -> Option<&ConditionalSource> {
-        self.from.iter().find_map(|source| match source {
-            Source::Conditional(conditions) => Some(&**conditions),
+        match self.from.first()? {
+            Source::Conditional(conditions) => Some(conditions),
             Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => None,
-        })
+        }
     }
 
     /// Returns the callers as written in `from`, without the conditions.

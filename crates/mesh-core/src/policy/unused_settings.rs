@@ -1,6 +1,6 @@
 //! Warnings about policy settings that have no effect.
 
-use super::{Origin, PolicyObject, Resilience, Route, ServicePolicy};
+use super::{Origin, PolicyObject, Resilience, Route, ServicePolicy, Site};
 use crate::tomltext::format_duration;
 
 /// Returns a warning for each setting of `object` that has no effect: HTTP settings on a TCP
@@ -8,6 +8,9 @@ use crate::tomltext::format_duration;
 ///
 /// These are not errors, because active policy is parsed and checked again, also by older servers.
 pub fn unused(object: &PolicyObject) -> Vec<String> {
+    if let PolicyObject::Site(site) = object {
+        return site.routes.iter().flat_map(|route| unused_in_site_route(site, route)).collect();
+    }
     let PolicyObject::Service(policy) = object else { return Vec::new() };
     let is_http = policy.protocol.unwrap_or_default().is_http();
     let mut warnings = Vec::new();
@@ -34,19 +37,31 @@ pub fn unused(object: &PolicyObject) -> Vec<String> {
     warnings
 }
 
+fn unused_in_site_route(site: &Site, route: &Route) -> impl Iterator<Item = String> {
+    let per_try = route
+        .timeout_ms
+        .and_then(|ms| excess_per_try_timeout(route.resilience.per_try_timeout_ms, ms));
+    let messages = capped_durations(&route.resilience).chain(per_try);
+    messages.map(|message| format!("{}: site.{} {message}", route.origin, site.name))
+}
+
+fn excess_per_try_timeout(per_try_ms: Option<u64>, timeout_ms: u64) -> Option<String> {
+    let per_try = format_duration(per_try_ms.filter(|ms| *ms > timeout_ms)?);
+    Some(format!(
+        "has per_try_timeout = \"{per_try}\", but timeout ends the whole request after \"{}\": \
+         lower per_try_timeout or raise timeout",
+        format_duration(timeout_ms)
+    ))
+}
+
 /// Returns a warning for each `per_try_timeout` that is longer than the timeout of the request.
 fn unreachable_per_try_timeouts(policy: &ServicePolicy) -> Vec<String> {
     let default_ms = policy.protocol.unwrap_or_default().default_timeout_ms();
     let service_ms = policy.timeout_ms.unwrap_or(default_ms);
     let timeout_of = |route: &Route| route.timeout_ms.unwrap_or(service_ms);
     let warning = |origin: &Origin, per_try_ms: Option<u64>, timeout_ms: u64| {
-        let per_try = format_duration(per_try_ms.filter(|ms| *ms > timeout_ms)?);
-        Some(format!(
-            "{origin}: service.{} has per_try_timeout = \"{per_try}\", but timeout ends the whole \
-             request after \"{}\": lower per_try_timeout or raise timeout",
-            policy.service,
-            format_duration(timeout_ms)
-        ))
+        let message = excess_per_try_timeout(per_try_ms, timeout_ms)?;
+        Some(format!("{origin}: service.{} {message}", policy.service))
     };
     // The service's value has an effect if any route that inherits it waits long enough.
     let heirs = policy.routes.iter().filter(|route| route.resilience.per_try_timeout_ms.is_none());

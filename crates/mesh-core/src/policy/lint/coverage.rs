@@ -2,8 +2,9 @@
 //!
 //! The answer is `false` when that is not certain, so a warning that is based on it is never wrong.
 
+use crate::intercept::Net;
 use crate::policy::{
-    HeaderMatch, HttpMatch, Method, PathMatch, QueryMatch, RouteMatch, Source, ValueMatch,
+    HeaderMatch, HttpMatch, Method, PathMatch, QueryMatch, RouteMatch, Rule, Source, ValueMatch,
 };
 
 /// Returns whether the route match `outer` covers `inner`.
@@ -44,8 +45,26 @@ pub(super) fn covers_caller(outer: &[Source], inner: &Source) -> bool {
     })
 }
 
+/// Returns whether the `user`, `claims` and `client` of `outer` hold whenever those of `inner` do.
+pub(super) fn covers_conditions(outer: &Rule, inner: &Rule) -> bool {
+    let Some(outer) = outer.conditions() else { return true };
+    let Some(inner) = inner.conditions() else { return false };
+    let has_claim = |(name, values): (&String, &Vec<String>)| {
+        inner.claims.get(name).is_some_and(|given| covers_list(values, given, PartialEq::eq))
+    };
+    covers_list(&outer.user, &inner.user, PartialEq::eq)
+        && covers_list(&outer.client, &inner.client, Net::covers)
+        && outer.claims.iter().all(has_claim)
+}
+
+/// Compares two lists of alternatives, of which an empty one matches everything.
+fn covers_list<T>(outer: &[T], inner: &[T], covers: impl Fn(&T, &T) -> bool) -> bool {
+    let is_covered = |given| outer.iter().any(|wanted| covers(wanted, given));
+    outer.is_empty() || (!inner.is_empty() && inner.iter().all(is_covered))
+}
+
 fn covers_methods(outer: &[Method], inner: &[Method]) -> bool {
-    outer.is_empty() || (!inner.is_empty() && inner.iter().all(|method| outer.contains(method)))
+    covers_list(outer, inner, PartialEq::eq)
 }
 
 fn covers_path(outer: &PathMatch, inner: &PathMatch) -> bool {

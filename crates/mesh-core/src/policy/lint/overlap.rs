@@ -1,5 +1,5 @@
-//! Warnings about objects that defeat each other: a shadowed route, an allow rule that deny rules
-//! cancel, and routes that form a cycle.
+//! Warnings about objects that defeat each other: a shadowed route, an allow rule that other rules
+//! cancel or bypass, and routes that form a cycle.
 //!
 //! These checks compare pairs of objects, and servers run them on users' input. Their work is
 //! therefore bounded, and a warning says where they stopped.
@@ -7,48 +7,31 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
-use super::coverage::{covers_caller, covers_request, covers_route};
+use super::budget::{Budget, LOOKUP_COST};
+use super::coverage::{covers_caller, covers_conditions, covers_request, covers_route};
 use crate::name::ServiceName;
-use crate::policy::{HttpMatch, Mode, PolicyObject, Route, Rule, RuleKind, ServicePolicy};
-
-/// The maximum number of comparisons of names, methods and paths in one run.
-const COMPARISONS_MAX: usize = 20_000_000;
-/// The cost of following one route target, in comparisons.
-const LOOKUP_COST: usize = 32;
+use crate::policy::{HttpMatch, Mode, PolicyObject, Route, Rule, RuleKind, ServicePolicy, Source};
 
 /// Compares objects with the rest of the policy.
 pub(super) struct OverlapFinder<'a> {
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
-    /// The enforced deny rules of each service.
-    denies: BTreeMap<&'a ServiceName, Vec<&'a Rule>>,
+    /// The enforced rules of each service, by kind.
+    rules: BTreeMap<(RuleKind, &'a ServiceName), Vec<&'a Rule>>,
     budget: Budget,
-}
-
-/// The comparisons that are left, or `None` once there were too many.
-struct Budget(Option<usize>);
-
-impl Budget {
-    /// Takes `cost` comparisons. Returns `None` if there are not enough.
-    fn spend(&mut self, cost: usize) -> Option<()> {
-        self.0 = self.0?.checked_sub(cost);
-        self.0.map(drop)
-    }
 }
 
 impl<'a> OverlapFinder<'a> {
     /// Indexes `context`, which is all known policy.
     pub(super) fn new(context: &[&'a PolicyObject]) -> Self {
-        let budget = Budget(Some(COMPARISONS_MAX));
-        let mut finder = Self { services: BTreeMap::new(), denies: BTreeMap::new(), budget };
+        let budget = Budget::default();
+        let mut finder = Self { services: BTreeMap::new(), rules: BTreeMap::new(), budget };
         for object in context.iter().copied() {
             match object {
                 PolicyObject::Service(policy) if !policy.routes.is_empty() => {
                     finder.services.insert(&policy.service, policy);
                 }
-                PolicyObject::Rule(rule)
-                    if rule.id.kind == RuleKind::Deny && rule.mode == Mode::Enforce =>
-                {
-                    finder.denies.entry(&rule.id.service).or_default().push(rule);
+                PolicyObject::Rule(rule) if rule.mode == Mode::Enforce => {
+                    finder.rules.entry((rule.id.kind, &rule.id.service)).or_default().push(rule);
                 }
                 _ => {}
             }
@@ -58,23 +41,29 @@ impl<'a> OverlapFinder<'a> {
 
     /// Returns the warnings about `object`.
     pub(super) fn warnings(&mut self, object: &'a PolicyObject) -> Vec<String> {
-        if self.budget.0.is_none() {
+        if self.budget.is_exhausted() {
             return Vec::new();
         }
         let mut warnings = Vec::new();
         match object {
             PolicyObject::Service(policy) => {
                 for (index, route) in policy.routes.iter().enumerate() {
-                    let shadowed = self.shadowed_route(policy, index, route);
+                    let shadowed = self.shadowed_route(object, index, route);
                     warnings.extend(shadowed.or_else(|| self.route_cycle(&policy.service, route)));
                 }
             }
+            PolicyObject::Site(site) => {
+                for (index, route) in site.routes.iter().enumerate() {
+                    warnings.extend(self.shadowed_route(object, index, route));
+                }
+            }
             PolicyObject::Rule(rule) if rule.id.kind == RuleKind::Allow => {
-                warnings.extend(self.cancelled_allow(rule));
+                warnings
+                    .extend(self.cancelled_allow(rule).or_else(|| self.bypassed_conditions(rule)));
             }
             _ => {}
         }
-        if self.budget.0.is_none() {
+        if self.budget.is_exhausted() {
             warnings.push(format!(
                 "{}: from here on, the policy is too large to check for shadowed routes, route \
                  cycles and cancelled allow rules: run `mesh lint` on fewer files",
@@ -85,15 +74,17 @@ impl<'a> OverlapFinder<'a> {
     }
 
     fn shadowed_route(
-        &mut self, policy: &ServicePolicy, index: usize, route: &Route,
+        &mut self, object: &PolicyObject, index: usize, route: &Route,
     ) -> Option<String> {
-        for earlier in policy.routes.iter().take(index) {
+        for earlier in object.routes().iter().take(index) {
             self.budget.spend(route_size(earlier) * route_size(route))?;
             if covers_route(&earlier.matches, &route.matches) {
                 return Some(format!(
-                    "{}: service.{} has a route that is never used, because the route at line {} \
+                    "{}: {} has a route that is never used, because the route at line {} \
                      matches all of its traffic first: put the more specific route first",
-                    route.origin, policy.service, earlier.origin.line
+                    route.origin,
+                    object.id(),
+                    earlier.origin.line
                 ));
             }
         }
@@ -128,35 +119,64 @@ impl<'a> OverlapFinder<'a> {
     }
 
     /// Reports `allow` if each of its callers is denied each of its requests.
-    fn cancelled_allow(&mut self, allow: &Rule) -> Option<String> {
-        let denies = self.denies.get(&allow.id.service)?;
+    fn cancelled_allow(&mut self, allow: &'a Rule) -> Option<String> {
+        let deny =
+            self.covering_rule(RuleKind::Deny, allow, |deny| covers_conditions(deny, allow))?;
+        Some(format!(
+            "{}: {} allows nothing, because {} ({}) overrides it: a deny wins over every \
+             allow, and traffic that no rule allows is denied anyway",
+            allow.origin, allow.id, deny.id, deny.origin
+        ))
+    }
+
+    /// Reports a conditional `allow` if all of its traffic is also allowed without conditions.
+    fn bypassed_conditions(&mut self, allow: &'a Rule) -> Option<String> {
+        // In an allow, `*` does not match a SPIFFE ID of another trust domain.
+        let has_spiffe_id =
+            allow.conditions()?.from.iter().any(|one| matches!(one, Source::Spiffe(_)));
+        if has_spiffe_id || allow.mode == Mode::Audit {
+            return None;
+        }
+        let other = self.covering_rule(RuleKind::Allow, allow, |one| one.conditions().is_none())?;
+        Some(format!(
+            "{}: the conditions of {} restrict nothing, because {} ({}) allows the same requests \
+             without them: narrow or remove that rule",
+            allow.origin, allow.id, other.id, other.origin
+        ))
+    }
+
+    /// Returns one of the eligible rules of `kind`, if together they match each request of each
+    /// caller of `allow`.
+    fn covering_rule(
+        &mut self, kind: RuleKind, allow: &'a Rule, is_eligible: impl Fn(&Rule) -> bool,
+    ) -> Option<&'a Rule> {
+        let mut rules = Vec::new();
+        let allow_size = conditions_size(allow);
+        for rule in self.rules.get(&(kind, &allow.id.service))?.iter().copied() {
+            self.budget.spend(1 + conditions_size(rule) * allow_size)?;
+            rules.extend(is_eligible(rule).then_some(rule));
+        }
         let every_request = [HttpMatch::default()];
         let requests = if allow.http.is_empty() { &every_request[..] } else { &allow.http[..] };
         let mut cause = None;
         for request in requests {
             let mut covering = Vec::new();
-            for deny in denies.iter().copied() {
-                let size: usize = deny.http.iter().map(request_size).sum();
+            for rule in rules.iter().copied() {
+                let size: usize = rule.http.iter().map(request_size).sum();
                 self.budget.spend(1 + size * request_size(request))?;
-                if deny.http.is_empty() || deny.http.iter().any(|one| covers_request(one, request))
+                if rule.http.is_empty() || rule.http.iter().any(|one| covers_request(one, request))
                 {
-                    covering.push(deny);
+                    covering.push(rule);
                 }
             }
-            for caller in &allow.from {
-                self.budget.spend(covering.iter().map(|deny| deny.from.len()).sum())?;
-                let deny =
-                    covering.iter().copied().find(|deny| covers_caller(&deny.from, caller))?;
-                cause = cause.or(Some(deny));
+            for caller in allow.callers() {
+                self.budget.spend(covering.iter().map(|rule| rule.callers().len()).sum())?;
+                let rule =
+                    covering.iter().copied().find(|rule| covers_caller(rule.callers(), caller))?;
+                cause = cause.or(Some(rule));
             }
         }
-        cause.map(|deny| {
-            format!(
-                "{}: {} allows nothing, because {} ({}) overrides it: a deny wins over every \
-                 allow, and traffic that no rule allows is denied anyway",
-                allow.origin, allow.id, deny.id, deny.origin
-            )
-        })
+        cause
     }
 }
 
@@ -183,4 +203,10 @@ fn route_size(route: &Route) -> usize {
 
 fn request_size(request: &HttpMatch) -> usize {
     1 + request.methods.len() + request.headers.len()
+}
+
+fn conditions_size(rule: &Rule) -> usize {
+    rule.conditions().map_or(0, |one| {
+        one.user.len() + one.client.len() + one.claims.values().map(Vec::len).sum::<usize>()
+    })
 }

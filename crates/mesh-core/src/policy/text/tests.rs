@@ -2,6 +2,7 @@
 
 mod check;
 mod errors;
+mod gateway;
 mod props;
 mod route_action;
 mod spellings;
