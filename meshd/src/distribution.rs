@@ -3,12 +3,15 @@
 //! [`admission`] rate-limits new streams. [`notifier`] wakes the [`subscribers`] that a change
 //! affects, and [`mesh_core::batch_plan`] decides what to send. [`cache`] encodes each resource once
 //! for all streams, and [`history`] retains the base states for deltas. [`stream`] is the task of
-//! one agent, [`health`] commits its health reports, and [`wire`] frames its messages.
+//! one agent, [`health`] commits its health reports, and [`wire`] frames its messages. [`edges`] adds
+//! sites and secrets, and [`delivery`] waits until they have arrived.
 
 pub(crate) mod acks;
 mod admission;
 mod cache;
+pub(crate) mod delivery;
 mod drains;
+mod edges;
 mod health;
 mod history;
 mod latest;
@@ -25,6 +28,7 @@ use std::sync::Arc;
 
 pub(crate) use admission::AdmissionLimiter;
 pub(crate) use cache::ResourceCache;
+pub(crate) use edges::EdgeCache;
 pub(crate) use history::StateHistory;
 use mesh_raft::Node;
 pub(crate) use stream::{Caller, open};
@@ -34,6 +38,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::controllers::autopilot::Autopilot;
 use crate::controllers::quota::QuotaAllocator;
+use crate::credentials::Credentials;
 use crate::flows::Flows;
 use crate::liveness::LivenessTracker;
 use crate::metrics::Metrics;
@@ -44,6 +49,9 @@ pub(crate) struct Distributor {
     pub(crate) node: Node,
     /// Serialized resources, shared by all streams. Derived.
     pub(crate) cache: ResourceCache,
+    /// The same for sites and secrets. Derived.
+    pub(crate) edges: EdgeCache,
+    pub(crate) credentials: Arc<Credentials>,
     /// Recent states that streams were served from. Ephemeral.
     pub(crate) history: StateHistory,
     /// The index of which streams each change affects. Ephemeral.

@@ -5,7 +5,7 @@
 //!
 //! - [`bootstrap`]: commands that create or recover a server's data directory.
 //! - `api`: the HTTPS API. `rpc`: requests from other servers.
-//! - [`auth`]: tokens. [`ca`]: the certificate authority.
+//! - [`auth`]: tokens. [`ca`]: the certificate authority. `secrets`: encrypts stored secrets.
 //! - [`dashboard`]: the web server of the dashboard, which `mesh ui` also uses.
 //! - `distribution`: pushes configuration to agents.
 //! - `liveness`: agent heartbeats and leases.
@@ -40,6 +40,7 @@ mod query;
 mod raft_parts;
 mod rpc;
 mod rpc_codec;
+mod secrets;
 mod state_changes;
 
 #[doc(hidden)]

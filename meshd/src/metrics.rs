@@ -1,6 +1,8 @@
 //! The server's Prometheus metrics. Label values only come from the server's own names, never from
 //! the wire.
 
+mod sites;
+
 use std::sync::atomic::AtomicU64;
 
 use mesh_core::api::{RouteId, TrafficProblem};
@@ -14,6 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use sites::SiteMetrics;
 
 /// The metrics of one server.
 #[derive(Clone, Debug)]
@@ -59,6 +62,7 @@ pub(crate) struct Metrics {
     has_leader: Gauge,
     nodes: Family<LivenessLabels, Gauge>,
     traffic_problems: Family<ProblemLabels, Gauge>,
+    pub(crate) sites: SiteMetrics,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -120,6 +124,7 @@ impl Metrics {
             has_leader: Gauge::default(),
             nodes: Family::default(),
             traffic_problems: Family::default(),
+            sites: SiteMetrics::default(),
         };
         let Self {
             requests,
@@ -151,7 +156,9 @@ impl Metrics {
             has_leader,
             nodes,
             traffic_problems,
+            sites,
         } = metrics.clone();
+        sites.register(registry);
         registry.register("meshd_api_requests", "API requests by route and status", requests);
         registry.register(
             "meshd_api_request_duration_seconds",

@@ -9,7 +9,7 @@ use mesh_raft::{AppHandler, Node};
 
 use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::quota::{self, QuotaAllocator};
-use crate::distribution::{Distributor, acks};
+use crate::distribution::{Distributor, acks, delivery};
 use crate::flows::{self, Flows};
 use crate::liveness::{self, LivenessTracker};
 use crate::query::{self, QueryRouter};
@@ -46,6 +46,9 @@ impl AppHandler for PeerRpcHandler {
                 return write(
                     &acks::wait_for_local_acks(&targets.distributor, decode_rpc(&body)?).await,
                 );
+            }
+            if name == delivery::APPLIED {
+                return delivery::serve_applied(&targets.distributor, &body);
             }
             if name == flows::endpoints::CALL {
                 let query: flows::endpoints::EndpointQuery = decode_rpc(&body)?;

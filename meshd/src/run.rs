@@ -31,7 +31,7 @@ use crate::controllers::quota::{self, QuotaAllocator};
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::DataDir;
 use crate::distribution::{
-    AdmissionLimiter, Distributor, ResourceCache, StateHistory, Subscribers, notifier,
+    AdmissionLimiter, Distributor, EdgeCache, ResourceCache, StateHistory, Subscribers, notifier,
 };
 use crate::error::RunError;
 use crate::events::{self, Events};
@@ -289,9 +289,12 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         tasks: streams.clone(),
         stop: stop.clone(),
     });
+    let credentials = Arc::new(credentials);
     let distributor = Arc::new(Distributor {
         node: node.clone(),
         cache: ResourceCache::default(),
+        edges: EdgeCache::default(),
+        credentials: Arc::clone(&credentials),
         history: StateHistory::default(),
         subscribers: Subscribers::default(),
         admission: AdmissionLimiter::new(),
@@ -309,7 +312,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         autopilot,
         backups: config.backups.clone().map(Backups::new).map(Arc::new),
         clock_skew,
-        credentials: Arc::new(credentials),
+        credentials,
         distributor,
         events: Arc::new(Events::new(config.name.clone())),
         flows,

@@ -110,10 +110,6 @@ pub fn subscribed_services(held: &HeldRevisions) -> BTreeSet<ServiceName> {
 fn is_visible_to(state: &MeshState, node: &NodeName, key: &ResourceKey) -> bool {
     match key {
         ResourceKey::Bundle | ResourceKey::Routes(_) | ResourceKey::Endpoints(_) => true,
-        ResourceKey::Access(service) => state
-            .services
-            .get(service)
-            .and_then(|entry| entry.instances.get(node))
-            .is_some_and(|instances| !instances.is_empty()),
+        ResourceKey::Access(service) => state.is_host(node, service),
     }
 }

@@ -6,10 +6,12 @@
 //! the server.
 
 mod outcome;
+mod secrets;
 
 use std::collections::BTreeMap;
 
 pub use outcome::{Outcome, Rejected};
+pub use secrets::SecretChange1;
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -125,6 +127,10 @@ pub enum CommandKind {
         /// A human-readable reason. `None` ends the maintenance.
         reason: Option<String>,
     },
+    /// Changes the secrets, API keys or revoked users of a service.
+    ChangeSecrets1(Box<SecretChange1>),
+    /// Like `Restore1`, for a backup that has state extensions.
+    Restore2(Restore2),
 }
 
 impl CommandKind {
@@ -161,7 +167,10 @@ impl CommandKind {
             | Self::AcceptLoss1(_)
             | Self::ForgetNodes1(_) => 2,
             Self::SetAccess1 { .. } => 3,
-            Self::LeaveNode1(_) | Self::RequestMaintenance1 { .. } => 4,
+            Self::LeaveNode1(_)
+            | Self::RequestMaintenance1 { .. }
+            | Self::ChangeSecrets1(_)
+            | Self::Restore2(_) => 4,
             Self::Asked1(wrapper) => wrapper.kind.level().max(2),
         }
     }
@@ -188,7 +197,8 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         | CommandKind::SetNodePolicy1 { .. }
         | CommandKind::RemoveNode1(_)
         | CommandKind::Revoke1(_)
-        | CommandKind::Restore1(_) => trust::permits(principal, Admin),
+        | CommandKind::Restore1(_)
+        | CommandKind::Restore2(_) => trust::permits(principal, Admin),
         CommandKind::DrainNode1(_)
         | CommandKind::AcceptLoss1(_)
         | CommandKind::RequestMaintenance1 { .. }
@@ -220,6 +230,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
             CommandKind::Asked1(_) => false,
             kind => may_propose(principal, kind),
         },
+        CommandKind::ChangeSecrets1(change) => change.is_permitted(principal),
         CommandKind::LeaveNode1(node) => is_own_node(node),
         CommandKind::SetNodeAddress1(set) => is_own_node(&set.node),
         CommandKind::SyncInstances1(sync) => is_own_node(&sync.node),
@@ -258,6 +269,16 @@ pub struct Restore1 {
     pub epoch: u64,
     /// The backup.
     pub state: Box<crate::replicated::MeshState>,
+}
+
+/// See [`CommandKind::Restore2`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Restore2 {
+    /// The new epoch, and the backup's catalog, policy and trust.
+    pub core: Restore1,
+    /// The rest of the backup.
+    pub extensions: crate::replicated::StateExtensions,
 }
 
 /// The payload of `CommandKind::EnrolServer1`.

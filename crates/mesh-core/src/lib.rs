@@ -4,7 +4,7 @@
 //!
 //! - `name` and `identity` define names and SPIFFE IDs. `revision`, `time` and `hash` are small
 //!   value types.
-//! - `catalog` and `policy` define what users declare.
+//! - `catalog`, `policy` and `secret` define what users declare.
 //! - `command` defines Raft log entries, `state` the state machine and `audit` the audit chain.
 //! - `compile` derives each `resource` from the state.
 //! - `path`, `access`, `route` and `inspect` evaluate a single request.
@@ -45,6 +45,8 @@ pub mod hostfile;
 pub mod intercept;
 
 pub mod trust;
+
+pub mod secret;
 
 pub mod rotation;
 

@@ -19,11 +19,30 @@ use crate::name::{Datacenter, InstanceId, NodeName, ServerName, ServiceName, Tok
 use crate::policy::{AccessMode, External, Limit, PolicyFile, Rule, ServicePolicy};
 use crate::revision::Revision;
 use crate::rotation::CaHistory;
+use crate::secret::SecretStore;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, Login, Revocation, Token};
 
-/// The complete replicated state. It is cheap to clone, because its maps are persistent and its
-/// values shared.
+/// The replicated data that is not in [`MeshState`], which cannot gain a field.
+///
+/// It requires feature level 4, and is stored only if it is not empty. Each field is omitted while
+/// it is empty, so that adding one changes no stored bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StateExtensions {
+    #[serde(skip_serializing_if = "SecretStore::is_empty")]
+    pub(crate) secrets: SecretStore,
+}
+
+impl StateExtensions {
+    /// Returns whether there is nothing to store.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// The replicated catalog, policy and trust. It is cheap to clone, because its maps are persistent
+/// and its values shared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MeshState {

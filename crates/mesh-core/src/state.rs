@@ -1,4 +1,4 @@
-//! The replicated state machine. `MeshState` results from applying the Raft log, and is
+//! The replicated state machine. `ClusterState` results from applying the Raft log, and is
 //! byte-identical on every server.
 
 mod access;
@@ -7,6 +7,7 @@ mod apply;
 mod audit;
 mod audit_format;
 mod ca;
+mod cluster;
 mod diff;
 mod events;
 mod history;
@@ -17,11 +18,13 @@ mod pending_confirm;
 mod policy;
 mod recover;
 mod register;
+mod secrets;
 mod trust;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub use cluster::ClusterState;
 pub use diff::ChangeVisitor;
 pub use events::StateEvent;
 pub use history::{PolicyTexts, undo};
@@ -34,7 +37,7 @@ use crate::identity::SpiffeId;
 use crate::name::{InstanceId, NodeName, ServiceName};
 pub use crate::replicated::{
     ActiveFile, Addresses, Mesh, MeshState, PendingVersion, Policy, PolicyOfService, PolicyVersion,
-    ReplacedFiles, ServiceInstances,
+    ReplacedFiles, ServiceInstances, StateExtensions,
 };
 use crate::trust::Bundle;
 
@@ -57,6 +60,12 @@ impl MeshState {
             .into_iter()
             .flat_map(|entry| entry.instances.iter())
             .flat_map(|(_, instances)| instances.iter().map(|(_, instance)| instance))
+    }
+
+    /// Returns whether `node` has an instance of `service`.
+    pub fn is_host(&self, node: &NodeName, service: &ServiceName) -> bool {
+        let instances = self.services.get(service).and_then(|entry| entry.instances.get(node));
+        instances.is_some_and(|instances| !instances.is_empty())
     }
 
     /// Returns the instances on `node`.

@@ -4,6 +4,7 @@
 
 mod ca;
 mod generate;
+mod secrets;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,6 +13,7 @@ use std::str::FromStr;
 
 pub use ca::*;
 pub use generate::*;
+pub use secrets::*;
 
 use crate::catalog::{
     CheckStatus, Health, HealthChange, InstanceSpec, KeyHash, Liveness, NodePolicy,

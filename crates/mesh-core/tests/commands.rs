@@ -16,6 +16,7 @@ use mesh_core::command::{
 };
 use mesh_core::policy::AccessMode;
 use mesh_core::rotation::{MissingNodes, Scope};
+use mesh_core::state::ClusterState;
 use mesh_core::testing::*;
 use mesh_core::trust::{Principal, Revoked, Role, TokenGrant};
 use serde_json::{Value, json};
@@ -189,6 +190,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
         ),
     ];
     samples.extend(ca_samples());
+    samples.extend(secret_samples());
     samples
 }
 
@@ -232,6 +234,25 @@ fn ca_samples() -> Vec<(&'static str, Principal, CommandKind)> {
     steps.chain(others).collect()
 }
 
+fn secret_samples() -> Vec<(&'static str, Principal, CommandKind)> {
+    let (put, create) = (put_secret("web", "a", Some(0), b"sealed"), create_api_key(&["web"], "a"));
+    let mut world = World::new();
+    world.level(4);
+    let mut backup = ClusterState::from(world.state);
+    for (kind, index) in [put.clone(), create.clone()].into_iter().zip(10..) {
+        backup.apply(index, &Command { at: START, by: admin(), kind }).revision().unwrap();
+    }
+    vec![
+        ("change_secrets_1-put", admin(), put),
+        ("change_secrets_1-delete", admin(), delete_secret("web", "a")),
+        ("change_secrets_1-create-key", admin(), create),
+        ("change_secrets_1-revoke-key", admin(), revoke_api_key(&["web"], "a")),
+        ("change_secrets_1-renew", admin(), renew_site("shop")),
+        ("change_secrets_1-revoke-user", admin(), revoke_user("shop", "alice")),
+        ("restore_2", admin(), restore_cluster(2, &backup)),
+    ]
+}
+
 /// Returns the golden file name for `kind`. The match is exhaustive, so a new kind does not compile
 /// without one.
 fn file_of(kind: &CommandKind) -> &'static str {
@@ -268,6 +289,8 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::SetAccess1 { .. } => "set_access_1",
         CommandKind::LeaveNode1(_) => "leave_node_1",
         CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
+        CommandKind::ChangeSecrets1(_) => "change_secrets_1",
+        CommandKind::Restore2(_) => "restore_2",
     }
 }
 

@@ -7,11 +7,14 @@
 //!
 //! Integers are big-endian, and the header and state are MessagePack. The SHA-256 covers everything
 //! before it. The state only contains private keys in sealed form.
+//!
+//! In version 1 the state is a `MeshState`. Version 2 is written only if there are extensions, and
+//! its state is the pair of both parts.
 
 use mesh_core::identity::TrustDomain;
 use mesh_core::limits::RESTORE_BYTES_MAX;
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +33,7 @@ pub enum BackupError {
     Version {
         /// The version in the file.
         found: u16,
-        /// The version that this release reads and writes.
+        /// The highest version that this release reads and writes.
         expected: u16,
     },
     /// The backup exceeds the size limit.
@@ -107,7 +110,17 @@ pub struct Inspection {
 /// `BackupError::TooLarge` above `RESTORE_BYTES_MAX`, or `BackupError::Content` if serialization
 /// fails.
 pub fn encode_backup(state: &MeshState, made_at: UnixMillis) -> Result<Vec<u8>, BackupError> {
-    let body = codec::encode(state).map_err(|source| content("state", source))?;
+    encode_cluster_backup(&state.clone().into(), made_at)
+}
+
+/// Like `encode_backup`, for a state with its extensions.
+///
+/// # Errors
+/// The errors of `encode_backup`.
+pub fn encode_cluster_backup(
+    state: &ClusterState, made_at: UnixMillis,
+) -> Result<Vec<u8>, BackupError> {
+    let (version, body) = encode_state(state).map_err(|source| content("state", source))?;
     let header = Header {
         made_at,
         release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -119,7 +132,7 @@ pub fn encode_backup(state: &MeshState, made_at: UnixMillis) -> Result<Vec<u8>, 
     let header_len = u32::try_from(header.len()).map_err(|_| too_large(header.len()))?;
     let mut bytes = Vec::with_capacity(FRAMING_BYTES + header.len() + body.len());
     bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&VERSION.to_be_bytes());
+    bytes.extend_from_slice(&version.to_be_bytes());
     bytes.extend_from_slice(&header_len.to_be_bytes());
     bytes.extend_from_slice(&header);
     bytes.extend_from_slice(&(body.len() as u64).to_be_bytes());
@@ -132,13 +145,21 @@ pub fn encode_backup(state: &MeshState, made_at: UnixMillis) -> Result<Vec<u8>, 
     Ok(bytes)
 }
 
-/// Decodes a backup. It must be complete, undamaged, and exactly what `encode_backup` writes for
-/// its state.
+/// Decodes a backup. It must be complete, undamaged, and exactly what a server writes for its
+/// state.
+///
+/// # Errors
+/// `BackupError` for the first problem found.
+pub fn decode_cluster_backup(bytes: &[u8]) -> Result<ClusterState, BackupError> {
+    open(bytes).map(|(_, state)| state)
+}
+
+/// Like `decode_cluster_backup`, but returns the state without its extensions.
 ///
 /// # Errors
 /// `BackupError` for the first problem found.
 pub fn decode_backup(bytes: &[u8]) -> Result<MeshState, BackupError> {
-    open(bytes).map(|(_, state)| state)
+    open(bytes).map(|(_, state)| MeshState::clone(&state))
 }
 
 /// Decodes the header from the first bytes of a backup, without verifying anything.
@@ -146,7 +167,7 @@ pub fn decode_backup(bytes: &[u8]) -> Result<MeshState, BackupError> {
 /// # Errors
 /// `BackupError` if the header is incomplete or cannot be decoded.
 pub fn peek(start: &[u8]) -> Result<Header, BackupError> {
-    let (header, _) = split_header(start)?;
+    let (_, header, _) = split_header(start)?;
     codec::decode(header).map_err(|source| content("header", source))
 }
 
@@ -167,11 +188,11 @@ pub fn inspect(bytes: &[u8]) -> Result<Inspection, BackupError> {
     })
 }
 
-fn open(bytes: &[u8]) -> Result<(Header, MeshState), BackupError> {
-    let (header, body) = split(bytes)?;
+fn open(bytes: &[u8]) -> Result<(Header, ClusterState), BackupError> {
+    let (version, header, body) = split(bytes)?;
     let header: Header = codec::decode(header).map_err(|source| content("header", source))?;
-    let state: MeshState = codec::decode(body).map_err(|source| content("state", source))?;
-    let canonical = codec::encode(&state).map_err(|source| content("state", source))?;
+    let state = decode_state(version, body).map_err(|source| content("state", source))?;
+    let (_, canonical) = encode_state(&state).map_err(|source| content("state", source))?;
     let trust_domain = state.mesh.as_ref().map(|mesh| &mesh.trust_domain);
     let is_consistent = header.state_hash == codec::sha256(&[body])
         && canonical == body
@@ -180,14 +201,31 @@ fn open(bytes: &[u8]) -> Result<(Header, MeshState), BackupError> {
     if is_consistent { Ok((header, state)) } else { Err(BackupError::Inconsistent) }
 }
 
-/// Verifies the lengths and the hash, and returns the encoded header and state.
-fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
+/// Encodes `state` in the lowest version that can hold it.
+fn encode_state(
+    ClusterState { core, extensions }: &ClusterState,
+) -> Result<(u16, Vec<u8>), CodecError> {
+    if extensions.is_empty() {
+        return Ok((CORE_VERSION, codec::encode(core)?));
+    }
+    Ok((VERSION, codec::encode(&(core, extensions))?))
+}
+
+fn decode_state(version: u16, body: &[u8]) -> Result<ClusterState, CodecError> {
+    if version == CORE_VERSION {
+        return codec::decode::<MeshState>(body).map(ClusterState::from);
+    }
+    codec::decode(body).map(|(core, extensions)| ClusterState { core, extensions })
+}
+
+/// Verifies the lengths and the hash, and returns the version, the encoded header and state.
+fn split(bytes: &[u8]) -> Result<(u16, &[u8], &[u8]), BackupError> {
     let found = bytes.len() as u64;
     if bytes.len() > RESTORE_BYTES_MAX {
         return Err(too_large(bytes.len()));
     }
     let length_error = |expected: u64| BackupError::Length { found, expected };
-    let (header, rest) = split_header(bytes)?;
+    let (version, header, rest) = split_header(bytes)?;
     let so_far = (FRAMING_BYTES + header.len()) as u64;
     let (len, rest) = rest.split_first_chunk::<8>().ok_or_else(|| length_error(so_far))?;
     let body_len = u64::from_be_bytes(*len);
@@ -200,11 +238,11 @@ fn split(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     if codec::sha256(&[whole]) != hash {
         return Err(BackupError::Damaged);
     }
-    Ok((header, body))
+    Ok((version, header, body))
 }
 
-/// Returns the encoded header and the bytes after it.
-fn split_header(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
+/// Returns the version, the encoded header and the bytes after it.
+fn split_header(bytes: &[u8]) -> Result<(u16, &[u8], &[u8]), BackupError> {
     let length_error = |expected: u64| BackupError::Length { found: bytes.len() as u64, expected };
     let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| {
         if MAGIC.starts_with(bytes) {
@@ -216,13 +254,15 @@ fn split_header(bytes: &[u8]) -> Result<(&[u8], &[u8]), BackupError> {
     let (version, rest) =
         rest.split_first_chunk::<2>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
     let version = u16::from_be_bytes(*version);
-    if version != VERSION {
+    if !(CORE_VERSION..=VERSION).contains(&version) {
         return Err(BackupError::Version { found: version, expected: VERSION });
     }
     let (len, rest) =
         rest.split_first_chunk::<4>().ok_or_else(|| length_error(FRAMING_BYTES as u64))?;
     let header_len = u64::from(u32::from_be_bytes(*len));
-    split_at(rest, header_len).ok_or_else(|| length_error(FRAMING_BYTES as u64 + header_len))
+    let (header, rest) = split_at(rest, header_len)
+        .ok_or_else(|| length_error(FRAMING_BYTES as u64 + header_len))?;
+    Ok((version, header, rest))
 }
 
 fn split_at(bytes: &[u8], at: u64) -> Option<(&[u8], &[u8])> {
@@ -238,14 +278,18 @@ fn too_large(found: usize) -> BackupError {
 }
 
 const MAGIC: &[u8; 8] = b"MESHSNAP";
-const VERSION: u16 = 1;
+const CORE_VERSION: u16 = 1;
+const VERSION: u16 = 2;
 /// The size of everything except the header and the state.
 const FRAMING_BYTES: usize = MAGIC.len() + 2 + 4 + 8 + 32;
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use mesh_core::command::Command;
+
     use super::*;
+    use crate::testing::{START, World, admin, put_secret};
 
     fn state() -> MeshState {
         MeshState { revision: Revision::new(1, 42), clock: UnixMillis(7), ..MeshState::default() }
@@ -274,6 +318,20 @@ mod tests {
         assert_eq!(seen.bytes, bytes.len() as u64);
         let body = codec::encode(&state()).unwrap().len();
         assert_eq!(peek(&bytes[..bytes.len() - 40 - body]).unwrap(), seen.header);
+    }
+
+    #[test]
+    fn only_extensions_need_version_2_and_they_change_the_hash() {
+        let mut world = World::new();
+        world.level(4);
+        let mut state = ClusterState::from(world.state);
+        let kind = put_secret("web", "a", None, b"sealed");
+        state.apply(9, &Command { at: START, by: admin(), kind });
+        let core = encode_backup(&state.core, START).unwrap();
+        let whole = encode_cluster_backup(&state, START).unwrap();
+        assert_eq!((split(&core).unwrap().0, split(&whole).unwrap().0), (1, 2));
+        assert_eq!(decode_cluster_backup(&whole).unwrap(), state);
+        assert_ne!(inspect(&core).unwrap().state_hash, inspect(&whole).unwrap().state_hash);
     }
 
     #[test]
@@ -318,7 +376,7 @@ mod tests {
             ("sound", frame(1, &header(hash, 42), &body), None),
             ("another revision", frame(1, &header(hash, 41), &body), Some("does not fit")),
             ("another state", frame(1, &header([0; 32], 42), &body), Some("does not fit")),
-            ("a later version", frame(2, &header(hash, 42), &body), Some("version 2")),
+            ("a later version", frame(3, &header(hash, 42), &body), Some("version 3")),
             ("no state", frame(1, &header(hash, 42), &[]), Some("state cannot")),
             ("no header", frame(1, &[], &body), Some("header cannot")),
             ("padding", frame(1, &header(hash, 42), &padded), Some("state cannot")),

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use segments::JoinError;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +92,7 @@ pub enum CheckpointError {
 #[derive(Clone, Debug)]
 pub(crate) struct Checkpoint {
     pub(crate) meta: SnapshotMeta,
-    pub(crate) state: Arc<MeshState>,
+    pub(crate) state: Arc<ClusterState>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -219,8 +219,9 @@ fn read(path: &Path) -> Result<Checkpoint, CheckpointError> {
     };
     let file = path.join(STATE);
     let bytes = read_checked(&file, entry)?;
-    let mut state: MeshState = codec::decode(&bytes)
+    let core: MeshState = codec::decode(&bytes)
         .map_err(|source| CheckpointError::Content { path: file.clone(), source })?;
+    let mut state = ClusterState::from(core);
     if entry.sha256 != manifest.state_hash || state.revision != manifest.revision {
         return Err(corrupt(&file, "the state does not match the manifest"));
     }
@@ -259,7 +260,7 @@ fn file_name<'a>(path: &Path, entry: &'a FileEntry) -> Result<&'a Path, Checkpoi
 /// checkpoint below `root` also has is hard-linked from there. That checkpoint is deleted next, so
 /// the two that remain share no file and damage to one does not affect the other.
 fn write_files(
-    root: &Path, dir: &Path, state: &MeshState,
+    root: &Path, dir: &Path, state: &ClusterState,
 ) -> Result<Vec<FileEntry>, CheckpointError> {
     let older = scan(root)?.0.into_iter().map(|(_, _, path)| path).nth(CHECKPOINTS_KEPT - 1);
     let older_files = older.as_ref().and_then(|path| read_manifest(path).ok());

@@ -50,7 +50,10 @@ mod tamper;
 #[cfg(test)]
 mod tests;
 
-pub use backup::{BackupError, Header, Inspection, decode_backup, encode_backup, inspect, peek};
+pub use backup::{
+    BackupError, Header, Inspection, decode_backup, decode_cluster_backup, encode_backup,
+    encode_cluster_backup, inspect, peek,
+};
 pub use checkpoint::CheckpointError;
 pub use cluster::{Clock, ProposeError, ReadError};
 pub use codec::CodecError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::Stream;
-use mesh_core::state::MeshState;
+use mesh_core::state::ClusterState;
 use mesh_core::time::UnixMillis;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::base::{BoxFuture, BoxStream};
@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
-use crate::backup::encode_backup;
+use crate::backup::encode_cluster_backup;
 use crate::coalesce::{Message, coalesce};
 use crate::codec;
 use crate::commit_times::{CommitProgress, Commits};
@@ -122,7 +122,7 @@ impl Network {
     /// times a second on failure. This therefore connects first, and pauses between snapshots to a
     /// peer that rejects them. Cancel safe, because a partial snapshot is never installed.
     async fn send_snapshot(
-        &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Arc<MeshState>>,
+        &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Arc<ClusterState>>,
         limit: Duration,
     ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
         self.peer.ready().await.map_err(|e| Unreachable::new(&e))?;
@@ -160,7 +160,7 @@ const ENTRY_SIZE: usize = 640;
 type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for Network {
-    type SnapshotData = Arc<MeshState>;
+    type SnapshotData = Arc<ClusterState>;
 
     async fn append_entries(
         &mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption,
@@ -225,12 +225,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
 }
 
 fn encode_snapshot(
-    vote: VoteOf<TypeConfig>, snapshot: &SnapshotOf<TypeConfig, Arc<MeshState>>,
+    vote: VoteOf<TypeConfig>, snapshot: &SnapshotOf<TypeConfig, Arc<ClusterState>>,
 ) -> Result<Bytes, String> {
     let head = codec::encode(&SnapshotHead { vote, meta: snapshot.meta.clone() });
     let head = head.map_err(|e| e.to_string())?;
     let len = u32::try_from(head.len()).map_err(|e| e.to_string())?;
-    let state = encode_backup(&snapshot.snapshot, UnixMillis::default());
+    let state = encode_cluster_backup(&snapshot.snapshot, UnixMillis::default());
     let state = state.map_err(|e| e.to_string())?;
     let mut body = BytesMut::with_capacity(4 + head.len() + state.len());
     body.put_u32(len);
@@ -329,7 +329,7 @@ mod tests {
             let thread = tokio::task::spawn_blocking(move || ended.recv());
             let mut network = factory().new_snapshot_client(2, &down()).await;
             let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(1, 1), true);
-            let (meta, state) = (SnapshotMeta::default(), Arc::<MeshState>::default());
+            let (meta, state) = (SnapshotMeta::default(), Arc::<ClusterState>::default());
             let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: state };
             let option = RPCOption::new(Duration::from_secs(1));
             let sent = network.full_snapshot(vote, snapshot, pending(), option);

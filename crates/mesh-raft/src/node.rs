@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mesh_core::command::{CommandKind, Outcome, ServerRecord};
 use mesh_core::name::{RequestId, ServerName};
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::tls::TrustStore;
@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::backup::{BackupError, encode_backup};
+use crate::backup::{BackupError, encode_cluster_backup};
 use crate::cluster::{Cluster, ProposeError, ReadError, check_size};
 use crate::identity::{IdentityError, LOG, ServerIdentity};
 use crate::leader_lease::Quorum;
@@ -187,6 +187,11 @@ impl Node {
     /// Returns the local state. This never waits, and may lag behind the leader.
     pub fn state(&self) -> Arc<MeshState> {
         self.cluster.published.load()
+    }
+
+    /// Like `state`, but with the extensions at the same revision.
+    pub fn cluster_state(&self) -> Arc<ClusterState> {
+        self.cluster.published.cluster_state()
     }
 
     /// Returns the local state with its position in the log and its hash.
@@ -384,8 +389,8 @@ impl Node {
     /// # Errors
     /// `BackupError` if the state exceeds the size limit.
     pub async fn checkpoint_bytes(&self) -> Result<Vec<u8>, BackupError> {
-        let (state, now) = (self.state(), (self.cluster.clock)());
-        let encoded = tokio::task::spawn_blocking(move || encode_backup(&state, now)).await;
+        let (state, now) = (self.cluster_state(), (self.cluster.clock)());
+        let encoded = tokio::task::spawn_blocking(move || encode_cluster_backup(&state, now)).await;
         encoded.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
     }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mesh_core::command::Rejected;
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState, StateExtensions};
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LeaderIdOf};
 use openraft::vote::{RaftLeaderId, RaftVote};
@@ -85,7 +85,7 @@ pub struct Recovery {
     last_index: u64,
     committed: Option<u64>,
     voters: Vec<(u64, ServerNode)>,
-    state: MeshState,
+    state: ClusterState,
 }
 
 impl Recovery {
@@ -101,8 +101,8 @@ impl Recovery {
         let WalState { vote, purged, committed, .. } = wal.state()?;
         let checkpoint = checkpoint::newest(&dir.join(checkpoint::DIR), purged.map(|m| m.index))?;
         let (meta, state) = match checkpoint {
-            Some(Checkpoint { meta, state }) => (meta, MeshState::clone(&state)),
-            None => (SnapshotMeta::default(), MeshState::default()),
+            Some(Checkpoint { meta, state }) => (meta, ClusterState::clone(&state)),
+            None => (SnapshotMeta::default(), ClusterState::default()),
         };
         LevelUnknown::check(level, state.feature_level, &"the newest checkpoint")?;
         let mut replayed = ReplayedLog {
@@ -144,8 +144,15 @@ impl Recovery {
         let wal = Wal::open(&dir.join(LOG), Options::default())?;
         me.store_if_new(dir, true)?;
         let (term, last_index, committed) = (0, 0, None);
-        let (dir, voters) = (dir.to_owned(), Vec::new());
+        let (dir, voters, state) = (dir.to_owned(), Vec::new(), state.into());
         Ok(Self { dir, me, wal, term, last_index, committed, voters, state })
+    }
+
+    /// Sets the extensions of the state that was given to `anew`.
+    #[must_use]
+    pub fn with_extensions(mut self, extensions: StateExtensions) -> Self {
+        self.state.extensions = extensions;
+        self
     }
 
     /// Returns the state that recovery would continue with.
@@ -206,6 +213,7 @@ impl Recovery {
             last_membership: Membership::new(Some(log_id), membership),
         };
         let revision = state.revision;
+        let state = ClusterState { core: Arc::new(state), ..self.state };
         let checkpoint = Checkpoint { meta, state: Arc::new(state) };
         checkpoint::write(&self.dir.join(checkpoint::DIR), &checkpoint)?;
         // Recovery is complete from here on. A crash now leaves a log that ends before the
@@ -220,7 +228,7 @@ impl Recovery {
 
 /// The result of replaying the log so far.
 struct ReplayedLog {
-    state: MeshState,
+    state: ClusterState,
     membership: Membership,
     last_index: u64,
     term: u64,

@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
-use crate::backup::decode_backup;
+use crate::backup::decode_cluster_backup;
 use crate::cluster::Cluster;
 use crate::codec::{self, CodecError};
 use crate::peers::describe;
@@ -196,7 +196,7 @@ impl Service {
         let SnapshotHead { vote, meta } =
             codec::decode(&head).map_err(|e| bad_request(describe(&e)))?;
         tracing::info!(bytes = body.len(), "received a snapshot");
-        let decode = tokio::task::spawn_blocking(move || decode_backup(&body));
+        let decode = tokio::task::spawn_blocking(move || decode_cluster_backup(&body));
         let state = decode.await.map_err(failed)?.map_err(|e| bad_request(describe(&e)))?;
         let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: Arc::new(state) };
         write(&self.cluster.raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?)

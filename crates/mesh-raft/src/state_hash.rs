@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use mesh_core::audit::AuditEntry;
-use mesh_core::state::{ChangeVisitor, MeshState};
+use mesh_core::state::{ChangeVisitor, ClusterState};
 use serde::Serialize;
 
 use crate::codec;
@@ -22,14 +22,14 @@ pub(crate) struct StateHash([u64; 4]);
 
 impl StateHash {
     /// Computes the sum from scratch, with a pass over all of `state`.
-    pub(crate) fn of(state: &MeshState) -> Self {
+    pub(crate) fn of(state: &ClusterState) -> Self {
         let mut state_hash = Self::default();
-        state_hash.advance(&MeshState::default(), state);
+        state_hash.advance(&ClusterState::default(), state);
         state_hash
     }
 
     /// Updates the sum from `before`, which it must describe, to `after`.
-    pub(crate) fn advance(&mut self, before: &MeshState, after: &MeshState) {
+    pub(crate) fn advance(&mut self, before: &ClusterState, after: &ClusterState) {
         after.changes(
             before,
             &mut StateHashUpdater { state_hash: self, buffer: Vec::with_capacity(BUFFER_SIZE) },
@@ -37,7 +37,7 @@ impl StateHash {
     }
 
     /// Returns the final hash of `state`, which this sum must describe.
-    pub(crate) fn hash(&self, state: &MeshState) -> [u8; 32] {
+    pub(crate) fn hash(&self, state: &ClusterState) -> [u8; 32] {
         let lanes: Vec<u8> = self.0.iter().flat_map(|lane| lane.to_be_bytes()).collect();
         codec::sha256(&[encoded(&mut Vec::with_capacity(BUFFER_SIZE), &state.husk()), &lanes])
     }

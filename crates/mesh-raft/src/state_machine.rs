@@ -1,4 +1,4 @@
-//! The state machine: applies committed commands to `MeshState` and publishes the result.
+//! The state machine: applies committed commands to `ClusterState` and publishes the result.
 //!
 //! State kind: *replicated*. The state is held in memory and stored as checkpoints, from which a
 //! restart replays the log. Each published state comes with its hash, which shows whether servers
@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use futures_util::{Stream, TryStreamExt};
 use mesh_core::command::Outcome;
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -28,7 +28,7 @@ use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
 /// The current state. Readers never wait and only see complete batches.
 #[derive(Debug)]
 pub(crate) struct PublishedState {
-    applied: ArcSwap<AppliedState>,
+    current: ArcSwap<StateViews>,
     revision: watch::Sender<Revision>,
     trust_modified: watch::Sender<Revision>,
     hashes: Mutex<HashHistory>,
@@ -39,6 +39,20 @@ pub(crate) struct PublishedState {
     write_lock: Mutex<bool>,
     /// Set while checkpoints are falling behind, so that they stop running at low priority.
     pub(crate) is_log_long: AtomicBool,
+}
+
+/// Two views of the same state, which are replaced together.
+#[derive(Debug)]
+struct StateViews {
+    cluster: Arc<ClusterState>,
+    applied: Arc<AppliedState>,
+}
+
+impl StateViews {
+    fn new(state: &Arc<ClusterState>, index: u64, hash: [u8; 32]) -> Self {
+        let applied = AppliedState { state: Arc::clone(&state.core), index, hash };
+        Self { cluster: Arc::clone(state), applied: Arc::new(applied) }
+    }
 }
 
 /// A state with its position in the log and its hash.
@@ -54,12 +68,16 @@ pub struct AppliedState {
 
 impl PublishedState {
     pub(crate) fn load(&self) -> Arc<MeshState> {
-        Arc::clone(&self.applied.load().state)
+        Arc::clone(&self.current.load().cluster.core)
+    }
+
+    pub(crate) fn cluster_state(&self) -> Arc<ClusterState> {
+        Arc::clone(&self.current.load().cluster)
     }
 
     /// Returns the state with its position in the log and its hash.
     pub(crate) fn applied(&self) -> Arc<AppliedState> {
-        self.applied.load_full()
+        Arc::clone(&self.current.load().applied)
     }
 
     pub(crate) fn changed(&self) -> watch::Receiver<Revision> {
@@ -108,10 +126,11 @@ impl PublishedState {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn publish(&self, applied: AppliedState) {
+    fn publish(&self, views: StateViews) {
+        let applied = &views.applied;
         let (now, trust) = (applied.state.revision, applied.state.trust_modified);
         self.hashes().push(applied.index, applied.hash);
-        self.applied.store(Arc::new(applied));
+        self.current.store(Arc::new(views));
         self.trust_modified.send_if_modified(|known| std::mem::replace(known, trust) != trust);
         self.revision.send_if_modified(|revision| std::mem::replace(revision, now) != now);
     }
@@ -121,7 +140,7 @@ impl PublishedState {
 #[derive(Debug)]
 pub(crate) struct Machine {
     published: Arc<PublishedState>,
-    state: Arc<MeshState>,
+    state: Arc<ClusterState>,
     state_hash: StateHash,
     last_applied: Option<LogId>,
     membership: Membership,
@@ -172,9 +191,8 @@ impl Machine {
             (meta.last_log_id.map_or(0, |last| last.index), state_hash.hash(&state));
         let mut hashes = HashHistory::default();
         hashes.push(index, hash);
-        let applied = AppliedState { state: Arc::clone(&state), index, hash };
         let published = Arc::new(PublishedState {
-            applied: ArcSwap::from_pointee(applied),
+            current: ArcSwap::from_pointee(StateViews::new(&state, index, hash)),
             revision: watch::Sender::new(state.revision),
             trust_modified: watch::Sender::new(state.trust_modified),
             hashes: Mutex::new(hashes),
@@ -199,8 +217,8 @@ impl Machine {
 
     fn publish(&self) {
         let index = self.last_applied.map_or(0, |last| last.index);
-        let (state, hash) = (Arc::clone(&self.state), self.state_hash.hash(&self.state));
-        self.published.publish(AppliedState { state, index, hash });
+        let hash = self.state_hash.hash(&self.state);
+        self.published.publish(StateViews::new(&self.state, index, hash));
     }
 
     /// Halts the server if this release does not support the level `found`.
@@ -213,7 +231,7 @@ impl Machine {
 }
 
 impl RaftStateMachine<TypeConfig> for Machine {
-    type SnapshotData = Arc<MeshState>;
+    type SnapshotData = Arc<ClusterState>;
     type SnapshotBuilder = CheckpointBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
@@ -225,7 +243,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut next = MeshState::clone(&self.state);
+        let mut next = ClusterState::clone(&self.state);
         let mut responses = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
@@ -297,7 +315,7 @@ pub(crate) struct CheckpointBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
-    type SnapshotData = Arc<MeshState>;
+    type SnapshotData = Arc<ClusterState>;
 
     async fn build_snapshot(
         &mut self,
@@ -368,7 +386,9 @@ impl CheckpointStore {
     }
 }
 
-fn into_snapshot(Checkpoint { meta, state }: Checkpoint) -> SnapshotOf<TypeConfig, Arc<MeshState>> {
+fn into_snapshot(
+    Checkpoint { meta, state }: Checkpoint,
+) -> SnapshotOf<TypeConfig, Arc<ClusterState>> {
     SnapshotOf::<TypeConfig, _> { meta, snapshot: state }
 }
 
@@ -388,10 +408,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let mut machine = Machine::open(root.path().to_owned(), None, 1).unwrap();
         let (any, trust) = (machine.published.changed(), machine.published.trust_changed());
-        Arc::make_mut(&mut machine.state).revision.index += 1;
+        Arc::make_mut(&mut machine.state).core_mut().revision.index += 1;
         machine.publish();
         assert!(any.has_changed().unwrap() && !trust.has_changed().unwrap());
-        let state = Arc::make_mut(&mut machine.state);
+        let state = Arc::make_mut(&mut machine.state).core_mut();
         state.trust_modified = state.revision;
         machine.publish();
         assert!(trust.has_changed().unwrap());
@@ -409,7 +429,7 @@ mod tests {
         let other = MeshState { clock: mesh_core::time::UnixMillis(7), ..MeshState::default() };
         let mut other = Arc::new(other);
         Arc::make_mut(&mut other).policy.files.insert("x.toml".to_owned(), Arc::new(file()));
-        machine.state = other;
+        Arc::make_mut(&mut machine.state).core = other;
         let error = machine.get_snapshot_builder().await.build_snapshot().await.unwrap_err();
         assert!(error.to_string().contains("does not match its incremental hash"), "{error}");
         assert!(

@@ -13,7 +13,7 @@ use crate::checkpoint;
 pub fn tamper(dir: &Path, change: impl FnOnce(&mut MeshState)) {
     let root = dir.join(checkpoint::DIR);
     let mut newest = checkpoint::newest(&root, None).unwrap().unwrap();
-    change(Arc::make_mut(&mut newest.state));
+    change(Arc::make_mut(&mut newest.state).core_mut());
     std::fs::remove_dir_all(&root).unwrap();
     checkpoint::write(&root, &newest).unwrap();
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::WriteResponse;
-use mesh_core::command::{CommandKind, Rejected, Restore1};
-use mesh_core::state::MeshState;
-use mesh_raft::{ProposeError, decode_backup};
+use mesh_core::command::{CommandKind, Rejected, Restore1, Restore2};
+use mesh_core::state::{ClusterState, MeshState};
+use mesh_raft::{ProposeError, decode_cluster_backup};
 
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
@@ -33,7 +33,7 @@ pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Fai
     let bytes = request.bytes();
     let server = Arc::clone(&request.server);
     let read = move || {
-        let backup = decode_backup(&bytes)?;
+        let backup = decode_cluster_backup(&bytes)?;
         check_restorable(&server, &backup).map_err(unusable_backup)?;
         Ok::<_, Failure>(backup)
     };
@@ -52,16 +52,21 @@ pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Fai
     if created_at(&backup) == created_at(&request.server.node.state()) {
         // The mesh keeps its own history, and one log entry cannot hold both the state and the
         // history.
-        backup.strip_history();
+        backup.core_mut().strip_history();
     }
-    let restore = Restore1 { epoch, state: Box::new(backup) };
-    let kind = CommandKind::Restore1(restore);
+    let ClusterState { core, extensions } = backup;
+    let core = Restore1 { epoch, state: Box::new(Arc::unwrap_or_clone(core)) };
+    let kind = if extensions.is_empty() {
+        CommandKind::Restore1(core)
+    } else {
+        CommandKind::Restore2(Restore2 { core, extensions })
+    };
     let revision = request.propose(kind).await.map_err(restore_error)?.revision()?;
     HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 /// Checks that this mesh can run on `backup`, which may come from another mesh.
-fn check_restorable(server: &Server, backup: &MeshState) -> Result<(), String> {
+fn check_restorable(server: &Server, backup: &ClusterState) -> Result<(), String> {
     let (current_epoch, backup_epoch) = (server.node.state().revision.epoch, backup.revision.epoch);
     if backup_epoch.saturating_sub(current_epoch) > EPOCHS_AHEAD_MAX {
         return Err(format!(

@@ -7,18 +7,19 @@ use mesh_core::catalog::KeyHash;
 use mesh_core::command::{FEATURE_LEVEL, Rejected, ServerRecord};
 use mesh_core::identity::SpiffeId;
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_net::tls::{TrustStore, describe};
 use mesh_net::{clock, csr};
 use mesh_raft::{
-    BackupError, LevelUnknown, RecoverError, Recovery, ServerIdentity, ServerNode, decode_backup,
-    is_listening,
+    BackupError, LevelUnknown, RecoverError, Recovery, ServerIdentity, ServerNode,
+    decode_cluster_backup, is_listening,
 };
 
 use crate::bootstrap::recover::{DIAL_MAX, first_unused_epoch};
 use crate::ca::{CsrKey, Issuer, Kek, KekError, LEAF_LIFETIME, pem};
 use crate::config::{Config, load_kek};
 use crate::disk::{DataDir, DiskError};
+use crate::secrets;
 
 /// How far a backup's clock may be ahead of this server's, since no two clocks agree exactly.
 const CLOCK_AHEAD_MS_MAX: u64 = 24 * 3_600_000;
@@ -64,7 +65,7 @@ pub enum RestoreError {
 
 /// Checks that a mesh can run on `backup`. Even an intact file may be malicious, and a restore
 /// cannot be undone once it is in the log.
-pub(crate) fn validate_backup(backup: &MeshState, kek: &Kek) -> Result<(), String> {
+pub(crate) fn validate_backup(backup: &ClusterState, kek: &Kek) -> Result<(), String> {
     let (clock, wall) = (backup.clock, clock::now());
     if clock.since(wall) > CLOCK_AHEAD_MS_MAX {
         return Err(format!(
@@ -85,13 +86,18 @@ pub(crate) fn validate_backup(backup: &MeshState, kek: &Kek) -> Result<(), Strin
             format!("its CA cannot be decrypted with this server's key-encryption key: {cause}")
         })?;
     }
+    for (service, entry) in backup.secrets().iter() {
+        for (id, secret) in &entry.secrets {
+            secrets::open(kek, service, id, &secret.sealed).map_err(|error| error.to_string())?;
+        }
+    }
     TrustStore::new(&bundle).map(drop).map_err(|error| describe(&error))
 }
 
 /// A validated restore plan. It does not implement `Debug`, because it holds a key.
 pub struct RestorePlan {
     config: Config,
-    backup: MeshState,
+    backup: ClusterState,
     kek: Kek,
 }
 
@@ -102,7 +108,7 @@ pub struct RestorePlan {
 pub async fn plan(config: &Config, bytes: Vec<u8>) -> Result<RestorePlan, RestoreError> {
     let config = config.clone();
     let read = move || {
-        let backup = decode_backup(&bytes).map_err(Box::new)?;
+        let backup = decode_cluster_backup(&bytes).map_err(Box::new)?;
         LevelUnknown::check(FEATURE_LEVEL, backup.feature_level, &"the backup")?;
         let kek = load_kek(&config).map_err(Box::new)?;
         validate_backup(&backup, &kek).map_err(RestoreError::Unfit)?;
@@ -174,6 +180,7 @@ impl RestorePlan {
         let epoch = epoch.unwrap_or(0).max(first_unused_epoch(&state, clock::now()));
         let recovery =
             Recovery::anew(&data_dir.raft(), identity.clone(), state).map_err(Box::new)?;
+        let recovery = recovery.with_extensions(backup.extensions);
         let revision = recovery.carry_out(epoch, node).map_err(Box::new)?;
         // Write this last, because it allows the server to start.
         data_dir.write_membership(&identity)?;

@@ -1,4 +1,4 @@
-//! The key-encryption key (KEK), which decrypts the sealed CA keys.
+//! The key-encryption key (KEK), which decrypts the sealed CA keys and secrets.
 //!
 //! It is stored outside the data directory, so that neither a disk image of that directory nor a
 //! backup of the state is enough to sign certificates. All servers hold the same key. `mesh init`

@@ -76,16 +76,7 @@ pub enum SealError {
 /// # Errors
 /// `SealError::Crypto` if encryption fails.
 pub fn seal(kek: &Kek, name: &KeyName, pkcs8: &[u8]) -> Result<SealedKey, SealError> {
-    let failed = |_| SealError::Crypto(name.clone());
-    let mut nonce = [0; NONCE_LEN];
-    rand::fill(&mut nonce).map_err(failed)?;
-    // Allocate everything up front, so that no reallocation leaves a copy of the key behind.
-    let mut body = Zeroizing::new(Vec::with_capacity(pkcs8.len() + TAG_LEN));
-    body.extend_from_slice(pkcs8);
-    cipher(kek, name)?
-        .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad(name), &mut *body)
-        .map_err(failed)?;
-    Ok(SealedKey([&[VERSION][..], &nonce, &body].concat()))
+    encrypt(kek, &aad(name), pkcs8).ok_or_else(|| SealError::Crypto(name.clone()))
 }
 
 /// Unseals the private key called `name` and returns it as PKCS#8, zeroized on drop.
@@ -104,23 +95,41 @@ pub fn open(
     if version != VERSION {
         return Err(SealError::Version { name: name.clone(), found: version });
     }
-    let (nonce, body) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(length)?;
+    if rest.len() < NONCE_LEN {
+        return Err(length());
+    }
+    decrypt(kek, &aad(name), sealed).ok_or_else(|| SealError::Kek(name.clone()))
+}
+
+/// Encrypts `plaintext`, and authenticates `aad` with it.
+pub(crate) fn encrypt(kek: &Kek, aad: &str, plaintext: &[u8]) -> Option<SealedKey> {
+    let mut nonce = [0; NONCE_LEN];
+    rand::fill(&mut nonce).ok()?;
+    // Allocate everything up front, so that no reallocation leaves a copy of the key behind.
+    let mut body = Zeroizing::new(Vec::with_capacity(plaintext.len() + TAG_LEN));
+    body.extend_from_slice(plaintext);
+    cipher(kek)?
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(aad), &mut *body)
+        .ok()?;
+    Some(SealedKey([&[VERSION][..], &nonce, &body].concat()))
+}
+
+/// Decrypts what `encrypt` returned for the same `kek` and `aad`.
+pub(crate) fn decrypt(kek: &Kek, aad: &str, sealed: &SealedKey) -> Option<Zeroizing<Vec<u8>>> {
+    let (nonce, body) = sealed.0.strip_prefix(&[VERSION])?.split_first_chunk::<NONCE_LEN>()?;
     let mut body = Zeroizing::new(body.to_vec());
-    let plain_len = cipher(kek, name)?
-        .open_in_place(Nonce::assume_unique_for_key(*nonce), aad(name), &mut body)
-        .map_err(|_| SealError::Kek(name.clone()))?
-        .len();
+    let nonce = Nonce::assume_unique_for_key(*nonce);
+    let plain_len = cipher(kek)?.open_in_place(nonce, Aad::from(aad), &mut body).ok()?.len();
     body.truncate(plain_len);
-    Ok(body)
+    Some(body)
 }
 
-fn cipher(kek: &Kek, name: &KeyName) -> Result<LessSafeKey, SealError> {
-    let key = UnboundKey::new(&AES_256_GCM, kek.bytes());
-    Ok(LessSafeKey::new(key.map_err(|_| SealError::Crypto(name.clone()))?))
+fn cipher(kek: &Kek) -> Option<LessSafeKey> {
+    UnboundKey::new(&AES_256_GCM, kek.bytes()).ok().map(LessSafeKey::new)
 }
 
-fn aad(name: &KeyName) -> Aad<String> {
-    Aad::from(format!("mesh sealed key {VERSION}: {name}"))
+fn aad(name: &KeyName) -> String {
+    format!("mesh sealed key {VERSION}: {name}")
 }
 
 #[cfg(test)]

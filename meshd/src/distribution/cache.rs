@@ -67,7 +67,7 @@ impl ResourceCache {
         delta.or_else(|| self.frame(state, key, *modified))
     }
 
-    fn get_or_build(
+    pub(super) fn get_or_build(
         &self, key: &ResourceKey, (modified, base): (Revision, Revision),
         build: impl FnOnce() -> Option<Bytes>,
     ) -> Option<Bytes> {

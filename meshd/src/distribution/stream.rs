@@ -23,7 +23,7 @@ use mesh_core::name::{InstanceId, NodeName};
 use mesh_core::query::{AgentQuery, QueryResponseV1, QueryV1, ResponsePart};
 use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{
     AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, Left1, NodeRecord1, Redirect1,
     ServerHello1, Servers1, Shares1, ToAgent, ToServer,
@@ -311,14 +311,15 @@ impl<'a> AgentStream<'a> {
         tokio::pin!(rebalance);
         let mut has_caught_up = false;
         loop {
-            let state = node.state();
+            let state = node.cluster_state();
             // A server that is behind the agent may not know of the options yet.
             if !has_caught_up {
                 options::resend(&state, &mut lock(&self.held_revisions));
+                self.distributor.edges.resend(&state, &mut lock(&self.held_revisions));
                 has_caught_up = state.revision >= self.cursor;
             }
             self.check_caller(&state)?;
-            self.distributor.history.record(&state);
+            self.distributor.history.record(&state.core);
             let servers = addresses(&state);
             if servers != sent_servers {
                 sent_servers.clone_from(&servers);
@@ -428,7 +429,8 @@ impl<'a> AgentStream<'a> {
     }
 
     async fn send(
-        &self, writer: &mut MessageWriter, state: &MeshState, batch: &BatchPlan, updates: &[Piece],
+        &self, writer: &mut MessageWriter, state: &ClusterState, batch: &BatchPlan,
+        updates: &[Piece],
     ) -> Result<(), String> {
         mark_sent(&mut lock(&self.held_revisions), batch.full, updates);
         self.start_propagation_timer(batch, updates);
@@ -437,7 +439,11 @@ impl<'a> AgentStream<'a> {
             .iter()
             .filter_map(|update| options::to_send(state, &update.key, level))
             .collect();
-        let resources = u32::try_from(updates.len() + extra.len()).unwrap_or(u32::MAX);
+        let has_edge =
+            |update: &&Piece| self.edge_frame(state, update).is_some_and(|frame| !frame.is_empty());
+        let with_edge: Vec<_> = updates.iter().filter(has_edge).collect();
+        let resources =
+            u32::try_from(updates.len() + with_edge.len() + extra.len()).unwrap_or(u32::MAX);
         let head = Batch1 { revision: batch.revision, full: batch.full, resources };
         writer.message(&ToAgent::Batch(head)).await?;
         for update in updates {
@@ -445,6 +451,10 @@ impl<'a> AgentStream<'a> {
             let frame = self.frame(state, update);
             let frame = frame.ok_or_else(|| format!("cannot encode {:?}", update.key))?;
             writer.bytes(frame).await?;
+        }
+        for update in with_edge {
+            let frame = self.edge_frame(state, update);
+            writer.bytes(frame.ok_or_else(|| format!("cannot encode {:?}", update.key))?).await?;
         }
         for options in extra {
             let resource = Resource::Options(Box::new(options.clone()));
@@ -456,9 +466,11 @@ impl<'a> AgentStream<'a> {
 
     /// Returns the resources to send, each with the agent's base revision. A resource too large for
     /// a message is skipped and stays pending, because its next version may be smaller.
-    fn sendable_updates(&self, state: &MeshState, batch: &BatchPlan) -> Vec<Piece> {
+    fn sendable_updates(&self, state: &ClusterState, batch: &BatchPlan) -> Vec<Piece> {
         let mut updates = resource_updates(&lock(&self.held_revisions), batch);
-        updates.retain(|update| self.frame(state, update).is_some());
+        updates.retain(|update| {
+            self.frame(state, update).is_some() && self.edge_frame(state, update).is_some()
+        });
         updates
     }
 
@@ -469,6 +481,11 @@ impl<'a> AgentStream<'a> {
                 self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)
             }
         }
+    }
+
+    fn edge_frame(&self, state: &ClusterState, update: &Piece) -> Option<Bytes> {
+        let Distributor { edges, credentials, .. } = &**self.distributor;
+        edges.frame(state, &credentials.kek, &update.key, self.caller.level)
     }
 
     /// Starts measuring propagation latency from the commit of the change. Resources that are

@@ -235,6 +235,17 @@ impl Agents {
         });
     }
 
+    /// Returns those of `nodes` whose agents are known to have applied `revision`.
+    pub(crate) fn filter_applied(
+        &self, nodes: &BTreeSet<NodeName>, revision: Revision,
+    ) -> Vec<NodeName> {
+        let table = self.lock();
+        let has_applied = |node: &&NodeName| {
+            table.entries.get(*node).is_some_and(|entry| entry.status.report.applied >= revision)
+        };
+        nodes.iter().filter(has_applied).cloned().collect()
+    }
+
     /// Records that the agent rejected `revision`.
     pub(crate) fn record_nack(
         &self, node: &NodeName, stream: AgentStreamId, revision: Revision, reason: &str,

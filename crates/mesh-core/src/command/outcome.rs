@@ -30,6 +30,13 @@ pub enum Outcome {
     },
     /// The command was rejected and changed nothing.
     Rejected(Rejected),
+    /// A secret was written.
+    Secret {
+        /// The state's revision afterwards.
+        revision: Revision,
+        /// The secret's new version.
+        version: u64,
+    },
 }
 
 impl Outcome {
@@ -41,6 +48,7 @@ impl Outcome {
         match self {
             Self::Done(revision)
             | Self::Server { revision, .. }
+            | Self::Secret { revision, .. }
             | Self::Policy { revision, .. } => Ok(revision),
             Self::Rejected(reason) => Err(reason),
         }
@@ -170,5 +178,13 @@ pub enum Rejected {
         speaks: u32,
         /// The required level.
         level: u32,
+    },
+    /// Another write changed the secret first.
+    #[error("the secret is at version {now}, expected {expected}")]
+    SecretVersion {
+        /// The stored version, or 0 if the secret does not exist.
+        now: u64,
+        /// The version expected.
+        expected: u64,
     },
 }

@@ -17,7 +17,7 @@ impl MeshState {
     /// Applies the log entry at `index`. The new state depends only on the old state and the entry.
     /// A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
-        let revision = Revision::new(self.revision.epoch.max(1), index);
+        let revision = self.revision_at(index);
         if let Err(error) = self.check_admissible(command) {
             return Outcome::Rejected(error);
         }
@@ -46,13 +46,19 @@ impl MeshState {
         }
     }
 
-    fn advance_to(&mut self, revision: Revision, at: UnixMillis) {
+    pub(super) fn revision_at(&self, index: u64) -> Revision {
+        Revision::new(self.revision.epoch.max(1), index)
+    }
+
+    pub(super) fn advance_to(&mut self, revision: Revision, at: UnixMillis) {
         (self.revision, self.clock) = (revision, self.clock.max(at));
     }
 
     /// Checks that the principal may propose the command, and that the mesh is initialized and at a
     /// sufficient feature level.
-    fn check_admissible(&self, Command { by, kind, .. }: &Command) -> Result<(), Rejected> {
+    pub(super) fn check_admissible(
+        &self, Command { by, kind, .. }: &Command,
+    ) -> Result<(), Rejected> {
         if !may_propose(by, kind) {
             return Err(Rejected::Forbidden { by: by.to_string() });
         }
@@ -93,6 +99,7 @@ impl MeshState {
             CommandKind::SetAccess1 { mode } => self.set_access(*mode)?,
             CommandKind::Revoke1(revocation) => self.revoke(revocation)?,
             CommandKind::Restore1(restore) => self.restore(by, restore)?,
+            CommandKind::Restore2(restore) => self.restore(by, &restore.core)?,
             CommandKind::SetFeatureLevel1(level) => self.set_feature_level(*level)?,
             CommandKind::SetServerLevel1(set) => self.set_server_level(set)?,
             CommandKind::StageCa1(stage) => self.stage_ca(by, stage)?,
@@ -104,8 +111,10 @@ impl MeshState {
             CommandKind::Tap1(_)
             | CommandKind::TapDenied1(_)
             | CommandKind::RequestMaintenance1 { .. } => {}
-            // Nested wrappers are rejected before this point.
-            CommandKind::Asked1(_) => return Err(Rejected::Forbidden { by: by.to_string() }),
+            // Nested wrappers are rejected before this point, and only `ClusterState` has secrets.
+            CommandKind::Asked1(_) | CommandKind::ChangeSecrets1(_) => {
+                return Err(Rejected::Forbidden { by: by.to_string() });
+            }
         }
         Ok(Outcome::Done(self.revision))
     }

@@ -221,6 +221,9 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             revocation.reason.clone(),
         ),
         CommandKind::Restore1(restore) => describe_restore(before, after, restore),
+        CommandKind::Restore2(restore) => describe_restore(before, after, &restore.core),
+        // The secret store writes its own entries.
+        CommandKind::ChangeSecrets1(_) => return None,
         CommandKind::SetFeatureLevel1(level) => entry_body(
             "set_feature_level",
             "mesh",

@@ -172,7 +172,7 @@ fn diff_single<V: PartialEq + Serialize>(
     }
 }
 
-fn diff_map<K: Ord + Serialize, V: PartialEq + Serialize>(
+pub(super) fn diff_map<K: Ord + Serialize, V: PartialEq + Serialize>(
     name: &'static str, old: &OrdMap<K, V>, new: &OrdMap<K, V>, visitor: &mut impl ChangeVisitor,
 ) {
     for item in old.diff(new) {

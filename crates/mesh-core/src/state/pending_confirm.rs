@@ -110,5 +110,6 @@ impl MeshState {
         }
         self.record_version(&files, by, reason);
         self.index_policy();
+        self.mark_edge_dependents(&files);
     }
 }

@@ -17,6 +17,7 @@ mod policy;
 mod props;
 mod rejected;
 mod restore;
+mod secrets;
 mod tokens;
 
 use super::*;

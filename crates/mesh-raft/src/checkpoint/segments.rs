@@ -1,12 +1,12 @@
-//! Stores the append-only parts of the state, the audit logs and the policy versions, in separate
-//! files. A checkpoint reuses the unchanged files instead of writing them again.
+//! Stores the audit logs, the policy versions and the state's extensions in separate files. A
+//! checkpoint reuses the unchanged files instead of writing them again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use mesh_core::audit::{AuditEntry, AuditScope};
-use mesh_core::state::{MeshState, PolicyVersion};
+use mesh_core::state::{ClusterState, MeshState, PolicyVersion};
 use serde::Serialize;
 
 use crate::codec::{self, CodecError};
@@ -14,9 +14,9 @@ use crate::codec::{self, CodecError};
 /// The name and content of a segment file.
 pub(super) type Segment = (String, Vec<u8>);
 
-/// Splits `state` into the state without its histories, and the segments that hold them.
-pub(super) fn split(state: &MeshState) -> Result<(MeshState, Vec<Segment>), CodecError> {
-    let mut rest = state.clone();
+/// Splits `state` into the core without its histories, and the segments that hold the rest.
+pub(super) fn split(state: &ClusterState) -> Result<(MeshState, Vec<Segment>), CodecError> {
+    let mut rest = MeshState::clone(state);
     let versions = std::mem::take(&mut rest.policy.versions);
     let mut segments = segments(VERSIONS, VERSIONS_EACH, &versions)?;
     for (kind, scope) in AUDIT {
@@ -24,11 +24,19 @@ pub(super) fn split(state: &MeshState) -> Result<(MeshState, Vec<Segment>), Code
         let entries = std::mem::take(&mut Arc::make_mut(log).entries);
         segments.extend(self::segments(kind, AUDIT_EACH, &entries)?);
     }
+    if !state.extensions.is_empty() {
+        segments.push((EXTENSIONS.to_owned(), codec::encode(&state.extensions)?));
+    }
     Ok((rest, segments))
 }
 
 /// Merges the segment `name` back into `state`.
-pub(super) fn join(state: &mut MeshState, name: &str, bytes: &[u8]) -> Result<(), JoinError> {
+pub(super) fn join(state: &mut ClusterState, name: &str, bytes: &[u8]) -> Result<(), JoinError> {
+    if name == EXTENSIONS {
+        state.extensions = codec::decode(bytes)?;
+        return Ok(());
+    }
+    let state = state.core_mut();
     if name.starts_with(VERSIONS) {
         let versions: BTreeMap<u64, PolicyVersion> = codec::decode(bytes)?;
         let versions = versions.into_iter().map(|(number, version)| (number, Arc::new(version)));
@@ -75,5 +83,6 @@ const AUDIT: [(&str, AuditScope); 3] = [
     ("nodes-audit-", AuditScope::Nodes),
 ];
 const AUDIT_EACH: u64 = 1000;
+const EXTENSIONS: &str = "extensions.msgpack";
 const VERSIONS: &str = "policy-";
 const VERSIONS_EACH: u64 = 50;

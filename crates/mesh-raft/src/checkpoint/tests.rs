@@ -24,7 +24,7 @@ fn checkpoint(index: u64) -> Checkpoint {
         clock: UnixMillis(index * 10),
         ..MeshState::default()
     };
-    Checkpoint { meta, state: Arc::new(state) }
+    Checkpoint { meta, state: Arc::new(state.into()) }
 }
 
 fn index(found: &Option<Checkpoint>) -> Option<u64> {

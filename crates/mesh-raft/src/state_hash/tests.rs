@@ -13,7 +13,7 @@ proptest! {
     /// changes exactly when the state does.
     #[test]
     fn incremental_hash_equals_full_hash(words in prop::collection::vec(any::<u64>(), 0..60)) {
-        let mut state = testing::World::new().state;
+        let mut state = ClusterState::from(testing::World::new().state);
         let mut fold = StateHash::of(&state);
         let (first, mut at_once) = (state.clone(), fold);
         for (word, index) in words.iter().zip(2..) {
@@ -28,7 +28,7 @@ proptest! {
         at_once.advance(&first, &state);
         prop_assert_eq!(at_once, fold, "however entries are batched");
         // A decoded state shares no structure with the original.
-        let back: MeshState = codec::decode(&codec::encode(&state).unwrap()).unwrap();
+        let back = crate::decode_cluster_backup(&crate::encode_cluster_backup(&state, state.clock).unwrap()).unwrap();
         prop_assert_eq!(StateHash::of(&back).hash(&back), fold.hash(&state));
     }
 }

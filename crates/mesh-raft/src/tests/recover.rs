@@ -161,3 +161,23 @@ async fn locked_or_empty_disk_is_rejected() {
     let empty = world.recovery(2).unwrap_err();
     assert!(matches!(empty, RecoverError::Empty), "{empty:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_survive_snapshot_transfer_and_recovery() {
+    let mut world = TestCluster::new(Options { checkpoint_every: 15, ..Options::default() }).await;
+    let put = |id| crate::testing::put_secret("web", id, None, b"sealed");
+    let first = world.nodes[&1].propose(admin(), put("in-snapshot")).await.unwrap();
+    write_past(&world.nodes[&1], first.revision().unwrap().index, 0).await;
+    world.join(2).await;
+    world.nodes[&1].propose(admin(), put("in-log")).await.unwrap();
+    world.converge().await;
+    let before = world.nodes[&1].cluster_state();
+    for id in 1..=2 {
+        world.halt(id).await;
+    }
+    world.recovery(2).unwrap().carry_out(2, world.node_of(2)).unwrap();
+    world.boot(2, Start::Resume).await.unwrap();
+    assert!(!before.extensions.is_empty());
+    assert_eq!(world.nodes[&2].cluster_state().extensions, before.extensions);
+    world.end().await;
+}

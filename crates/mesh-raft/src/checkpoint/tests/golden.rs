@@ -25,7 +25,7 @@ fn sample() -> Checkpoint {
     let policy = "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nfrom = [\"web\"]\n";
     world.policy("orders.toml", policy);
     let meta = checkpoint(world.state.revision.index).meta;
-    Checkpoint { meta, state: Arc::new(world.state) }
+    Checkpoint { meta, state: Arc::new(world.state.into()) }
 }
 
 #[test]

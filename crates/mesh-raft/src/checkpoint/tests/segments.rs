@@ -22,7 +22,7 @@ fn world_at_level_2() -> World {
 fn write_now(root: &TempDir, world: &World) -> PathBuf {
     let meta = checkpoint(world.state.revision.index).meta;
     let path = root.path().join(name(&meta));
-    write(root.path(), &Checkpoint { meta, state: Arc::new(world.state.clone()) }).unwrap();
+    write(root.path(), &Checkpoint { meta, state: Arc::new(world.state.clone().into()) }).unwrap();
     path
 }
 
@@ -32,7 +32,7 @@ fn histories_round_trip() {
     grow_history(&mut world, 1300);
     world.state.audit_nodes = world.state.audit.clone();
     let path = write_now(&root, &world);
-    assert_eq!(*read(&path).unwrap().state, world.state);
+    assert_eq!(*read(&path).unwrap().state.core, world.state);
     let files = names(&path);
     let count = |kind: &str| files.iter().filter(|name| name.starts_with(kind)).count();
     assert!(count("policy-") > 10 && count("audit-") > 1, "{files:?}");
@@ -51,7 +51,7 @@ fn full_segments_are_reused_but_never_shared() {
     for versions in [120, 130, 140, 150, 160] {
         grow_history(&mut world, versions);
         let path = write_now(&root, &world);
-        assert_eq!(*read(&path).unwrap().state, world.state);
+        assert_eq!(*read(&path).unwrap().state.core, world.state);
         inodes.push(inode(&path));
     }
     assert_ne!(inodes[0], inodes[1]);
@@ -73,7 +73,7 @@ fn damaged_segment_is_detected_and_not_reused() {
     damage(&paths[0]);
     grow_history(&mut world, 80);
     let third = write_now(&root, &world);
-    assert_eq!(*read(&third).unwrap().state, world.state);
+    assert_eq!(*read(&third).unwrap().state.core, world.state);
     damage(&third);
     let found = newest(root.path(), None).unwrap().unwrap();
     assert_eq!(found.state.policy.version, 70);
@@ -81,7 +81,7 @@ fn damaged_segment_is_detected_and_not_reused() {
 
 #[test]
 fn segment_without_matching_history_is_rejected() {
-    let mut state = World::new().state;
+    let mut state = World::new().state.into();
     for name in ["audit-0.msgpack", "nodes-audit-0.msgpack", "other.msgpack"] {
         let error = crate::checkpoint::segments::join(&mut state, name, &[0x80]).unwrap_err();
         assert!(matches!(error, JoinError::Orphaned), "{name}");

@@ -1,0 +1,83 @@
+//! The whole replicated state: `MeshState`, whose fields are frozen, and its extensions.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::diff::diff_map;
+use super::{ChangeVisitor, MeshState, StateExtensions};
+use crate::command::{Command, CommandKind, Outcome};
+use crate::secret::SecretStore;
+
+/// The interval of the mesh's clock at which expired data is removed, in milliseconds.
+const CLEAN_UP_EVERY_MS: u64 = 3_600_000;
+
+/// The state that Raft replicates. Both parts are at the same revision, and it is cheap to clone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterState {
+    /// The catalog, policy and trust.
+    pub core: Arc<MeshState>,
+    /// Everything else.
+    pub extensions: StateExtensions,
+}
+
+impl ClusterState {
+    /// Returns the secrets, API keys and revoked users.
+    pub fn secrets(&self) -> &SecretStore {
+        &self.extensions.secrets
+    }
+
+    /// Like [`MeshState::apply`], but also handles the commands for the extensions.
+    pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
+        let clean_up_trigger =
+            |state: &MeshState| (state.policy.version, state.clock.0 / CLEAN_UP_EVERY_MS);
+        let before = clean_up_trigger(self);
+        let outcome = match command.kind.asked().0 {
+            CommandKind::ChangeSecrets1(change) => {
+                self.change_secrets(index, command, change).unwrap_or_else(Outcome::Rejected)
+            }
+            CommandKind::Restore1(_) => self.restore(index, command, &StateExtensions::default()),
+            CommandKind::Restore2(restore) => self.restore(index, command, &restore.extensions),
+            _ => self.core_mut().apply(index, command),
+        };
+        if clean_up_trigger(self) != before {
+            self.clean_up_secrets(command.at);
+        }
+        outcome
+    }
+
+    /// Reports every object of either part that differs from `before` to `visitor`.
+    pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
+        self.core.changes(&before.core, visitor);
+        let StateExtensions { secrets } = &self.extensions;
+        diff_map("secrets", &before.secrets().0, &secrets.0, visitor);
+    }
+
+    /// Returns `core` for modification, after copying it if it is shared.
+    pub fn core_mut(&mut self) -> &mut MeshState {
+        Arc::make_mut(&mut self.core)
+    }
+
+    fn restore(&mut self, index: u64, command: &Command, backup: &StateExtensions) -> Outcome {
+        let before = Arc::clone(&self.core);
+        let outcome = self.core_mut().apply(index, command);
+        if !matches!(outcome, Outcome::Rejected(_)) {
+            let StateExtensions { secrets } = backup;
+            self.restore_secrets(secrets, before.is_same_mesh(self));
+        }
+        outcome
+    }
+}
+
+impl Deref for ClusterState {
+    type Target = MeshState;
+
+    fn deref(&self) -> &MeshState {
+        &self.core
+    }
+}
+
+impl From<MeshState> for ClusterState {
+    fn from(core: MeshState) -> Self {
+        Self { core: Arc::new(core), extensions: StateExtensions::default() }
+    }
+}

@@ -1,0 +1,68 @@
+//! The gauges for the certificates of sites.
+
+use mesh_core::compile::EdgeIndex;
+use mesh_core::policy::SiteMode;
+use mesh_core::secret::SecretStore;
+use mesh_core::time::UnixMillis;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+/// One series per site that terminates TLS.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SiteMetrics {
+    not_before: Family<SiteLabels, Gauge>,
+    not_after: Family<SiteLabels, Gauge>,
+    acme_failing: Family<SiteLabels, Gauge>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct SiteLabels {
+    site: String,
+    gateway: String,
+}
+
+impl SiteMetrics {
+    pub(super) fn register(self, registry: &mut Registry) {
+        registry.register(
+            "meshd_site_certificate_start_timestamp_seconds",
+            "Start of the validity of a site's certificate in Unix time; 0 if it has none",
+            self.not_before,
+        );
+        registry.register(
+            "meshd_site_certificate_expiry_timestamp_seconds",
+            "Expiry of a site's certificate in Unix time; 0 if it has none",
+            self.not_after,
+        );
+        registry.register(
+            "meshd_site_acme_failing",
+            "1 if a site's last ACME order failed",
+            self.acme_failing,
+        );
+    }
+
+    /// Replaces all series. The caller holds the registry's lock, so that no scrape sees a gap.
+    pub(crate) fn update(&self, index: &EdgeIndex, store: &SecretStore) {
+        let Self { not_before, not_after, acme_failing } = self;
+        [not_before, not_after, acme_failing].into_iter().for_each(Family::clear);
+        let seconds = |at: UnixMillis| i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
+        for site in index.sites() {
+            let labels =
+                SiteLabels { site: site.name.to_string(), gateway: site.gateway.to_string() };
+            if let SiteMode::Acme(_) | SiteMode::Secret(_) = site.mode {
+                let leaf = store.certificate(site);
+                not_before
+                    .get_or_create(&labels)
+                    .set(leaf.map_or(0, |leaf| seconds(leaf.not_before)));
+                not_after
+                    .get_or_create(&labels)
+                    .set(leaf.map_or(0, |leaf| seconds(leaf.not_after)));
+            }
+            if let SiteMode::Acme(_) = site.mode {
+                let has_failed = store.order(site).is_some_and(|order| order.last_error.is_some());
+                acme_failing.get_or_create(&labels).set(i64::from(has_failed));
+            }
+        }
+    }
+}
