@@ -85,13 +85,38 @@ groups:
           runbook_url: docs/how-to/troubleshooting.md#meshcallersgiveup
       # The leader evaluates the same checks as `mesh status`.
       - alert: MeshTrafficBroken
-        expr: max by (kind) (meshd_traffic_problems{kind=~"no_endpoint|empty_subset|failing_requests|unreachable_host|duplicate_agent"}) > 0
+        expr: max by (kind) (meshd_traffic_problems{kind=~"no_endpoint|empty_subset|failing_requests|unreachable_host|duplicate_agent|missing_secret"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Traffic is broken: {{ $value }} problems of kind {{ $labels.kind }}"
           description: "For the service or host, the cause and the fix, run: mesh status"
           runbook_url: docs/how-to/troubleshooting.md#meshtrafficbroken
+      # The delay allows for a new site's first ACME order.
+      - alert: MeshSiteDown
+        expr: max by (kind) (meshd_traffic_problems{kind=~"site_no_gateway|site_no_certificate|site_certificate_mismatch"}) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients cannot connect to {{ $value }} sites: {{ $labels.kind }}"
+          description: "For the site, the cause and the fix, run: mesh sites"
+          runbook_url: docs/how-to/troubleshooting.md#meshsitedown
+      - alert: MeshSiteCertificateExpiring
+        expr: max(meshd_traffic_problems{kind="site_certificate_expiring"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificates of {{ $value }} sites expire soon"
+          description: "For the site, the cause and the fix, run: mesh sites"
+          runbook_url: docs/how-to/troubleshooting.md#meshsitecertificateexpiring
+      - alert: MeshSiteOrderFailing
+        expr: max(meshd_traffic_problems{kind="site_order_failing"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The ACME orders of {{ $value }} sites are failing"
+          description: "For the site, the cause and the fix, run: mesh sites"
+          runbook_url: docs/how-to/troubleshooting.md#meshsiteorderfailing
       - alert: MeshServiceDown
         expr: sum by (service) (mesh_agent_instances{health="passing"}) == 0
         for: 1m

@@ -6,15 +6,18 @@ mod certificates;
 mod diagnostics;
 mod events;
 mod flows;
+mod keys;
 mod live;
 mod nodes;
 mod policy;
 mod proxy;
 mod routes;
 mod rules;
+mod secrets;
 mod series;
 mod server;
 mod services;
+mod sites;
 
 pub use auth::*;
 pub use ca::*;
@@ -22,16 +25,19 @@ pub use certificates::*;
 pub use diagnostics::*;
 pub use events::*;
 pub use flows::*;
+pub use keys::*;
 pub use live::*;
 pub use nodes::*;
 pub use policy::*;
 pub use proxy::*;
 pub use routes::*;
 pub use rules::*;
+pub use secrets::*;
 use serde::{Deserialize, Serialize};
 pub use series::*;
 pub use server::*;
 pub use services::*;
+pub use sites::*;
 
 #[doc(hidden)]
 pub use crate::compat::api_aliases::*;

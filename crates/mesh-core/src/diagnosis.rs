@@ -1,24 +1,29 @@
 //! Decides whether traffic works, from the catalog, the agents' reports and recent flows.
 //!
-//! [`diagnose`] is the only place that does so. `mesh status`, `mesh doctor` and the
+//! This module is the only place that does so. `mesh status`, `mesh doctor` and the
 //! `meshd_traffic_problems` metric all report its result, so they cannot disagree.
 
 mod endpoints;
 mod hosts;
 mod requests;
+mod secrets;
+mod sites;
 mod warning;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
+pub use secrets::secret_users;
+pub use sites::describe_sites;
 pub use warning::AgentWarning;
 
 use crate::api::{AgentStatus, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::flow::Flows;
 use crate::name::ServiceName;
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState};
+use crate::time::UnixMillis;
 
 /// How far back failed requests count, in milliseconds.
 pub const FAILURE_WINDOW_MS: u64 = 30_000;
@@ -46,6 +51,18 @@ pub enum ProblemKind {
     EmptySubset,
     /// Most recent requests from a caller to a service failed.
     FailingRequests,
+    /// No live host runs a site's gateway.
+    SiteNoGateway,
+    /// Policy uses a secret that is not set.
+    MissingSecret,
+    /// A site's last ACME order failed.
+    SiteOrderFailing,
+    /// A site's certificate is missing, expired or not yet valid.
+    SiteNoCertificate,
+    /// A site's certificate does not cover one of its host names.
+    SiteCertificateMismatch,
+    /// A site's certificate expires soon.
+    SiteCertificateExpiring,
 }
 
 impl ProblemKind {
@@ -58,6 +75,12 @@ impl ProblemKind {
         Self::NoEndpoint,
         Self::EmptySubset,
         Self::FailingRequests,
+        Self::SiteNoGateway,
+        Self::MissingSecret,
+        Self::SiteOrderFailing,
+        Self::SiteNoCertificate,
+        Self::SiteCertificateMismatch,
+        Self::SiteCertificateExpiring,
     ];
 
     /// Returns the stable name used in the API and in metrics.
@@ -70,6 +93,12 @@ impl ProblemKind {
             Self::NoEndpoint => "no_endpoint",
             Self::EmptySubset => "empty_subset",
             Self::FailingRequests => "failing_requests",
+            Self::SiteNoGateway => "site_no_gateway",
+            Self::MissingSecret => "missing_secret",
+            Self::SiteOrderFailing => "site_order_failing",
+            Self::SiteNoCertificate => "site_no_certificate",
+            Self::SiteCertificateMismatch => "site_certificate_mismatch",
+            Self::SiteCertificateExpiring => "site_certificate_expiring",
         }
     }
 
@@ -104,6 +133,12 @@ pub fn diagnose(
     problems.extend(unavailable.into_iter().chain(failing));
     problems.sort_by_key(|one| ProblemKind::ALL.iter().position(|kind| kind.as_str() == one.kind));
     problems
+}
+
+/// Returns the problems of sites and of the secrets that policy uses. Each has a `service`.
+pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProblem> {
+    let of_sites = state.sites().flat_map(|site| sites::problems(state, site, now));
+    of_sites.chain(secrets::problems(state)).collect()
 }
 
 /// Returns whether `service` has an endpoint in any state. A client-only instance is no endpoint.

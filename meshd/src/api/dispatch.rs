@@ -10,9 +10,9 @@ use mesh_net::metrics::MetricsResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
-    BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, live,
-    logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules, scrape,
-    series, servers, tokens,
+    BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, keys,
+    live, logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules,
+    scrape, secrets, series, servers, sites, tokens,
 };
 use crate::distribution::{self, Caller};
 
@@ -95,6 +95,17 @@ pub(super) async fn dispatch(
         RouteId::ServiceRules => rules::get(&request),
         RouteId::LintPolicy => policy::lint::lint(&request).await,
         RouteId::SetMaintenance => diagnostics::set_maintenance(&request).await,
+        RouteId::Secrets => secrets::list(&request),
+        RouteId::SetSecret => secrets::set(&request).await,
+        RouteId::DeleteSecret => secrets::delete(&request).await,
+        RouteId::PutManagedSecret => secrets::put_managed(&request).await,
+        RouteId::Keys => keys::list(&request),
+        RouteId::CreateKey => keys::create(&request).await,
+        RouteId::RevokeKey => keys::revoke(&request).await,
+        RouteId::Sites => sites::list(&request),
+        RouteId::RenewSite => sites::renew(&request).await,
+        RouteId::RevokeUser => sites::revoke_user(&request).await,
+        RouteId::Explain => read::explain(&request),
     }
 }
 
@@ -110,6 +121,9 @@ pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<Metrics
     server.metrics.nodes(node.state().nodes.values().map(|node| node.liveness));
     problems::update_metric(request);
     let registry = server.registry.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    // The lock keeps a concurrent scrape from seeing these gauges while they are rebuilt.
+    let state = node.cluster_state();
+    server.metrics.sites.update(&server.distributor.edges.index(&state), state.secrets());
     mesh_net::metrics::page(&registry, accept).map_err(|error| Failure::internal(&error))
 }
 

@@ -93,7 +93,7 @@ impl Failure {
 
     pub(super) fn not_found(resource: &str, name: impl std::fmt::Display) -> Self {
         let mut text = format!("{resource} \"{name}\" does not exist");
-        if matches!(resource, "node" | "server" | "service") {
+        if matches!(resource, "node" | "server" | "service" | "site") {
             text.push_str(&format!(": `mesh {resource}s` lists all"));
         }
         Self::new(FailureKind::NotFound, "not_found", text)
@@ -189,7 +189,9 @@ impl From<Rejected> for Failure {
             Rejected::TokenScope { .. } => (FailureKind::Forbidden, "token_scope"),
             Rejected::NodePolicy { .. } => (FailureKind::Forbidden, "node_policy"),
             Rejected::Instance(_) => (FailureKind::Invalid, "invalid"),
-            Rejected::Conflict { .. } => (FailureKind::Conflict, "conflict"),
+            Rejected::Conflict { .. } | Rejected::SecretVersion { .. } => {
+                (FailureKind::Conflict, "conflict")
+            }
             Rejected::OnTrial { .. } => (FailureKind::Conflict, "on_trial"),
             Rejected::Policy(_) => (FailureKind::Invalid, "policy_invalid"),
             Rejected::TooMany { .. } => (FailureKind::Conflict, "too_many"),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{AgentStatus, ProblemsResponse, ServerTime, TrafficProblem};
-use mesh_core::diagnosis::diagnose;
+use mesh_core::diagnosis::{diagnose, diagnose_edge};
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Principal, Role};
@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::error::Failure;
 use super::flows::{may_see, run_blocking};
 use super::request::ApiRequest;
-use super::{HandlerResponse, Server};
+use super::{HandlerResponse, Server, secrets};
 use crate::liveness;
 
 /// The maximum number of problems in one response.
@@ -157,16 +157,21 @@ async fn agents(server: &Server) -> Vec<AgentStatus> {
     liveness::all_agents(&server.liveness).await.unwrap_or_else(|_| server.liveness.agents.all())
 }
 
-/// Diagnoses the mesh. An operator is told only of the failing requests of its own services.
+/// Diagnoses the mesh. An operator sees only its own services' failing requests and sites.
 fn evaluate(
     server: &Server, principal: Option<&Principal>, agents: &[AgentStatus],
 ) -> Vec<TrafficProblem> {
     run_blocking(|| {
         let now = clock::now();
         let traffic = server.flows.recent(now);
-        let mut problems = diagnose(&server.node.state(), agents, &traffic, |ends| {
+        let state = server.node.cluster_state();
+        let mut problems = diagnose(&state, agents, &traffic, |ends| {
             principal.is_none_or(|principal| may_see(principal, ends))
         });
+        problems.extend(diagnose_edge(&state, now).into_iter().filter(|problem| {
+            let scope = principal.zip(problem.service.as_ref());
+            scope.is_none_or(|(principal, service)| secrets::is_visible(principal, service))
+        }));
         server.problems.stamp(&mut problems, now);
         problems
     })

@@ -4,7 +4,7 @@
 
 use mesh_core::{api, catalog, why};
 use schemars::Schema;
-use schemars::generate::SchemaSettings;
+use schemars::generate::{SchemaGenerator, SchemaSettings};
 use schemars::transform::RecursiveTransform;
 use serde_json::{Map, Value, json};
 
@@ -94,7 +94,26 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<catalog::NodePolicy>();
     generator.subschema_for::<why::WhyResponse>();
     generator.subschema_for::<why::WhyQuery>();
+    add_gateway_schemas(&mut generator);
     generator.take_definitions(true)
+}
+
+/// Adds the bodies of the routes for sites, secrets and end users.
+fn add_gateway_schemas(generator: &mut SchemaGenerator) {
+    generator.subschema_for::<api::ApiKeyInfo>();
+    generator.subschema_for::<api::CreateKeyRequest>();
+    generator.subschema_for::<api::CreateKeyResponse>();
+    generator.subschema_for::<api::DeleteSecretRequest>();
+    generator.subschema_for::<api::ManagedSecretRequest>();
+    generator.subschema_for::<api::ManagedSecretResponse>();
+    generator.subschema_for::<api::RevokeKeyRequest>();
+    generator.subschema_for::<api::RevokeKeyResponse>();
+    generator.subschema_for::<api::RevokeUserRequest>();
+    generator.subschema_for::<api::SecretInfo>();
+    generator.subschema_for::<api::SetSecretRequest>();
+    generator.subschema_for::<api::SiteStatus>();
+    generator.subschema_for::<why::ExplainQuery>();
+    generator.subschema_for::<why::ExplainResponse>();
 }
 
 /// The schema of the body that a route names, such as `Vec<Node>`.

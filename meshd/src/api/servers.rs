@@ -59,7 +59,10 @@ pub(super) async fn join(api_request: &ApiRequest) -> Result<HandlerResponse, Fa
     };
     let (revision, id) = match use_token(api_request, token, secret, by_secret).await? {
         Outcome::Server { revision, id } => (revision, id),
-        Outcome::Done(_) | Outcome::Policy { .. } | Outcome::Rejected(_) => {
+        Outcome::Done(_)
+        | Outcome::Policy { .. }
+        | Outcome::Secret { .. }
+        | Outcome::Rejected(_) => {
             return Err(Failure::new(
                 FailureKind::Internal,
                 "internal",

@@ -37,7 +37,8 @@ fn is_allowed_read(route: &RouteSpec) -> bool {
 
 /// A tap counts as a write, because it adds to the audit log and needs the right to write.
 fn is_allowed_write(route: &RouteSpec) -> bool {
-    route.permission == Permission::WritePolicy
+    use RouteId::{ApplyPolicy, ConfirmPolicy, DeletePolicy, RollbackPolicy};
+    matches!(route.id, ApplyPolicy | ConfirmPolicy | DeletePolicy | RollbackPolicy)
         || matches!(route.id, RouteId::Tap | RouteId::DrainNode | RouteId::SetMaintenance)
 }
 
@@ -73,6 +74,8 @@ mod tests {
             ("PUT", "/v1/nodes/web-7/drain", [None, Some(ReadOnly)]),
             ("POST", "/v1/tap", [None, Some(ReadOnly)]),
             ("POST", "/v1/tokens", never),
+            ("POST", "/v1/keys", never),
+            ("PUT", "/v1/secrets", never),
             ("POST", "/v1/login", never),
             ("GET", "/v1/snapshot", never),
             ("POST", "/v1/enrol", never),

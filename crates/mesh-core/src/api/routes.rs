@@ -140,6 +140,17 @@ routes! {
     LintPolicy "POST" "/v1/policy/lint" Read false Json("LintRequest"), Json("LintResponse"), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
     SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json("MaintenanceRequest"), Json("Written"), "Start or end the maintenance of an instance through its node's agent";
     WhoAmI "GET" "/v1/whoami" Read false Empty, Json("Identity"), "Get the caller's name, role and permissions";
+    Secrets "GET" "/v1/secrets" Read false Empty, Json("Vec<SecretInfo>"), "List secrets, without their values; filter by `service`";
+    SetSecret "PUT" "/v1/secrets" WritePolicy false Json("SetSecretRequest"), Json("Written"), "Create or replace a secret of a service";
+    DeleteSecret "POST" "/v1/secrets/delete" WritePolicy false Json("DeleteSecretRequest"), Json("Written"), "Delete a secret of a service";
+    PutManagedSecret "PUT" "/v1/node/secrets" Node false Json("ManagedSecretRequest"), Json("ManagedSecretResponse"), "Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set";
+    Keys "GET" "/v1/keys" Read false Empty, Json("Vec<ApiKeyInfo>"), "List the names and claims of end users' API keys; filter by `service`";
+    CreateKey "POST" "/v1/keys" WritePolicy false Json("CreateKeyRequest"), Json("CreateKeyResponse"), "Create an API key, which appears only in this response";
+    RevokeKey "POST" "/v1/keys/revoke" WritePolicy false Json("RevokeKeyRequest"), Json("RevokeKeyResponse"), "Revoke an API key";
+    Sites "GET" "/v1/sites" Read false Empty, Json("Vec<SiteStatus>"), "List sites with their gateway hosts, destinations, certificates and problems";
+    RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json("Written"), "Ask a site's gateways to order a new ACME certificate now";
+    RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json("RevokeUserRequest"), Json("Written"), "End a user's login sessions at a site";
+    Explain "POST" "/v1/explain" Read false Json("ExplainQuery"), Json("ExplainResponse"), "Explain a request to a site, or one with an end user";
 }
 
 #[cfg(test)]
@@ -156,7 +167,7 @@ mod tests {
                 matches!(route.permission, Admin | Tokens | WritePolicy) && route.method != "GET";
             assert!(!(writes && route.watch), "{} watches and writes", route.path);
             let reads = matches!(route.permission, Read | Metrics);
-            let asks = matches!(route.id, RouteId::Why | RouteId::LintPolicy);
+            let asks = matches!(route.id, RouteId::Why | RouteId::Explain | RouteId::LintPolicy);
             assert!(
                 !reads || asks || route.method == "GET",
                 "{} reads by {}",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::{ProblemKind, list};
 use crate::api::TrafficProblem;
+use crate::compile;
 use crate::flow::{CALLER_GONE, FlowKey, Flows, OTHER, Outcome, Sums, Verdict};
 use crate::name::ServiceName;
 use crate::state::MeshState;
@@ -75,7 +76,12 @@ pub(super) fn problems(
 ) -> Vec<TrafficProblem> {
     let explained: BTreeSet<&ServiceName> =
         unavailable.iter().filter_map(|problem| problem.service.as_ref()).collect();
-    let counts = |key: &FlowKey| is_visible([&key.src, &key.dst]) && !is_blocked(key);
+    let gateways: BTreeSet<&str> = state.sites().map(|site| site.gateway.as_str()).collect();
+    let counts = |key: &FlowKey| {
+        is_visible([&key.src, &key.dst])
+            && !is_blocked(key)
+            && !rejects_end_user(state, &gateways, key)
+    };
     let mut problems = Vec::new();
     for (dst, mut callers) in newest_tallies(slots, counts) {
         let Ok(service) = dst.parse::<ServiceName>() else { continue };
@@ -132,6 +138,23 @@ fn is_blocked(key: &FlowKey) -> bool {
     key.verdict == Verdict::Denied && key.rule.starts_with("deny.")
 }
 
+/// Returns whether the flow is the rejection of an end user, which anyone outside can cause.
+fn rejects_end_user(state: &MeshState, gateways: &BTreeSet<&str>, key: &FlowKey) -> bool {
+    let access = || compile::access(state, &key.dst.parse().ok()?);
+    match key.flags.as_str() {
+        "unauthenticated" | "authz_denied" | "login_required" | "login_failed" => true,
+        "denied" | "withdrawn" | "limited" | "bad_request"
+            if gateways.contains(key.src.as_str()) =>
+        {
+            true
+        }
+        "denied" | "withdrawn" | "limited" => {
+            access().is_some_and(|access| access.has_conditions())
+        }
+        _ => false,
+    }
+}
+
 /// Suggests the next step for requests from `caller` to `service` that fail with `code`.
 fn fix(code: &str, caller: &str, service: &str) -> String {
     // Agents supply the caller's name, and a hint must be safe to paste.
@@ -151,6 +174,13 @@ fn fix(code: &str, caller: &str, service: &str) -> String {
         ),
         "no_endpoint" | "not_hosted" => format!("see `mesh service show {service}`"),
         "timeout" | CALLER_GONE => format!("it responds too slowly: see `mesh slow {service}`"),
+        "keys_unavailable" => format!(
+            "the agents of {service} cannot fetch an issuer's keys: see `journalctl -u mesh-agent` on its hosts"
+        ),
+        "authz_unavailable" => format!("its authorization service fails: see `mesh tap {service}`"),
+        "secret_unavailable" => {
+            format!("a header rule cannot use its secret: see `mesh secret list --for {caller}`")
+        }
         APPLICATION => format!("check the application's log; see `mesh tap {service}`"),
         _ => format!("`mesh tap {caller} --to {service}` shows the error"),
     }

@@ -212,3 +212,21 @@ fn warnings_of_connected_agents_become_problems() {
     let moved = agent("front", "cannot reach back at 192.0.2.1:1: refused");
     assert!(messages(&world, &[moved, agent("back", "a.toml: no")], &idle).is_empty());
 }
+
+#[test]
+fn rejected_end_users_are_no_outage() {
+    let mut world = world(&[]);
+    world.level(4);
+    let site = "gateway = \"edge\"\nhosts = [\"example.com\"]\ntls = false\nto = \"orders\"";
+    world.policy("shop.toml", &format!("{SUBSETS}[site.shop]\n{site}"));
+    let cases = [
+        ("web", "unauthenticated", 0),
+        ("edge", "default", 0),
+        ("web", "default", 1),
+        ("edge", "keys_unavailable", 1),
+    ];
+    for (caller, outcome, want) in cases {
+        let found = diagnose(&world.state, &[], &traffic(&[&[(caller, outcome, 50)]]), |_| true);
+        assert_eq!(found.len(), want, "{outcome} from {caller}");
+    }
+}

@@ -6,23 +6,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Method;
 use mesh_core::api::{
-    AddressRequest, AgentStatus, ApplyRequest, ApplyResponse, AuditResponse, BundleResponse,
-    CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateTokenRequest,
-    CreateTokenResponse, CsrResponse, DeleteRequest, DrainRequest, EdgesResponse,
-    EnrolCheckRequest, EnrolRequest, EnrolResponse, EventsResponse, FlowsResponse, GroupBy,
-    HostSockets, ImportRequest, InstanceHealth, IssueRequest, JoinServerRequest,
-    JoinServerResponse, LeafResponse, LintRequest, LintResponse, LoginInfo, LoginRequest,
-    MaintenanceRequest, NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText,
-    ProblemsResponse, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report, RevokeRequest,
-    RollbackRequest, RotateRequest, RouteId, RouteSpec, ScrapeGroup, SeriesResponse, ServerInfo,
+    AddressRequest, AgentStatus, ApiKeyInfo, ApplyRequest, ApplyResponse, AuditResponse,
+    BundleResponse, CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateKeyRequest,
+    CreateKeyResponse, CreateTokenRequest, CreateTokenResponse, CsrResponse, DeleteRequest,
+    DeleteSecretRequest, DrainRequest, EdgesResponse, EnrolCheckRequest, EnrolRequest,
+    EnrolResponse, EventsResponse, FlowsResponse, GroupBy, HostSockets, ImportRequest,
+    InstanceHealth, IssueRequest, JoinServerRequest, JoinServerResponse, LeafResponse, LintRequest,
+    LintResponse, LoginInfo, LoginRequest, MaintenanceRequest, ManagedSecretRequest,
+    ManagedSecretResponse, NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText,
+    ProblemsResponse, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report,
+    RevokeKeyRequest, RevokeKeyResponse, RevokeRequest, RevokeUserRequest, RollbackRequest,
+    RotateRequest, RouteId, RouteSpec, ScrapeGroup, SecretInfo, SeriesResponse, ServerInfo,
     ServerStatus, ServerTime, ServiceResponse, ServiceRules, ServiceSummary, SetAccessRequest,
-    SetAccessResponse, SlowResponse, SyncRequest, TokenInfo, TopologyResponse, TransferRequest,
-    VersionTexts, WriteResponse,
+    SetAccessResponse, SetSecretRequest, SiteStatus, SlowResponse, SyncRequest, TokenInfo,
+    TopologyResponse, TransferRequest, VersionTexts, WriteResponse,
 };
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
-use mesh_core::name::{NodeName, ServerName, ServiceName, TokenId};
-use mesh_core::why::{WhyQuery, WhyResponse};
+use mesh_core::name::{NodeName, ServerName, ServiceName, SiteName, TokenId};
+use mesh_core::why::{ExplainQuery, ExplainResponse, WhyQuery, WhyResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -227,6 +229,30 @@ methods! {
     report() -> Report = Report "", (ask);
     /// Returns the scrape targets for Prometheus.
     scrape() -> Vec<ScrapeGroup> = Scrape "", (ask);
+    /// Lists the secrets of one service or of all, without their values.
+    secrets(service: Option<&ServiceName>) -> Vec<SecretInfo>
+        = Secrets "", (ask service.map(|service| ("service", service.to_string())));
+    /// Creates or replaces a secret.
+    set_secret(request: &SetSecretRequest) -> WriteResponse = SetSecret "", (send request);
+    /// Deletes a secret.
+    delete_secret(request: &DeleteSecretRequest) -> WriteResponse = DeleteSecret "", (send request);
+    /// Stores a secret of a gateway that this node hosts, if it still has the expected version.
+    put_managed_secret(request: &ManagedSecretRequest) -> ManagedSecretResponse
+        = PutManagedSecret "", (send request);
+    /// Lists the API keys of one service or of all.
+    keys(service: Option<&ServiceName>) -> Vec<ApiKeyInfo>
+        = Keys "", (ask service.map(|service| ("service", service.to_string())));
+    /// Creates an API key, which is only returned in this response.
+    create_key(request: &CreateKeyRequest) -> CreateKeyResponse = CreateKey "", (send request);
+    /// Revokes an API key.
+    revoke_key(request: &RevokeKeyRequest) -> RevokeKeyResponse = RevokeKey "", (send request);
+    /// Lists the sites with their certificates and problems.
+    sites() -> Vec<SiteStatus> = Sites "", (ask);
+    /// Asks a site's gateways to order a new ACME certificate.
+    renew_site(site: &SiteName) -> WriteResponse = RenewSite site.as_str(), (send);
+    /// Ends a user's login sessions at a site.
+    revoke_user(site: &SiteName, request: &RevokeUserRequest) -> WriteResponse
+        = RevokeUser site.as_str(), (send request);
 }
 
 impl Client {
@@ -238,6 +264,17 @@ impl Client {
         // The request is a POST but changes nothing, so it is safe to retry.
         let request = ApiRequest { idempotent: true, ..call(RouteId::Why, "", Some(json(query)?)) };
         self.read(request).await
+    }
+
+    /// Like `why`, for a request to a site or one with an end user.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn explain(
+        &self, query: &ExplainQuery,
+    ) -> Result<Response<ExplainResponse>, ClientError> {
+        let request = call(RouteId::Explain, "", Some(json(query)?));
+        self.read(ApiRequest { idempotent: true, ..request }).await
     }
 
     /// Checks policy files against the active policy without applying them.

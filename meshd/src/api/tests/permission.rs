@@ -88,6 +88,9 @@ fn table() -> String {
         |---|---|\n\
         | Files | It can replace, delete and prune a file only if it may write every service in it. Its files without objects are not stored, and an admin's belong to admins. |\n\
         | Routes, mirrors and fallbacks | A destination that it may not write must list the routing service in `accept_routes_from`. |\n\
+        | Secrets, API keys and sites | It can list and change only those of its services. A site belongs to its gateway service. |\n\
+        | Sites and authorization hooks | A destination that it may not write must list the gateway, or the asking service, in `accept_routes_from`. |\n\
+        | Issuers and ACME servers | Its token must cover the table's name. No loopback or link-local URL. |\n\
         | External hosts | No `localhost`, loopback or link-local address. Agents also refuse their own host's addresses, after name resolution. |\n\
         | CA files in `tls.ca` | A `.pem` or `.crt` file under `/etc/mesh`, `/etc/ssl/certs`, `/etc/pki/tls/certs`, `/etc/pki/ca-trust`, `/usr/share/ca-certificates` or `/usr/local/share/ca-certificates`. |\n\
         | Quota of files, bytes and services | An eighth of each [limit](ports-and-limits.md#policy) is reserved for admins. An operator can use half of what other policy leaves of the rest, which is at most 3.5 MiB. An operator of `*` can use all of it. |\n\

@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::world::TestServer;
 use crate::api::schema::{body, check};
 
-fn assert_matches_schema<T: Serialize>(name: &str, value: &T) {
+pub(super) fn assert_matches_schema<T: Serialize>(name: &str, value: &T) {
     let value = serde_json::to_value(value).unwrap();
     check(&value, &body(name), name).unwrap();
 }

@@ -17,6 +17,7 @@ use mesh_core::query::TapFilter;
 use mesh_core::rotation::Scope;
 use mesh_core::trust::{Revoked, Role};
 use mesh_core::why::{WhyCaller, WhyQuery};
+use serde_json::{from_value, json};
 
 use super::server::{TestServer, json_response};
 use super::*;
@@ -31,6 +32,7 @@ async fn every_route_has_a_method() {
     writes(&client).await;
     fleet(&client).await;
     remote_queries(&client).await;
+    gateway(&client).await;
     let asked: BTreeSet<String> = server
         .received_requests()
         .iter()
@@ -186,6 +188,33 @@ async fn remote_queries(client: &Client) {
     let _ = client.lint_policy(&LintRequest { files: Vec::new(), remove: Vec::new() }).await;
     let end = MaintenanceRequest { instance: "x".parse().unwrap(), reason: None };
     let _ = client.set_maintenance(&node, &end).await;
+}
+
+async fn gateway(client: &Client) {
+    let site = "x".parse().unwrap();
+    let _ = client.sites().await;
+    let _ = client.renew_site(&site).await;
+    let _ = client.revoke_user(&site, &from_value(json!({ "subject": "x" })).unwrap()).await;
+    let key = json!({ "set": "x", "name": "x" });
+    let _ = client.keys(None).await;
+    let _ = client.create_key(&from_value(key.clone()).unwrap()).await;
+    let _ = client.revoke_key(&from_value(key).unwrap()).await;
+    let mut secret = json!({ "service": "x", "name": "x" });
+    let _ = client.secrets(None).await;
+    let _ = client.delete_secret(&from_value(secret.clone()).unwrap()).await;
+    secret["value"] = "x".into();
+    let _ = client.set_secret(&from_value(secret).unwrap()).await;
+    let managed = mesh_core::api::ManagedSecretRequest {
+        service: "x".parse().unwrap(),
+        id: mesh_core::secret::SecretId::Order(site),
+        expected_version: 0,
+        value: Default::default(),
+        meta: Default::default(),
+        wait: false,
+    };
+    let _ = client.put_managed_secret(&managed).await;
+    let url = json!({ "url": "https://x/", "method": "GET", "headers": [] });
+    let _ = client.explain(&from_value(json!({ "target": { "url": url } })).unwrap()).await;
 }
 
 fn rollback() -> RollbackRequest {

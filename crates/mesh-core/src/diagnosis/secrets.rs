@@ -1,0 +1,64 @@
+//! Relates named secrets to the policy that uses them.
+
+use std::collections::BTreeSet;
+
+use super::ProblemKind;
+use crate::api::TrafficProblem;
+use crate::name::{SecretName, ServiceName};
+use crate::policy::{PolicyObject, Route, Site, SiteMode};
+use crate::secret::SecretId;
+use crate::state::ClusterState;
+
+/// Returns the IDs of the policy objects that use the secret `name` of `service`.
+pub fn secret_users(state: &ClusterState, service: &ServiceName, name: &SecretName) -> Vec<String> {
+    let Some(secret) = state.secrets().get(service, &SecretId::Named(name.clone())) else {
+        return Vec::new();
+    };
+    let sites =
+        state.sites().filter(|site| site.gateway == *service && of_site(site).contains(name));
+    let destinations = secret.meta.send_to.iter().filter(|to| {
+        state.service_policy(to).is_some_and(|policy| of_routes(&policy.routes).contains(name))
+    });
+    let sites = sites.map(|site| format!("site.{}", site.name));
+    sites.chain(destinations.map(|to| format!("service.{to}"))).collect()
+}
+
+/// Reports the secrets that a service's header rules use and that no caller may send to it.
+pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
+    let mut problems = Vec::new();
+    for object in state.policy_objects() {
+        let PolicyObject::Service(policy) = object else { continue };
+        let service = object.service();
+        for name in of_routes(&policy.routes) {
+            let id = SecretId::Named(name.clone());
+            let mut stored = state.secrets().iter().filter_map(|(_, entry)| entry.secrets.get(&id));
+            if stored.any(|secret| secret.meta.send_to.contains(service)) {
+                continue;
+            }
+            let problem = ProblemKind::MissingSecret.problem(
+                format!(
+                    "a route of {service} uses the secret {name}, which no caller may send to it"
+                ),
+                format!(
+                    "run `mesh secret set {name} --for CALLER --send-to {service} --file FILE`"
+                ),
+            );
+            problems.push(TrafficProblem { service: Some(service.clone()), ..problem });
+        }
+    }
+    problems
+}
+
+/// Returns the secrets that `site` needs its gateway to have.
+pub(super) fn of_site(site: &Site) -> BTreeSet<&SecretName> {
+    let mut names = of_routes(&site.routes);
+    names.extend(site.login.as_ref().and_then(|login| login.secret.as_ref()));
+    if let SiteMode::Secret(name) = &site.mode {
+        names.insert(name);
+    }
+    names
+}
+
+fn of_routes(routes: &[Route]) -> BTreeSet<&SecretName> {
+    routes.iter().flat_map(Route::secrets).collect()
+}

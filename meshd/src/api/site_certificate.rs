@@ -1,0 +1,81 @@
+//! Checks that a secret is a certificate that a gateway can serve, and summarizes it.
+
+use std::net::IpAddr;
+
+use mesh_core::secret::CertificateSummary;
+use mesh_core::time::UnixMillis;
+use mesh_net::tls::provider;
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
+
+/// Why a value is not a usable certificate. The parsers' errors are dropped, because they can quote
+/// the value.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SiteCertificateError {
+    #[error(
+        "the value has no valid PEM certificate, expected an X.509 v3 chain and its key: use --file CHAIN --file KEY"
+    )]
+    Chain,
+    #[error(
+        "the value has {0} unencrypted PEM private keys, expected one: use --file CHAIN --file KEY"
+    )]
+    KeyCount(usize),
+    #[error(
+        "the private key is not supported, expected RSA with at least 2048 bits, ECDSA or Ed25519"
+    )]
+    UnsupportedKey,
+    #[error(
+        "the private key does not match the first certificate: check the key file, and that the chain begins with the leaf"
+    )]
+    KeyMismatch,
+    #[error("the certificate has no host name in subjectAltName, which clients require")]
+    NoNames,
+}
+
+/// Returns the public facts of the leaf in `pem`, which must also hold the leaf's key.
+pub(super) fn summarize(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let chain = chain.map_err(|_| SiteCertificateError::Chain)?;
+    let summary = chain.first().and_then(|leaf| parse(leaf)).ok_or(SiteCertificateError::Chain)?;
+    let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(pem).map_while(Result::ok).collect();
+    let [key] =
+        <[_; 1]>::try_from(keys).map_err(|keys| SiteCertificateError::KeyCount(keys.len()))?;
+    let key = provider().key_provider.load_private_key(key);
+    let key = key.map_err(|_| SiteCertificateError::UnsupportedKey)?;
+    match CertifiedKey::new(chain, key).keys_match() {
+        Err(rustls::Error::InconsistentKeys(_)) => Err(SiteCertificateError::KeyMismatch),
+        Err(_) => Err(SiteCertificateError::Chain),
+        Ok(()) if summary.names.is_empty() => Err(SiteCertificateError::NoNames),
+        Ok(()) => Ok(summary),
+    }
+}
+
+fn parse(der: &[u8]) -> Option<CertificateSummary> {
+    let (_, leaf) = x509_parser::parse_x509_certificate(der).ok()?;
+    let extension = leaf.subject_alternative_name().ok()?;
+    let names = extension.iter().flat_map(|extension| &extension.value.general_names);
+    let millis = |time: ASN1Time| {
+        UnixMillis(u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000))
+    };
+    Some(CertificateSummary {
+        names: names.filter_map(host_name).collect(),
+        issuer: leaf.issuer().to_string(),
+        serial: hex::encode(leaf.serial.to_bytes_be()),
+        not_before: millis(leaf.validity().not_before),
+        not_after: millis(leaf.validity().not_after),
+    })
+}
+
+fn host_name(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            Some(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
+        }
+        _ => None,
+    }
+}
