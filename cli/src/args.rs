@@ -16,9 +16,14 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use crate::commands::exec::ExecArgs;
+pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
 pub use crate::commands::leave::LeaveArgs;
+pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
+pub use crate::commands::site::SiteCommand;
 pub use crate::commands::ui::UiArgs;
+pub use crate::commands::user::UserCommand;
+pub use crate::commands::why::args::WhyRequestArgs;
 pub use crate::compat::args::*;
 use crate::util::parse::parse_version;
 
@@ -149,7 +154,8 @@ Examples:
     Delete(DeleteArgs),
     /// Show or set the default access mode: enforce or audit
     Access(AccessArgs),
-    /// Explain whether a request would be allowed, and its route
+    /// `mesh why` between two services, without an end user.
+    #[command(skip)]
     Why(WhyArgs),
     /// Show traffic between services: rate, errors, latency, mTLS
     Edges(EdgesArgs),
@@ -262,6 +268,26 @@ Examples:
         #[arg(long, env = "MESH_DEV_DEMO", value_parser = FalseyValueParser::new())]
         demo: bool,
     },
+    /// List the gateways' sites, and renew their certificates
+    #[command(subcommand)]
+    Site(SiteCommand),
+    /// List sites (same as `mesh site list`)
+    #[command(after_help = "\
+Examples:
+  mesh sites")]
+    Sites,
+    /// Set, list and delete secrets, such as TLS certificates
+    #[command(subcommand)]
+    Secret(SecretCommand),
+    /// Create, list and revoke the API keys of end users
+    #[command(subcommand)]
+    Key(KeyCommand),
+    /// Revoke the login sessions of end users
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Explain whether a request would be allowed, and its route
+    #[command(name = "why")]
+    WhyRequest(WhyRequestArgs),
 }
 
 /// Parses a command line.

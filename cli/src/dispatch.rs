@@ -5,9 +5,9 @@ use clap::CommandFactory;
 use crate::args::{Cli, Command};
 use crate::commands::{
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
-    doctor, edges, events, exec, get, init, intercept, join, leave, lint, log, login, logins,
-    logout, man, members, net, node, proxy, revoke, rollback, server, service, services, setup,
-    show, slow, snapshot, stat, status, tap, token, top, ui, version, wait, why,
+    doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
+    logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
+    setup, show, site, slow, snapshot, stat, status, tap, token, top, ui, user, version, wait, why,
 };
 use crate::context::Context;
 use crate::error::CliError;
@@ -61,6 +61,7 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Delete(args) => delete::run(context, args).await,
         Command::Access(args) => access::run(context, args).await,
         Command::Why(args) => why::run(context, args).await,
+        Command::WhyRequest(args) => why::run_request(context, args).await,
         Command::Edges(args) => edges::run(context, args).await,
         Command::Stat(args) => stat::run(context, args).await,
         Command::StatBy { args, by } => stat::run_by(context, args, by).await,
@@ -86,5 +87,10 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Setup(args) => setup::run(context, args).await,
         Command::Leave(args) => leave::run(context, args).await,
         Command::Ui(args) => ui::run(context, args).await,
+        Command::Sites => site::run(context, site::SiteCommand::List).await,
+        Command::Site(command) => site::run(context, command).await,
+        Command::Secret(command) => secret::run(context, command).await,
+        Command::Key(command) => key::run(context, command).await,
+        Command::User(command) => user::run(context, command).await,
     }
 }

@@ -120,6 +120,12 @@ pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>
     lines.join("\n")
 }
 
+/// Joins `items` with commas, or returns `-` if there are none.
+pub(crate) fn comma_list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() { "-".to_owned() } else { items.join(",") }
+}
+
 /// Makes untrusted `text` one line: replaces control characters, and escapes other hidden ones.
 pub(crate) fn sanitize(text: &str) -> String {
     escape::one_line(&text.replace(char::is_control, "\u{fffd}"))

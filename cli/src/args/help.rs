@@ -13,6 +13,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Policy",
         &["apply", "lint", "get", "delete", "log", "show", "diff", "rollback", "confirm", "wait"],
     ),
+    ("Gateway and end users", &["site", "secret", "key", "user"]),
     ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),
     ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
     ("Cluster", &["server", "node", "snapshot"]),

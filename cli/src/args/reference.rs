@@ -10,7 +10,7 @@ const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.m
 const REGENERATE: &str = "MESH_GOLDEN=write cargo test -p mesh-cli --lib cli_reference";
 
 /// Commands that repeat another one. `mesh --help` omits them.
-pub(super) const SHORTCUTS: &[&str] = &["nodes", "tokens", "members", "version"];
+pub(super) const SHORTCUTS: &[&str] = &["nodes", "tokens", "sites", "members", "version"];
 
 #[test]
 fn cli_reference_is_current() {

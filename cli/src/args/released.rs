@@ -30,6 +30,9 @@ pub(super) fn to_released(command: Command) -> Command {
         Command::JoinMesh { args, yes: false } => Command::Join(args),
         Command::RollbackPolicy { args, yes: false } => Command::Rollback(args),
         Command::DevMesh { args, demo: false } => Command::Dev(args),
+        Command::WhyRequest(args) => {
+            args.to_released().map_or(Command::WhyRequest(args), Command::Why)
+        }
         other => other,
     }
 }

@@ -56,6 +56,10 @@ fn denial_reason(flow: &FlowKey) -> String {
         ("", "caller_unknown") => "its agent: the caller cannot be identified".to_owned(),
         ("", "caller_no_service") => "its agent: the caller is not a service".to_owned(),
         ("", "port_of_other") => "its agent: the port belongs to another service".to_owned(),
+        ("", "unauthenticated") => {
+            "its agent: the end user's credential is missing or invalid".to_owned()
+        }
+        ("", "authz_denied") => "its external authorization service".to_owned(),
         ("", flags) => flags.to_owned(),
         (rule, _) => rule.to_owned(),
     }

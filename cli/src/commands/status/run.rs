@@ -15,7 +15,7 @@ use super::render::{self, MeshHealth, QueriedServer, StatusInputs};
 use crate::agent_socket::{self, AgentRequest};
 use crate::context::{Context, Credentials};
 use crate::error::CliError;
-use crate::output::note;
+use crate::output::{note, sanitize};
 use crate::util::time::coarse;
 
 /// Timeout for one server's status response.
@@ -114,6 +114,9 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     if !is_diagnosed {
         health.notes.push("this server is too old to tell whether traffic works".to_owned());
     }
+    // Older releases lack this route. The sites' problems are among the traffic problems.
+    let sites = client.sites().await.unwrap_or_default();
+    health.notes.extend(sites.iter().flat_map(|site| &site.warnings).map(|text| sanitize(text)));
     Ok(health)
 }
 

@@ -122,6 +122,12 @@ fn check_services(findings: &mut Findings, status: &Status) {
     for line in &status.listeners {
         let Some(reason) = &line.error else { continue };
         let (address, instance) = (line.address, &line.instance);
+        if status.is_gateway_listener(line) {
+            let port = address.port();
+            findings.fail("services", format!("gateway {instance} cannot listen on {address}: {reason}"),
+format!("check that this host has the address, and that `ss -ltnp 'sport = :{port}'` shows no other process"));
+            continue;
+        }
         findings.fail(
             "services",
             format!("{instance} cannot call {} at {address}: {reason}", line.service),
