@@ -168,8 +168,12 @@ fn the_core_is_pure() {
 fn libraries_are_confined_to_their_modules() {
     // Match `openraft::`, because the bare name also appears in the default log filter.
     only_in_product("openraft::", &["crates/mesh-raft/src/"]);
-    only_in_product("rcgen", &["meshd/src/ca/", "crates/mesh-net/src/testing.rs"]);
-    only_in_product("reqwest", &["crates/mesh-net/src/"]);
+    let (acme, auth) = ("agent/src/gateway/", "crates/mesh-auth/src/");
+    let challenge = "crates/mesh-proxy/src/state/config_store/tls_alpn.rs";
+    only_in_product("rcgen", &["meshd/src/ca/", "crates/mesh-net/src/testing.rs", acme, challenge]);
+    only_in_product("reqwest", &["crates/mesh-net/src/", acme, auth]);
+    only_in_product("instant_acme", &[acme]);
+    only_in_product("jsonwebtoken", &[auth]);
     only_in_product("sled::", &["meshd/src/flows/store.rs"]);
     let daemons =
         ["meshd/src/args.rs", "meshd/src/main.rs", "agent/src/args.rs", "agent/src/main.rs"];
@@ -182,7 +186,7 @@ fn crates_depend_only_on_lower_layers() {
     let layers: [&[&str]; 6] = [
         &["mesh-core", "mesh-sys"],
         &["mesh-http", "mesh-net", "mesh-traffic"],
-        &["mesh-link", "mesh-telemetry", "mesh-raft"],
+        &["mesh-auth", "mesh-link", "mesh-telemetry", "mesh-raft"],
         &["mesh-proxy"],
         &["mesh-agent", "meshd"],
         &["mesh-cli"],
@@ -230,7 +234,7 @@ fn a_server_connects_only_to_servers() {
         only_in(directory, "TcpStream::connect", &peers);
         only_in(directory, "hyper::client", &peers);
         only_in(directory, "mesh_net::client", &api_clients);
-        for word in ["TcpSocket", "hyper_util::client", "std::net::TcpStream"] {
+        for word in ["TcpSocket", "hyper_util::client", "mesh_auth", "std::net::TcpStream"] {
             only_in(directory, word, &[]);
         }
     }

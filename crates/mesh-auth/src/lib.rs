@@ -1,1 +1,35 @@
-//! End-user authentication.
+//! End-user authentication: bearer tokens, API keys and OpenID Connect login.
+//!
+//! A gateway calls [`AuthRuntime::login`], which turns a session cookie into a signed assertion.
+//! The callee's agent calls [`AuthRuntime::authenticate`], which turns an assertion, a JWT or an
+//! API key into the user that rules decide on.
+//!
+//! No credential appears in an error, a log line or `Debug` output. A cached result is used only
+//! with the configuration that produced it.
+
+mod assertion;
+mod cache;
+mod claims;
+mod credential;
+mod discovery;
+mod error;
+mod fetch;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
+mod jwks;
+mod jwt;
+mod login;
+mod provider;
+mod runtime;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use credential::{API_KEY_HEADER, ASSERTION_HEADER, remove_assertion, remove_credentials};
+pub use error::{AuthError, LoginError};
+pub use fetch::FetchError;
+pub use jwt::unverified_claims;
+pub use login::{CALLBACK_PATH, LOGOUT_PATH, LoginKeys, LoginRequest, LoginStep, Session};
+pub use runtime::AuthRuntime;
+pub use verify::Verified;

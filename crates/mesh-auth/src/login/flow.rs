@@ -1,0 +1,213 @@
+//! The browser's side of the authorization code flow: redirect, callback and logout.
+//!
+//! A login in progress is stored only in its encrypted `state` parameter, so any gateway can
+//! complete it and parallel logins add no cookies. A code is exchanged only for the browser that
+//! began the login.
+
+use std::collections::HashMap;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use mesh_core::time::UnixMillis;
+use mesh_http::message::{Response, Target, is_authority, is_target};
+use mesh_net::hash::{equal, sha256};
+use reqwest::Url;
+use serde::{Deserialize, Serialize};
+
+use super::exchange::CodeExchange;
+use super::keys::random;
+use super::session::seal_cookie;
+use super::site::LoginSite;
+use super::{CALLBACK_PATH, LoginRequest, RelyingParty, cookie};
+use crate::error::LoginError;
+use crate::fetch::sanitize_error_code;
+use crate::provider::Provider;
+
+/// How long a user may stay on the provider's pages before the login has to start again.
+const LOGIN_MS_MAX: u64 = 15 * 60_000;
+
+/// After a login from a longer URL the user returns to `/`, because providers limit `state`.
+const RETURN_PATH_BYTES_MAX: usize = 2048;
+
+const BROWSER_ID_BYTES: usize = 16;
+
+/// One request that the gateway answers itself.
+pub(super) struct CodeFlow<'a> {
+    pub(super) party: &'a RelyingParty,
+    pub(super) site: LoginSite<'a>,
+    pub(super) provider: Provider,
+    pub(super) request: &'a LoginRequest<'a>,
+    pub(super) now: UnixMillis,
+}
+
+/// The content of the `state` parameter.
+#[derive(Serialize, Deserialize)]
+struct PendingLogin {
+    browser: String,
+    path: String,
+    until: UnixMillis,
+    is_retry: bool,
+}
+
+impl CodeFlow<'_> {
+    /// Redirects to the provider. After the login the browser returns to `path`.
+    pub(super) async fn begin(
+        &self, path: &str, is_retry: bool,
+    ) -> Result<Response<Bytes>, LoginError> {
+        // Report a missing secret before the user has typed a password.
+        self.site.client_secret()?;
+        let browser = match self.browser_id() {
+            Some(id) => id,
+            None => BASE64.encode(random::<BROWSER_ID_BYTES>()?),
+        };
+        let is_usable = path.starts_with('/')
+            && path.len() <= RETURN_PATH_BYTES_MAX
+            && is_target(path.as_bytes());
+        let path = if is_usable { path } else { "/" }.to_owned();
+        let pending = PendingLogin { browser, path, until: self.now.plus(LOGIN_MS_MAX), is_retry };
+        let redirect_uri = self.url(CALLBACK_PATH)?;
+        let state = self.site.keys()?.seal(&self.site.context(&redirect_uri)?, &pending)?;
+
+        let challenge = BASE64.encode(sha256(self.derive("pkce", &state)?.as_bytes()));
+        let mut url = self.authorization_endpoint().await?;
+        url.query_pairs_mut()
+            .append_pair("response_type", "code")
+            .append_pair("client_id", &self.site.login.client)
+            .append_pair("redirect_uri", &redirect_uri)
+            .append_pair("scope", &self.site.login.scopes.join(" "))
+            .append_pair("state", &state)
+            .append_pair("nonce", &self.derive("nonce", &state)?)
+            .append_pair("code_challenge", &challenge)
+            .append_pair("code_challenge_method", "S256");
+        let mut response = redirect(url.as_str());
+        let name = self.site.cookies().browser;
+        cookie::set(&mut response.fields, name, &pending.browser, LOGIN_MS_MAX);
+        Ok(response)
+    }
+
+    /// Handles the browser's return from the provider.
+    pub(super) async fn callback(&self, has_session: bool) -> Result<Response<Bytes>, LoginError> {
+        let parameters = self.parameters()?;
+        let state = parameters.get("state").map_or("", String::as_str);
+        let context = self.site.context(&self.url(CALLBACK_PATH)?)?;
+        let Some(pending) = self.site.keys()?.open::<PendingLogin>(&context, state.as_bytes())
+        else {
+            return Err(LoginError::BadRequest("the state is invalid; open the site again"));
+        };
+        let mut response = redirect(&self.url(&pending.path)?);
+        // Another tab has logged in, or the user went back to a callback whose code is spent.
+        if has_session {
+            return Ok(response);
+        }
+        let code = self.code(&parameters)?;
+        let browser = self.browser_id().unwrap_or_default();
+        if !equal(browser.as_bytes(), pending.browser.as_bytes()) || self.now >= pending.until {
+            if pending.is_retry {
+                return Err(LoginError::BadRequest("allow cookies and open the site again"));
+            }
+            // Tabs that open at once overwrite each other's first cookie. The provider knows the
+            // user by now, so a second attempt needs no interaction.
+            return self.begin(&pending.path, true).await;
+        }
+        let (name, session) = (self.site.cookies().session, self.exchange(code, state).await?);
+        cookie::set(&mut response.fields, name, &session, self.site.login.session_ms);
+        Ok(response)
+    }
+
+    /// Deletes the session cookie, and lets the provider end its own session if it can.
+    pub(super) async fn logout(&self) -> Result<Response<Bytes>, LoginError> {
+        let is_cross_site =
+            matches!(self.request.fields.get("sec-fetch-site"), Some(b"cross-site"));
+        if is_cross_site || ![Method::GET, Method::POST].contains(self.request.method) {
+            return Err(LoginError::ForeignLogout);
+        }
+        let endpoints = self.provider.endpoints().await;
+        let mut response = match endpoints.and_then(|endpoints| endpoints.end_session.clone()) {
+            Some(mut url) => {
+                url.query_pairs_mut().append_pair("client_id", &self.site.login.client);
+                redirect(url.as_str())
+            }
+            None => respond(StatusCode::OK, "You are logged out.\n"),
+        };
+        cookie::set(&mut response.fields, self.site.cookies().session, "", 0);
+        Ok(response)
+    }
+
+    async fn authorization_endpoint(&self) -> Result<Url, LoginError> {
+        let endpoints = self.provider.endpoints().await;
+        let endpoints = endpoints.ok_or_else(|| self.site.provider_unavailable())?;
+        let problem = "the provider has no authorization_endpoint; the site needs another issuer";
+        endpoints.authorization.clone().ok_or(LoginError::BadRequest(problem))
+    }
+
+    /// Exchanges `code` for the value of a session cookie.
+    async fn exchange(&self, code: &str, state: &str) -> Result<String, LoginError> {
+        let _permit = self.party.exchanges.try_acquire().map_err(|_| LoginError::Busy)?;
+        let exchange = CodeExchange {
+            site: self.site,
+            client: &self.party.providers.client,
+            provider: &self.provider,
+            code,
+            redirect_uri: self.url(CALLBACK_PATH)?,
+            verifier: self.derive("pkce", state)?,
+            nonce: self.derive("nonce", state)?,
+        };
+        seal_cookie(self.site, &exchange.run(self.now).await?)
+    }
+
+    fn parameters(&self) -> Result<HashMap<String, String>, LoginError> {
+        let url = Url::parse(&self.url(self.request.path_and_query)?);
+        let url = url.map_err(|_| LoginError::BadRequest("the callback URL is invalid"))?;
+        Ok(url.query_pairs().into_owned().collect())
+    }
+
+    /// Returns the code of a successful authorization response (RFC 6749 §4.1.2, RFC 9207).
+    fn code<'a>(&self, parameters: &'a HashMap<String, String>) -> Result<&'a str, LoginError> {
+        let issuer = &self.site.issuer()?.url;
+        if parameters.get("iss").is_some_and(|found| found != issuer) {
+            return Err(LoginError::BadRequest("the response is from another identity provider"));
+        }
+        if let Some(error) = parameters.get("error") {
+            return Err(LoginError::Refused(sanitize_error_code(error)));
+        }
+        Ok(parameters.get("code").ok_or(LoginError::BadRequest("the callback has no code"))?)
+    }
+
+    /// Returns the URL of `path` on this site. It is absolute, so that a browser cannot read a path
+    /// such as `//example.com` as another host.
+    fn url(&self, path: &str) -> Result<String, LoginError> {
+        if !is_authority(self.request.authority) {
+            return Err(LoginError::BadRequest("the host is invalid"));
+        }
+        let (scheme, port) =
+            if self.site.is_secure() { ("https", ":443") } else { ("http", ":80") };
+        let authority = self.request.authority.to_ascii_lowercase();
+        Ok(format!("{scheme}://{}{path}", authority.strip_suffix(port).unwrap_or(&authority)))
+    }
+
+    fn browser_id(&self) -> Option<String> {
+        let value = cookie::find(self.request.fields, self.site.cookies().browser)?;
+        let id = BASE64.decode(value).ok().filter(|id| id.len() == BROWSER_ID_BYTES)?;
+        Some(BASE64.encode(id))
+    }
+
+    /// Returns the PKCE verifier or the nonce of the login with `state`, which is unique.
+    fn derive(&self, purpose: &str, state: &str) -> Result<String, LoginError> {
+        Ok(BASE64.encode(self.site.keys()?.derive(purpose, state.as_bytes())))
+    }
+}
+
+fn redirect(location: &str) -> Response<Bytes> {
+    let mut response = respond(StatusCode::FOUND, "");
+    response.fields.set("location", &Target::encode_latin1(location));
+    response
+}
+
+fn respond(status: StatusCode, text: &'static str) -> Response<Bytes> {
+    let mut response = Response::new(status, Bytes::from_static(text.as_bytes()));
+    response.fields.set("content-type", b"text/plain; charset=utf-8");
+    response.fields.set("cache-control", b"no-store");
+    response.fields.set("referrer-policy", b"no-referrer");
+    response
+}

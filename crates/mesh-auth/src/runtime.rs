@@ -1,0 +1,98 @@
+//! The entry points for the proxy.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use mesh_core::policy::Site;
+use mesh_core::resource::ServiceEdge;
+use mesh_core::time::UnixMillis;
+use mesh_http::message::Fields;
+
+use crate::cache::CredentialCache;
+use crate::claims::size_of_claims;
+use crate::credential::find_credentials;
+use crate::error::AuthError;
+use crate::fetch::FetchError;
+use crate::login::{LoginRequest, LoginStep, RelyingParty};
+use crate::provider::Providers;
+use crate::verify::{Verified, verify};
+
+/// An agent's keys and caches for end users. It reads no file and starts no task until a
+/// configuration has an issuer.
+pub struct AuthRuntime {
+    pub(crate) providers: Arc<Providers>,
+    verified: CredentialCache<Verified>,
+    relying_party: RelyingParty,
+}
+
+impl AuthRuntime {
+    /// Creates a runtime that trusts the CAs in `ca_bundle` and keeps issuers' keys in `cache_dir`.
+    pub fn new(ca_bundle: PathBuf, cache_dir: Option<PathBuf>) -> Arc<Self> {
+        let providers = Providers::new(ca_bundle, cache_dir);
+        let relying_party = RelyingParty::new(providers.clone());
+        Arc::new(Self { providers, verified: CredentialCache::new(), relying_party })
+    }
+
+    /// Returns the client for servers outside the mesh. It has a timeout and follows no redirects.
+    ///
+    /// # Errors
+    /// Returns `FetchError` if the CA bundle cannot be read.
+    pub fn http_client(&self) -> Result<reqwest::Client, FetchError> {
+        self.providers.client.get()
+    }
+
+    /// Fetches the keys of the issuers of `edge` in the background, for as long as `edge` exists.
+    /// Must be called on a tokio runtime.
+    pub fn prefetch(&self, edge: &Arc<ServiceEdge>) {
+        for issuer in edge.issuers.values() {
+            self.providers.subscribe(edge, issuer);
+        }
+    }
+
+    /// Returns the request's user, or `None` if it has no credential of a kind that the service
+    /// accepts. The first of `mesh-user`, `x-api-key` and `authorization` names the user.
+    ///
+    /// # Errors
+    /// Returns `AuthError` if any of them is invalid, so that a valid credential cannot carry a
+    /// forged one to the application.
+    pub async fn authenticate(
+        &self, edge: &Arc<ServiceEdge>, fields: &Fields, now: UnixMillis,
+    ) -> Result<Option<Arc<Verified>>, AuthError> {
+        let (service, mut first) = (edge.service.as_str(), None);
+        for credential in find_credentials(edge, fields)? {
+            let Some(credential) = credential else { continue };
+            let verified = match self.verified.get(service, credential.bytes) {
+                Some(cached) if cached.is_reusable(edge, credential.kind, now) => cached,
+                Some(_) | None => {
+                    let new =
+                        Arc::new(Box::pin(verify(&self.providers, edge, credential, now)).await?);
+                    let bytes = size_of_claims(&new.user.claims);
+                    self.verified.insert(service, credential.bytes, new.clone(), bytes);
+                    new
+                }
+            };
+            first.get_or_insert(verified);
+        }
+        Ok(first)
+    }
+
+    /// Returns whether the same user sources still accept `verified`, so that its streams may
+    /// continue.
+    pub fn still_valid(&self, edge: &ServiceEdge, verified: &Verified, now: UnixMillis) -> bool {
+        verified.still_valid(edge, now)
+    }
+
+    /// Decides what a gateway does with a request to `site`, which must be a site of `edge`.
+    pub async fn login(
+        &self, edge: &Arc<ServiceEdge>, site: &Site, request: LoginRequest<'_>, now: UnixMillis,
+    ) -> LoginStep {
+        self.relying_party.step(edge, site, request, now).await.unwrap_or_else(LoginStep::Reject)
+    }
+}
+
+impl fmt::Debug for AuthRuntime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AuthRuntime").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,273 @@
+//! The code flow, sessions and assertions.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use http::Method;
+use mesh_core::policy::SiteLogin;
+use mesh_core::secret::SecretId;
+use reqwest::Url;
+
+use super::*;
+use crate::{LoginError, LoginRequest, LoginStep, Session};
+
+/// A response of the gateway.
+#[derive(Debug)]
+struct Reply {
+    location: String,
+    /// The `name=value` that it sets.
+    cookie: String,
+}
+
+impl Reply {
+    fn parameter(&self, name: &str) -> String {
+        let url = Url::parse(&self.location).unwrap();
+        url.query_pairs().find(|(found, _)| found == name).unwrap().1.into_owned()
+    }
+
+    fn callback(&self) -> String {
+        format!("/.mesh/callback?code=a%26b&state={}", self.parameter("state"))
+    }
+}
+
+impl Fixture {
+    async fn step(&self, path_and_query: &str, fields: &mut Fields) -> LoginStep {
+        let request =
+            LoginRequest { method: &Method::GET, authority: "shop.test", path_and_query, fields };
+        self.auth.login(&self.edge, &self.edge.sites[0].site, request, self.now).await
+    }
+
+    async fn navigate(&self, path: &str, cookie: &str) -> Result<Reply, LoginError> {
+        match self.step(path, &mut fields(&[("accept", "text/html"), ("cookie", cookie)])).await {
+            LoginStep::Respond(response) => Ok(Reply {
+                location: header(&response.fields, "location"),
+                cookie: header(&response.fields, "set-cookie").split(';').take(1).collect(),
+            }),
+            LoginStep::Reject(error) => Err(error),
+            LoginStep::Continue(_) => panic!("{path} was forwarded"),
+        }
+    }
+
+    /// Completes a login with an ID token that has `changes` and is signed by `key`.
+    async fn complete(&self, begun: &Reply, key: u8, changes: &Value) -> Result<Reply, LoginError> {
+        let mut claims = json!({"aud": "shop", "nonce": begun.parameter("nonce"), "groups": ["a"]});
+        claims.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+        let id_token = provider::sign(key, &self.claims(&claims));
+        self.provider.serve("/token", json!({"id_token": id_token, "access_token": "opaque"}));
+        self.navigate(&begun.callback(), &begun.cookie).await
+    }
+
+    /// Returns the cookie of a new session.
+    async fn log_in(&self, changes: Value) -> Result<String, LoginError> {
+        Ok(self.complete(&self.navigate("/", "").await?, 1, &changes).await?.cookie)
+    }
+
+    /// Returns the session in `cookie` and its assertion.
+    async fn resume(&self, cookie: &str) -> Option<(Arc<Session>, String)> {
+        let mut headers = fields(&[("cookie", cookie)]);
+        let LoginStep::Continue(session) = self.step("/", &mut headers).await else { return None };
+        Some((session.unwrap(), header(&headers, "mesh-user")))
+    }
+
+    async fn present(&self, assertion: &str) -> Result<Arc<Verified>, AuthError> {
+        self.send(&[("mesh-user", assertion)]).await
+    }
+}
+
+fn header(fields: &Fields, name: &str) -> String {
+    String::from_utf8_lossy(fields.get(name).unwrap_or_default()).into_owned()
+}
+
+fn settings(edge: &mut ServiceEdge) -> &mut SiteLogin {
+    edge.sites[0].site.login.as_mut().unwrap()
+}
+
+#[tokio::test]
+async fn another_gateway_completes_the_login_and_stays_on_the_site() {
+    let mut fixture = Fixture::new().await;
+    let long = "/x".repeat(2000);
+    for (path, back) in
+        [("/a?b=1", "/a?b=1"), ("//a.test", "//a.test"), ("@a.test", "/"), (&long, "/")]
+    {
+        let begun = fixture.navigate(path, "").await.unwrap();
+        fixture.auth = AuthRuntime::new("/nowhere".into(), None);
+        let done = fixture.complete(&begun, 1, &json!({})).await.unwrap();
+        assert_eq!(done.location, format!("https://shop.test{back}"));
+        let replayed = fixture.navigate(&begun.callback(), &done.cookie).await.unwrap();
+        assert_eq!((replayed.location, replayed.cookie), (done.location, String::new()));
+    }
+}
+
+#[tokio::test]
+async fn sends_the_client_secret_as_the_provider_asks() {
+    for (method, expected) in [
+        ("client_secret_basic", BASE64_STANDARD.encode("shop:top%20secret")),
+        ("client_secret_post", "&client_id=shop&client_secret=top%20secret".to_owned()),
+    ] {
+        let mut fixture = Fixture::new().await;
+        fixture.provider.publish_metadata(method);
+        fixture.log_in(json!({})).await.unwrap();
+        let request = &fixture.provider.requests("/token")[0];
+        assert!(request.contains(&expected) && request.contains("&code=a%26b&"), "{request}");
+        fixture.configure(|edge| edge.secrets.retain(|id, _| !matches!(id, SecretId::Named(_))));
+        assert!(matches!(fixture.navigate("/", "").await, Err(LoginError::MissingSecret(..))));
+    }
+}
+
+#[tokio::test]
+async fn application_gets_the_listed_claims_and_only_its_own_cookies() {
+    let fixture = Fixture::new().await;
+    let cookie = fixture.log_in(json!({"groups_of_others": "x"})).await.unwrap() + "; a=1; b=2";
+    let mut headers = fields(&[("cookie", &cookie), ("mesh_user", "x"), ("mesh-user", "x")]);
+    fixture.step("/", &mut headers).await;
+    assert_eq!((headers.len(), header(&headers, "cookie").as_str()), (2, "a=1; b=2"));
+    let verified = fixture.present(&header(&headers, "mesh-user")).await.unwrap();
+    assert_eq!(json!(verified.user.claims), json!({"groups": ["a"], "sub": ["alice"]}));
+    assert!(fixture.provider.requests("/userinfo").is_empty());
+}
+
+#[tokio::test]
+async fn rejects_invalid_id_tokens() {
+    let fixture = Fixture::new().await;
+    let begun = fixture.navigate("/", "").await.unwrap();
+    for (key, changes, error) in [
+        (1, json!({"nonce": "other"}), AuthError::Claim("nonce")),
+        (1, json!({"nonce": null}), AuthError::Claim("nonce")),
+        (1, json!({"azp": "other"}), AuthError::Claim("azp")),
+        (1, json!({"aud": "other"}), AuthError::Audience),
+        (1, json!({"iss": "other"}), AuthError::Issuer),
+        (1, json!({"exp": 1}), AuthError::Expired),
+        (2, json!({}), AuthError::Signature),
+    ] {
+        assert_eq!(
+            fixture.complete(&begun, key, &changes).await.unwrap_err(),
+            LoginError::IdToken(error)
+        );
+    }
+}
+
+#[tokio::test]
+async fn userinfo_must_answer_for_the_same_subject() {
+    let fixture = Fixture::new().await;
+    for (info, is_accepted) in
+        [(Value::Null, false), (json!({"sub": "bob"}), false), (json!({"sub": "alice"}), true)]
+    {
+        fixture.provider.serve("/userinfo", info);
+        assert_eq!(fixture.log_in(json!({"groups": null})).await.is_ok(), is_accepted);
+    }
+}
+
+#[tokio::test]
+async fn code_is_exchanged_only_in_time_and_for_the_browser_that_began() {
+    let mut fixture = Fixture::new().await;
+    let begun = fixture.navigate("/cart", "").await.unwrap();
+    for (suffix, status) in [("x", 400), ("&iss=other", 400), ("&error=access_denied", 403)] {
+        let reply = fixture.navigate(&(begun.callback() + suffix), &begun.cookie).await;
+        assert_eq!(reply.unwrap_err().status(), status, "{suffix}");
+    }
+    let other = fixture.navigate("/", "").await.unwrap();
+    let retry = fixture.navigate(&begun.callback(), &other.cookie).await.unwrap();
+    assert_eq!(retry.cookie, other.cookie);
+    assert_eq!(fixture.navigate(&retry.callback(), "").await.unwrap_err().status(), 400);
+    fixture.now = fixture.now.plus(HOUR_MS);
+    let retry = fixture.navigate(&begun.callback(), &begun.cookie).await.unwrap();
+    assert!(fixture.provider.requests("/token").is_empty());
+    let done = fixture.complete(&retry, 1, &json!({})).await.unwrap();
+    assert_eq!(done.location, "https://shop.test/cart");
+}
+
+#[tokio::test]
+async fn streams_outlive_the_assertion_but_not_the_session() {
+    let mut fixture = Fixture::new().await;
+    let cookie = fixture.log_in(json!({})).await.unwrap();
+    let (session, assertion) = fixture.resume(&cookie).await.unwrap();
+    assert!(Arc::ptr_eq(&session, &fixture.resume(&cookie).await.unwrap().0));
+    let verified = fixture.present(&assertion).await.unwrap();
+    assert_eq!(verified.expires_at, Some(fixture.now.plus(HOUR_MS)));
+
+    fixture.now = fixture.now.plus(60_000);
+    assert_eq!(fixture.present(&assertion).await.unwrap_err(), AuthError::Expired);
+    fixture.present(&fixture.resume(&cookie).await.unwrap().1).await.unwrap();
+    fixture.configure(|edge| settings(edge).public_paths.clear());
+    assert!(fixture.still_valid(&verified) && session.still_valid(&fixture.edge, fixture.now));
+
+    fixture.now = session.expires_at;
+    assert!(!fixture.still_valid(&verified) && fixture.resume(&cookie).await.is_none());
+}
+
+#[tokio::test]
+async fn revocation_ends_only_earlier_sessions() {
+    let mut fixture = Fixture::new().await;
+    let cookie = fixture.log_in(json!({})).await.unwrap();
+    let (_, assertion) = fixture.resume(&cookie).await.unwrap();
+    let verified = fixture.present(&assertion).await.unwrap();
+    let revoked = serde_json::from_value(json!({"shop": {"alice": fixture.now}})).unwrap();
+    fixture.configure(|edge| edge.revoked_users = revoked);
+    assert!(!fixture.still_valid(&verified) && fixture.resume(&cookie).await.is_none());
+    assert_eq!(fixture.present(&assertion).await.unwrap_err(), AuthError::Revoked);
+    fixture.now = fixture.now.plus(1);
+    assert!(fixture.resume(&fixture.log_in(json!({})).await.unwrap()).await.is_some());
+}
+
+#[tokio::test]
+async fn session_is_bound_to_its_keys_and_settings() {
+    let changes: [fn(&mut ServiceEdge); 4] = [
+        |edge| edge.secrets = sample_edge("").secrets,
+        |edge| settings(edge).claims.push("email".into()),
+        |edge| settings(edge).client.push('2'),
+        |edge| settings(edge).session_ms = 0,
+    ];
+    for change in changes {
+        let mut fixture = Fixture::new().await;
+        let cookie = fixture.log_in(json!({})).await.unwrap();
+        let (session, _) = fixture.resume(&cookie).await.unwrap();
+        assert!(fixture.resume(&cookie.replace('=', "=AAAA")).await.is_none());
+        fixture.configure(change);
+        assert!(!session.still_valid(&fixture.edge, fixture.now));
+        assert!(fixture.resume(&cookie).await.is_none());
+    }
+}
+
+#[tokio::test]
+async fn assertion_needs_the_key_of_its_site() {
+    let (signer, mut fixture) = (Fixture::new().await, Fixture::new().await);
+    let (_, assertion) = signer.resume(&signer.log_in(json!({})).await.unwrap()).await.unwrap();
+    assert_eq!(fixture.present(&assertion).await.unwrap_err(), AuthError::Signature);
+    fixture.configure(|edge| edge.assertion_keys.clear());
+    assert!(fixture.present(&assertion).await.unwrap_err().is_unavailable());
+}
+
+#[tokio::test]
+async fn oversized_session_names_its_largest_claim() {
+    let fixture = Fixture::new().await;
+    assert!(fixture.log_in(json!({"groups": "x".repeat(2900)})).await.unwrap().len() <= 4096);
+    let error = fixture.log_in(json!({"groups": "x".repeat(3000)})).await.unwrap_err();
+    assert!(error.to_string().contains("largest claim, groups,"), "{error}");
+}
+
+#[tokio::test]
+async fn only_unambiguous_paths_are_public() {
+    let fixture = Fixture::new().await;
+    for path in ["/public", "/public/", "/public/a%20b+c?x=/../", "/public/.well-known"] {
+        let mut headers = fields(&[("mesh-user", "x"), ("cookie", "__Host-mesh-session=x")]);
+        assert!(
+            matches!(fixture.step(path, &mut headers).await, LoginStep::Continue(None)),
+            "{path}"
+        );
+        assert!(headers.is_empty());
+    }
+    let private = "/publicity /Public //public /%70ublic /a/../public /a?/public /public/.. \
+        /public/%2e%2e/a /public/..%2fa /public/..;/a /public/..\\a /public/%252e%252e/a \
+        /public/../a/../public /public#/../a *";
+    for path in private.split(' ') {
+        let step = fixture.step(path, &mut Fields::new()).await;
+        assert!(matches!(step, LoginStep::Reject(LoginError::Required)), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn logout_deletes_the_cookie_unless_another_site_asks() {
+    let fixture = Fixture::new().await;
+    assert_eq!(fixture.navigate("/.mesh/logout", "").await.unwrap().cookie, "__Host-mesh-session=");
+    let step =
+        fixture.step("/.mesh/logout", &mut fields(&[("sec-fetch-site", "cross-site")])).await;
+    assert!(matches!(step, LoginStep::Reject(LoginError::ForeignLogout)));
+}

@@ -1,0 +1,191 @@
+//! Turns a credential into a verified end user.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use mesh_core::catalog::KeyHash;
+use mesh_core::name::{SiteName, UserSourceName};
+use mesh_core::policy::{Claims, EndUser, Issuer, UserSource};
+use mesh_core::resource::ServiceEdge;
+use mesh_core::time::UnixMillis;
+
+use crate::assertion::{LoginRecord, is_revoked};
+use crate::claims::flatten;
+use crate::credential::{Credential, CredentialKind};
+use crate::error::AuthError;
+use crate::jwks::PublicKey;
+use crate::jwt::{Jwt, TokenScope};
+use crate::provider::Providers;
+
+/// An end user whose credential was verified.
+pub struct Verified {
+    /// The user. The subject is a valid header value.
+    pub user: EndUser,
+    /// The end of the token, API key or session, at which the user's streams must end.
+    pub expires_at: Option<UnixMillis>,
+    /// The configuration that was used. Holding it keeps its address from being reused.
+    edge: Weak<ServiceEdge>,
+    proof: Proof,
+}
+
+/// What is needed to check a user again without the credential.
+enum Proof {
+    Jwt { scope: TokenScope, jwks_url: Option<String>, key: Arc<PublicKey> },
+    Assertion { site: SiteName, public_key: String, start: UnixMillis, expires_at: UnixMillis },
+    ApiKey(KeyHash),
+}
+
+impl Verified {
+    /// Returns whether a new request with the same credential would have this result.
+    pub(crate) fn is_reusable(
+        &self, edge: &ServiceEdge, kind: CredentialKind, now: UnixMillis,
+    ) -> bool {
+        let is_accepted = match &self.proof {
+            Proof::Jwt { key, .. } => kind == CredentialKind::Jwt && key.is_usable(now),
+            Proof::Assertion { expires_at, .. } => {
+                kind == CredentialKind::Assertion && now < *expires_at
+            }
+            Proof::ApiKey(_) => kind == CredentialKind::ApiKey,
+        };
+        is_accepted && std::ptr::eq(self.edge.as_ptr(), edge) && !self.has_expired(now)
+    }
+
+    /// Returns whether the user's open streams may continue under `edge`.
+    pub(crate) fn still_valid(&self, edge: &ServiceEdge, now: UnixMillis) -> bool {
+        let is_withdrawn = matches!(&self.proof, Proof::Jwt { key, .. } if !key.is_usable(now));
+        let is_accepted = || self.proof.sources(edge, &self.user.subject) == self.user.sources;
+        !is_withdrawn
+            && !self.has_expired(now)
+            && (std::ptr::eq(self.edge.as_ptr(), edge) || is_accepted())
+    }
+
+    fn new(
+        edge: &Arc<ServiceEdge>, proof: Proof, subject: String, mut claims: Claims,
+        expires_at: Option<UnixMillis>,
+    ) -> Self {
+        claims.insert("sub".to_owned(), vec![subject.clone()]);
+        let user = EndUser { sources: proof.sources(edge, &subject), subject, claims };
+        Self { user, expires_at, edge: Arc::downgrade(edge), proof }
+    }
+
+    fn has_expired(&self, now: UnixMillis) -> bool {
+        self.expires_at.is_some_and(|end| now >= end)
+    }
+}
+
+impl fmt::Debug for Verified {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Verified").field("subject", &self.user.subject).finish_non_exhaustive()
+    }
+}
+
+impl Proof {
+    /// Returns the user sources of `edge` that accept this proof.
+    fn sources(&self, edge: &ServiceEdge, subject: &str) -> Vec<UserSourceName> {
+        let accepts = |source: &UserSource| match (self, source) {
+            (Self::Jwt { scope, jwks_url, .. }, _) => accepting_issuer(edge, source, scope)
+                .is_ok_and(|issuer| issuer.jwks_url == *jwks_url),
+            (Self::Assertion { site, public_key, start, .. }, UserSource::Site(listed)) => {
+                site == listed
+                    && edge.assertion_keys.get(site) == Some(public_key)
+                    && !is_revoked(edge, site, subject, *start)
+            }
+            (Self::ApiKey(hash), UserSource::Keys(set)) => {
+                edge.api_keys.iter().any(|key| key.hash == *hash && key.set == *set)
+            }
+            (Self::Assertion { .. } | Self::ApiKey(_), _) => false,
+        };
+        edge.users
+            .iter()
+            .filter(|(_, source)| accepts(source))
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+}
+
+pub(crate) async fn verify(
+    providers: &Arc<Providers>, edge: &Arc<ServiceEdge>, credential: Credential<'_>,
+    now: UnixMillis,
+) -> Result<Verified, AuthError> {
+    let verified = match credential.kind {
+        CredentialKind::Jwt => verify_jwt(providers, edge, credential.bytes, now).await?,
+        CredentialKind::Assertion => verify_assertion(edge, credential.bytes, now)?,
+        CredentialKind::ApiKey => verify_api_key(edge, credential.bytes)?,
+    };
+    if verified.has_expired(now) { Err(AuthError::Expired) } else { Ok(verified) }
+}
+
+async fn verify_jwt(
+    providers: &Arc<Providers>, edge: &Arc<ServiceEdge>, token: &[u8], now: UnixMillis,
+) -> Result<Verified, AuthError> {
+    let token = Jwt::parse(token)?;
+    token.check_time(now)?;
+    let mut closest = AuthError::Issuer;
+    // Issuers may share a URL but not their keys, as Kubernetes clusters do, so each is tried.
+    for source in edge.users.values() {
+        let issuer = match accepting_issuer(edge, source, &token.scope) {
+            Ok(issuer) => issuer,
+            Err(error) => {
+                closest = if closest == AuthError::Issuer { error } else { closest };
+                continue;
+            }
+        };
+        match providers.subscribe(edge, issuer).verify(issuer, &token, now).await {
+            Ok(key) => {
+                let claims = flatten(&token.payload)?;
+                let proof =
+                    Proof::Jwt { scope: token.scope, jwks_url: issuer.jwks_url.clone(), key };
+                return Ok(Verified::new(
+                    edge,
+                    proof,
+                    token.subject,
+                    claims,
+                    Some(token.expires_at),
+                ));
+            }
+            Err(_) if closest.is_unavailable() => {}
+            Err(error) => closest = error,
+        }
+    }
+    Err(closest)
+}
+
+/// Returns the issuer of `source` if that source accepts tokens with `scope`.
+fn accepting_issuer<'a>(
+    edge: &'a ServiceEdge, source: &UserSource, scope: &TokenScope,
+) -> Result<&'a Issuer, AuthError> {
+    let UserSource::Jwt(source) = source else { return Err(AuthError::Issuer) };
+    let issuer = edge.issuers.get(&source.issuer).ok_or(AuthError::Issuer)?;
+    scope.check(issuer, &source.audience).map(|()| issuer)
+}
+
+fn verify_assertion(
+    edge: &Arc<ServiceEdge>, token: &[u8], now: UnixMillis,
+) -> Result<Verified, AuthError> {
+    let token = Jwt::parse(token)?;
+    token.check_time(now)?;
+    let site = edge.users.values().find_map(|source| match source {
+        UserSource::Site(site) => (token.scope.audiences == [site.as_str()]).then(|| site.clone()),
+        UserSource::Jwt(_) | UserSource::Keys(_) => None,
+    });
+    let site = site.ok_or(AuthError::Audience)?;
+    let Some(public_key) = edge.assertion_keys.get(&site).cloned() else {
+        return Err(AuthError::SiteUnavailable(site));
+    };
+    let login = LoginRecord::verify(&token, &public_key)?;
+    if is_revoked(edge, &site, &login.sub, login.session_start) {
+        return Err(AuthError::Revoked);
+    }
+    let (start, expires_at) = (login.session_start, token.expires_at);
+    let proof = Proof::Assertion { site, public_key, start, expires_at };
+    Ok(Verified::new(edge, proof, login.sub, login.claims, Some(login.session_end)))
+}
+
+/// Hashes are compared, so the time that it takes reveals nothing about a key.
+fn verify_api_key(edge: &Arc<ServiceEdge>, key: &[u8]) -> Result<Verified, AuthError> {
+    let hash = mesh_net::hash::key_hash(key);
+    let key = edge.api_keys.iter().find(|key| key.hash == hash).ok_or(AuthError::UnknownApiKey)?;
+    let (subject, claims) = (key.name.to_string(), key.claims.clone());
+    let verified = Verified::new(edge, Proof::ApiKey(hash), subject, claims, key.expires_at);
+    if verified.user.sources.is_empty() { Err(AuthError::UnknownApiKey) } else { Ok(verified) }
+}
