@@ -7,10 +7,12 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
+use crate::secret::API_KEY_PREFIX;
+
 /// The replacement for a secret.
 pub const REDACTED: &str = "(redacted)";
 
-/// Redacts mesh tokens and private keys, which are recognized by their format.
+/// Redacts mesh tokens, API keys, JWTs and private keys, which are recognized by their format.
 pub fn redact_keys(text: &str) -> Cow<'_, str> {
     static PATTERNS: LazyLock<Vec<Redaction>> = LazyLock::new(|| compile_patterns(&key_patterns()));
     apply_redactions(text, &PATTERNS)
@@ -40,6 +42,7 @@ pub fn is_secret(name: &str) -> bool {
         "api-key",
         "api_key",
         "apikey",
+        "mesh-user",
         "passw",
         "passphrase",
         "secret",
@@ -69,14 +72,22 @@ fn compile_patterns(patterns: &[(String, &'static str)]) -> Vec<Redaction> {
     patterns.iter().filter_map(compile).collect()
 }
 
-fn key_patterns() -> [(String, &'static str); 2] {
+fn key_patterns() -> [(String, &'static str); 4] {
     // Keep the token's ID, which tells an operator which token to delete.
     let token = r"(mesh1\.[ajs]\.[a-z0-9-]+)\.[0-9a-zA-Z.]+";
     let key = r"(?s:(-----BEGIN [A-Z ]*PRIVATE KEY-----).*?(-----END [A-Z ]*PRIVATE KEY-----|$))";
-    [(token.to_owned(), "$1.(redacted)"), (key.to_owned(), "$1(redacted)$2")]
+    let api_key = format!("({API_KEY_PREFIX})[0-9A-Za-z_-]{{32,}}");
+    // `eyJ` is how a JSON object starts in base64.
+    let jwt = r"eyJ[0-9A-Za-z_-]+\.eyJ[0-9A-Za-z_-]+\.[0-9A-Za-z_-]*";
+    [
+        (token.to_owned(), "$1.(redacted)"),
+        (key.to_owned(), "$1(redacted)$2"),
+        (api_key, "$1(redacted)"),
+        (jwt.to_owned(), REDACTED),
+    ]
 }
 
-fn named_secret_patterns() -> [(String, &'static str); 2] {
+fn named_secret_patterns() -> [(String, &'static str); 3] {
     let names =
         "(?i-u:authorization|cookie|api[-_]?key|password|passwd|passphrase|secret|[-_]token)";
     // A quoted value, possibly inside an inline table as in policy matches.
@@ -85,7 +96,9 @@ fn named_secret_patterns() -> [(String, &'static str); 2] {
     let quoted = format!(r#"({names}["']?[ \t]*[=:][ \t]*{table}){text}"#);
     // An unquoted value, up to the end of its line.
     let plain = format!(r#"({names}[ \t]*[=:][ \t]*)[^"' \t\r\n{{\[][^"'\r\n]*"#);
-    [(quoted, r#"$1"(redacted)""#), (plain, "$1(redacted)")]
+    // The query of a login callback holds the authorization code.
+    let callback = r#"(/\.mesh/callback\?)[^"' \t\r\n]+"#.to_owned();
+    [(quoted, r#"$1"(redacted)""#), (plain, "$1(redacted)"), (callback, "$1(redacted)")]
 }
 
 /// Redacts the values of all headers that policy sets, returns or matches, because any of them
@@ -229,7 +242,7 @@ mod tests {
                 compile_patterns(&key_patterns()).len(),
                 compile_patterns(&named_secret_patterns()).len()
             ),
-            (2, 2)
+            (4, 3)
         );
         assert!(Regex::new(&token_pattern()).is_ok());
     }
@@ -300,6 +313,9 @@ cors = { origins = ["https://o1"], headers = ["x-m2"] }
             ),
             (r#"cookie = 'a"secret', b = 1"#.to_owned(), r#"cookie = "(redacted)", b = 1"#),
             ("secret = \"\"\"a\nb\"\"\"\nc".to_owned(), "secret = \"(redacted)\"\nc"),
+            (format!("sent mesh_key_{hex}."), "sent mesh_key_(redacted)."),
+            ("mesh-user: eyJhbGc.eyJzdWI.c2ln-_ x".to_owned(), "mesh-user: (redacted) x"),
+            ("/.mesh/callback?code=a&state=b x".to_owned(), "/.mesh/callback?(redacted) x"),
             ("cookie: a=b; c=d\nhost: web".to_owned(), "cookie: (redacted)\nhost: web"),
         ];
         for (text, want) in cases {

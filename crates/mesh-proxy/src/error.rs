@@ -1,7 +1,10 @@
 //! Every way in which the proxy itself fails a request or connection, and how callers see each one.
 
+mod auth;
+
 use std::net::SocketAddr;
 
+pub(crate) use auth::{AuthFailure, AuthzDenial, is_auth_failure};
 use http::StatusCode;
 use mesh_core::flow::CALLER_GONE;
 use mesh_core::name::{ServiceName, SubsetName};
@@ -125,6 +128,22 @@ pub(crate) enum RequestError {
     /// The service is not, or no longer, hosted here.
     #[error("service {0} is not hosted here")]
     NotHosted(String),
+    /// End-user authentication or external authorization did not admit the request.
+    #[error(transparent)]
+    Auth(#[from] AuthFailure),
+    /// A header rule needs a secret that the caller does not have or may not send.
+    #[error("{0}")]
+    SecretUnavailable(String),
+    /// The gateway rejected a client's request.
+    #[error("{reason}")]
+    Gateway {
+        /// The HTTP status.
+        status: StatusCode,
+        /// The error code.
+        code: &'static str,
+        /// The message.
+        reason: String,
+    },
 }
 
 /// Details of the rate limit that a request exceeded.
@@ -250,6 +269,9 @@ impl RequestError {
             Self::CallerGone => CALLER_GONE,
             Self::Fault { .. } => "fault",
             Self::NotHosted(_) => "not_hosted",
+            Self::Auth(failure) => failure.code(),
+            Self::SecretUnavailable(_) => "secret_unavailable",
+            Self::Gateway { code, .. } => code,
         }
     }
 
@@ -283,7 +305,10 @@ impl RequestError {
             | Self::CircuitFull(_)
             | Self::Shed
             | Self::NoIdentity(_)
+            | Self::SecretUnavailable(_)
             | Self::NotHosted(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Auth(failure) => failure.status(),
+            Self::Gateway { status, .. } => *status,
             Self::Protocol { .. } | Self::Connect(_) | Self::ExchangeFailed(_) => {
                 StatusCode::BAD_GATEWAY
             }
@@ -299,7 +324,9 @@ impl RequestError {
     /// Returns the link reset code, for TCP streams.
     pub(crate) fn link_code(&self) -> Code {
         match self {
-            Self::Denied { .. } | Self::Withdrawn(_) | Self::Protocol { .. } => Code::DENIED,
+            Self::Denied { .. } | Self::Withdrawn(_) | Self::Protocol { .. } | Self::Auth(_) => {
+                Code::DENIED
+            }
             Self::RateLimited(_) | Self::ConnectionRateLimited(_) => Code::LIMITED,
             Self::NotHosted(_) | Self::NoEndpoint(_) => Code::REFUSED,
             Self::Shed => Code::OVERLOADED,
@@ -318,6 +345,8 @@ impl RequestError {
             | Self::ExchangeFailed(_)
             | Self::NoIdentity(_)
             | Self::CallerGone
+            | Self::SecretUnavailable(_)
+            | Self::Gateway { .. }
             | Self::Fault { .. } => Code::UNAVAILABLE,
         }
     }

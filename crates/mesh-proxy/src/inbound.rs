@@ -1,11 +1,13 @@
-//! The inbound (callee) side of the proxy: accept → verify → authorize → forward to the
-//! application.
+//! The inbound (callee) side of the proxy: accept → verify → authenticate the end user →
+//! authorize → rate limit → external authorization → forward to the application.
 //!
 //! Access is decided here, on the request as received and against the service that was actually
 //! chosen. Requests from the same host also go through `handle_inbound` and `accept_inbound_tcp`,
 //! so they pass the same stages.
 
+pub(crate) mod end_user;
 mod exchange;
+mod ext_authz;
 pub(crate) mod metrics_endpoint;
 pub(crate) mod native_client;
 mod proxy_protocol;
@@ -30,7 +32,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub(crate) use exchange::validate_link_request;
-use mesh_core::access::{AccessRequest, Decision, decide};
+use mesh_auth::Verified;
+use mesh_core::access::{AccessRequest, Decision, decide_with, needs_user};
 use mesh_core::inspect::Forward;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
@@ -51,7 +54,7 @@ pub(crate) use upgrade::normalize_upgrade_for_policy;
 use crate::body::ProxyBody;
 use crate::connection::peer::{Peer, PeerTransport};
 use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
-use crate::error::RequestError;
+use crate::error::{AuthFailure, RequestError};
 use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
 use crate::http::{grpc, headers};
 use crate::state::config_store::ActiveConfig;
@@ -145,7 +148,9 @@ impl Worker {
             );
         }
         let trace = InboundTrace::start(self, service, &mut request.fields, annotations.trace);
-        let policy_view = Arc::new(self.build_policy_view(context, &request, canonical));
+        let authentication = self.authenticate(service, &mut request.fields).await;
+        let user = authentication.user.clone();
+        let policy_view = Arc::new(self.build_policy_view(context, &request, canonical, user));
         let declared = || declared_length(&policy_view.fields);
         let size = if request.body.is_end() { Some(0) } else { declared() };
         if size != Some(0) {
@@ -161,9 +166,15 @@ impl Worker {
         let (registration, config) = self.register_and_load(check);
         let snapshot = &*config.snapshot;
         let access = snapshot.rules(service);
-        let authz_result = align_with_policy_view(context, &config, &policy_view, &mut request)
-            .and_then(|()| self.authorize(access, peer, service, Some(&policy_view)));
-        let admission = authz_result.as_ref().map_err(Clone::clone).and_then(|_| {
+        let options = config.options.of(service);
+        let authz_result =
+            align_with_policy_view(context, (&config, options), &policy_view, &mut request)
+                .and_then(|()| {
+                    let credential =
+                        self.confirm_user(authentication, &config, service, &mut request.fields);
+                    self.authorize(access, peer, service, Some(&policy_view), credential)
+                });
+        let mut admission = authz_result.as_ref().map_err(Clone::clone).and_then(|_| {
             let destination = resolve_target(snapshot, service, target)?;
             Ok((
                 destination,
@@ -186,6 +197,13 @@ impl Worker {
             trace,
             is_recorded: false,
         };
+        if let Some(hook) = options.authorize.as_ref().filter(|_| admission.is_ok()) {
+            // Boxed, so that other requests do not carry this future's state.
+            let mut check =
+                Box::pin(self.authorize_externally(hook, context, &policy_view, &mut request));
+            admission = while_allowed(&registration, service, check.as_mut()).await.and(admission);
+            recorder.sent_at = Instant::now();
+        }
         let (outcome, rate_limit) = match admission {
             Err(error) => (Err(error), None),
             Ok((destination, rate_limit)) => {
@@ -196,12 +214,7 @@ impl Worker {
                     annotations.connection.is_none() && authenticates_connection(&request.fields);
                 let connection_id =
                     annotations.connection.or_else(|| single_use.then(|| self.ids.unique()));
-                let params = AppSendParams {
-                    context,
-                    options: config.options.of(service),
-                    connection_id,
-                    single_use,
-                };
+                let params = AppSendParams { context, options, connection_id, single_use };
                 (
                     self.forward_to_app(destination, &params, declared, request, &registration)
                         .await,
@@ -264,6 +277,7 @@ impl Worker {
     /// Builds the view of `request` that access rules and rate limits match on.
     fn build_policy_view(
         &self, context: &InboundContext<'_>, request: &Request<ProxyBody>, canonical: Canonical,
+        user: Option<Arc<Verified>>,
     ) -> InboundRequest {
         let mut fields = request.fields.clone();
         if let Some(authority) = canonical.authority() {
@@ -282,6 +296,7 @@ impl Worker {
             canonical,
             is_normalized: AtomicBool::new(false),
             fields,
+            user,
             sent_bytes: AtomicU64::new(0),
         }
     }
@@ -351,10 +366,10 @@ impl Worker {
 
     /// Allows or denies a request or connection according to `access`, the rules of `service`. This
     /// is the only place that does so. A service that is not hosted here has no rules, so
-    /// everything is rejected.
+    /// everything is rejected. A bad `credential` is rejected even where no rule requires a user.
     fn authorize(
         &self, access: Option<&ServiceAccess>, peer: &Peer, service: &ServiceName,
-        policy_view: Option<&InboundRequest>,
+        policy_view: Option<&InboundRequest>, credential: Result<(), AuthFailure>,
     ) -> Result<Decision, RequestError> {
         let access = access.ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
         let declared = access.protocol.unwrap_or_default();
@@ -373,7 +388,15 @@ impl Worker {
             policy_view.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
         let http = policy_view
             .map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
-        let decision = decide(access, &AccessRequest { caller: peer.id(), http });
+        let request = AccessRequest { caller: peer.id(), http };
+        let context = policy_view.map(InboundRequest::context).unwrap_or_default();
+        let decision = decide_with(access, &request, context);
+        if decision.allowed {
+            credential?;
+        } else if http.is_some() && needs_user(access, &request, context) {
+            credential?;
+            return Err(AuthFailure::MissingCredential(service.clone()).into());
+        }
         self.recorder.metrics.record_decision(&peer.name, service.as_str(), &decision);
         if decision.allowed {
             return Ok(decision);
@@ -401,21 +424,28 @@ async fn while_allowed<T>(
 /// Rewrites or rejects anything in `request` that could make the application see something other
 /// than `policy_view`, which is what policy saw.
 fn align_with_policy_view(
-    context: &InboundContext<'_>, config: &ActiveConfig, policy_view: &InboundRequest,
-    request: &mut Request<ProxyBody>,
+    context: &InboundContext<'_>, (config, options): (&ActiveConfig, &ProxyOptions),
+    policy_view: &InboundRequest, request: &mut Request<ProxyBody>,
 ) -> Result<(), RequestError> {
     let InboundContext { peer, service, .. } = *context;
     let Request { target, fields, body, .. } = request;
-    let options = || config.options.of(service);
     let size = fields.block().len() + target.path_and_query.len();
-    if size > HEAD_BYTES_MIN && size > options().max_header_bytes() + ADDED_HEADER_BYTES {
+    if size > HEAD_BYTES_MIN && size > options.max_header_bytes() + ADDED_HEADER_BYTES {
         return Err(RequestError::Rejected(Reject::HEAD_TOO_LARGE));
     }
-    if fields.style().is_some() && !options().preserve_header_case {
+    if fields.style().is_some() && !options.preserve_header_case {
         fields.clear_style();
     }
     let Some(access) = config.snapshot.rules(service) else { return Ok(()) };
-    let inspects_headers = access.looks_at_headers() || !access.limits.is_empty();
+    // Options arrive with the routes, so the rules and the edge can be newer.
+    if let Some(hook) = config.edges.of(service).and_then(|edge| edge.authorize.as_ref())
+        && options.authorize.is_none()
+    {
+        let reason = format!("the agent has not received all settings of {service} yet");
+        return Err(AuthFailure::AuthzUnavailable { service: hook.service.clone(), reason }.into());
+    }
+    let inspects_headers =
+        access.looks_at_headers() || !access.limits.is_empty() || options.authorize.is_some();
     if !inspects_headers && context.upgrade.is_empty() && !policy_view.needs_spelling_check() {
         return Ok(());
     }

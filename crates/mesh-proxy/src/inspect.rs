@@ -78,7 +78,7 @@ impl Viewer {
             revision: snapshot.revision,
             workers: self.0.len() as u64,
             open: self.0.iter().map(|worker| worker.connections.open() as u64).sum(),
-            routes: snapshot.routes.values().map(|routes| ServiceRoutes::clone(routes)).collect(),
+            routes: snapshot.routes.values().map(|routes| routes.for_display()).collect(),
             endpoints,
             limits: limits.map(|limit| limiter.limit_status(limit)).collect(),
             names: names.collect(),

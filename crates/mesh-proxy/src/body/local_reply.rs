@@ -5,7 +5,7 @@ use mesh_http::message::{Response, is_value, name};
 use mesh_net::escape::one_line;
 
 use super::ProxyBody;
-use crate::error::{ERROR_HEADER, RULE_HEADER, RequestError};
+use crate::error::{AuthFailure, ERROR_HEADER, RULE_HEADER, RequestError};
 use crate::http::grpc;
 
 /// The header that indicates that the agent is overloaded, not the service.
@@ -14,7 +14,16 @@ const SHED_HEADER: &str = "x-mesh-shed";
 impl RequestError {
     /// Builds the error response, in gRPC form if `is_grpc` is set.
     pub(crate) fn response_to(&self, is_grpc: bool) -> Response<ProxyBody> {
-        if is_grpc { grpc_reply(self) } else { self.response() }
+        if is_grpc {
+            return grpc_reply(self);
+        }
+        // The response of a forward-auth service is passed on as it is.
+        if let Self::Auth(AuthFailure::AuthzDenied(denial)) = self
+            && let Some((fields, body)) = denial.reply.clone()
+        {
+            return Response { status: denial.status, fields, body: ProxyBody::from_bytes(body) };
+        }
+        self.response()
     }
 
     /// Builds the HTTP error response.
@@ -26,6 +35,11 @@ impl RequestError {
         response.fields.set(ERROR_HEADER, self.code().as_bytes());
         if *self == Self::Shed {
             response.fields.set(SHED_HEADER, b"1");
+        }
+        if let Self::Auth(failure) = self
+            && let Some(challenge) = failure.challenge()
+        {
+            response.fields.set("www-authenticate", challenge.as_bytes());
         }
         let rule = match self {
             Self::Denied { rule, .. } => Some(rule),

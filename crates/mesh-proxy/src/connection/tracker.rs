@@ -8,10 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use hashbrown::HashMap;
 use http::Method;
-use mesh_core::access::{AccessRequest, HttpRequest, decide};
+use mesh_auth::Verified;
+use mesh_core::access::{AccessRequest, HttpRequest, RequestContext, decide_with};
 use mesh_core::identity::SpiffeId;
 use mesh_core::inspect::{Forward, Inspector};
 use mesh_core::name::ServiceName;
+use mesh_core::policy::EndUser;
 use mesh_core::route::RouteRequest;
 use mesh_core::trust::Bundle;
 use mesh_http::http1::protocols;
@@ -23,8 +25,8 @@ use tokio::sync::Notify;
 use super::close_signal::CloseSignal;
 use super::peer::Peer;
 use crate::error::RequestError;
-use crate::http::normalize;
 use crate::http::normalize::Canonical;
+use crate::http::{headers, normalize};
 use crate::state::config_store::ActiveConfig;
 
 /// The open connections of one worker.
@@ -86,6 +88,8 @@ pub(crate) struct InboundRequest {
     pub(crate) is_normalized: AtomicBool,
     /// The headers, with the canonical host and one `upgrade` for each offered protocol.
     pub(crate) fields: Fields,
+    /// The verified end user.
+    pub(crate) user: Option<Arc<Verified>>,
     /// The number of request body bytes forwarded so far.
     pub(crate) sent_bytes: AtomicU64,
 }
@@ -228,6 +232,18 @@ impl ConnectionTracker {
         closed
     }
 
+    /// Closes the requests whose end user fails `is_valid`, and returns their number.
+    pub(crate) fn recheck_users(
+        &self, is_valid: impl Fn(&ServiceName, &Verified) -> bool,
+    ) -> usize {
+        let is_invalid = |entry: &&TrackedConnection| {
+            let AuthzCheck::Http { service, request, .. } = &entry.check else { return false };
+            !entry.close.is_closed()
+                && request.user.as_ref().is_some_and(|user| !is_valid(service, user))
+        };
+        self.lock().values().filter(is_invalid).inspect(|entry| entry.close.close()).count()
+    }
+
     /// Blocks all registrations until the result is dropped.
     #[cfg(test)]
     pub(crate) fn hold(&self) -> impl Sized {
@@ -265,9 +281,11 @@ fn allows(
     if access.protocol.unwrap_or_default().is_http() != request.is_some() {
         return false;
     }
+    let mut context = request.map(InboundRequest::context).unwrap_or_default();
     if let Some(request) = request {
         // A route added since then is no reason to close anything.
         let inspector = Inspector::new(Some(access), None, config.options.of(service));
+        context.client.take_if(|_| !inspector.trusts_proxy(&peer.id));
         let is_as_sent =
             |forward| forward == Forward::Original || request.is_normalized.load(Ordering::Relaxed);
         if !request.check_spelling(&inspector, &peer.id).is_ok_and(is_as_sent)
@@ -278,7 +296,7 @@ fn allows(
     }
     let headers = request.map(InboundRequest::headers);
     let http = request.zip(headers.as_deref()).map(|(request, headers)| request.request(headers));
-    decide(access, &AccessRequest { caller: &peer.id, http }).allowed
+    decide_with(access, &AccessRequest { caller: &peer.id, http }, context).allowed
 }
 
 impl InboundRequest {
@@ -308,6 +326,15 @@ impl InboundRequest {
     /// Whether `inspector` allows all protocols that the application is offered.
     pub(crate) fn may_upgrade(&self, inspector: &Inspector<'_>) -> bool {
         protocols(&self.fields).all(|protocol| inspector.allows_upgrade(protocol))
+    }
+
+    pub(crate) fn end_user(&self) -> Option<&EndUser> {
+        self.user.as_ref().map(|verified| &verified.user)
+    }
+
+    /// The end user and the client address as rules see them.
+    pub(crate) fn context(&self) -> RequestContext<'_> {
+        RequestContext { user: self.end_user(), client: headers::client_address(&self.fields) }
     }
 
     /// The headers as rules see them.
@@ -435,6 +462,7 @@ mod tests {
             let config = Arc::new(ActiveConfig {
                 snapshot: Arc::clone(snapshot),
                 options: Arc::clone(&options),
+                edges: Arc::default(),
             });
             assert_eq!(connections.recheck(&config, trust), want, "{case}");
         }

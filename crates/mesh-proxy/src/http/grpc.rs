@@ -109,7 +109,16 @@ pub(crate) fn status(error: &RequestError) -> u16 {
         | RequestError::NoIdentity(_)
         | RequestError::NotHosted(_)
         | RequestError::Connect(_)
+        | RequestError::SecretUnavailable(_)
         | RequestError::ExchangeFailed(_) => UNAVAILABLE,
+        RequestError::Auth(_) | RequestError::Gateway { .. } => match error.status().as_u16() {
+            // A redirect leads to a login page.
+            300..=399 | 401 => UNAUTHENTICATED,
+            429 => RESOURCE_EXHAUSTED,
+            404 if matches!(error, RequestError::Gateway { .. }) => UNIMPLEMENTED,
+            421 | 500.. => UNAVAILABLE,
+            _ => PERMISSION_DENIED,
+        },
     }
 }
 
@@ -205,6 +214,7 @@ const UNIMPLEMENTED: u16 = 12;
 const INTERNAL: u16 = 13;
 pub(crate) const UNAVAILABLE: u16 = 14;
 const DATA_LOSS: u16 = 15;
+const UNAUTHENTICATED: u16 = 16;
 
 #[cfg(test)]
 mod tests {

@@ -4,9 +4,11 @@
 //! or a trusted proxy may set, and other spellings that an application could mistake for one of
 //! those.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use http::{StatusCode, Version};
+use mesh_core::policy::EndUser;
 use mesh_core::resource::is_forwarding_header;
 use mesh_http::Interim;
 use mesh_http::message::{Fields, Response, alias_of, is_hop_by_hop, name};
@@ -16,6 +18,13 @@ use crate::error::{ERROR_HEADER, RULE_HEADER};
 
 /// Carries the caller's identity to the application. Only the proxy sets it.
 pub(crate) const CALLER: &str = "x-mesh-caller";
+
+/// Carries the verified end user's subject to the application. Only the proxy sets it.
+const USER: &str = "x-mesh-user";
+
+/// Names the entry of `[service.NAME.users]` that accepted the user, because a subject is unique
+/// only within its source.
+const USER_SOURCE: &str = "x-mesh-user-source";
 
 /// Marks a mirrored request, for logs and applications. Only the proxy sets it.
 pub(crate) const MIRROR: &str = "x-mesh-mirror";
@@ -121,6 +130,23 @@ pub(crate) fn to_app(
     });
     fields.set(CALLER, caller.as_bytes());
     annotations
+}
+
+/// Names the verified `user` for the application.
+pub(crate) fn set_user(fields: &mut Fields, user: &EndUser) {
+    fields.set(USER, user.subject.as_bytes());
+    if let Some(source) = user.sources.first() {
+        fields.set(USER_SOURCE, source.as_str().as_bytes());
+    }
+}
+
+/// Returns the client address in `fields`, which must have passed `to_app`. Only the last entry of
+/// `X-Forwarded-For` comes from the trusted proxy; the client may have sent the others.
+pub(crate) fn client_address(fields: &Fields) -> Option<IpAddr> {
+    let last = str::from_utf8(tokens(fields, "x-forwarded-for").last()?.trim_ascii()).ok()?;
+    let address =
+        last.parse().or_else(|_| last.parse().map(|with_port: SocketAddr| with_port.ip()));
+    Some(address.ok()?.to_canonical())
 }
 
 /// Parses the value of a `CONNECTION_ID` or `CONNECTION_CLOSED` header.
@@ -315,6 +341,21 @@ mod tests {
         let mut headers = map(&both);
         to_app(&mut headers, "web", || true);
         assert_eq!(headers, map(&[&kept[..], &[(CALLER, "web")]].concat()));
+    }
+
+    #[test]
+    fn client_address_is_the_last_forwarded_entry() {
+        let cases = [
+            ("10.0.0.1, 192.0.2.1", Some("192.0.2.1")),
+            ("::ffff:192.0.2.1", Some("192.0.2.1")),
+            ("[2001:db8::1]:443", Some("2001:db8::1")),
+            ("10.0.0.1, unknown", None),
+            ("10.0.0.1,", None),
+        ];
+        for (value, want) in cases {
+            let headers = map(&[("x-forwarded-for", "10.0.0.2"), ("x-forwarded-for", value)]);
+            assert_eq!(client_address(&headers), want.map(|want| want.parse().unwrap()), "{value}");
+        }
     }
 
     #[test]

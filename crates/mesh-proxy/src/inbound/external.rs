@@ -58,8 +58,10 @@ impl Worker {
     ) -> Result<Sent<AppConnection>, RequestError> {
         let (address, host) = self.external_address(service, instance)?;
         let clients = self.external_clients.clients(service, external, &self.runtime);
-        // The external host must not learn the caller's identity, and expects its own name as Host.
+        // The external host must not learn who the caller or the user is, and expects its own name
+        // as Host.
         request.fields.remove(CALLER);
+        request.fields.remove(mesh_auth::ASSERTION_HEADER);
         set_host(&mut request.fields, external, &host);
         let host = &host;
         let connect = move || async move {

@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use mesh_core::access::{HttpRequest, counts};
 use mesh_core::name::ServiceName;
@@ -127,7 +128,24 @@ impl RateLimitRequest<'_> {
     fn key_part<'b>(
         &'b self, service: &ServiceName, key: &'b LimitKey, http: Option<&HttpRequest<'_>>,
     ) -> Vec<Cow<'b, [u8]>> {
+        let user = self.policy_view.and_then(InboundRequest::end_user);
         match key {
+            // A subject is unique only within its source.
+            LimitKey::User => user.map_or_else(Vec::new, |user| {
+                let source = user.sources.first().map_or("", |source| source.as_str());
+                vec![source.as_bytes().into(), user.subject.as_bytes().into()]
+            }),
+            LimitKey::Claim(name) => {
+                let values = user.and_then(|user| user.claims.get(name));
+                let sorted: BTreeSet<&String> = values.into_iter().flatten().collect();
+                sorted.into_iter().map(|value| value.as_bytes().into()).collect()
+            }
+            LimitKey::Client => match self.policy_view.and_then(|view| view.context().client) {
+                Some(IpAddr::V4(address)) => vec![address.octets().to_vec().into()],
+                // One IPv6 client can use any address of its /64 network.
+                Some(IpAddr::V6(address)) => vec![address.octets()[..8].to_vec().into()],
+                None => Vec::new(),
+            },
             LimitKey::Identity => vec![self.peer.uri.as_bytes().into()],
             LimitKey::Route => {
                 match self.snapshot.routes.get(service).map(|all| self.route(all, http)) {

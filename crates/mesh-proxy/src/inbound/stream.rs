@@ -70,7 +70,7 @@ impl Worker {
         let snapshot = &*config.snapshot;
         let app_stream = async {
             let access = snapshot.rules(service);
-            let decision = self.authorize(access, peer, service, None)?;
+            let decision = self.authorize(access, peer, service, None, Ok(()))?;
             let destination = resolve_target(snapshot, service, target)?;
             let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
             let app = match destination {

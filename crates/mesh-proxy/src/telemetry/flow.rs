@@ -101,6 +101,14 @@ fn verdict_and_rule<'a>(
             return (Verdict::Limited, Some(&exceeded.limit));
         }
         Some(RequestError::ConnectionRateLimited(_)) => return (Verdict::Limited, None),
+        Some(error @ RequestError::Auth(_)) if !error.status().is_server_error() => {
+            return (Verdict::Denied, None);
+        }
+        Some(RequestError::Gateway { status, .. }) => match status.as_u16() {
+            401 | 403 => return (Verdict::Denied, None),
+            429 => return (Verdict::Limited, None),
+            _ => {}
+        },
         Some(_) | None => {}
     }
     let Some(reason) = reason else { return (Verdict::Undecided, None) };

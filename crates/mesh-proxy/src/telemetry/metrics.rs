@@ -83,6 +83,18 @@ struct ReasonLabels {
     reason: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CredentialLabels {
+    dst: String,
+    reason: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct AuthzLabels {
+    dst: String,
+    outcome: &'static str,
+}
+
 /// The proxy's metrics. Clones share them.
 #[derive(Clone, Debug)]
 pub struct ProxyMetrics {
@@ -97,6 +109,8 @@ pub struct ProxyMetrics {
     limited: BoundedFamily<RuleLabels, Counter>,
     callers_refused: Family<ReasonLabels, Counter>,
     handshakes_refused: Family<ReasonLabels, Counter>,
+    credentials_rejected: Family<CredentialLabels, Counter>,
+    authz_checks: Family<AuthzLabels, Counter>,
     links: LinkMetrics,
     route_actions: RouteActionMetrics,
     resilience: ResilienceMetrics,
@@ -122,6 +136,8 @@ impl ProxyMetrics {
             limited: BoundedFamily::default(),
             callers_refused: Family::default(),
             handshakes_refused: Family::default(),
+            credentials_rejected: Family::default(),
+            authz_checks: Family::default(),
             links: LinkMetrics::register(registry),
             route_actions: RouteActionMetrics::register(registry),
             resilience: ResilienceMetrics::register(registry),
@@ -162,6 +178,16 @@ impl ProxyMetrics {
             "Inbound TLS handshakes that failed, by reason",
             m.handshakes_refused,
         );
+        registry.register(
+            "mesh_credentials_rejected",
+            "End-user credentials that were not accepted, by reason",
+            m.credentials_rejected,
+        );
+        registry.register(
+            "mesh_authz_checks",
+            "External authorization checks by outcome",
+            m.authz_checks,
+        );
         metrics
     }
 
@@ -173,6 +199,17 @@ impl ProxyMetrics {
     /// Counts a local connection that was rejected for `reason`.
     pub(crate) fn caller_refused(&self, reason: &'static str) {
         self.callers_refused.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    /// Counts an end user's credential that the local service `dst` did not accept.
+    pub(crate) fn credential_rejected(&self, dst: &str, reason: &'static str) {
+        let labels = CredentialLabels { dst: dst.to_owned(), reason };
+        self.credentials_rejected.get_or_create(&labels).inc();
+    }
+
+    /// Counts an external authorization check for the local service `dst`.
+    pub(crate) fn authz_checked(&self, dst: &str, outcome: &'static str) {
+        self.authz_checks.get_or_create(&AuthzLabels { dst: dst.to_owned(), outcome }).inc();
     }
 
     pub(crate) fn links(&self) -> LinkMetrics {

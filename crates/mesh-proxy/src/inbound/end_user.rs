@@ -1,0 +1,126 @@
+//! Authenticates the end user of an inbound request, and ends requests whose credential is no
+//! longer valid.
+//!
+//! A request is authenticated before it is registered, so that every re-check sees its user.
+//! `confirm_user` catches a change between the two steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_auth::Verified;
+use mesh_core::name::ServiceName;
+use mesh_core::resource::ServiceEdge;
+use mesh_core::time::UnixMillis;
+use mesh_http::message::Fields;
+use mesh_net::clock;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::error::AuthFailure;
+use crate::http::headers;
+use crate::state::config_store::{ActiveConfig, Edges};
+use crate::worker::Worker;
+
+/// How often open requests are checked for expired credentials.
+const EXPIRY_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a request may outlast its credential, so that an ordinary request that starts just
+/// before the expiry can finish.
+const EXPIRY_GRACE_MS: u64 = 2_000;
+
+/// The result of authenticating a request.
+pub(super) struct Authentication {
+    /// The settings that were used.
+    edge: Option<Arc<ServiceEdge>>,
+    pub(super) user: Option<Arc<Verified>>,
+    /// Why the request's credential was not accepted.
+    failure: Option<Box<AuthFailure>>,
+}
+
+impl Worker {
+    /// Verifies the credential in `fields`, and removes the headers that only the authorization
+    /// service of `service` may set. Waits only if the issuer's keys have to be fetched.
+    pub(super) async fn authenticate(
+        &self, service: &ServiceName, fields: &mut Fields,
+    ) -> Authentication {
+        let Some(edge) = self.shared.config.edge(service) else {
+            return Authentication { edge: None, user: None, failure: None };
+        };
+        let verified = self.shared.auth.authenticate(&edge, fields, clock::now()).await;
+        let failure = verified.as_ref().err().map(|error| {
+            self.recorder.metrics.credential_rejected(service.as_str(), error.reason());
+            Box::new(if error.is_unavailable() {
+                AuthFailure::KeysUnavailable(error.to_string())
+            } else {
+                AuthFailure::BadCredential(error.to_string())
+            })
+        });
+        if let Some(hook) = &edge.authorize {
+            super::ext_authz::remove_forged_headers(hook, fields);
+        }
+        Authentication { edge: Some(edge), user: verified.ok().flatten(), failure }
+    }
+
+    /// Checks that `authentication` holds under `config`, then removes any API key from `fields`
+    /// and names the user for the application.
+    pub(super) fn confirm_user(
+        &self, authentication: Authentication, config: &ActiveConfig, service: &ServiceName,
+        fields: &mut Fields,
+    ) -> Result<(), AuthFailure> {
+        let Authentication { edge: used, user, failure } = authentication;
+        if let Some(failure) = failure {
+            return Err(*failure);
+        }
+        let current = config.edges.of(service);
+        if let Some(edge) = current {
+            mesh_auth::remove_credentials(edge, fields);
+        }
+        let Some(verified) = user else { return Ok(()) };
+        let is_valid = current.zip(used).is_some_and(|(current, used)| {
+            Arc::ptr_eq(current, &used)
+                || self.shared.auth.still_valid(current, &verified, clock::now())
+        });
+        if !is_valid {
+            let reason = format!("{service} no longer accepts the credential");
+            return Err(AuthFailure::BadCredential(reason));
+        }
+        headers::set_user(fields, &verified.user);
+        Ok(())
+    }
+}
+
+/// Fetches issuers' keys ahead of need, and closes the requests whose credential has expired or
+/// been revoked. Runs until the proxy stops, and has no timer while no service has end users.
+pub(crate) async fn watch_credentials(workers: Arc<[Arc<Worker>]>) {
+    let shared = &workers[0].shared;
+    let mut changed = shared.config.changed();
+    let mut timer = interval(EXPIRY_CHECK_EVERY);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut edges = Arc::<Edges>::default();
+    loop {
+        let current = Arc::clone(&shared.config.load_active().edges);
+        if !Arc::ptr_eq(&current, &edges) {
+            current.all().for_each(|edge| shared.auth.prefetch(edge));
+            edges = current;
+            close_invalid(&workers);
+        }
+        let has_users = edges.all().any(|edge| !edge.users.is_empty());
+        tokio::select! {
+            result = changed.changed() => if result.is_err() { return },
+            _ = timer.tick(), if has_users => close_invalid(&workers),
+        }
+    }
+}
+
+fn close_invalid(workers: &[Arc<Worker>]) {
+    let shared = &workers[0].shared;
+    let now = UnixMillis(clock::now().0.saturating_sub(EXPIRY_GRACE_MS));
+    // The edge is loaded for each request, because an older one could lack that request's API key.
+    let is_valid = |service: &ServiceName, user: &Verified| {
+        shared.config.edge(service).is_some_and(|edge| shared.auth.still_valid(&edge, user, now))
+    };
+    let closed: usize =
+        workers.iter().map(|worker| worker.connections.recheck_users(is_valid)).sum();
+    if closed > 0 {
+        tracing::info!(closed, "closed requests whose credential expired or was revoked");
+    }
+}

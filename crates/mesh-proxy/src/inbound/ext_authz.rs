@@ -1,0 +1,238 @@
+//! External authorization: asks another service about a request that the rules have allowed.
+//!
+//! The check is an ordinary mesh call under the callee's identity. It describes the request as the
+//! application will receive it, without the body. `on_error = "allow"` covers only an outage of the
+//! authorization service, because a client could provoke other failures, such as oversized headers.
+
+mod forward;
+mod opa;
+#[cfg(test)]
+mod tests;
+
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use mesh_core::name::ServiceName;
+use mesh_core::policy::{AuthzProtocol, EndUser, ExternalAuthz};
+use mesh_http::RecvBody;
+use mesh_http::message::{Body, FieldError, Fields, Part, Request, Response, alias_of, name};
+use tokio::time::{Instant, timeout_at};
+
+use super::InboundContext;
+use crate::body::ProxyBody;
+use crate::connection::tracker::InboundRequest;
+use crate::error::{AuthFailure, AuthzDenial, ERROR_HEADER, RequestError};
+use crate::http::headers;
+use crate::log_throttle::Throttle;
+use crate::worker::Worker;
+
+/// The largest response body that is read from an authorization service.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// Counts the checks that led to a request. Policy rejects cycles of authorization services, but a
+/// change that is still spreading can form one. A client that sends it can only get itself rejected.
+const DEPTH: &str = "mesh-authz-depth";
+const DEPTH_MAX: u64 = 2;
+
+/// The request that the authorization service is asked about.
+struct CheckInput<'a> {
+    service: &'a ServiceName,
+    /// The caller's SPIFFE ID.
+    caller: &'a str,
+    method: &'a Method,
+    /// The path and query.
+    target: &'a str,
+    fields: &'a Fields,
+    user: Option<&'a EndUser>,
+    client: Option<IpAddr>,
+}
+
+/// The result of a check.
+enum CheckResult {
+    /// Allowed, with the headers that the service offers for the request.
+    Allow(Fields),
+    Deny(AuthzDenial),
+    /// The service is unreachable, too slow or failing.
+    Outage(String),
+    /// The check cannot be sent, or its response cannot be used.
+    Invalid(String),
+}
+
+/// A response whose body is `None` if it was too large, too slow or cut short.
+type CheckResponse = Response<Option<Bytes>>;
+
+impl Worker {
+    /// Asks `hook` about `request`, and sets the headers that it provides.
+    pub(super) async fn authorize_externally(
+        self: &Arc<Self>, hook: &ExternalAuthz, context: &InboundContext<'_>,
+        policy_view: &InboundRequest, request: &mut Request<ProxyBody>,
+    ) -> Result<(), RequestError> {
+        let depth = next_depth(&request.fields)?;
+        if let Some(host) = policy_view.canonical.authority() {
+            request.fields.set(name::HOST, host.as_bytes());
+        }
+        let input = CheckInput {
+            service: context.service,
+            caller: &context.peer.uri,
+            method: &request.method,
+            target: &request.target.path_and_query,
+            fields: &request.fields,
+            user: policy_view.end_user(),
+            client: headers::client_address(&request.fields),
+        };
+        let result = match check_request(hook, &input, depth) {
+            Ok(check) => self.send_check(hook, context.service, check).await,
+            Err(error) => CheckResult::Invalid(format!("cannot describe the request: {error}")),
+        };
+        let unavailable =
+            |reason| AuthFailure::AuthzUnavailable { service: hook.service.clone(), reason };
+        let (label, offered) = match result {
+            CheckResult::Allow(offered) => ("allowed", Ok(offered)),
+            CheckResult::Deny(denial) => ("denied", Err(AuthFailure::AuthzDenied(denial.into()))),
+            CheckResult::Outage(reason) if hook.fail_open => {
+                log_failed_open(context.service, &unavailable(reason));
+                ("failed_open", Ok(Fields::new()))
+            }
+            CheckResult::Outage(reason) | CheckResult::Invalid(reason) => {
+                ("failed", Err(unavailable(reason)))
+            }
+        };
+        self.recorder.metrics.authz_checked(context.service.as_str(), label);
+        set_headers(hook, &offered?, &mut request.fields)
+            .map_err(|error| unavailable(format!("cannot set its headers: {error}")).into())
+    }
+
+    async fn send_check(
+        self: &Arc<Self>, hook: &ExternalAuthz, callee: &ServiceName, check: Request<Bytes>,
+    ) -> CheckResult {
+        let deadline = Instant::now() + Duration::from_millis(hook.timeout_ms);
+        let check = check.map(RecvBody::whole);
+        let response = timeout_at(deadline, self.call_as(callee, &hook.service, check)).await;
+        let Ok(Response { status, fields, body }) = response else {
+            return CheckResult::Outage(format!("no response within {} ms", hook.timeout_ms));
+        };
+        let body = timeout_at(deadline, read_body(body)).await.ok().flatten();
+        interpret(hook, Response { status, fields, body })
+    }
+}
+
+/// Removes the client's values of the headers that `hook` sets, before any rule sees them. Those
+/// that the hook itself needs as input stay until it has responded.
+pub(super) fn remove_forged_headers(hook: &ExternalAuthz, fields: &mut Fields) {
+    let is_input = |name: &[u8]| {
+        matches!(name, b"authorization" | b"cookie")
+            || hook.send_headers.iter().any(|listed| listed.as_bytes() == name)
+    };
+    fields.retain(|name, _| !is_set_by(hook, name) || is_input(name));
+}
+
+/// Replaces the headers that `hook` may set with those that it `offered`.
+fn set_headers(
+    hook: &ExternalAuthz, offered: &Fields, fields: &mut Fields,
+) -> Result<(), FieldError> {
+    fields.retain(|name, _| !is_set_by(hook, name));
+    for name in &hook.set_headers {
+        for value in offered.get_all(name.as_str()) {
+            fields.append(name.as_str().as_bytes(), value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `name` is in `set_headers`, in any spelling.
+fn is_set_by(hook: &ExternalAuthz, name: &[u8]) -> bool {
+    let alias = alias_of(name);
+    hook.set_headers.iter().map(|listed| listed.as_str().as_bytes()).any(|listed| {
+        alias_of(listed).as_deref().unwrap_or(listed) == alias.as_deref().unwrap_or(name)
+    })
+}
+
+fn next_depth(fields: &Fields) -> Result<u64, RequestError> {
+    let depth = fields.get(DEPTH).and_then(|value| str::from_utf8(value).ok()?.parse().ok());
+    match depth.unwrap_or(0) {
+        depth @ ..DEPTH_MAX => Ok(depth + 1),
+        _ => Err(RequestError::BadRequest(format!(
+            "more than {DEPTH_MAX} nested authorization checks; look for a cycle in `authorize` and routes"
+        ))),
+    }
+}
+
+fn check_request(
+    hook: &ExternalAuthz, input: &CheckInput<'_>, depth: u64,
+) -> Result<Request<Bytes>, FieldError> {
+    let mut check = match hook.by {
+        AuthzProtocol::Forward => forward::request(hook, input)?,
+        AuthzProtocol::Opa => opa::request(hook, input),
+    };
+    check.fields.set(name::HOST, hook.service.as_str().as_bytes());
+    check.fields.set_number(DEPTH, depth);
+    if let Some(trace) = input.fields.get("traceparent") {
+        check.fields.set("traceparent", trace);
+    }
+    Ok(check)
+}
+
+impl CheckInput<'_> {
+    /// Returns the request headers that `hook` receives.
+    fn headers_for(&self, hook: &ExternalAuthz) -> impl Iterator<Item = (&str, &[u8])> {
+        let listed = &hook.send_headers;
+        self.fields
+            .pairs()
+            .filter(move |(name, _)| listed.is_empty() || listed.iter().any(|one| one == name))
+    }
+
+    fn host(&self) -> &[u8] {
+        self.fields.get(name::HOST).unwrap_or_default()
+    }
+}
+
+async fn read_body(mut body: ProxyBody) -> Option<Bytes> {
+    let mut bytes = Vec::new();
+    while let Some(part) = poll_fn(|cx| body.poll_part(cx)).await {
+        if let Part::Data(data) = part.ok()? {
+            if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
+                return None;
+            }
+            bytes.extend_from_slice(&data);
+        }
+    }
+    Some(bytes.into())
+}
+
+fn interpret(hook: &ExternalAuthz, response: CheckResponse) -> CheckResult {
+    let status = response.status;
+    // The message of a mesh error is left out, because the client may be outside the mesh.
+    let failure = match response.fields.get(ERROR_HEADER).map(String::from_utf8_lossy) {
+        Some(code) if code == "authz_unavailable" => {
+            return CheckResult::Invalid("its own authorization check failed".to_owned());
+        }
+        Some(code) => format!("the call failed with {} ({code})", status.as_u16()),
+        None if status.as_u16() >= 500 => responded_with(status),
+        None => {
+            return match hook.by {
+                AuthzProtocol::Forward => forward::interpret(hook, response),
+                AuthzProtocol::Opa => opa::interpret(hook, &response),
+            };
+        }
+    };
+    if status.is_server_error() {
+        CheckResult::Outage(failure)
+    } else {
+        CheckResult::Invalid(failure)
+    }
+}
+
+fn responded_with(status: StatusCode) -> String {
+    format!("it responded with {}", status.as_u16())
+}
+
+fn log_failed_open(service: &ServiceName, failure: &AuthFailure) {
+    static THROTTLE: Throttle = Throttle::new();
+    if THROTTLE.allows() {
+        tracing::warn!("allowed a request to {service} because on_error = \"allow\": {failure}");
+    }
+}
