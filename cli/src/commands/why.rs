@@ -4,4 +4,4 @@ pub(crate) mod args;
 mod render;
 mod run;
 
-pub(crate) use run::run;
+pub(crate) use run::{run, run_request};

@@ -1,13 +1,25 @@
 //! Explains how a request would be handled, using the same code that the proxy runs.
 
+mod explain;
 mod normalize;
 mod route_actions;
+mod site;
+mod site_route;
+mod user;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+pub use explain::{
+    ExplainError, ExplainQuery, ExplainResponse, ExplainStage, ExplainTarget, ExplainUrl,
+    ExplainUser, explain,
+};
 use normalize::NormalizedRequest;
 use route_actions::HeaderValues;
 use serde::{Deserialize, Serialize};
+use user::Requester;
 
-use crate::access::{self, AccessRequest, Decision, RuleRef, counts, decide};
+use crate::access::{self, AccessRequest, Decision, RequestContext, RuleRef, counts, decide_with};
 #[doc(hidden)]
 pub use crate::compat::why_aliases::*;
 use crate::compile;
@@ -17,12 +29,13 @@ use crate::name::{NodeName, ServiceName, SubsetName};
 use crate::path::PathError;
 use crate::policy::{
     ExternalHost, ExternalTls, Fallback, HttpRequest, LimitId, LimitKey, LimitScope, Mode, Origin,
-    Protocol, ProxyOptions, Rate, Resilience, RuleKind,
+    Protocol, ProxyOptions, Rate, Resilience, RuleKind, Site, is_forwarding_header,
 };
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
 use crate::route::{RouteRef, RouteRequest, RouteSelection, find};
 use crate::state::MeshState;
+use crate::time::UnixMillis;
 use crate::trust::Revoked;
 
 /// The request or connection to explain.
@@ -238,8 +251,43 @@ pub fn why_without_header_values(
     Ok(response)
 }
 
+/// The circumstances of a request that a `WhyQuery` cannot express.
+#[derive(Clone, Copy)]
+struct Scenario<'a> {
+    values: HeaderValues,
+    /// The site through which the request entered the mesh.
+    site: Option<&'a Site>,
+    user: Option<&'a ExplainUser>,
+    client: Option<IpAddr>,
+    now: UnixMillis,
+}
+
+/// Explains a request without a user, using only values that every released client can decode.
 fn explain_request(
     state: &MeshState, query: &WhyQuery, values: HeaderValues,
+) -> Result<WhyResponse, WhyError> {
+    let scenario = Scenario { values, site: None, user: None, client: None, now: state.clock };
+    let mut report = ExplainResponse::default();
+    let mut response = evaluate(state, query, None, scenario, &mut report)?;
+    if report.status == Some(401) {
+        let note = "without an end user the response is 401: add --user, --claim or --jwt-file";
+        response.notes.push(note.to_owned());
+    }
+    for limit in response.backends.iter_mut().flat_map(|backend| &mut backend.limits) {
+        let keys = user::join(limit.key.extract_if(.., |key| key.needs_context()));
+        let note = format!("{} counts separately by {keys}", limit.id);
+        if !keys.is_empty() && !response.notes.contains(&note) {
+            response.notes.push(note);
+        }
+    }
+    Ok(response)
+}
+
+/// Explains one call, and adds what it finds about the user to `report`. `site_routes` take the
+/// place of the destination's own routes.
+fn evaluate(
+    state: &MeshState, query: &WhyQuery, site_routes: Option<ServiceRoutes>,
+    scenario: Scenario<'_>, report: &mut ExplainResponse,
 ) -> Result<WhyResponse, WhyError> {
     let mesh = state.mesh.as_ref().ok_or(WhyError::NotInitialised)?;
     let caller = match &query.from {
@@ -247,11 +295,12 @@ fn explain_request(
         WhyCaller::Node(name) => SpiffeId::node(&mesh.trust_domain, &mesh.datacenter, name),
         WhyCaller::Spiffe(id) => id.clone(),
     };
-    let routes = compile::routes(state, &query.to).ok_or(WhyError::NotInitialised)?;
+    let routes = site_routes.or_else(|| compile::routes(state, &query.to));
+    let routes = routes.ok_or(WhyError::NotInitialised)?;
     let is_http = routes.protocol.is_some_and(Protocol::is_http);
     let normalized = query.http.as_ref().filter(|_| is_http);
     let caller_inspector = Inspector::new(None, Some(&routes), options(state, &query.to));
-    let is_trusted_proxy = caller_inspector.trusts_proxy(&caller);
+    let is_trusted_proxy = scenario.site.is_some() || caller_inspector.trusts_proxy(&caller);
     let normalized =
         normalized.map(|http| NormalizedRequest::of(http, &query.to, is_trusted_proxy));
     let headers =
@@ -263,7 +312,9 @@ fn explain_request(
     });
     let selection = find(&routes, request.as_ref());
     let routed = request
-        .map(|request| route_actions::apply_route_actions(&selection, &routes, &request, values))
+        .map(|request| {
+            route_actions::apply_route_actions(&selection, &routes, &request, scenario.values)
+        })
         .transpose()?;
     let headers = routed.as_ref().map(|routed| pairs(&routed.headers)).unwrap_or_default();
     let http = normalized.as_ref().zip(routed.as_ref()).map(|(normalized, routed)| HttpRequest {
@@ -283,7 +334,7 @@ fn explain_request(
     };
     let backends: Vec<WhyBackend> = targets
         .into_iter()
-        .map(|target| backend(state, target, &access_request))
+        .map(|target| backend(state, target, &access_request, scenario, report))
         .collect::<Option<_>>()
         .ok_or(WhyError::NotInitialised)?;
     let forwarding = match (&query.http, &request) {
@@ -313,7 +364,7 @@ fn explain_request(
     let forwarded_actions = selection.steering().filter(|_| !backends.is_empty());
     let mirror = forwarded_actions.and_then(|actions| actions.mirror.as_ref());
     let mirror_step = mirror.and_then(|mirror| {
-        route_actions::describe_mirror(state, &query.to, mirror, &access_request)
+        route_actions::describe_mirror(state, &query.to, mirror, &access_request, scenario)
     });
     let fault = || {
         selection
@@ -332,6 +383,7 @@ fn explain_request(
             .and_then(|normalized| normalized.note(state, &routes, &selection, &backends)),
     );
     notes.extend(forwarding.map(str::to_owned));
+    notes.extend(hook_notes(state, &backends));
     let is_reachable = |b: &WhyBackend| b.decision.allowed && b.is_there();
     Ok(WhyResponse {
         revision: state.revision,
@@ -352,6 +404,24 @@ fn explain_request(
         backends,
         notes,
     })
+}
+
+/// Describes the authorization hooks that would be asked.
+fn hook_notes(state: &MeshState, backends: &[WhyBackend]) -> BTreeSet<String> {
+    let describe = |WhyBackend { service, .. }: &WhyBackend| {
+        let hook = options(state, service).authorize.as_ref()?;
+        let on_error = if hook.fail_open { "allowed" } else { "denied" };
+        let endpoints = compile::endpoints(state, &hook.service).endpoints;
+        let is_up = endpoints.iter().any(|endpoint| endpoint.state.usable())
+            || compile::routes(state, &hook.service)?.outside.is_some();
+        let outcome = if is_up {
+            format!("may reject the request; if the check fails, it is {on_error}")
+        } else {
+            format!("has no usable endpoint, so the request is {on_error}")
+        };
+        Some(format!("{service} then asks {} at {}, which {outcome}", hook.service, hook.path))
+    };
+    backends.iter().filter(|backend| backend.decision.allowed).filter_map(describe).collect()
 }
 
 fn options<'a>(state: &'a MeshState, service: &ServiceName) -> &'a ProxyOptions {
@@ -381,19 +451,33 @@ fn pairs(headers: &[(String, Vec<u8>)]) -> Vec<(&str, &[u8])> {
 
 fn backend(
     state: &MeshState, (service, subset, weight): (ServiceName, Option<SubsetName>, u32),
-    access_request: &AccessRequest<'_>,
+    sent: &AccessRequest<'_>, scenario: Scenario<'_>, report: &mut ExplainResponse,
 ) -> Option<WhyBackend> {
     let rules = compile::access(state, &service)?;
     let routes = compile::routes(state, &service)?;
     let (outside, tls) =
         routes.outside.map_or_else(Default::default, |outside| (outside.hosts, outside.tls));
-    let decision = decide(&rules, access_request);
+    let is_trusted =
+        Inspector::new(Some(&rules), None, options(state, &service)).trusts_proxy(sent.caller);
+    let mut headers = sent.http.map(|http| http.headers.to_vec()).unwrap_or_default();
+    headers.retain(|(name, _)| is_trusted || !is_forwarding_header(name.as_bytes()));
+    let http = sent.http.map(|http| HttpRequest { headers: &headers, ..http });
+    let access_request = &AccessRequest { caller: sent.caller, http };
+    // A backend without weight gets no requests, so it does not affect the outcome.
+    let report = if weight > 0 { report } else { &mut ExplainResponse::default() };
+    let requester = Requester::identify(state, &rules, access_request, scenario, report);
+    let context = requester.context();
+    let decision = decide_with(&rules, access_request, context);
+    if !decision.allowed && http.is_some() && report.reason.is_none() {
+        let needs_user = access::needs_user(&rules, access_request, context);
+        report.status.get_or_insert(if needs_user { 401 } else { 403 });
+    }
     let endpoints = compile::endpoints(state, &service)
         .endpoints
         .into_iter()
         .map(|endpoint| explain_endpoint(endpoint, subset.as_ref()))
         .collect();
-    let losers = non_deciding_rules(&rules, access_request, &decision);
+    let losers = non_deciding_rules(&rules, access_request, context, &decision);
     let applicable =
         rules.limits.iter().filter(|limit| counts(limit, access_request.http.as_ref()));
     let limits = applicable.map(WhyLimit::from).collect();
@@ -427,7 +511,8 @@ fn explain_endpoint(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpo
 }
 
 fn non_deciding_rules(
-    rules: &ServiceAccess, access_request: &AccessRequest<'_>, decision: &Decision,
+    rules: &ServiceAccess, access_request: &AccessRequest<'_>, context: RequestContext<'_>,
+    decision: &Decision,
 ) -> Vec<NonDecidingRule> {
     let decided = |rule: &CompiledRule| match &decision.reason {
         access::Reason::Rule(winner) => winner.id == rule.id,
@@ -439,24 +524,31 @@ fn non_deciding_rules(
         .filter(|rule| !decided(rule))
         .map(|rule| NonDecidingRule {
             rule: rule.into(),
-            why: non_deciding_reason(rules, rule, access_request),
+            why: non_deciding_reason(rules, rule, access_request, context),
         })
         .collect()
 }
 
 fn non_deciding_reason(
     rules: &ServiceAccess, rule: &CompiledRule, access_request: &AccessRequest<'_>,
+    context: RequestContext<'_>,
 ) -> String {
     let caller_only = CompiledRule { http: Vec::new(), ..rule.clone() };
-    if !access::matches(rules, &caller_only, access_request) {
-        let from: Vec<_> = rule.from.iter().map(ToString::to_string).collect();
-        return format!("the caller is not in from = [{}]", from.join(", "));
+    if !access::could_match(rules, &caller_only, access_request) {
+        let from = rule.conditions().map_or(&rule.from, |conditions| &conditions.from);
+        return format!("the caller is not in from = [{}]", user::join(from));
     }
-    if !access::matches(rules, rule, access_request) {
+    if !access::could_match(rules, rule, access_request) {
         return match access_request.http {
             Some(_) => "the caller matches, but the request matches nothing in http".to_owned(),
             None => "it has http matches and the connection is opaque".to_owned(),
         };
+    }
+    let deny = rule.id.kind == RuleKind::Deny;
+    if let Some(reason) =
+        rule.conditions().and_then(|all| user::unmet_condition(all, context, deny))
+    {
+        return reason;
     }
     match (rule.mode, rule.id.kind) {
         (Mode::Audit, RuleKind::Allow) => "it matches, but mode = \"audit\" grants nothing".into(),

@@ -12,12 +12,12 @@ use mesh_core::api::{
 use mesh_core::catalog::{Instance, Node};
 use mesh_core::compile;
 use mesh_core::name::{NodeName, ServiceName};
-use mesh_core::policy::{AccessMode, LimitScope, PolicyObject, text};
+use mesh_core::policy::{AccessMode, LimitScope, PolicyObject, SiteMode, text};
 use mesh_core::resource::{Endpoint, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::Principal;
-use mesh_core::why::{self, WhyError, WhyQuery};
+use mesh_core::why::{self, ExplainError, ExplainQuery, WhyError, WhyQuery};
 use mesh_net::{clock, hash};
 use mesh_raft::Role;
 use tokio::time::{Instant, timeout_at};
@@ -300,6 +300,19 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     HandlerResponse::json(&response, state.revision)
 }
 
+pub(super) fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (query, state) = (request.json::<ExplainQuery>()?, request.server.node.cluster_state());
+    let response = why::explain(&state, state.secrets(), &query, clock::now()).map_err(
+        |error| match error {
+            ExplainError::Call(WhyError::NotInitialised) => Failure::not_initialised(),
+            ExplainError::Call(WhyError::Path(_)) | ExplainError::Url(_) => {
+                Failure::field("target", error.to_string())
+            }
+        },
+    )?;
+    HandlerResponse::json(&response, state.revision)
+}
+
 pub(super) fn mesh(state: &MeshState) -> Result<&Mesh, Failure> {
     state.mesh.as_deref().ok_or_else(Failure::not_initialised)
 }
@@ -375,14 +388,17 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Fai
     if !state.service_names().contains(name) {
         return Err(Failure::not_found("service", name));
     }
-    let objects: Vec<PolicyObject> = state.policy.services.get(name).map_or_else(Vec::new, |p| {
-        let service_policy = p.service.iter().cloned().map(PolicyObject::Service);
-        let rules = p.rules.iter().map(|(rule, _)| PolicyObject::Rule(rule.clone()));
-        let limits = p.limits.iter().map(|(limit, _)| PolicyObject::Limit(limit.clone()));
-        let external = p.external.iter().map(|(one, _)| PolicyObject::External(one.clone()));
-        let options = state.options(name).cloned().map(PolicyObject::Options);
-        service_policy.chain(options).chain(external).chain(rules).chain(limits).collect()
-    });
+    let mut objects: Vec<PolicyObject> =
+        state.policy.services.get(name).map_or_else(Vec::new, |p| {
+            let service_policy = p.service.iter().cloned().map(PolicyObject::Service);
+            let rules = p.rules.iter().map(|(rule, _)| PolicyObject::Rule(rule.clone()));
+            let limits = p.limits.iter().map(|(limit, _)| PolicyObject::Limit(limit.clone()));
+            let external = p.external.iter().map(|(one, _)| PolicyObject::External(one.clone()));
+            let options = state.options(name).cloned().map(PolicyObject::Options);
+            service_policy.chain(options).chain(external).chain(rules).chain(limits).collect()
+        });
+    let sites = state.sites().filter(|site| site.gateway == *name);
+    objects.extend(sites.map(|site| PolicyObject::Site(Box::new(site.clone()))));
     Ok(ServiceResponse {
         summary: summary(state, name),
         id: state.service_id(name).ok_or_else(Failure::not_initialised)?,
@@ -438,6 +454,17 @@ fn summarize_object(object: &PolicyObject) -> String {
             };
             format!("{} {}: {what}", rule.id.kind.as_str(), from.join(", "))
         }
+        PolicyObject::Site(site) => match site.mode {
+            SiteMode::Tcp(port) => format!("port {port} of gateway {}", site.gateway),
+            SiteMode::Acme(_)
+            | SiteMode::Secret(_)
+            | SiteMode::Passthrough
+            | SiteMode::Plaintext => {
+                format!("{} at gateway {}", site.hosts.join(", "), site.gateway)
+            }
+        },
+        PolicyObject::Issuer(issuer) => issuer.url.clone(),
+        PolicyObject::Acme(provider) => provider.directory.clone(),
         PolicyObject::Options(one) => text::option_keys(&one.options).join(", "),
         PolicyObject::External(external) => {
             let hosts: Vec<String> = external.hosts.iter().map(ToString::to_string).collect();

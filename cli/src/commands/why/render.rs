@@ -5,14 +5,54 @@ use std::fmt::Write;
 use mesh_core::access::{Decision, Reason};
 use mesh_core::policy::text::resilience_lines;
 use mesh_core::policy::{ExternalTls, LimitScope, Origin, Protocol, RuleKind};
-use mesh_core::why::{WhyBackend, WhyLimit, WhyQuery, WhyResilience, WhyResponse};
+use mesh_core::why::{
+    ExplainResponse, ExplainTarget, WhyBackend, WhyLimit, WhyQuery, WhyResilience, WhyResponse,
+};
 
 use crate::output::{sanitize, table};
 
 /// Formats the `response` to `query`. The first word is the verdict: `ALLOWED`, `DENIED`, or
 /// `UNREACHABLE` if the rules allow the request but no endpoint is usable.
 pub(super) fn why(query: &WhyQuery, response: &WhyResponse) -> String {
-    let mut out = verdict(query, response);
+    format!(
+        "{}  {}  {}{}",
+        verdict(response),
+        call(query, response),
+        reason(response),
+        details(response)
+    )
+}
+
+/// Like [`why`], with the stages before the call. The verdict may also be `REDIRECTED`.
+pub(super) fn explain(target: &ExplainTarget, response: &ExplainResponse) -> String {
+    let request = match (target, &response.call) {
+        (ExplainTarget::Url(to), _) if to.url.starts_with("tcp:") => sanitize(&to.url),
+        (ExplainTarget::Url(to), _) => sanitize(&format!("{} {}", to.method, to.url)),
+        (ExplainTarget::Call(query), Some(inner)) => call(query, inner),
+        (ExplainTarget::Call(query), None) => query.to.to_string(),
+    };
+    let word = match (response.status, &response.call) {
+        (Some(300..400), _) => "REDIRECTED",
+        (Some(400..404), _) => "DENIED",
+        (None, Some(inner)) if response.reason.is_none() => verdict(inner),
+        (_, _) => "UNREACHABLE",
+    };
+    let reason =
+        response.reason.as_deref().map(sanitize).or_else(|| response.call.as_ref().map(reason));
+    let mut out = format!("{word}  {request}  {}", reason.unwrap_or_default());
+    if let Some(status) = response.status {
+        push(&mut out, &format!("status    {status}"));
+    }
+    for stage in &response.stages {
+        push(&mut out, &sanitize(&format!("{:<9} {}", stage.name, stage.text)));
+    }
+    out.extend(response.call.as_ref().map(details));
+    out
+}
+
+/// Returns the lines after the verdict, each preceded by a line break.
+fn details(response: &WhyResponse) -> String {
+    let mut out = String::new();
     let mut line = |text: String| {
         out.push('\n');
         out.push_str(&text);
@@ -45,19 +85,21 @@ fn resilience(response: &WhyResponse) -> Vec<String> {
     lines
 }
 
-fn verdict(query: &WhyQuery, response: &WhyResponse) -> String {
-    let word = match (response.allowed, denying_backend(response)) {
+fn verdict(response: &WhyResponse) -> &'static str {
+    match (response.allowed, denying_backend(response)) {
         (true, _) => "ALLOWED",
         (false, Some(_)) => "DENIED",
         // No rule denies the request, but there is no usable endpoint.
         (false, None) => "UNREACHABLE",
-    };
+    }
+}
+
+fn call(query: &WhyQuery, response: &WhyResponse) -> String {
     let from = response.caller.as_service().map(|(_, name)| name.to_string());
     let from = from.or_else(|| response.caller.as_node().map(|name| format!("node:{name}")));
     let from = from.unwrap_or_else(|| response.caller.to_string());
     let request_line = query.http.as_ref().map(|http| format!(" {} {}", http.method, http.path));
-    let call = sanitize(&format!("{from} -> {}{}", query.to, request_line.unwrap_or_default()));
-    format!("{word}  {call}  {}", reason(response))
+    sanitize(&format!("{from} -> {}{}", query.to, request_line.unwrap_or_default()))
 }
 
 /// Returns the first backend that can be selected and that denies the request.

@@ -1,8 +1,8 @@
 //! Describes the route actions that the caller's agent applies to a request.
 
-use super::AccessRequest;
 use super::normalize::HOST;
-use crate::access::decide;
+use super::{AccessRequest, ExplainResponse, Requester, Scenario};
+use crate::access::decide_with;
 use crate::compile;
 use crate::name::ServiceName;
 use crate::path::PathError;
@@ -99,6 +99,9 @@ impl RoutedRequest {
                 self.steps.push(format!("{what}: {}", describe_header_changes(changes, values)));
             }
         }
+        for secret in request.fields().filter_map(Field::secret) {
+            self.steps.push(format!("the response is 503 unless the caller has the secret {secret} and may send it: see `mesh secret list`"));
+        }
         if cors.is_some() {
             self.steps.push("CORS headers are added to the response".to_owned());
         }
@@ -159,14 +162,16 @@ fn describe_header_changes(changes: &FieldChanges, values: HeaderValues) -> Stri
 /// Describes where mirrored requests go, and whether the rules of that service allow them.
 pub(super) fn describe_mirror(
     state: &MeshState, destination: &ServiceName, mirror: &Mirror,
-    access_request: &AccessRequest<'_>,
+    access_request: &AccessRequest<'_>, scenario: Scenario<'_>,
 ) -> Option<String> {
     let to = mirror.service.as_ref().unwrap_or(destination);
     let mut headers = access_request.http.map(|http| http.headers.to_vec()).unwrap_or_default();
     headers.push((MIRROR, b"1"));
     let http = access_request.http.map(|http| HttpRequest { headers: &headers, ..http });
     let access_request = AccessRequest { caller: access_request.caller, http };
-    let decision = decide(&compile::access(state, to)?, &access_request);
+    let (access, report) = (compile::access(state, to)?, &mut ExplainResponse::default());
+    let requester = Requester::identify(state, &access, &access_request, scenario, report);
+    let decision = decide_with(&access, &access_request, requester.context());
     let subset = mirror.subset.as_ref().map(|subset| format!(" subset {subset}"));
     let verdict = if decision.allowed { "allowed" } else { "denied" };
     Some(format!(

@@ -1,0 +1,224 @@
+//! Explains what a gateway does with a request before it calls a service.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use super::normalize::HOST;
+use super::user::{is_kept, join};
+use super::{
+    ExplainError, ExplainResponse, ExplainUrl, Scenario, WhyError, WhyHttp, WhyResponse, options,
+    site_route,
+};
+use crate::catalog::Liveness;
+use crate::inspect::path_of;
+use crate::policy::{Site, SiteMode, UserSource, is_forwarding_header, strip_segment_prefix};
+use crate::secret::SecretStore;
+use crate::state::MeshState;
+use crate::time::UnixMillis;
+use crate::{compile, path};
+
+/// The parts of a URL.
+struct SiteUrl {
+    /// `https`, `http` or `tcp`.
+    scheme: String,
+    authority: String,
+    host: String,
+    port: Option<u16>,
+    /// The path and the query.
+    target: String,
+}
+
+/// Describes the gateway's part in `report`, and returns the call that it would make.
+pub(super) fn explain(
+    state: &MeshState, secrets: &SecretStore, request: &ExplainUrl, scenario: Scenario<'_>,
+    report: &mut ExplainResponse,
+) -> Result<Option<WhyResponse>, ExplainError> {
+    let url = SiteUrl::parse(&request.url).map_err(ExplainError::Url)?;
+    let Some(site) = find_site(state, &url) else {
+        report.reject(None, format!("no site serves {}: `mesh sites` lists them", url.authority));
+        return Ok(None);
+    };
+    let routes = compile::site_routes(state, site).ok_or(WhyError::NotInitialised)?;
+    report.add_stage("site", format!("site.{} at {}@v{}", site.name, site.origin, routes.version));
+    let is_http = site.mode.is_http();
+    let outage =
+        describe_gateway(state, site, report).or(describe_tls(secrets, site, scenario.now, report));
+    check_client(site, scenario.client, is_http.then_some(403), report);
+    check_scheme(site, &url, report);
+    check_login(state, site, &url, scenario, report);
+    if report.reason.is_some() {
+        return Ok(None);
+    }
+    // The rest of the path is still explained, so that policy can be checked before it is in use.
+    if let Some(reason) = outage {
+        report.reject(None, reason);
+    }
+    let http = is_http.then(|| forwarded_request(request, &url, scenario.client));
+    let scenario = Scenario { site: Some(site), ..scenario };
+    Ok(site_route::follow(state, site, &routes, http, scenario, report)?)
+}
+
+impl SiteUrl {
+    fn parse(text: &str) -> Result<Self, String> {
+        let (scheme, rest) = text.split_once("://").unwrap_or_default();
+        let scheme = scheme.to_ascii_lowercase();
+        if !["https", "http", "tcp"].contains(&scheme.as_str()) {
+            return Err(
+                "expected https://HOST/PATH, http://HOST/PATH or tcp://GATEWAY:PORT".to_owned()
+            );
+        }
+        // Clients never send the fragment.
+        let rest = rest.split('#').next().unwrap_or_default();
+        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let (host, port) = path::host_and_port(authority).map_err(|error| error.to_string())?;
+        Ok(Self {
+            scheme,
+            authority: authority.to_owned(),
+            host: host.into_owned(),
+            port: port.map(u16::from),
+            target: format!("/{}", target.strip_prefix('/').unwrap_or(target)),
+        })
+    }
+}
+
+/// Returns the site that serves `url`. An exact host name takes precedence over a wildcard.
+fn find_site<'a>(state: &'a MeshState, url: &SiteUrl) -> Option<&'a Site> {
+    if url.scheme == "tcp" {
+        let mode = SiteMode::Tcp(url.port?);
+        return state.sites().find(|site| site.mode == mode && site.gateway.as_str() == url.host);
+    }
+    let serving = |host: &String| state.sites().find(|site| site.hosts.contains(host));
+    serving(&url.host).or_else(|| serving(&format!("*.{}", url.host.split_once('.')?.1)))
+}
+
+/// Describes where the gateway runs. Returns why nothing would accept the connection, if so.
+fn describe_gateway(
+    state: &MeshState, site: &Site, report: &mut ExplainResponse,
+) -> Option<String> {
+    let gateway = &site.gateway;
+    let nodes = state.instances(gateway).map(|instance| &instance.node);
+    let nodes: BTreeSet<_> = nodes
+        .filter(|node| state.nodes.get(*node).is_some_and(|node| node.liveness != Liveness::Gone))
+        .collect();
+    if nodes.is_empty() {
+        return Some(format!("no live host runs the gateway {gateway}"));
+    }
+    report.add_stage("gateway", format!("{gateway} on {}", join(nodes)));
+    None
+}
+
+/// Describes how clients connect. Returns why the handshake would fail, if it would.
+fn describe_tls(
+    secrets: &SecretStore, site: &Site, now: UnixMillis, report: &mut ExplainResponse,
+) -> Option<String> {
+    let text = match &site.mode {
+        SiteMode::Acme(provider) => format!("terminated with a certificate from acme.{provider}"),
+        SiteMode::Secret(name) => format!("terminated with the certificate in secret {name}"),
+        SiteMode::Passthrough => "passed through, so requests are not inspected".to_owned(),
+        SiteMode::Plaintext => "none, plaintext".to_owned(),
+        SiteMode::Tcp(port) => format!("none, opaque TCP on port {port}"),
+    };
+    report.add_stage("tls", text);
+    let problem = match secrets.certificate(site) {
+        None if matches!(site.mode, SiteMode::Acme(_) | SiteMode::Secret(_)) => "no",
+        Some(certificate) if certificate.not_after <= now => "an expired",
+        Some(_) | None => return None,
+    };
+    Some(format!("site.{} has {problem} certificate: see `mesh sites`", site.name))
+}
+
+fn check_scheme(site: &Site, url: &SiteUrl, report: &mut ExplainResponse) {
+    match (url.scheme.as_str(), site.mode == SiteMode::Plaintext) {
+        ("https", true) => {
+            report.reject(None, format!("site.{} has tls = false: use http://", site.name))
+        }
+        ("http", false) => report.reject(
+            Some(308),
+            format!("the gateway redirects to https://{}{}", url.host, url.target),
+        ),
+        (_, _) => {}
+    }
+}
+
+fn check_client(
+    site: &Site, client: Option<IpAddr>, status: Option<u16>, report: &mut ExplainResponse,
+) {
+    let Site { name, allow_clients, deny_clients, client_rate, .. } = site;
+    if let Some(rate) = client_rate {
+        report.add_stage("client", format!("limited to {rate} per address and gateway host"));
+    }
+    if allow_clients.is_empty() && deny_clients.is_empty() {
+        return;
+    }
+    let Some(client) = client.map(|client| client.to_canonical()) else {
+        return report.add_stage(
+            "client",
+            "assumed to pass allow_clients and deny_clients: add --client IP to check",
+        );
+    };
+    if let Some(net) = deny_clients.iter().find(|net| net.contains(client)) {
+        report.reject(status, format!("{client} is in deny_clients of site.{name} ({net})"));
+    } else if allow_clients.is_empty() || allow_clients.iter().any(|net| net.contains(client)) {
+        report.add_stage("client", format!("{client} passes allow_clients and deny_clients"));
+    } else {
+        report.reject(status, format!("{client} is not in allow_clients of site.{name}"));
+    }
+}
+
+fn check_login(
+    state: &MeshState, site: &Site, url: &SiteUrl, scenario: Scenario<'_>,
+    report: &mut ExplainResponse,
+) {
+    let Some(login) = &site.login else { return };
+    let (path, issuer) = (path_of(&url.target), &login.issuer);
+    let is_other_credential = |name| {
+        let mut sources = site.destinations().filter_map(|to| options(state, to).users.get(name));
+        sources.any(|source| !matches!(source, UserSource::Site(_)))
+    };
+    let session = scenario
+        .user
+        .filter(|user| !user.is_token && !user.source.as_ref().is_some_and(is_other_credential));
+    if let Some(user) = session {
+        report.add_stage("login", format!("the user has logged in at issuer.{issuer}"));
+        let dropped = join(user.claims.keys().filter(|claim| !is_kept(&login.claims, claim)));
+        if !dropped.is_empty() {
+            report.add_stage(
+                "login",
+                format!("the session omits {dropped}: not in claims of [site.{}.login]", site.name),
+            );
+        }
+    } else if is_public(&login.public_paths, path) {
+        report.add_stage("login", "not required for this path");
+    } else {
+        report.add_stage(
+            "login",
+            format!(
+                "browsers are redirected to issuer.{issuer}: use --claim NAME=VALUE to check a user"
+            ),
+        );
+        report.reject(Some(401), format!("site.{} requires a login", site.name));
+    }
+}
+
+/// Returns whether `path` is under one of `prefixes`, however an application decodes it.
+fn is_public(prefixes: &[String], path: &str) -> bool {
+    let Ok(canonical) = path::canonical(path) else { return false };
+    let covers = |prefix: &String| {
+        [path, &canonical].iter().all(|path| strip_segment_prefix(prefix, path).is_some())
+    };
+    canonical.matches('/').count() == path.matches('/').count() && prefixes.iter().any(covers)
+}
+
+/// Returns `request` with the forwarding headers that the gateway sets in place of the client's.
+fn forwarded_request(request: &ExplainUrl, url: &SiteUrl, client: Option<IpAddr>) -> WhyHttp {
+    let own = [
+        (HOST, &url.authority),
+        ("x-forwarded-host", &url.authority),
+        ("x-forwarded-proto", &url.scheme),
+    ];
+    let mut headers = own.map(|(name, value)| (name.to_owned(), value.clone())).to_vec();
+    headers.extend(client.map(|client| ("x-forwarded-for".to_owned(), client.to_string())));
+    let sent = request.headers.iter().cloned();
+    headers.extend(sent.filter(|(name, _)| !is_forwarding_header(name.to_lowercase().as_bytes())));
+    WhyHttp { method: request.method.clone(), path: url.target.clone(), headers }
+}

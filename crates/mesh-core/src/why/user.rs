@@ -1,0 +1,198 @@
+//! Determines the end user and the client address that a destination's agent would see.
+
+use std::net::IpAddr;
+
+use super::{ExplainResponse, ExplainUser, Scenario, options};
+use crate::access::{AccessRequest, RequestContext, decide_with};
+use crate::inspect::Inspector;
+use crate::name::{ServiceName, UserSourceName};
+use crate::policy::{Claims, ConditionalSource, EndUser, JwtSource, PolicyObject, UserSource};
+use crate::resource::ServiceAccess;
+use crate::state::MeshState;
+use crate::time::UnixMillis;
+
+/// How long before its `nbf` agents accept a token.
+const NOT_BEFORE_LEEWAY_SECONDS: u64 = 30;
+
+/// What the destination's agent would establish about a request.
+pub(super) struct Requester {
+    user: Option<EndUser>,
+    client: Option<IpAddr>,
+}
+
+impl Requester {
+    /// Identifies who is behind `request`, and describes the result in `report`.
+    pub(super) fn identify(
+        state: &MeshState, access: &ServiceAccess, request: &AccessRequest<'_>,
+        scenario: Scenario<'_>, report: &mut ExplainResponse,
+    ) -> Self {
+        let service = &access.service;
+        let inspector = Inspector::new(Some(access), None, options(state, service));
+        let is_trusted = inspector.trusts_proxy(request.caller);
+        if scenario.client.is_some() && request.http.is_some() && !is_trusted {
+            report.add_stage(
+                "client",
+                format!("unknown to {service}, whose trusted_proxies does not list the caller"),
+            );
+        }
+        let client = scenario.client.or_else(|| forwarded_client(request)).filter(|_| is_trusted);
+        let Some(given) = scenario.user else { return Self { user: None, client } };
+        let users = candidates(state, service, given, scenario).unwrap_or_else(|reason| {
+            report.reject(Some(401), reason);
+            Vec::new()
+        });
+        let is_allowed = |user: &&EndUser| {
+            decide_with(access, request, RequestContext { user: Some(user), client }).allowed
+        };
+        let user = users.iter().find(is_allowed).or(users.first()).cloned();
+        let text = match &user {
+            Some(user) => {
+                let hint =
+                    if users.len() > 1 { " (assumed; choose another with --user)" } else { "" };
+                format!(
+                    "{service} sees a user from {}{hint} with {}",
+                    join(&user.sources),
+                    describe_claims(&user.claims)
+                )
+            }
+            None => format!(
+                "{service} sees no user: no entry of [service.{service}.users] accepts the credential"
+            ),
+        };
+        report.add_stage("user", text);
+        Self { user, client }
+    }
+
+    pub(super) fn context(&self) -> RequestContext<'_> {
+        RequestContext { user: self.user.as_ref(), client: self.client }
+    }
+}
+
+/// Returns why `conditions` do not hold, if they do not. For a deny rule, unknown ones hold.
+pub(super) fn unmet_condition(
+    conditions: &ConditionalSource, context: RequestContext<'_>, deny: bool,
+) -> Option<String> {
+    if !context.client_matches(conditions).unwrap_or(deny) {
+        let nets = join(&conditions.client);
+        return Some(match context.client {
+            Some(client) => format!("{client} is not in client = [{nets}]"),
+            None => format!("it has client = [{nets}], and the client address is unknown"),
+        });
+    }
+    if context.user_matches(conditions).unwrap_or(deny) {
+        return None;
+    }
+    let source_only = ConditionalSource { claims: Claims::new(), ..conditions.clone() };
+    Some(match context.user {
+        None => "it requires an end user, and the request has none".to_owned(),
+        Some(_) if context.user_matches(&source_only) == Some(false) => {
+            format!("the user is not from user = [{}]", join(&conditions.user))
+        }
+        Some(_) => {
+            format!("the user's claims do not match {}", describe_claims(&conditions.claims))
+        }
+    })
+}
+
+pub(super) fn join(items: impl IntoIterator<Item: ToString>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+fn describe_claims(claims: &Claims) -> String {
+    if claims.is_empty() {
+        return "no claims".to_owned();
+    }
+    join(claims.iter().map(|(name, values)| format!("{name} = [{}]", values.join(", "))))
+}
+
+/// Returns the last entry of `x-forwarded-for`.
+fn forwarded_client(request: &AccessRequest<'_>) -> Option<IpAddr> {
+    let (_, value) = request.http?.headers.iter().rfind(|(name, _)| *name == "x-forwarded-for")?;
+    str::from_utf8(value).ok()?.rsplit(',').next()?.trim().parse().ok()
+}
+
+/// Returns each user that `service` could take `given` for, or why it rejects the credential.
+fn candidates(
+    state: &MeshState, service: &ServiceName, given: &ExplainUser, scenario: Scenario<'_>,
+) -> Result<Vec<EndUser>, String> {
+    let accepted = &options(state, service).users;
+    let names = |accepts: &dyn Fn(&UserSource) -> bool| -> Vec<UserSourceName> {
+        accepted
+            .iter()
+            .filter(|(_, source)| accepts(source))
+            .map(|(name, _)| name.clone())
+            .collect()
+    };
+    let subject = given.claims.get("sub").and_then(|all| all.first()).cloned().unwrap_or_default();
+    let user =
+        |sources| EndUser { sources, subject: subject.clone(), claims: given.claims.clone() };
+    if given.is_token {
+        if names(&|source| matches!(source, UserSource::Jwt(_))).is_empty() {
+            return Ok(Vec::new());
+        }
+        check_lifetime(&given.claims, scenario.now)?;
+        let sources = names(
+            &|source| matches!(source, UserSource::Jwt(jwt) if accepts_token(state, jwt, &given.claims)),
+        );
+        if sources.is_empty() {
+            let claim = |name: &str| join(given.claims.get(name).into_iter().flatten());
+            return Err(format!(
+                "no entry of [service.{service}.users] accepts a token with iss = [{}] and aud = [{}]",
+                claim("iss"),
+                claim("aud")
+            ));
+        }
+        return Ok(vec![user(sources)]);
+    }
+    let mut users = Vec::new();
+    for (name, source) in accepted {
+        let is_possible = match (scenario.site, source) {
+            (None, _) => true,
+            (Some(site), UserSource::Site(name)) => site.name == *name,
+            (Some(site), UserSource::Jwt(_) | UserSource::Keys(_)) => {
+                site.login.is_none() || given.source.is_some()
+            }
+        };
+        if !is_possible || given.source.as_ref().is_some_and(|given| given != name) {
+            continue;
+        }
+        let mut user = user(names(&|other| other == source));
+        if let UserSource::Site(name) = source
+            && let Some(login) =
+                state.sites().find(|site| site.name == *name).and_then(|site| site.login.as_ref())
+        {
+            user.claims.retain(|claim, _| is_kept(&login.claims, claim));
+        }
+        users.push(user);
+    }
+    Ok(users)
+}
+
+/// Returns whether a session with the `listed` claims keeps `claim`.
+pub(super) fn is_kept(listed: &[String], claim: &str) -> bool {
+    let covers = |name: &String| {
+        claim
+            .strip_prefix(name.as_str())
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    claim == "sub" || listed.iter().any(covers)
+}
+
+fn accepts_token(state: &MeshState, jwt: &JwtSource, claims: &Claims) -> bool {
+    let has = |name: &str, value: &String| claims.get(name).is_some_and(|all| all.contains(value));
+    let is_issuer = |object: &PolicyObject| matches!(object, PolicyObject::Issuer(one) if one.name == jwt.issuer && has("iss", &one.url));
+    has("aud", &jwt.audience) && state.policy_objects().any(is_issuer)
+}
+
+fn check_lifetime(claims: &Claims, now: UnixMillis) -> Result<(), String> {
+    let seconds = |name: &str| claims.get(name)?.first()?.split('.').next()?.parse::<u64>().ok();
+    let now = now.0 / 1000;
+    match (seconds("exp"), seconds("nbf")) {
+        (None, _) => Err("the token has no exp claim".to_owned()),
+        (Some(end), _) if end <= now => Err(format!("the token expired {} s ago", now - end)),
+        (_, Some(start)) if start > now + NOT_BEFORE_LEEWAY_SECONDS => {
+            Err(format!("the token becomes valid in {} s", start - now))
+        }
+        (Some(_), _) => Ok(()),
+    }
+}
