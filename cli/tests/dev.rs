@@ -27,6 +27,7 @@ fn check_passes_and_first_request_is_fast() {
     let seconds: f64 =
         line.trim_start_matches(['[', ' ']).split(' ').next().unwrap().parse().unwrap();
     println!("measured: first request through mTLS after {seconds} s");
+    assert!(text.contains("the gateway responds"), "{text}");
     // The target is 5 s. The test allows three times that.
     assert!(seconds < 15.0, "{line}");
     assert_eq!(text.lines().filter(|line| line.starts_with("ok    ")).count(), 5, "{text}");
@@ -81,6 +82,7 @@ fn demo_shows_its_faults_and_its_link_signs_in() {
     let mut demo = KillOnDrop(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(demo.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let exports = lines.find(|line| line.contains("MESH_ADDR=")).expect("no export line");
+    let site = lines.find_map(|line| Some(line.strip_prefix("Gateway:")?.trim().to_owned()));
     let link = lines.find(|line| line.starts_with("Dashboard: ")).expect("no link");
 
     let (address, code) =
@@ -93,6 +95,8 @@ fn demo_shows_its_faults_and_its_link_signs_in() {
         let out = mesh().envs(variables).args(args).output().unwrap();
         String::from_utf8(out.stdout).unwrap()
     };
+    let why = run(&["why", &site.expect("no gateway URL")]);
+    assert!(why.contains("site.shop") && why.contains("allowed by allow.web/gateway"), "{why}");
     let log = run(&["log"]);
     assert!(log.contains("v5") && log.contains("orders: send 20% to v2"), "{log}");
 

@@ -135,8 +135,10 @@ pub(super) async fn send(
         let stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
         let (mut sender, connection) =
             client::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-        let mut request =
-            Request::builder().method(method).uri(path).header("host", address.to_string());
+        let mut request = Request::builder().method(method).uri(path);
+        if headers.iter().all(|(name, _)| *name != "host") {
+            request = request.header("host", address.to_string());
+        }
         for (name, value) in headers {
             request = request.header(*name, *value);
         }

@@ -8,8 +8,8 @@ use clap::builder::FalseyValueParser;
 /// The arguments of `mesh dev`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Starts servers, agents, sample applications and traffic, and prints a link to the dashboard. \
-Does not need root.
+Starts servers, agents, a gateway, sample applications and traffic, and prints links to the \
+gateway and the dashboard. Does not need root.
 
 Examples:
   mesh dev

@@ -1,12 +1,14 @@
 //! `mesh dev --check`: tests registration, requests, denial and loss of the leader, and prints the
 //! result of each step.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{CreateTokenRequest, TokenPurpose};
 use mesh_core::trust::Role;
 use mesh_net::client::{Client, ReadOptions};
 
+use super::gateway;
 use super::servers::Servers;
 use super::traffic::TrafficStats;
 use crate::error::CliError;
@@ -18,7 +20,7 @@ const CHECK_WATCH: Duration = Duration::from_secs(3);
 
 /// Runs the steps in order and stops at the first failure.
 pub(super) async fn run(
-    client: &Client, servers: &mut Servers, stats: &TrafficStats,
+    client: &Client, servers: &mut Servers, stats: &TrafficStats, gateway: SocketAddr,
 ) -> Result<(), CliError> {
     step("services are registered and healthy", wait_until_registered(client).await)?;
     step(
@@ -27,7 +29,10 @@ pub(super) async fn run(
     )?;
     step("batch is denied", check_batch_is_denied(stats).await)?;
     step("the servers report who calls whom", check_edges_are_reported(client).await)?;
-    step("requests continue without the leader", check_leader_loss(client, servers, stats).await)?;
+    step(
+        "requests continue without the leader",
+        check_leader_loss(client, servers, stats, gateway).await,
+    )?;
     println!("ok: the mesh works");
     Ok(())
 }
@@ -131,7 +136,7 @@ async fn check_edges_are_reported(client: &Client) -> Result<String, String> {
 }
 
 async fn check_leader_loss(
-    client: &Client, servers: &mut Servers, stats: &TrafficStats,
+    client: &Client, servers: &mut Servers, stats: &TrafficStats, gateway: SocketAddr,
 ) -> Result<String, String> {
     let before = stats.read().get(&("web", "orders")).cloned().unwrap_or_default();
     let leader = servers.stop_leader(client).await?;
@@ -149,7 +154,10 @@ async fn check_leader_loss(
         let last = after.last_failure.as_deref().unwrap_or("none");
         return Err(format!("{passed} requests passed, {failed} failed; last failure: {last}"));
     }
-    Ok(format!("{leader} stopped, {passed} requests passed, none failed; {write_summary}"))
+    gateway::probe(gateway).await?;
+    Ok(format!(
+        "{leader} stopped, {passed} requests passed, none failed, the gateway responds; {write_summary}"
+    ))
 }
 
 async fn write(client: &Client) -> Result<(), String> {

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::apps::{self, App};
+use super::gateway;
 use super::place::{ADMIN, AddressBlock, DNS, DevDir, HTTP, INBOUND};
 use super::sample::{self, HOSTS, SampleHost};
 use crate::error::CliError;
@@ -76,7 +77,10 @@ async fn config(
 ) -> Result<Config, CliError> {
     let invalid = |error: String| CliError::Refused(format!("sample host {}: {error}", host.node));
     let node = host.node.parse().map_err(|error| invalid(format!("{error}")))?;
-    let services: Result<_, _> = sample::services(host).iter().map(|name| name.parse()).collect();
+    let is_first = host.number == HOSTS[0].number;
+    let mut services = sample::services(host);
+    services.extend(is_first.then(|| gateway::SERVICE.to_owned()));
+    let services: Result<_, _> = services.iter().map(|name| name.parse()).collect();
     let policy = NodePolicy { services: services.map_err(|error| invalid(format!("{error}")))? };
     let purpose = TokenPurpose::Node { name: Some(node), policy };
     let note = format!("mesh dev, {}", host.node);
@@ -87,6 +91,10 @@ async fn config(
     let user = std::fs::metadata(&token_file).map_err(|error| invalid(format!("{error}")))?.uid();
     let file = sample::host_file(host, block.ip(app_octet(host)), user);
     let services_file = dev_dir.write(&format!("{folder}/services.d/sample.toml"), &file)?;
+    if is_first {
+        let file = gateway::host_file(block.gateway());
+        dev_dir.write(&format!("{folder}/services.d/gateway.toml"), &file)?;
+    }
     let data_dir = dev_dir.dir.join(&folder).join("data");
     let node = host.node.parse().map_err(|error| invalid(format!("{error}")))?;
     let mut config = Config::new(node, servers.to_vec(), data_dir);
@@ -104,8 +112,7 @@ async fn config(
     config.admin = Some(block.port(host.number, ADMIN));
     // Virtual IPs are the same on every host and these hosts share one machine, so only one agent
     // can serve them.
-    let has_names = host.number == HOSTS[0].number;
-    config.dns = has_names.then(|| block.port(host.number, DNS));
+    config.dns = is_first.then(|| block.port(host.number, DNS));
     config.socket = Some(dev_dir.dir.join(&folder).join("agent.sock"));
     Ok(config)
 }

@@ -20,6 +20,8 @@ pub(super) const HTTP: u16 = 7380;
 
 /// The DNS port of the first host's agent.
 pub(super) const DNS: u16 = 5354;
+/// The gateway's port on 127.0.0.1 for the first block. Each further block has the next port.
+const GATEWAY_FIRST: u16 = 18400;
 
 /// A `127.33.N.0/24` block, reserved against other dev meshes until this value is dropped.
 #[derive(Debug)]
@@ -35,12 +37,20 @@ impl AddressBlock {
             let address = Ipv4Addr::new(PREFIX.0, PREFIX.1, third_octet, 254);
             // A bound port marks the block as taken for other dev meshes.
             if let Ok(reservation) = TcpListener::bind((address, API)) {
-                return Ok(Self { third_octet, _reservation: reservation });
+                let block = Self { third_octet, _reservation: reservation };
+                if TcpListener::bind(block.gateway()).is_ok() {
+                    return Ok(block);
+                }
             }
         }
         Err(CliError::Unavailable(
             "no free block of loopback addresses in 127.33.0.0/16; stop another `mesh dev`".into(),
         ))
+    }
+
+    /// Returns the address of the gateway. It is outside the block, so that it has a host name.
+    pub(super) fn gateway(&self) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, GATEWAY_FIRST + u16::from(self.third_octet)).into()
     }
 
     /// Returns the address of the host with this number.

@@ -16,12 +16,14 @@ use super::place::{ADMIN, AddressBlock, DNS, DevDir};
 use super::sample::{self, BATCH_TO_ORDERS, HOSTS, PolicyChange, SampleHost, WEB_TO_ORDERS};
 use super::servers::{Servers, failed};
 use super::traffic::{self, TrafficSource, TrafficStats};
-use super::{apps, check, hosts, shop, table};
+use super::{apps, check, gateway, hosts, shop, table};
 use crate::commands::ui;
 use crate::error::CliError;
 
 /// How often the table is printed.
 const REFRESH: Duration = Duration::from_secs(1);
+/// Timeout for the first request through the gateway to succeed.
+const GATEWAY_READY: Duration = Duration::from_secs(30);
 /// Timeout for agents and applications to stop.
 const STOP: Duration = Duration::from_secs(15);
 
@@ -97,6 +99,7 @@ impl DevMesh {
         // statistics.
         check::wait_until_registered(&self.client).await.map_err(CliError::Unavailable)?;
         self.wait_for_first_responses(started_at).await?;
+        self.wait_for_gateway(started_at).await?;
         self.start_traffic();
         Ok(())
     }
@@ -111,7 +114,7 @@ impl DevMesh {
             }
             Some(result) = self.tasks.join_next() => return Err(unexpected_exit(result)),
         }
-        print_progress(started_at, "first request through the mesh answered");
+        self.wait_for_gateway(started_at).await?;
         shop::start_traffic(&self.block, &self.stop, &mut self.tasks);
         Ok(())
     }
@@ -200,8 +203,19 @@ impl DevMesh {
         Ok(())
     }
 
+    async fn wait_for_gateway(&mut self, started_at: Instant) -> Result<(), CliError> {
+        let address = self.block.gateway();
+        let ready = check::poll_until_ok(GATEWAY_READY, async || gateway::probe(address).await);
+        tokio::select! {
+            ready = ready => ready.map_err(CliError::Unavailable)?,
+            Some(result) = self.tasks.join_next() => return Err(unexpected_exit(result)),
+        }
+        print_progress(started_at, &format!("the gateway at {} answered", gateway::url(address)));
+        Ok(())
+    }
+
     async fn check(&mut self) -> Result<(), CliError> {
-        check::run(&self.client, &mut self.servers, &self.stats).await
+        check::run(&self.client, &mut self.servers, &self.stats, self.block.gateway()).await
     }
 
     /// Prints commands to try and a link to the dashboard, and serves it until Ctrl-C.
@@ -214,6 +228,7 @@ impl DevMesh {
         let link = ui::new_link(&dashboard)?;
         let another = if demo { "Press Enter" } else { "Run `mesh ui`" };
         println!("{}", self.hints(demo, keep));
+        println!("Gateway:   {}", gateway::url(self.block.gateway()));
         println!("Dashboard: {link}");
         println!("The link works once. {another} for another. Ctrl-C stops the mesh.\n");
         // Only the shop prints further links, because redrawing the table would erase them.
@@ -240,7 +255,10 @@ impl DevMesh {
              Everything is in {dir}{removal_note}\n\n\
              Try, in another shell:\n\
              {path}\x20 export MESH_ADDR={addr} MESH_TOKEN_FILE={token} MESH_CACERT={ca}\n\
-             {examples}",
+             {examples}\
+             \x20 curl {site}  # from outside, through the gateway\n\
+             \x20 mesh why {site}\n",
+            site = gateway::url(self.block.gateway()),
             dir = self.dev_dir.dir.display(),
             path = path_hint(),
             addr = self.servers.addresses.join(","),

@@ -1,5 +1,7 @@
 //! The sample mesh: its hosts, services, upstreams and policy.
 
+use super::gateway;
+
 /// One host of the sample.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SampleHost {
@@ -86,7 +88,19 @@ pub(super) fn history() -> Vec<PolicyChange> {
 }
 
 /// The policy files, by name.
-const POLICY: [(&str, &str); 2] = [
+const POLICY: [(&str, &str); 4] = [
+    ("gateway.toml", gateway::POLICY),
+    (
+        "web.toml",
+        r#"[service.web]
+protocol        = "http"
+trusted_proxies = ["gateway"]
+
+[[allow.web]]
+name = "gateway"
+from = ["gateway"]
+"#,
+    ),
     (
         "orders.toml",
         r#"# Who calls orders, and where the calls go.

@@ -19,10 +19,10 @@ use self::server::Instance;
 use super::check::poll_until_ok;
 use super::place::AddressBlock;
 use super::sample::{SampleApp, SampleHost};
-use super::{apps, hosts};
+use super::{apps, gateway, hosts};
 use crate::error::CliError;
 
-/// Timeout for the instances to register, and again for the first request to succeed.
+/// Timeout for the instances to register.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The description of the shop that `mesh dev --demo` prints.
@@ -42,7 +42,7 @@ pub(super) const HOSTS: [SampleHost; 6] = [
     SampleHost {
         node: "front-1",
         number: 11,
-        apps: &[named("gateway-1", GATEWAY), named("web-1", WEB), named("search-1", SEARCH)],
+        apps: &[named("web-1", WEB), named("search-1", SEARCH)],
     },
     SampleHost {
         node: "front-2",
@@ -87,7 +87,6 @@ pub(super) const HOSTS: [SampleHost; 6] = [
 
 // The ports are unusual ones, because a program that listens on 0.0.0.0:8080 or 0.0.0.0:5432 takes
 // that port on every loopback address too.
-const GATEWAY: SampleApp = http_service("gateway", 18001, &[("web", 19001)]);
 const WEB: SampleApp = http_service(
     "web",
     18002,
@@ -134,7 +133,7 @@ pub(super) async fn start_apps(
     Ok(())
 }
 
-/// Waits until the instances are registered and the home page loads through the mesh.
+/// Waits until the instances are registered.
 pub(super) async fn wait_until_ready(client: &Client, block: &AddressBlock) -> Result<(), String> {
     let all = instances(block);
     let expected = all.iter().filter(|instance| behavior::is_healthy(&instance.app)).count() as u64;
@@ -147,18 +146,17 @@ pub(super) async fn wait_until_ready(client: &Client, block: &AddressBlock) -> R
         }
         Ok(())
     })
-    .await?;
-    for gateway in all.iter().filter(|instance| instance.app.service == GATEWAY.service) {
-        poll_until_ok(READY_TIMEOUT, async || gateway.call(&behavior::HOME_PAGE).await).await?;
-    }
-    Ok(())
+    .await
 }
 
 /// Starts the customers' and the batch job's traffic as tasks of `tasks`.
 pub(super) fn start_traffic(
     block: &AddressBlock, stop: &CancellationToken, tasks: &mut JoinSet<Result<(), CliError>>,
 ) {
-    for instance in instances(block) {
+    let address = block.gateway();
+    let customers =
+        Instance { app: http_service(gateway::SERVICE, address.port(), &[]), ip: address.ip() };
+    for instance in instances(block).into_iter().chain([customers]) {
         for load in behavior::LOADS.iter().filter(|load| load.from == instance.app.service) {
             let sending = traffic::run(instance, *load, stop.clone());
             tasks.spawn(async move {
@@ -197,7 +195,7 @@ mod tests {
 
     #[test]
     fn upstreams_match_the_calls() {
-        let mut declared = BTreeSet::new();
+        let mut declared = BTreeSet::from([(gateway::SERVICE, "web")]);
         for app in HOSTS.iter().flat_map(|host| host.apps) {
             declared.extend(app.upstreams.iter().map(|(to, _)| (app.service, *to)));
         }

@@ -68,7 +68,7 @@ pub(super) const LOADS: [Load; 8] = [
 ];
 
 /// The page that customers see first.
-pub(super) const HOME_PAGE: Operation = operation("web", "GET", "/", 6, &[always(&LIST_PRODUCTS)]);
+const HOME_PAGE: Operation = operation("web", "GET", "/", 6, &[always(&LIST_PRODUCTS)]);
 const PRODUCT_PAGE: Operation =
     operation("web", "GET", "/products/{id}", 8, &[always(&GET_PRODUCT), sometimes(30, &GET_CART)]);
 const SEARCH_PAGE: Operation = operation("web", "GET", "/search", 5, &[always(&QUERY)]);

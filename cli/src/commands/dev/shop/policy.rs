@@ -1,5 +1,6 @@
 //! The shop's policy, as a series of versions so that it has a history.
 
+use crate::commands::dev::gateway;
 use crate::commands::dev::sample::PolicyChange;
 
 /// Returns the changes that lead to the shop's policy, oldest first.
@@ -7,6 +8,7 @@ pub(in crate::commands::dev) fn history() -> Vec<PolicyChange> {
     let change = |message, name, text| PolicyChange { message, files: vec![(name, text)] };
     let first = [
         ("frontend.toml", FRONTEND),
+        ("gateway.toml", gateway::POLICY),
         ("catalog.toml", CATALOG),
         ("orders.toml", ORDERS),
         ("fulfillment.toml", FULFILLMENT),
@@ -50,6 +52,7 @@ protocol = "http"
 protocol = "http"
 timeout  = "5s"
 balance  = "round_robin"
+trusted_proxies = ["gateway"]
 
 [[allow.web]]
 name = "gateway"

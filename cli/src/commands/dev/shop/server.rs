@@ -14,8 +14,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::behavior::{self, Operation};
-use crate::commands::dev::apps;
 use crate::commands::dev::sample::SampleApp;
+use crate::commands::dev::{apps, gateway};
 
 /// Maximum length of a TCP command or reply, in bytes.
 const LINE_MAX: u64 = 256;
@@ -48,11 +48,16 @@ impl Instance {
         }
     }
 
-    /// Calls `operation` through this instance's upstream listener.
+    /// Calls `operation` through this instance's upstream listener, or as a customer through the
+    /// gateway.
     pub(super) async fn call(self, operation: &'static Operation) -> Result<(), String> {
         let service = operation.service;
-        let upstream = self.app.upstreams.iter().find(|(name, _)| *name == service);
-        let port = upstream.ok_or_else(|| format!("{service} is not an upstream"))?.1;
+        let (port, headers): (_, &[_]) = if self.app.service == gateway::SERVICE {
+            (self.app.port, &[("host", gateway::HOST)])
+        } else {
+            let upstream = self.app.upstreams.iter().find(|(name, _)| *name == service);
+            (upstream.ok_or_else(|| format!("{service} is not an upstream"))?.1, &[])
+        };
         let address = SocketAddr::new(self.ip, port);
         if behavior::is_tcp(service) {
             let reply = tokio::time::timeout(TCP_TIMEOUT, send_command(address, operation.method));
@@ -64,7 +69,7 @@ impl Instance {
             };
         }
         let path = operation.path_for(1000 + (random() * 9000.0) as u32);
-        let (status, body) = apps::send(address, operation.method, &path, &[]).await?;
+        let (status, body) = apps::send(address, operation.method, &path, headers).await?;
         if status.is_success() {
             return Ok(());
         }
