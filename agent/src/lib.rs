@@ -19,6 +19,7 @@ mod run;
 
 pub mod error;
 
+mod gateway;
 mod generation;
 
 pub mod hot_restart;

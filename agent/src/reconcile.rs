@@ -13,7 +13,7 @@ use mesh_core::stream::ExposedPort;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
-use mesh_proxy::state::config_store::{ConfigStore, Hosted};
+use mesh_proxy::state::config_store::{ConfigStore, Gateways, Hosted};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -119,7 +119,9 @@ impl LocalPublisher {
         let options = self.options.borrow_and_update().clone();
         let bridges = options.iter().filter_map(|(id, of)| Some((id.clone(), of.bridge.clone()?)));
         self.config_store.publish_bridges(bridges.collect());
-        self.config_store.publish_local(&hosted(&host, &health));
+        let gateways = gateways(&host, &options);
+        self.config_store.publish_local(&hosted(&host, &gateways, &health));
+        self.config_store.publish_gateways(gateways);
         self.status_registry.update(|status| {
             status.instances = lines(&host, &health);
             status.exposed = exposed;
@@ -141,13 +143,23 @@ impl LocalPublisher {
     }
 }
 
+/// Returns the gateway instances of `host`. Pure.
+fn gateways(host: &HostState, options: &HostOptions) -> Gateways {
+    let gateway = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
+        Some((id.clone(), (declared.file.service.clone(), options.get(id)?.gateway.clone()?)))
+    };
+    host.instances.iter().filter_map(gateway).collect()
+}
+
 /// Returns the instances of `host` as the proxy sees them. Pure.
-pub(crate) fn hosted(host: &HostState, health: &Report) -> Hosted {
+pub(crate) fn hosted(host: &HostState, gateways: &Gateways, health: &Report) -> Hosted {
     let attested: BTreeSet<&ServiceName> = host
         .instances
         .values()
         .filter(|declared| declared.file.unit.is_some() || declared.file.user.is_some())
         .map(|declared| &declared.file.service)
+        // A port that any process can dial must not lend it a gateway's identity.
+        .chain(gateways.values().map(|(service, _)| service))
         .collect();
     let instance = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
         let file = &declared.file;
@@ -312,7 +324,7 @@ mod tests {
             "[instance.web-1]\nservice = \"web\"\nport = 80\n\
              upstreams = [\"mail\", { service = \"db\", listen = \"127.0.0.1:9001\" }]\n",
         );
-        let hosted = hosted(&host, &Report::new());
+        let hosted = hosted(&host, &Gateways::new(), &Report::new());
         let web = &hosted["web-1"];
         assert_eq!(web.address, "127.0.0.1:80".parse().unwrap());
         assert_eq!(web.health, Health::Critical, "not known yet");
@@ -341,7 +353,18 @@ mod tests {
         let host = host("[instance.job]\nservice = \"job\"\nuser = \"root\"\n");
         let passing = HealthChange { health: Health::Passing, checks: BTreeMap::new() };
         let health = Report::from([("job".parse().unwrap(), passing)]);
-        assert_eq!(hosted(&host, &health)["job"].health, Health::Critical);
+        assert_eq!(hosted(&host, &Gateways::new(), &health)["job"].health, Health::Critical);
+    }
+
+    #[test]
+    fn no_process_acts_as_a_gateway() {
+        let text = "[instance.edge]\nservice = \"edge\"\ngateway = { http = \"[::]:80\" }\n\
+                    [instance.other]\nservice = \"edge\"\nport = 1\n";
+        let (host, options) = (host(text), options(text));
+        let gateways = gateways(&host, &options);
+        assert_eq!(gateways.len(), 1);
+        assert!(hosted(&host, &gateways, &Report::new()).values().all(|one| one.exclusive));
+        assert_eq!(rules(&host, &options, &Users::new()).0, []);
     }
 
     #[tokio::test]

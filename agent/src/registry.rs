@@ -7,6 +7,7 @@
 mod files;
 mod last_good;
 mod maintenance;
+mod ports;
 mod watcher;
 
 pub mod exposed;

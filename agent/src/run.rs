@@ -8,6 +8,7 @@ mod tasks;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 
+use mesh_auth::AuthRuntime;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::Listeners;
 use mesh_net::open_files;
@@ -124,6 +125,7 @@ struct AgentParts {
     identities: Arc<Identities>,
     clients: Arc<ApiClients>,
     config_store: Arc<ConfigStore>,
+    auth: Arc<AuthRuntime>,
     limiter: Arc<Limiter>,
     outbox: Arc<Outbox>,
     /// Connections that bypass this agent, on their way to the outbox.
@@ -172,9 +174,11 @@ impl AgentParts {
         let callers = Callers::new(config.cgroup_root.clone(), Vec::new())?;
         let config_store = ConfigStore::kept(snapshot);
         config_store.set_options(cache.options());
+        config_store.set_edges(cache.edges());
         Ok(Self {
             identities: Arc::new(Identities::new(node, trust)),
             clients: Arc::new(clients),
+            auth: AuthRuntime::new(config.ca_bundle.clone(), Some(config.data_dir.join("issuers"))),
             limiter: Limiter::new(status_registry.status().generation),
             outbox: Outbox::open(
                 &config.data_dir.join("flows"),

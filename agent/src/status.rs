@@ -39,7 +39,7 @@ pub struct Status {
     pub revision: Revision,
     /// Whether the listeners are open.
     pub listening: bool,
-    /// The explicit ports.
+    /// The explicit ports and the listeners of gateways.
     pub listeners: Vec<ListenerLine>,
     /// The time since which no server has confirmed the config, or `None` while a stream is live.
     pub stale_since: Option<UnixMillis>,
@@ -90,14 +90,14 @@ pub struct InstanceLine {
     pub out: Option<String>,
 }
 
-/// The status of an explicit port.
+/// The status of an explicit port or of a gateway's listener.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenerLine {
     /// The listen address.
     pub address: SocketAddr,
     /// The instance that declares it.
     pub instance: InstanceId,
-    /// The destination service.
+    /// The destination service, or the gateway's own.
     pub service: ServiceName,
     /// The reason the port is not open, if it is not.
     pub error: Option<String>,
@@ -161,6 +161,13 @@ impl Status {
     /// Returns whether the servers respond but no longer accept this node, which must rejoin.
     pub fn is_removed(&self) -> bool {
         self.stream_error.as_deref() == Some(NODE_REMOVED)
+    }
+
+    /// Returns whether `listener` belongs to a gateway. Only a gateway has no port of its own and
+    /// listens for its own service.
+    pub fn is_gateway_listener(&self, listener: &ListenerLine) -> bool {
+        let instance = self.instances.get(&listener.instance);
+        instance.is_some_and(|one| one.service == listener.service && one.address.port() == 0)
     }
 
     /// Returns the local services that have no certificate.

@@ -1,7 +1,9 @@
 //! Caches the last known good config on disk, so that a host can boot and serve traffic while all
 //! servers are down.
 //!
-//! Writes alternate between two files. If the newer one is corrupt, the older one is used.
+//! Writes alternate between two files. If the newer one is corrupt, the older one is used. The two
+//! never differ in policy or secrets, so falling back cannot undo a rule, and a removed secret
+//! leaves the disk. A file has mode 0600 and one checksum, so rules never load without their edges.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use std::time::Duration;
 use mesh_core::snapshot::{HostIdentity, ProxySnapshot};
 use mesh_net::telemetry::Chain;
 use mesh_net::{files, msgpack};
-use mesh_proxy::state::config_store::{ConfigStore, Options};
+use mesh_proxy::state::config_store::{ActiveConfig, ConfigStore, Edges, Options};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -20,6 +22,7 @@ pub use crate::compat::control_cache_aliases::*;
 
 const CACHE_BYTES_MAX: u64 = 256 << 20;
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 /// The allocator serves a buffer of this size with `mmap` (`mmap_threshold` in the systemd unit)
 /// and releases it entirely. A buffer that grew gradually would stay at the top of its thread's
@@ -34,6 +37,8 @@ pub struct Cache {
     next: u64,
     /// The options written with the snapshot. Initially these are the ones read from disk.
     options: Arc<Options>,
+    /// The same for the edges.
+    edges: Arc<Edges>,
 }
 
 /// The result of loading the cache.
@@ -52,6 +57,8 @@ struct CacheRecord {
     snapshot: ProxySnapshot,
     #[serde(default)]
     options: Options,
+    #[serde(default)]
+    edges: Edges,
 }
 
 #[derive(Serialize)]
@@ -62,6 +69,9 @@ struct CacheRecordRef<'a> {
     /// them.
     #[serde(skip_serializing_if = "Options::is_empty")]
     options: &'a Options,
+    /// The same holds for this field.
+    #[serde(skip_serializing_if = "Edges::is_empty")]
+    edges: &'a Edges,
 }
 
 impl Cache {
@@ -82,19 +92,25 @@ impl Cache {
         let decoded = |file: CacheFile| file.decode(host).map_err(|error| errors.push(error)).ok();
         let newest = cache_files.into_iter().rev().find_map(decoded);
         let next = newest.as_ref().map_or(0, |record| record.sequence + 1);
-        let (snapshot, options) = newest.map(|record| (record.snapshot, record.options)).unzip();
-        let options = Arc::new(options.unwrap_or_default());
+        let (snapshot, options, edges) = newest
+            .map(|record| (Some(record.snapshot), Arc::new(record.options), Arc::new(record.edges)))
+            .unwrap_or_default();
         let note = describe_load(snapshot.as_ref(), &errors);
         if !errors.is_empty() {
             tracing::error!("{note}");
         }
         // The next write must not overwrite the only valid file.
-        (Self { dir, next, options }, CacheLoad { snapshot, note })
+        (Self { dir, next, options, edges }, CacheLoad { snapshot, note })
     }
 
     /// Returns the options that belong to the loaded snapshot.
     pub(crate) fn options(&self) -> &Arc<Options> {
         &self.options
+    }
+
+    /// Returns the edges that belong to the loaded snapshot.
+    pub(crate) fn edges(&self) -> &Arc<Edges> {
+        &self.edges
     }
 
     /// Writes `snapshot` over the older of the two files. Blocks on disk I/O.
@@ -105,13 +121,36 @@ impl Cache {
         std::fs::create_dir_all(&self.dir)
             .map_err(|error| format!("cannot create {}: {error}", self.dir.display()))?;
         let mut buffer = Vec::with_capacity(MAPPED_BYTES);
-        let record = CacheRecordRef { sequence: self.next, snapshot, options: &self.options };
+        let record = CacheRecordRef {
+            sequence: self.next,
+            snapshot,
+            options: &self.options,
+            edges: &self.edges,
+        };
         let bytes =
             msgpack::to_buffer(&mut buffer, &record).map_err(|error| Chain(&error).to_string())?;
         files::write_checked(&slot_path(&self.dir, self.next % 2), bytes)
             .map_err(|error| Chain(&error).to_string())?;
         self.next += 1;
         Ok(())
+    }
+
+    /// Replaces both files. The older one is removed first, with any temporary file that a crash
+    /// has left, so that an interruption never leaves the old config beside the new one.
+    fn write_both(&mut self, snapshot: &ProxySnapshot) -> Result<(), String> {
+        let older = slot_path(&self.dir, self.next % 2);
+        // If the directory is unusable, `write` reports it.
+        for path in
+            std::fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path())
+        {
+            if path == older || path.extension().is_some_and(|extension| extension == "tmp") {
+                std::fs::remove_file(&path)
+                    .map_err(|error| format!("cannot remove {}: {error}", path.display()))?;
+            }
+        }
+        self.next += 1;
+        self.write(snapshot)?;
+        self.write(snapshot)
     }
 }
 
@@ -122,49 +161,51 @@ pub async fn run(
     shutdown: CancellationToken,
 ) {
     let mut changed = config_store.changed();
+    let mut has_failed = false;
     loop {
         // Check before reading the config, so that the last update is not missed.
         let stopping = shutdown.is_cancelled();
-        let active = config_store.load_active();
-        let (current, options) = (Arc::clone(&active.snapshot), Arc::clone(&active.options));
-        drop(active);
-        if !config_store.hopes()
-            && (!same_resources(&persisted, &current) || cache.options != options)
-        {
-            if std::mem::replace(&mut cache.options, options) != cache.options {
-                // Both files: an older agent that rejects one must not fall back to the other.
-                cache = write(cache, current.clone()).await;
+        if !config_store.hopes() {
+            let ActiveConfig { snapshot, options, edges } =
+                ActiveConfig::clone(&config_store.load_active());
+            let both = has_failed
+                || cache.options != options
+                || cache.edges != edges
+                || persisted.access != snapshot.access
+                || persisted.routes != snapshot.routes;
+            let is_stale = both || !same_resources(&persisted, &snapshot);
+            // Even if the contents are equal, drop the old snapshot to avoid holding two in memory.
+            (persisted, cache.options, cache.edges) = (snapshot, options, edges);
+            if is_stale {
+                let written = write(&mut cache, Arc::clone(&persisted), both).await;
+                if let (Err(error), false) = (&written, has_failed) {
+                    tracing::error!("cannot save the config to disk: {error}");
+                }
+                has_failed = written.is_err();
+                let _ = shutdown.run_until_cancelled(tokio::time::sleep(WRITE_PAUSE)).await;
             }
-            cache = write(cache, current.clone()).await;
-            persisted = current;
-            let _ = shutdown.run_until_cancelled(tokio::time::sleep(WRITE_PAUSE)).await;
-        } else if !config_store.hopes() {
-            // The contents are equal, so drop the old snapshot to avoid holding two in memory.
-            persisted = current;
         }
         if stopping {
             return;
         }
-        // Cancel safe: neither branch consumes anything.
+        // Cancel safe: no branch consumes anything.
         tokio::select! {
             () = shutdown.cancelled() => {}
+            () = tokio::time::sleep(RETRY_PAUSE), if has_failed => {}
             result = changed.changed() => if result.is_err() { return },
         }
     }
 }
 
-/// Writes the snapshot on the blocking pool. A failed write is not retried, because the next config
-/// will be written anyway.
-async fn write(cache: Cache, snapshot: Arc<ProxySnapshot>) -> Cache {
+/// Writes the snapshot to one file or to `both`, on the blocking pool.
+async fn write(cache: &mut Cache, snapshot: Arc<ProxySnapshot>, both: bool) -> Result<(), String> {
     let mut writer = cache.clone();
-    let written = tokio::task::spawn_blocking(move || writer.write(&snapshot).map(|()| writer));
-    match written.await.map_err(|error| error.to_string()) {
-        Ok(Ok(writer)) => writer,
-        Ok(Err(error)) | Err(error) => {
-            tracing::error!("cannot save the config to disk: {error}");
-            cache
-        }
-    }
+    let written = tokio::task::spawn_blocking(move || {
+        let written = if both { writer.write_both(&snapshot) } else { writer.write(&snapshot) };
+        written.map(|()| writer)
+    });
+    *cache = written.await.map_err(|error| error.to_string())??;
+    Ok(())
 }
 
 /// Returns whether both snapshots hold the same server-provided resources.
@@ -239,10 +280,12 @@ fn describe_load(snapshot: Option<&ProxySnapshot>, errors: &[String]) -> String 
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
     use std::collections::BTreeSet;
+    use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
-    use mesh_core::resource::ResourceKey;
+    use mesh_core::resource::{ResourceKey, ServiceEdge};
     use mesh_core::revision::Revision;
+    use mesh_core::secret::{Secret, SecretId, SecretValue};
     use mesh_proxy::state::config_store::MeshBatch;
     use mesh_proxy::testing::{empty, endpoints};
 
@@ -304,6 +347,60 @@ mod tests {
         assert!(same_resources(&held, &now(1, 8)));
         assert!(!same_resources(&held, &now(2, 7)), "the next batch would be refused");
         assert!(!same_resources(&held, &at(8)), "its endpoints changed");
+    }
+
+    fn edges_with_secret() -> Arc<Edges> {
+        let mut edge = ServiceEdge::empty("web".parse().unwrap());
+        let secret =
+            Secret { version: 1, value: SecretValue(b"hunter2".into()), meta: Default::default() };
+        edge.secrets.insert(SecretId::Named("key".parse().unwrap()), secret);
+        Arc::new(Edges::from_iter([edge]))
+    }
+
+    /// Runs the cache task for one change of the edges, and returns the files of the cache.
+    async fn persist(dir: &Path, edges: &Arc<Edges>) -> Vec<PathBuf> {
+        let (store, shutdown) = (ConfigStore::new(at(1)), CancellationToken::new());
+        store.set_edges(edges);
+        shutdown.cancel();
+        run(Cache::open(dir, &empty().host).0, store, Arc::new(empty()), shutdown).await;
+        std::fs::read_dir(dir.join("cache")).unwrap().map(|entry| entry.unwrap().path()).collect()
+    }
+
+    #[tokio::test]
+    async fn no_file_loads_without_the_edges() {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        #[expect(dead_code, reason = "only decoded")]
+        struct ReleasedRecord {
+            sequence: u64,
+            snapshot: ProxySnapshot,
+        }
+        let is_readable = |path: &PathBuf| {
+            decode::<ReleasedRecord>(path, &files::read_checked(path, CACHE_BYTES_MAX).unwrap())
+                .is_ok()
+        };
+        for damaged in 0..2 {
+            let dir = tempfile::tempdir().unwrap();
+            assert!(persist(dir.path(), &Arc::default()).await.iter().all(is_readable));
+            let paths = persist(dir.path(), &edges_with_secret()).await;
+            assert!(!paths.iter().any(is_readable));
+            damage(&paths[damaged]);
+            assert_eq!(*Cache::open(dir.path(), &empty().host).0.edges(), edges_with_secret());
+        }
+    }
+
+    #[tokio::test]
+    async fn secrets_are_private_and_leave_the_disk_when_removed() {
+        let has_secret = |path: &PathBuf| {
+            std::fs::read(path).unwrap().windows(7).any(|bytes| bytes == b"hunter2")
+        };
+        let dir = tempfile::tempdir().unwrap();
+        for path in persist(dir.path(), &edges_with_secret()).await {
+            assert!(has_secret(&path));
+            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+            std::fs::copy(&path, path.with_extension("tmp")).unwrap();
+        }
+        assert!(!persist(dir.path(), &Arc::default()).await.iter().any(has_secret));
     }
 
     #[tokio::test]

@@ -342,8 +342,9 @@ impl ControlStream {
     }
 
     fn wanted(&self) -> BTreeSet<ResourceKey> {
-        let declared = self.host.borrow().wanted();
-        subscriptions::wanted(&declared, &self.config_store.wanted(), &self.config_store.load())
+        let (mut declared, active) = (self.host.borrow().wanted(), self.config_store.load_active());
+        declared.extend(subscriptions::destinations(&active.edges));
+        subscriptions::wanted(&declared, &self.config_store.wanted(), &active.snapshot)
     }
 
     /// Sends the attempts since the last call, or discards them if the server is too old.

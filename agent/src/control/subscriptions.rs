@@ -7,6 +7,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{Fallback, ResourceKey};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::Subscribe1;
+use mesh_proxy::state::config_store::Edges;
 
 /// Returns all resources to subscribe to: those that the host declares, those that callers
 /// requested on first use, and the targets of the routes already held.
@@ -53,6 +54,13 @@ pub fn wanted(
         }
     }
     keys
+}
+
+/// Returns the resources of the services that sites and authorization hooks call.
+pub(super) fn destinations(edges: &Edges) -> BTreeSet<ResourceKey> {
+    let both = [ResourceKey::Routes, ResourceKey::Endpoints];
+    let services = edges.all().flat_map(|edge| edge.destinations());
+    services.flat_map(|service| both.map(|key| key(service.clone()))).collect()
 }
 
 /// Returns the message that changes the subscriptions from `current` to `wanted`, or `None` if they

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
+use super::ports::PortClaims;
 use super::{DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
 use crate::registry::Exec;
 use crate::registry::validate::{find_unread_files, precedence};
@@ -131,10 +132,17 @@ impl Loader {
     /// Returns the options of the instances in `state`, the result of the latest scan.
     pub(crate) fn options(&self, state: &HostState) -> HostOptions {
         let options = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-            let instances = &self.loaded.get(&declared.source)?.instances;
-            Some((id.clone(), instances.iter().find(|one| one.file.id == *id)?.options.clone()))
+            Some((id.clone(), self.definition(declared)?.options.clone()))
         };
         state.instances.iter().filter_map(options).collect()
+    }
+
+    fn definition(&self, declared: &DeclaredInstance) -> Option<&InstanceDefinition> {
+        self.loaded
+            .get(&declared.source)?
+            .instances
+            .iter()
+            .find(|one| one.file.id == declared.file.id)
     }
 
     /// Returns the files that were in `dir` when it was last listed successfully. Right after
@@ -189,10 +197,12 @@ impl Loader {
     fn merge_files(&self, paths: &[PathBuf], problems: Vec<HostProblem>) -> HostState {
         let mut state = HostState { problems, ..HostState::default() };
         let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
+        let mut ports = PortClaims::default();
         for (path, loaded) in paths.iter().filter_map(|path| Some((path, self.loaded.get(path)?))) {
             state.problems.extend(loaded.problems.iter().cloned());
-            for InstanceDefinition { file, .. } in &loaded.instances {
-                if let Some(conflict) = find_conflict(&state, path, file) {
+            for definition @ InstanceDefinition { file, .. } in &loaded.instances {
+                let port_conflict = || Some(problem(path, ports.claim(definition).err()?));
+                if let Some(conflict) = find_conflict(&state, path, file).or_else(port_conflict) {
                     state.problems.push(conflict);
                     continue;
                 }
@@ -237,6 +247,10 @@ impl Loader {
         for InstanceDefinition { file, .. } in &files {
             self.may_add(&state, file)?;
         }
+        let active = state.instances.values().filter_map(|declared| self.definition(declared));
+        let kept = active.filter(|old| files.iter().all(|new| new.file.id != old.file.id));
+        let mut ports = PortClaims::default();
+        kept.chain(&files).try_for_each(|definition| ports.claim(definition))?;
         let new = files.iter().filter(|one| !state.instances.contains_key(&one.file.id)).count();
         if state.instances.len() + new > INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));

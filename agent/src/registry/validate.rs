@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mesh_core::catalog::OutOfServiceReason;
-use mesh_core::hostfile::InstanceFile;
+use mesh_core::hostfile::{InstanceDefinition, InstanceFile};
 use mesh_core::policy::Origin;
 
 use super::files::{find_conflict, problem, take_listens};
+use super::ports::PortClaims;
 use super::{DeclaredInstance, Exec, HostProblem, HostState};
 
 /// The message for a host file below the directory that the agent reads.
@@ -56,6 +57,17 @@ pub fn find_conflicts(mut instances: Vec<InstanceFile>) -> Vec<(Origin, String)>
         state.instances.insert(declared.file.id.clone(), Arc::new(declared));
     }
     conflicts
+}
+
+/// Like `find_conflicts`, for the instances that need the same port as a gateway.
+pub fn find_gateway_conflicts(instances: &[InstanceDefinition]) -> Vec<(Origin, String)> {
+    let mut sorted: Vec<_> = instances.iter().collect();
+    sorted.sort_by_key(|one| precedence(Path::new(&one.file.origin.file)));
+    let mut ports = PortClaims::default();
+    sorted
+        .into_iter()
+        .filter_map(|one| Some((one.file.origin.clone(), ports.claim(one).err()?)))
+        .collect()
 }
 
 /// Returns the sort key of a host file. The first file wins a conflict. The key has no extension,

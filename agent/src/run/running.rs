@@ -129,7 +129,7 @@ impl RunningAgent {
         let metrics_source = admin.clone();
         let renderer = MetricsRenderer::new(move |accept| metrics_source.render_metrics(accept));
         let deps = parts.proxy(telemetry, renderer, stop_proxy.clone(), listeners.clone());
-        let proxy = mesh_proxy::start(deps).await?;
+        let proxy = mesh_proxy::start_with_auth(deps, parts.auth.clone()).await?;
         parts.status_registry.update(|status| status.listening = true);
 
         let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound())

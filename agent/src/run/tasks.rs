@@ -33,6 +33,7 @@ use crate::control::register::{self, Registrar};
 use crate::control::stream::{self, ControlStream, StatusReports};
 use crate::dns::{self, Dns};
 use crate::error::RunError;
+use crate::gateway::{self, GatewayDeps};
 use crate::health::{self, HealthStore, HealthUpdate, Sources};
 use crate::hot_restart::{Handover, InFlightCounts};
 use crate::identity::{self, CertManager};
@@ -258,6 +259,14 @@ impl AgentParts {
         group.spawn("cache", |stop| cache::run(cache, self.config_store.clone(), persisted, stop));
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn("register", |stop| register::run(registrar, stop));
+        let gateway = GatewayDeps {
+            node: self.enrolled.host.node.clone(),
+            config_store: self.config_store.clone(),
+            clients: self.clients.clone(),
+            auth: self.auth.clone(),
+            clock: self.clock.clone(),
+        };
+        group.spawn("gateway", |stop| gateway::run(gateway, stop));
         group
     }
 

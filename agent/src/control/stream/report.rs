@@ -93,6 +93,7 @@ impl StatusReports {
             }
             let faults = monitor.borrow().warnings(&status.borrow());
             warnings.extend(faults.iter().map(ToString::to_string));
+            warnings.extend(gateway_errors(&status.borrow()).take(REPORT_WARNINGS_MAX));
         }
         let problems = self.host.borrow().problems.clone();
         warnings.extend(problems.iter().take(REPORT_WARNINGS_MAX).map(|problem| {
@@ -104,6 +105,18 @@ impl StatusReports {
         let leaves = identities.leaves().into_iter().map(|(id, life)| (id, life.ends)).collect();
         Heartbeat1 { applied, leaves, exposed, warnings }
     }
+}
+
+/// Describes the gateway listeners that are not open. Pure.
+fn gateway_errors(status: &Status) -> impl Iterator<Item = String> {
+    status.listeners.iter().filter(|line| status.is_gateway_listener(line)).filter_map(|line| {
+        Some(format!(
+            "gateway {} cannot listen on {}: {}",
+            line.instance,
+            line.address,
+            line.error.as_ref()?
+        ))
+    })
 }
 
 /// Returns the entries of `current` that differ from `reported`. Pure.

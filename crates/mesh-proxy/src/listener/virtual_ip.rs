@@ -7,14 +7,15 @@
 //! that program may start later than the agent. Operators can also exclude ports.
 //!
 //! No listeners are needed if an nftables rule redirects all connections to virtual IPs to the
-//! agent, as `mesh-virtual-ips.service` does.
+//! agent, as `mesh-virtual-ips.service` does. Nor are they on a port where a gateway listens on all
+//! addresses: it receives these connections too, and passes them on (`dialed_service`).
 
 mod listening;
 mod rule;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use super::accept::ConnectionSpread;
 use crate::connection::tracker::AuthzCheck;
 use crate::listener::explicit::REBIND_PAUSE;
 use crate::outbound;
+use crate::state::config_store::Gateways;
 use crate::worker::Worker;
 
 /// Maximum number of listeners on service virtual IPs. Each takes a file descriptor and a task.
@@ -77,6 +79,19 @@ pub struct VirtualIpState {
 /// The listener state of every existing service that is called by name.
 pub type VirtualIpStates = Arc<BTreeMap<ServiceName, VirtualIpState>>;
 
+/// Returns the service whose virtual IP a local client has dialed, if `stream` is such a connection.
+pub(crate) fn dialed_service(worker: &Worker, stream: &TcpStream) -> Option<ServiceName> {
+    let local = stream.local_addr().ok()?;
+    let IpAddr::V4(ip) = local.ip().to_canonical() else { return None };
+    if !ip.is_loopback() || ip == Ipv4Addr::LOCALHOST {
+        return None;
+    }
+    let snapshot = worker.load();
+    let endpoints = snapshot.endpoints.values().find(|one| one.address == Some(ip))?;
+    let routes = snapshot.routes.get(&endpoints.service)?;
+    ports(endpoints, routes).contains(&local.port()).then(|| endpoints.service.clone())
+}
+
 /// Keeps the listeners in sync with the snapshot and `settings` until the proxy stops.
 pub(crate) async fn reconcile_virtual_ips(
     workers: Arc<[Arc<Worker>]>, sockets: Listeners, mut settings: VirtualIpSettings,
@@ -86,8 +101,14 @@ pub(crate) async fn reconcile_virtual_ips(
     let mut changed = worker.shared.config.changed();
     let (running, busy_ports) = (BTreeMap::new(), BTreeSet::new());
     let workers = Arc::clone(&workers);
-    let mut listeners =
-        VirtualIpListeners { workers, sockets, running, busy_ports, redirected: false };
+    let mut listeners = VirtualIpListeners {
+        workers,
+        sockets,
+        running,
+        busy_ports,
+        redirected: false,
+        gateway_ports: BTreeSet::new(),
+    };
     let mut last_in_use: BTreeMap<u16, Instant> = BTreeMap::new();
     let mut ports = PortCache::default();
     let mut retry = tokio::time::interval(REBIND_PAUSE);
@@ -96,6 +117,7 @@ pub(crate) async fn reconcile_virtual_ips(
         let services = settings.services.borrow_and_update().clone();
         let snapshot = worker.load();
         let wanted = ports.addresses_of(&snapshot, &services);
+        listeners.gateway_ports = wildcard_ports(&worker.shared.config.gateways());
         let is_settled = listeners.has_all(&wanted) && !listeners.blocks_local_instance(&snapshot);
         // Always probe for the rule, because it frees ports that other programs may want.
         listeners.redirected = match settings.redirected {
@@ -136,6 +158,16 @@ pub(crate) async fn reconcile_virtual_ips(
             return;
         }
     }
+}
+
+/// Returns the ports on which `gateways` listen on all addresses.
+fn wildcard_ports(gateways: &Gateways) -> BTreeSet<u16> {
+    let addresses =
+        gateways.values().flat_map(|(_, of)| of.https.iter().chain(&of.http).chain(&of.tcp));
+    addresses
+        .filter(|address| address.ip().is_unspecified())
+        .map(|address| address.port())
+        .collect()
 }
 
 /// Returns the ports that have listeners other than `own`, or an empty set if that cannot be
@@ -252,6 +284,8 @@ struct VirtualIpListeners {
     busy_ports: BTreeSet<u16>,
     /// Whether nftables redirects the connections, which makes listeners unnecessary.
     redirected: bool,
+    /// Ports on which a gateway receives the connections.
+    gateway_ports: BTreeSet<u16>,
 }
 
 struct VirtualIpListener {
@@ -262,7 +296,10 @@ struct VirtualIpListener {
 impl VirtualIpListeners {
     /// Returns whether every address in `wanted` has a listener.
     fn has_all(&self, wanted: &ServiceAddresses) -> bool {
-        socket_addresses(wanted).all(|socket_addr| self.running.contains_key(&socket_addr))
+        socket_addresses(wanted).all(|socket_addr| {
+            self.running.contains_key(&socket_addr)
+                || self.gateway_ports.contains(&socket_addr.port())
+        })
     }
 
     fn bound_addresses(&self) -> BTreeSet<SocketAddrV4> {
@@ -280,8 +317,9 @@ impl VirtualIpListeners {
         &mut self, wanted: &ServiceAddresses, reserved: &BTreeMap<u16, String>,
     ) -> BTreeMap<ServiceName, VirtualIpState> {
         // The rule does not redirect SSH.
-        let redirected = self.redirected;
-        let is_redirected = |port: u16| redirected && port != SSH_PORT;
+        let (redirected, gateway_ports) = (self.redirected, self.gateway_ports.clone());
+        let is_redirected =
+            |port: u16| (redirected && port != SSH_PORT) || gateway_ports.contains(&port);
         // A virtual IP always belongs to the same service, so only the ports change.
         let wanted_addrs: BTreeSet<SocketAddrV4> = socket_addresses(wanted).collect();
         self.running.retain(|socket_addr, running| {

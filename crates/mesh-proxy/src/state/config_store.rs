@@ -3,26 +3,35 @@
 //! A single task (`control`) publishes updates, and readers never block. Components that must react
 //! to a change, such as the listeners and the connection registry, watch `ConfigStore::changed`.
 
+mod edges;
 mod options;
+mod tls_alpn;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
-use mesh_core::hostfile::Bridge;
+pub use edges::Edges;
+use mesh_core::hostfile::{Bridge, GatewayListeners};
 use mesh_core::inspect::Inspector;
 use mesh_core::name::{InstanceId, ServiceName};
-use mesh_core::resource::{EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEndpoints};
+use mesh_core::resource::{
+    EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEdge, ServiceEndpoints,
+};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
 pub use options::Options;
 use tokio::sync::watch;
+use tokio_rustls::rustls::sign::CertifiedKey;
 
 /// Maximum number of services subscribed on first use.
 pub(crate) const WANTED_MAX: usize = 1024;
 
 /// The instances on this host, as the proxy sees them.
 pub type Hosted = BTreeMap<InstanceId, Arc<HostedInstance>>;
+
+/// The gateway instances on this host, each with its service and public listeners.
+pub type Gateways = BTreeMap<InstanceId, (ServiceName, GatewayListeners)>;
 
 /// The updates that the servers sent for one revision.
 #[derive(Clone, Debug)]
@@ -69,11 +78,12 @@ pub enum BatchRejected {
     },
 }
 
-/// A snapshot and the options of its services, which are replaced atomically.
-#[derive(Debug)]
+/// A snapshot with the options and edges of its services, which are replaced atomically.
+#[derive(Clone, Debug)]
 pub struct ActiveConfig {
     pub snapshot: Arc<ProxySnapshot>,
     pub options: Arc<Options>,
+    pub edges: Arc<Edges>,
 }
 
 impl ActiveConfig {
@@ -97,6 +107,7 @@ pub struct ConfigStore {
     original_endpoints: Mutex<Vec<Arc<ServiceEndpoints>>>,
     /// The container networks of this host's instances.
     bridges: ArcSwap<BTreeMap<InstanceId, Bridge>>,
+    gateways: ArcSwap<Gateways>,
 }
 
 impl ConfigStore {
@@ -149,12 +160,14 @@ impl ConfigStore {
             active: ArcSwap::from_pointee(ActiveConfig {
                 snapshot: first.into(),
                 options: Arc::default(),
+                edges: Arc::default(),
             }),
             generation: watch::Sender::new(0),
             wanted: Mutex::new(BTreeSet::new()),
             wanted_changed: watch::Sender::new(0),
             original_endpoints: Mutex::default(),
             bridges: ArcSwap::default(),
+            gateways: ArcSwap::default(),
         })
     }
 
@@ -174,12 +187,27 @@ impl ConfigStore {
         read(&self.active.load().options)
     }
 
+    /// Returns the current edge of `service`.
+    pub(crate) fn edge(&self, service: &ServiceName) -> Option<Arc<ServiceEdge>> {
+        self.active.load().edges.of(service).cloned()
+    }
+
     /// Replaces the options, for example with those cached on disk alongside the snapshot.
     pub fn set_options(&self, options: &Arc<Options>) {
-        self.replace(|current| ActiveConfig {
-            snapshot: current.snapshot.clone(),
-            options: options.clone(),
-        });
+        self.replace(|current| ActiveConfig { options: options.clone(), ..current.clone() });
+    }
+
+    /// Replaces the edges, for example with those cached on disk alongside the snapshot.
+    pub fn set_edges(&self, edges: &Arc<Edges>) {
+        self.replace(|current| ActiveConfig { edges: edges.clone(), ..current.clone() });
+    }
+
+    /// Returns the TLS-ALPN-01 certificate for the lowercase `host`, if a challenge is pending.
+    pub fn challenge_certificate(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+        tls_alpn::certificate(self.active.load().edges.challenge(host)?)
+            .inspect_err(|error| tracing::error!(host, "cannot answer the ACME challenge: {error}"))
+            .ok()
+            .map(Arc::new)
     }
 
     /// Activates `next` unless its revision is older, and returns whether it did. At the same
@@ -190,10 +218,7 @@ impl ConfigStore {
             return false;
         }
         let snapshot = Arc::new(next);
-        self.replace(|current| ActiveConfig {
-            snapshot: snapshot.clone(),
-            options: current.options.clone(),
-        });
+        self.replace(|current| ActiveConfig { snapshot: snapshot.clone(), ..current.clone() });
         true
     }
 
@@ -206,7 +231,7 @@ impl ConfigStore {
         &self, batch: &MeshBatch, wanted: &BTreeSet<ResourceKey>,
     ) -> Result<(), BatchRejected> {
         self.accepts(batch, wanted)?;
-        self.replace(|ActiveConfig { snapshot: current, options }| {
+        self.replace(|ActiveConfig { snapshot: current, options, edges }| {
             let next =
                 current.with_batch(batch.revision, batch.full, resolve_deltas(batch, current));
             // Only this task advances the revision, so a batch that passed the check is still new
@@ -216,7 +241,8 @@ impl ConfigStore {
             let changed =
                 Some(options.with_batch_applied(batch, &next)).filter(|after| after != &**options);
             let options = changed.map_or_else(|| Arc::clone(options), Arc::new);
-            ActiveConfig { snapshot: Arc::new(next), options }
+            let edges = edges.with_batch_applied(batch, &next);
+            ActiveConfig { snapshot: Arc::new(next), options, edges }
         });
         Ok(())
     }
@@ -253,10 +279,23 @@ impl ConfigStore {
         self.bridges.load_full()
     }
 
+    /// Publishes the host's gateway instances.
+    pub fn publish_gateways(&self, gateways: Gateways) {
+        if *self.gateways() != gateways {
+            self.gateways.store(Arc::new(gateways));
+            self.generation.send_modify(|generation| *generation += 1);
+        }
+    }
+
+    /// Returns the host's gateway instances.
+    pub fn gateways(&self) -> Arc<Gateways> {
+        self.gateways.load_full()
+    }
+
     fn update_snapshot(&self, change: impl Fn(&ProxySnapshot) -> ProxySnapshot) {
         self.replace(|current| ActiveConfig {
             snapshot: Arc::new(change(&current.snapshot)),
-            options: Arc::clone(&current.options),
+            ..current.clone()
         });
     }
 
@@ -343,7 +382,7 @@ mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
     use mesh_core::catalog::Health;
-    use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints};
+    use mesh_core::resource::{Endpoint, EndpointState, ServiceEdge, ServiceEndpoints};
     use proptest::prelude::*;
 
     use super::*;
@@ -429,6 +468,39 @@ mod tests {
         assert!(!live.hopes());
         assert_eq!(live.load().endpoints, snapshot.endpoints);
         assert_eq!(live.load().hosted, hosted());
+    }
+
+    #[test]
+    fn edge_comes_and_goes_with_its_access_rules() {
+        let (live, web) = (ConfigStore::new(empty()), "web".parse::<ServiceName>().unwrap());
+        let access = Resource::Access(mesh_core::resource::ServiceAccess {
+            service: web.clone(),
+            id: empty().host.service_id(&web),
+            revision: Revision::new(1, 1),
+            protocol: None,
+            mode: Default::default(),
+            version: 0,
+            rules: vec![],
+            limits: vec![],
+            path_allows: Default::default(),
+        });
+        let both = [access, Resource::Edge(Box::new(ServiceEdge::empty(web.clone())))];
+        let wanted = BTreeSet::from([ResourceKey::Access(web.clone())]);
+        let edge_after = |resources: &[Resource], full, wanted: &BTreeSet<ResourceKey>| {
+            let batch = MeshBatch { resources: resources.to_vec(), ..batch(1, 1, full, &[]) };
+            live.publish_mesh(&batch, wanted).unwrap();
+            live.load_active().edges.of(&web).cloned()
+        };
+        let first = edge_after(&both, true, &wanted).unwrap();
+        for resources in [&both[..], &[]] {
+            assert!(Arc::ptr_eq(&first, &edge_after(resources, false, &wanted).unwrap()));
+        }
+        let removals =
+            [(&both[..1], false, &wanted), (&[], true, &wanted), (&[], false, &BTreeSet::new())];
+        for (resources, full, still_wanted) in removals {
+            assert!(edge_after(&both, false, &wanted).is_some());
+            assert_eq!(edge_after(resources, full, still_wanted), None);
+        }
     }
 
     #[test]

@@ -1,0 +1,70 @@
+//! The reasons why an attempt to obtain a certificate fails.
+
+use std::time::Duration;
+
+use mesh_net::client::ClientError;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AcmeError {
+    #[error("another gateway host has taken over the order")]
+    LeaseLost,
+    #[error("cannot write to the control servers")]
+    Store(#[from] ClientError),
+    #[error("the control servers rejected the CA's certificate")]
+    BadCertificate(#[source] ClientError),
+    #[error("cannot encode the order")]
+    Encode(#[from] serde_json::Error),
+    #[error("cannot create the certificate request")]
+    Request(#[from] rcgen::Error),
+    #[error(transparent)]
+    Client(#[from] mesh_auth::FetchError),
+    #[error("request to the CA failed")]
+    Ca(#[from] instant_acme::Error),
+    #[error("the CA does not offer this challenge for {0}; set another `challenge`")]
+    ChallengeNotOffered(String),
+    #[error(
+        "the challenge needs an `{0}` listener; add it to the gateway instance, or set another `challenge`"
+    )]
+    NoListener(&'static str),
+    #[error("not every gateway host has received the challenge; `mesh status` shows which lag")]
+    NotDelivered,
+    #[error(
+        "the CA could not validate {host}; check that the name resolves to the gateway and that port {port} is open: {detail}"
+    )]
+    Validation { host: String, port: u16, detail: String },
+    #[error("the CA has invalidated the order: {0}")]
+    InvalidOrder(String),
+    #[error("the CA did not complete the order within {0:?}")]
+    Timeout(Duration),
+}
+
+impl AcmeError {
+    /// Returns whether the attempt may have counted against the CA's rate limits.
+    pub(super) fn is_rejection(&self) -> bool {
+        match self {
+            Self::Ca(instant_acme::Error::Api(problem)) => {
+                let is_bad_nonce =
+                    problem.r#type.as_ref().is_some_and(|kind| kind.ends_with(":badNonce"));
+                problem.status.is_none_or(|status| status < 500) && !is_bad_nonce
+            }
+            Self::BadCertificate(_)
+            | Self::ChallengeNotOffered(_)
+            | Self::Validation { .. }
+            | Self::InvalidOrder(_) => true,
+            Self::LeaseLost
+            | Self::Store(_)
+            | Self::Encode(_)
+            | Self::Request(_)
+            | Self::Client(_)
+            | Self::Ca(_)
+            | Self::NoListener(_)
+            | Self::NotDelivered
+            | Self::Timeout(_) => false,
+        }
+    }
+
+    /// Returns whether the CA denies knowing the requested resource.
+    pub(super) fn is_gone(&self) -> bool {
+        matches!(self, Self::Ca(instant_acme::Error::Api(problem)) if matches!(problem.status, Some(401 | 403 | 404 | 410)))
+    }
+}

@@ -1,0 +1,173 @@
+//! Takes an order from whatever state it has at the CA to a stored certificate (RFC 8555 §7.4).
+
+use std::time::Duration;
+
+use instant_acme::{
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, Key, NewOrder, Order,
+    OrderStatus,
+};
+use mesh_core::policy::AcmeChallenge;
+use mesh_core::secret::{PendingChallenge, SecretValue};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rustls_pki_types::PrivatePkcs8KeyDer;
+
+use super::error::AcmeError;
+use super::lease::Lease;
+use super::site::{AcmeSite, OpenOrder};
+use super::transport::Transport;
+use super::{plan, renewal_info};
+use crate::gateway::secret_store::SecretStore;
+
+/// The first and the longest pause between two polls, unless the CA asks for more.
+const POLL_FIRST: Duration = Duration::from_millis(250);
+const POLL_MAX: Duration = Duration::from_secs(5);
+
+/// Places or resumes the site's order, and stores its certificate.
+pub(super) async fn complete(
+    site: &AcmeSite, transport: &Transport, lease: &mut Lease<'_, impl SecretStore>,
+) -> Result<(), AcmeError> {
+    let account = lease.hold(open_account(site, transport)).await?;
+    let (mut order, open) = resume_or_place(site, &account, lease).await?;
+    let key = KeyPair::try_from(open.key.0.as_slice())?;
+    if order.state().status == OrderStatus::Pending {
+        let challenges = lease.hold(list_challenges(&mut order, open.challenge)).await?;
+        lease.publish(challenges).await?;
+        lease.hold(request_validation(&mut order, open.challenge)).await?;
+        lease.hold(poll_while(&mut order, OrderStatus::Pending, transport)).await?;
+    }
+    if order.state().status == OrderStatus::Ready {
+        let mut params = CertificateParams::new(Vec::from_iter(open.spec.hosts))?;
+        params.distinguished_name = DistinguishedName::new();
+        let request = params.serialize_request(&key)?;
+        lease.hold(order.finalize_csr(request.der())).await?;
+    }
+    lease.hold(poll_while(&mut order, OrderStatus::Processing, transport)).await?;
+    if order.state().status == OrderStatus::Invalid {
+        let reason = lease.hold(explain_invalid(&mut order, open.challenge)).await?;
+        lease.state.record.open = None;
+        return Err(reason);
+    }
+    let chain = lease.hold(order.certificate()).await?;
+    let chain = chain.ok_or(instant_acme::Error::Str("the order has no certificate"))?;
+    lease.store_certificate(format!("{}\n{}", chain.trim_end(), key.serialize_pem())).await
+}
+
+/// Registers the account key. The CA returns the existing account if it has one (§7.3.1).
+async fn open_account(site: &AcmeSite, transport: &Transport) -> Result<Account, AcmeError> {
+    let der = PrivatePkcs8KeyDer::from(site.account_key.0.clone());
+    let key = (Key::from_pkcs8_der(der.clone_key())?, der.into());
+    let (account, _) =
+        transport.account().create_from_key(key, site.wanted.directory.clone()).await?;
+    if let Some(email) = &site.wanted.email {
+        account.update_contacts(&[&format!("mailto:{email}")]).await?;
+    }
+    Ok(account)
+}
+
+async fn resume_or_place(
+    site: &AcmeSite, account: &Account, lease: &mut Lease<'_, impl SecretStore>,
+) -> Result<(Order, OpenOrder), AcmeError> {
+    let is_wanted = |open: &OpenOrder| {
+        open.spec.is_same_certificate(&site.wanted) && open.spec.challenge == site.wanted.challenge
+    };
+    if let Some(open) = lease.state.record.open.clone().filter(is_wanted) {
+        match lease.hold(account.order(open.url.clone())).await {
+            Ok(order) => return Ok((order, open)),
+            Err(error) if error.is_gone() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    lease.state.record.open = None;
+    let challenge = plan::choose_challenge(site)?;
+    let key = SecretValue(KeyPair::generate()?.serialize_der());
+    let order = lease.hold(place(site, account)).await?;
+    let open = OpenOrder { spec: site.wanted.clone(), url: order.url().to_owned(), challenge, key };
+    lease.state.record.open = Some(open.clone());
+    lease.save().await?;
+    Ok((order, open))
+}
+
+async fn place(site: &AcmeSite, account: &Account) -> Result<Order, instant_acme::Error> {
+    let names: Vec<_> = site.wanted.hosts.iter().cloned().map(Identifier::Dns).collect();
+    let issued = site.order.record.issued.as_ref();
+    let is_renewal = issued.is_some_and(|issued| issued.is_same_certificate(&site.wanted));
+    if let Some(previous) = renewal_info::certificate_id(site).filter(|_| is_renewal) {
+        // A CA may exempt a replacement from its rate limits, or refuse the field (RFC 9773 §5).
+        match account.new_order(&NewOrder::new(&names).replaces(previous)).await {
+            Ok(order) => return Ok(order),
+            Err(error) => tracing::debug!(site = %site.name, %error, "ordering without `replaces`"),
+        }
+    }
+    account.new_order(&NewOrder::new(&names)).await
+}
+
+async fn list_challenges(
+    order: &mut Order, kind: AcmeChallenge,
+) -> Result<Vec<PendingChallenge>, AcmeError> {
+    let (mut authorizations, mut pending) = (order.authorizations(), Vec::new());
+    while let Some(mut authorization) = authorizations.next().await.transpose()? {
+        if authorization.status != AuthorizationStatus::Pending {
+            continue;
+        }
+        let host = authorization.identifier().to_string();
+        let Some(challenge) = authorization.challenge(challenge_type(kind)) else {
+            return Err(AcmeError::ChallengeNotOffered(host));
+        };
+        let key_authorization = challenge.key_authorization().as_str().to_owned();
+        pending.push(PendingChallenge { host, token: challenge.token.clone(), key_authorization });
+    }
+    Ok(pending)
+}
+
+async fn request_validation(order: &mut Order, kind: AcmeChallenge) -> Result<(), AcmeError> {
+    let mut authorizations = order.authorizations();
+    while let Some(mut authorization) = authorizations.next().await.transpose()? {
+        if authorization.status == AuthorizationStatus::Pending
+            && let Some(mut challenge) = authorization.challenge(challenge_type(kind))
+            && challenge.status == ChallengeStatus::Pending
+            && let Err(error) = challenge.set_ready().await
+        {
+            // The error is only a symptom if a validation has already decided the order.
+            let is_decided = order.refresh().await?.status != OrderStatus::Pending;
+            return if is_decided { Ok(()) } else { Err(error.into()) };
+        }
+    }
+    Ok(())
+}
+
+async fn poll_while(
+    order: &mut Order, status: OrderStatus, transport: &Transport,
+) -> Result<(), AcmeError> {
+    let mut pause = POLL_FIRST;
+    while order.state().status == status {
+        tokio::time::sleep(pause.max(transport.retry_after())).await;
+        pause = (pause * 2).min(POLL_MAX);
+        order.refresh().await?;
+    }
+    Ok(())
+}
+
+/// Returns the most specific reason why `order` is invalid.
+async fn explain_invalid(order: &mut Order, kind: AcmeChallenge) -> Result<AcmeError, AcmeError> {
+    let port = match kind {
+        AcmeChallenge::Http01 => 80,
+        AcmeChallenge::TlsAlpn01 => 443,
+    };
+    let mut authorizations = order.authorizations();
+    while let Some(Ok(authorization)) = authorizations.next().await {
+        if let Some(problem) = authorization.challenges.iter().find_map(|one| one.error.as_ref()) {
+            let host = authorization.identifier().to_string();
+            let detail = problem.detail.clone().unwrap_or_else(|| problem.to_string());
+            return Ok(AcmeError::Validation { host, port, detail });
+        }
+    }
+    let problem = order.state().error.as_ref().map(ToString::to_string);
+    Ok(AcmeError::InvalidOrder(problem.unwrap_or_else(|| "it may have expired".to_owned())))
+}
+
+fn challenge_type(kind: AcmeChallenge) -> ChallengeType {
+    match kind {
+        AcmeChallenge::Http01 => ChallengeType::Http01,
+        AcmeChallenge::TlsAlpn01 => ChallengeType::TlsAlpn01,
+    }
+}
