@@ -22,7 +22,7 @@ static EMPTY: LazyLock<MeshState> = LazyLock::new(|| {
         ca,
         created_at: UnixMillis(0),
     };
-    MeshState { feature_level: 1, mesh: Some(Arc::new(mesh)), ..MeshState::default() }
+    MeshState { feature_level: 4, mesh: Some(Arc::new(mesh)), ..MeshState::default() }
 });
 
 /// Returns the state after applying `file`, which must be valid.

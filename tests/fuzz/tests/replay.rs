@@ -11,6 +11,8 @@ extern crate self as libfuzzer_sys;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+#[path = "../src/bin/accept_encoding.rs"]
+mod accept_encoding;
 #[path = "../src/bin/admission.rs"]
 mod admission;
 #[path = "../src/bin/client_hello.rs"]
@@ -21,16 +23,22 @@ mod dns;
 mod host_canon;
 #[path = "../src/bin/http2.rs"]
 mod http2;
+#[path = "../src/bin/jwt.rs"]
+mod jwt;
 #[path = "../src/bin/link_frames.rs"]
 mod link_frames;
 #[path = "../src/bin/link_records.rs"]
 mod link_records;
+#[path = "../src/bin/login.rs"]
+mod login;
 #[path = "../src/bin/path_canon.rs"]
 mod path_canon;
 #[path = "../src/bin/patterns.rs"]
 mod patterns;
 #[path = "../src/bin/policy_toml.rs"]
 mod policy_toml;
+#[path = "../src/bin/proxy_protocol.rs"]
+mod proxy_protocol;
 #[path = "../src/bin/routes.rs"]
 mod routes;
 #[path = "../src/bin/steering.rs"]

@@ -47,8 +47,14 @@ fn assert_compiles(file: PolicyFile) {
         file.objects.iter().filter(of).count()
     };
     let state = policy_state::state(&file);
+    let edges = compile::EdgeIndex::new(&state);
     for object in &file.objects {
         let service = object.service();
+        let edge = edges.edge(&state, service);
+        if let PolicyObject::Site(site) = object {
+            let sites = edge.expect("a gateway has an edge").sites;
+            assert!(sites.iter().any(|compiled| compiled.site.name == site.name), "{service}");
+        }
         let access = compile::access(&state, service).expect("a mesh");
         assert_eq!(access.rules.len(), rules(service), "{service}");
         let allows = access.rules.iter().map(|rule| rule.id.kind == RuleKind::Allow);

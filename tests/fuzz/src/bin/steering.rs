@@ -84,6 +84,10 @@ fn check_rewrite(route: &CompiledRoute, asked: &FuzzRequest<'_>) {
 /// Checks that headers are removed, set and added as the policy specifies, and that setting and
 /// removing are idempotent.
 fn check_header_changes(changes: &FieldChanges, asked: &FuzzRequest<'_>) {
+    // The values of secrets are not part of the policy.
+    if changes.set.iter().chain(&changes.add).any(|field| field.secret().is_some()) {
+        return;
+    }
     let mut fields = Fields::new();
     for (name, value) in &asked.headers {
         // Skip invalid headers, which the HTTP server would reject too.

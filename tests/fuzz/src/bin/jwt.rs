@@ -1,0 +1,22 @@
+//! Fuzzes tokens and what an identity provider publishes. The lines of the input are a token's
+//! header, its claims, and a JWK set or discovery document.
+#![no_main]
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use mesh_auth::fuzzing::{endpoints, is_signed};
+use mesh_auth::unverified_claims;
+use mesh_http::message::is_value;
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    let mut lines = data.splitn(3, |byte| *byte == b'\n');
+    let [header, claims, document] = [(); 3].map(|()| lines.next().unwrap_or_default());
+    let token = [header, claims, &[7; 64]].map(|part| BASE64.encode(part)).join(".");
+    if let Ok(claims) = unverified_claims(&token) {
+        assert!(["iss", "aud", "exp"].iter().all(|name| claims.contains_key(*name)), "{claims:?}");
+        assert!(matches!(&claims["sub"][..], [subject] if is_value(subject.as_bytes())));
+    }
+    assert!(!is_signed(document, token.as_bytes()));
+    for url in endpoints(document, "https://login.test") {
+        assert!(url.starts_with("https://"), "{url}");
+    }
+});
