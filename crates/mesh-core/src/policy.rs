@@ -63,10 +63,6 @@ pub use crate::tomltext::{Meta, Origin};
 /// A policy object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "there are few objects, and a box would complicate every match"
-)]
 pub enum PolicyObject {
     /// `[service.NAME]`.
     Service(ServicePolicy),

@@ -130,8 +130,8 @@ fn host(reader: &mut TomlReader<'_>, value: &Value<'_>, mode: Option<&SiteMode>)
         (Some(SiteMode::Acme(_)), _, true) => {
             "an exact name: a wildcard certificate needs tls = { secret = \"NAME\" }"
         }
-        (Some(SiteMode::Acme(_) | SiteMode::Secret(_) | SiteMode::Passthrough), true, _) => {
-            "a name: TLS clients send no server name (SNI) for an IP address"
+        (Some(SiteMode::Acme(_)), true, _) => {
+            "a name: a certificate for an IP address needs tls = { secret = \"NAME\" }"
         }
         _ => return Some(format!("{wildcard}{name}")),
     };
