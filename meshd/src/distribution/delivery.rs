@@ -25,6 +25,10 @@ pub(crate) async fn wait_for_hosts(
     distributor: &Distributor, service: &ServiceName, revision: Revision,
 ) -> bool {
     let poll = async {
+        // A follower that is behind may not know all hosts yet.
+        while distributor.node.state().revision < revision {
+            sleep(POLL_EVERY).await;
+        }
         let mut applied = BTreeSet::new();
         loop {
             let pending = &live_hosts(distributor, service) - &applied;
@@ -53,7 +57,7 @@ fn live_hosts(distributor: &Distributor, service: &ServiceName) -> BTreeSet<Node
 }
 
 /// Returns those of `nodes` that some reachable server knows to have applied `revision`.
-async fn applied_anywhere(
+pub(crate) async fn applied_anywhere(
     distributor: &Distributor, nodes: &BTreeSet<NodeName>, revision: Revision,
 ) -> Vec<NodeName> {
     let mut applied = distributor.liveness.agents.filter_applied(nodes, revision);

@@ -66,3 +66,58 @@ impl SiteMetrics {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::command::{Command, SecretChange1};
+    use mesh_core::secret::{CertificateSummary, SecretMeta};
+    use mesh_core::state::ClusterState;
+    use mesh_core::trust::SealedKey;
+
+    use super::*;
+    use crate::testing::{SITE_POLICY, START, World, agent, name};
+
+    #[test]
+    fn gauges_follow_the_certificate_and_disappear_with_the_site() {
+        let mut world = World::new();
+        world.level(4);
+        world.node("gw-1", &["edge"], 1);
+        world.host("gw-1", "edge", "edge", &[]);
+        world.policy("shop.toml", SITE_POLICY);
+        let (index, metrics) = (EdgeIndex::new(&world.state), SiteMetrics::default());
+        let values = |index, state: &ClusterState| {
+            metrics.update(index, state.secrets());
+            let labels = SiteLabels { site: "shop".to_owned(), gateway: "edge".to_owned() };
+            [&metrics.not_before, &metrics.not_after, &metrics.acme_failing]
+                .map(|family| family.get(&labels).map(|gauge| gauge.get()))
+        };
+        let mut state = ClusterState::from(world.state);
+        assert_eq!(values(&index, &state), [Some(0); 3]);
+
+        let certificate = Some(CertificateSummary {
+            names: Vec::new(),
+            issuer: String::new(),
+            serial: String::new(),
+            not_before: UnixMillis(5000),
+            not_after: UnixMillis(9000),
+        });
+        let issued = SecretMeta { certificate, ..SecretMeta::default() };
+        let failed = SecretMeta { last_error: Some("refused".to_owned()), ..SecretMeta::default() };
+        for (id, meta) in [("certificate/shop", issued), ("order/shop", failed)] {
+            let put = SecretChange1::Put {
+                service: name("edge"),
+                id: name(id),
+                expected_version: Some(0),
+                sealed: SealedKey(Vec::new()),
+                meta: Box::new(meta),
+            };
+            let command = Command { at: START, by: agent("gw-1"), kind: put.into() };
+            state.apply(state.revision.index + 1, &command).revision().unwrap();
+        }
+        assert_eq!(values(&index, &state), [Some(5), Some(9), Some(1)]);
+        let no_sites = EdgeIndex::default();
+        assert_eq!(values(&no_sites, &state), [None; 3]);
+    }
+}

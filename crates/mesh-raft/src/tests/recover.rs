@@ -165,7 +165,7 @@ async fn locked_or_empty_disk_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn secrets_survive_snapshot_transfer_and_recovery() {
     let mut world = TestCluster::new(Options { checkpoint_every: 15, ..Options::default() }).await;
-    let put = |id| crate::testing::put_secret("web", id, None, b"sealed");
+    let put = |id| testing::put_secret("web", id, None, b"sealed");
     let first = world.nodes[&1].propose(admin(), put("in-snapshot")).await.unwrap();
     write_past(&world.nodes[&1], first.revision().unwrap().index, 0).await;
     world.join(2).await;

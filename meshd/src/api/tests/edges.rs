@@ -11,9 +11,9 @@ use mesh_core::stream::{Ack1, AgentHello1, ToAgent, ToServer};
 use mesh_net::client::{StreamReceiver, StreamSender};
 use tokio::time::timeout;
 
-use super::cluster::until;
+use super::cluster::{add_server, start_first_server, until, voters};
 use super::world::{TestNode, TestServer};
-use crate::distribution::delivery::wait_for_hosts;
+use crate::distribution::delivery::{applied_anywhere, wait_for_hosts};
 use crate::secrets::seal;
 use crate::testing::{self, SITE_POLICY, admin, name};
 
@@ -36,7 +36,7 @@ impl AccessStream {
             applied,
             subscriptions,
         };
-        let (sender, receiver) = node.client.stream(hello).await.unwrap();
+        let (sender, receiver) = node.client.stream_at(Some(4), hello).await.unwrap();
         Self { sender, receiver }
     }
 
@@ -121,15 +121,29 @@ async fn callee_receives_the_public_login_key_and_revoked_users() {
     gateway.client.put_managed_secret(&request).await.unwrap();
     let edge = stream.next_edges().await.remove(0);
     assert_eq!((edge.assertion_keys["shop"].as_str(), edge.secrets.len()), ("public", 0));
-    let revision = propose(&world, testing::revoke_user("shop", "alice")).await;
+    propose(&world, testing::revoke_user("shop", "alice")).await;
     assert!(stream.next_edges().await[0].revoked_users["shop"].contains_key("alice"));
-
-    let (server, nodes) = (&world.server, [name("n-1")].into());
-    let has_applied = || !server.liveness.agents.filter_applied(&nodes, revision).is_empty();
-    assert!(!has_applied());
-    stream.sender.send(&ToServer::Ack(Ack1 { revision })).await.unwrap();
-    until("the acknowledgement", LIMIT, async || has_applied()).await;
-    assert!(wait_for_hosts(&server.distributor, &name("orders"), revision).await);
     drop(stream);
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delivery_waits_for_a_host_on_another_server() {
+    let one = start_first_server().await;
+    let two = add_server(&one, "ctl-2").await;
+    until("two voters", LIMIT, async || voters(&one).await == 2).await;
+    let node = one.enrol("n-1", &["*"]).await;
+    node.register(&["edge"]).await.unwrap();
+    let revision = set_secret(&two, "edge").await;
+    let stream = AccessStream::open(&node, Revision::ZERO).await;
+    let (distributor, nodes) = (&two.server.distributor, [name("n-1")].into());
+    let has_applied = async || !applied_anywhere(distributor, &nodes, revision).await.is_empty();
+    assert!(!has_applied().await);
+    stream.sender.send(&ToServer::Ack(Ack1 { revision })).await.unwrap();
+    until("the acknowledgement", LIMIT, has_applied).await;
+    until("delivery", LIMIT, async || wait_for_hosts(distributor, &name("edge"), revision).await)
+        .await;
+    drop(stream);
+    two.stop().await;
+    one.stop().await;
 }
