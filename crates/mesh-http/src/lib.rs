@@ -151,6 +151,16 @@ pub fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
 #[cfg(any(test, feature = "testing"))]
 impl Transport for tokio::io::DuplexStream {}
 
+impl<T: Transport> Transport for Box<T> {
+    fn abort(&self) {
+        T::abort(self);
+    }
+
+    fn is_half_closed(&self) -> Option<bool> {
+        T::is_half_closed(self)
+    }
+}
+
 impl<T: Transport> Transport for tokio_rustls::server::TlsStream<T> {
     fn abort(&self) {
         // Sending no close_notify shows the client that the response is incomplete.

@@ -41,6 +41,7 @@ fn controls_request(name: &[u8]) -> bool {
             | b"cookie"
             | b"expect"
             | b"max-forwards"
+            | b"mesh-user"
     )
 }
 

@@ -11,6 +11,8 @@ mod local_reply;
 pub(crate) mod tee;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -70,6 +72,18 @@ struct BodyFilters {
     timeouts: Option<BodyTimeouts>,
     /// The concurrency permit of a request that has no endpoint to hold it.
     _permit: Option<Permit>,
+    failure: Option<BodyFailure>,
+}
+
+/// Whether a body of one attempt has failed. Once the request's has, whatever else fails is the
+/// client's fault and not the endpoint's.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BodyFailure(Arc<AtomicBool>);
+
+impl BodyFailure {
+    pub(crate) fn has_happened(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// Tracks the activity of an exchange and enforces its timeouts.
@@ -238,6 +252,11 @@ impl ProxyBody {
         self
     }
 
+    /// Reports an error of this body to `failure`. Only the first error counts against an endpoint.
+    pub(crate) fn share_failure(&mut self, failure: &BodyFailure) {
+        self.filters_mut().failure = Some(failure.clone());
+    }
+
     /// Drops the trailers that have one of these `hyphenated` names, in any spelling.
     pub(crate) fn drop_trailers(&mut self, hyphenated: Vec<Vec<u8>>) {
         self.filters_mut().dropped_trailers.extend(hyphenated);
@@ -326,7 +345,10 @@ impl BodyState {
     /// Like `poll_allowed`, and also reports the result to all observers.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Part, BodyError>>> {
         let part = self.poll_allowed(cx);
+        let is_consequence =
+            matches!(&part, Poll::Ready(Some(Err(error))) if self.report_failure(error));
         match (&part, &mut self.in_flight) {
+            _ if is_consequence => {}
             (Poll::Ready(Some(Ok(part))), Some(in_flight)) => in_flight.observe_part(part),
             (
                 Poll::Ready(Some(Err(BodyError::IdleTimeout | BodyError::MaxDuration))),
@@ -349,6 +371,14 @@ impl BodyState {
             grpc_status.observe_part(part);
         }
         part
+    }
+
+    /// Reports `error` to the attempt, and returns whether one of its bodies had already failed.
+    #[cold]
+    fn report_failure(&self, error: &BodyError) -> bool {
+        let failure = self.filters.as_ref().and_then(|filters| filters.failure.as_ref());
+        !matches!(error, BodyError::Retried | BodyError::Withdrawn)
+            && failure.is_some_and(|failure| failure.0.swap(true, Ordering::Relaxed))
     }
 
     fn throttled_data(&self) -> Option<&Bytes> {

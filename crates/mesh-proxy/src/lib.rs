@@ -4,6 +4,7 @@
 //! A connection arrives at a `listener` and stays on one `worker`. On the caller's host, `outbound`
 //! identifies the caller, routes the request and picks an endpoint. On the callee's host, `inbound`
 //! authorizes it and forwards it to the application. Both record it through `telemetry`.
+//! `gateway` admits clients from outside the mesh and passes their traffic to `outbound`.
 
 pub mod attest;
 mod body;
@@ -13,6 +14,7 @@ pub mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod gateway;
 mod http;
 mod inbound;
 mod inspect;
@@ -36,7 +38,7 @@ pub use error::ProxyError;
 pub use inspect::Viewer;
 pub use listener::explicit::ListenerState;
 pub use listener::virtual_ip::{VirtualIpSettings, VirtualIpState, VirtualIpStates};
-pub use runtime::{ProxyDeps, ProxyHandle, start};
+pub use runtime::{ProxyDeps, ProxyHandle, start, start_with_auth};
 pub use telemetry::exemplars::Exemplars;
 pub use telemetry::exposition::MetricsRenderer;
 pub use telemetry::metrics::ProxyMetrics;

@@ -10,6 +10,7 @@ mod downgrade;
 mod exchange;
 mod fallback;
 mod fault;
+mod header_secrets;
 mod mirror;
 mod not_http;
 mod recorder;
@@ -18,6 +19,7 @@ mod request_info;
 mod retry;
 pub(crate) mod route_actions;
 mod send;
+pub(crate) mod site;
 mod sticky;
 mod stream;
 mod tunnel;
@@ -32,13 +34,17 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
-use mesh_http::{DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service, http1, http2};
+use mesh_http::{
+    DetectedProtocol, Interim, NoInterim, RecvBody, Reject, Service, Transport, http1, http2,
+};
 use mesh_net::tls::SvidSource;
 use tokio::net::TcpStream;
 
+use self::site::SiteRequest;
 use crate::attest::{Caller, UnknownReason};
 use crate::body::ProxyBody;
 use crate::config::LocalCallers;
+use crate::connection::close_signal::CloseSignal;
 use crate::connection::peer::short_name;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
@@ -192,15 +198,9 @@ pub(crate) fn serve_http(
             () = activity.stalled(service.worker.shared.limits.idle) => None,
         };
         match outcome {
-            Some(http1::Outcome::Switched(caller, body)) => match body.into_switched() {
-                Some(upgraded) => {
-                    let (src, close) =
-                        (caller_name(&service.source).to_owned(), &registration.close);
-                    Box::pin(stream::relay_upgraded(&service.worker, caller, upgraded, src, close))
-                        .await;
-                }
-                None => debug_assert!(false, "only an upgrade response switches protocols"),
-            },
+            Some(http1::Outcome::Switched(caller, body)) => {
+                Box::pin(service.relay_upgraded(caller, body, &registration.close)).await;
+            }
             Some(http1::Outcome::Ended(served)) => {
                 tracing::trace!(?served, "local connection ended");
             }
@@ -231,15 +231,51 @@ fn backend_routes<'a>(
     snapshot.routes.get(service).map(|routes| &**routes)
 }
 
-/// Handles the requests of one local connection.
-struct LocalConnection {
-    worker: Arc<Worker>,
+/// Handles the requests of one connection from a local caller or from a client of a gateway.
+pub(crate) struct LocalConnection {
+    pub(crate) worker: Arc<Worker>,
     source: Result<CallerIdentity, RequestError>,
     target_mode: TargetMode,
     binding: Binding,
 }
 
 impl LocalConnection {
+    /// Creates the handler for a client of `gateway`, whose traffic has the gateway's identity.
+    pub(crate) fn for_gateway(worker: Arc<Worker>, gateway: &ServiceName) -> Self {
+        Self::acting_as(worker, gateway, TargetMode::ByHost)
+    }
+
+    fn acting_as(worker: Arc<Worker>, service: &ServiceName, target_mode: TargetMode) -> Self {
+        let source = worker.identity_of_service(service);
+        Self { worker, source, target_mode, binding: Binding::default() }
+    }
+
+    /// Serves a request whose destination `site` chooses.
+    pub(crate) fn serve_site(
+        &self, site: &mut SiteRequest<'_>, request: Request<RecvBody>, interim: &dyn Interim,
+    ) -> impl Future<Output = Response<ProxyBody>> + Send {
+        exchange::serve(self, Some(site), request, interim)
+    }
+
+    /// Relays the bytes of `caller` to the TCP service `target`.
+    pub(crate) async fn relay(
+        &self, caller: impl Transport, target: ServiceName, close: &CloseSignal,
+    ) {
+        let routes = self.worker.wait_for_routes(&target).await;
+        stream::serve(&self.worker, caller, self.source.clone(), target, routes, close).await;
+    }
+
+    /// Relays a connection that a response with `body` has switched to another protocol.
+    pub(crate) async fn relay_upgraded(
+        &self, caller: impl Transport, body: ProxyBody, close: &CloseSignal,
+    ) {
+        let Some(upgraded) = body.into_switched() else {
+            return debug_assert!(false, "only an upgrade response switches protocols");
+        };
+        let src = caller_name(&self.source).to_owned();
+        stream::relay_upgraded(&self.worker, caller, upgraded, src, close).await;
+    }
+
     /// Returns the highest value of `limit` among the services that this connection may call.
     fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
         self.worker.shared.config.read_options(|options| match &self.target_mode {
@@ -267,13 +303,13 @@ impl Service for LocalConnection {
     type Body = ProxyBody;
 
     fn call(&self, request: Request<RecvBody>) -> impl Future<Output = Response<ProxyBody>> + Send {
-        exchange::serve(self, request, &NoInterim)
+        exchange::serve(self, None, request, &NoInterim)
     }
 
     fn call_with(
         &self, request: Request<RecvBody>, interim: &dyn Interim,
     ) -> impl Future<Output = Response<ProxyBody>> + Send {
-        exchange::serve(self, request, interim)
+        exchange::serve(self, None, request, interim)
     }
 
     fn max_header_bytes(&self) -> usize {
@@ -303,6 +339,17 @@ impl Service for LocalConnection {
 }
 
 impl Worker {
+    /// Sends the agent's own `request` to `target`, with the identity of the hosted service `source`.
+    /// A failure becomes a local reply. The future is boxed, because the inbound side calls this and
+    /// may in turn be called by it.
+    pub(crate) fn call_as(
+        self: &Arc<Self>, source: &ServiceName, target: &ServiceName, request: Request<RecvBody>,
+    ) -> Pin<Box<dyn Future<Output = Response<ProxyBody>> + Send>> {
+        let target_mode = TargetMode::Fixed(target.clone());
+        let connection = LocalConnection::acting_as(Arc::clone(self), source, target_mode);
+        Box::pin(async move { connection.call(request).await })
+    }
+
     /// Identifies the caller on `stream` by asking the kernel, before any data is read.
     fn identify(
         &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>, registration: &Registration,

@@ -8,6 +8,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mesh_auth::AuthRuntime;
 use mesh_core::name::ZoneName;
 use mesh_http::{http1, http2};
 use mesh_net::listeners::{Listeners, Listening};
@@ -20,6 +21,7 @@ use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
 use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
+use crate::gateway;
 use crate::listener::explicit::{self, ListenerState};
 use crate::listener::virtual_ip::{self, VirtualIpSettings, VirtualIpStates};
 use crate::listener::{by_host, mtls, transparent};
@@ -92,6 +94,7 @@ pub struct ProxyHandle {
     pub workers: Arc<[Arc<Worker>]>,
     threads: Vec<WorkerThread>,
     pub listener_states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
+    gateway_states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     /// The listeners whose addresses come from the settings.
     pub fixed_listeners: Vec<Listening<TcpListener>>,
     pub names: tokio::sync::watch::Receiver<VirtualIpStates>,
@@ -106,6 +109,17 @@ pub struct ProxyHandle {
 /// Returns `ProxyError` if a fixed listener cannot be bound, or if TLS or a worker cannot be set
 /// up.
 pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
+    let auth = AuthRuntime::new(deps.ca_bundle.clone(), None);
+    start_with_auth(deps, auth).await
+}
+
+/// Like `start`, with `auth` to verify end users.
+///
+/// # Errors
+/// The same as `start`.
+pub async fn start_with_auth(
+    deps: ProxyDeps, auth: Arc<AuthRuntime>,
+) -> Result<ProxyHandle, ProxyError> {
     let open = |address, purpose, key| {
         let failed = |source| ProxyError::Bind { address, purpose, key, source };
         deps.listeners.tcp(address).map_err(failed)
@@ -119,7 +133,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
     let http_address = http.as_ref().and_then(|http| http.local_addr().ok());
-    let (workers, threads) = start_workers(&deps).map_err(ProxyError::Worker)?;
+    let (workers, threads) = start_workers(&deps, auth).map_err(ProxyError::Worker)?;
     mtls::serve(&workers, &inbound, acceptor).map_err(ProxyError::Worker)?;
     if let Some(http) = &http {
         by_host::serve_http_listener(&workers, http).map_err(ProxyError::Worker)?;
@@ -132,6 +146,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
     let first = &workers[0];
     let ports = explicit::reconcile_listeners(Arc::clone(&workers), deps.listeners.clone(), sender);
     first.spawn_accepting(ports);
+    let gateway_states = gateway::listeners::start(&workers, deps.listeners.clone());
     let (sender, virtual_ip_states) = tokio::sync::watch::channel(VirtualIpStates::default());
     if let Some(settings) = deps.named {
         first.spawn_accepting(virtual_ip::reconcile_virtual_ips(
@@ -142,6 +157,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
         ));
     }
     first.spawn(reconcile::run_rechecks(Arc::clone(&workers), first.shared.config.changed()));
+    first.spawn(crate::inbound::end_user::watch_credentials(Arc::clone(&workers)));
     let pools = workers.iter().map(|worker| Arc::clone(&worker.links)).collect();
     first.spawn(prewarm::run_prewarmer(pools, Arc::clone(&deps.live)));
     first.spawn(resilience::run_evaluator(Arc::clone(&first.shared.resilience), deps.live));
@@ -151,6 +167,7 @@ pub async fn start(deps: ProxyDeps) -> Result<ProxyHandle, ProxyError> {
         workers,
         threads,
         listener_states,
+        gateway_states,
         names: virtual_ip_states,
         fixed_listeners,
         inbound,
@@ -169,9 +186,9 @@ impl ProxyHandle {
         self.http
     }
 
-    /// Returns the state of each explicit port: bound, or the reason it is not.
+    /// Returns the state of each explicit or gateway port: bound, or the reason it is not.
     pub fn listeners(&self) -> Vec<ListenerState> {
-        self.listener_states.borrow().clone()
+        [&self.listener_states, &self.gateway_states].map(|states| states.borrow().clone()).concat()
     }
 
     /// Returns a receiver for the state of the virtual IP listeners.
@@ -180,13 +197,14 @@ impl ProxyHandle {
     }
 }
 
-fn shared_state(deps: &ProxyDeps) -> Shared {
+fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>) -> Shared {
     let resolver = Arc::<ExternalResolver>::default();
     Shared {
         config: Arc::clone(&deps.live),
         identities: Arc::clone(&deps.identities),
         callers: Arc::clone(&deps.callers),
         limiter: Arc::clone(&deps.limiter),
+        auth,
         external_roots: ExternalTrust::new(deps.ca_bundle.clone()),
         resilience: ResilienceRegistry::new(deps.metrics.resilience(), Arc::clone(&resolver)),
         resolver,
@@ -206,9 +224,11 @@ fn shared_state(deps: &ProxyDeps) -> Shared {
 type Workers = Arc<[Arc<Worker>]>;
 
 /// Starts the configured number of workers, and at least one.
-fn start_workers(deps: &ProxyDeps) -> std::io::Result<(Workers, Vec<WorkerThread>)> {
+fn start_workers(
+    deps: &ProxyDeps, auth: Arc<AuthRuntime>,
+) -> std::io::Result<(Workers, Vec<WorkerThread>)> {
     let count = deps.workers.max(1);
-    let shared = Arc::new(shared_state(deps));
+    let shared = Arc::new(shared_state(deps, auth));
     let host_links = LinkPool::new(count, deps.limits.links.max, deps.metrics.links());
     let (taps, tables, slow_history) =
         (Arc::default(), Arc::default(), Arc::<SlowHistory>::default());

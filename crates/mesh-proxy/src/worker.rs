@@ -9,6 +9,7 @@ pub(crate) mod thread;
 
 use std::sync::Arc;
 
+use mesh_auth::AuthRuntime;
 use mesh_core::resource::Endpoint;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{http1, http2};
@@ -41,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) identities: Arc<Identities>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) limiter: Arc<Limiter>,
+    /// Verifies end users.
+    pub(crate) auth: Arc<AuthRuntime>,
     /// The root CAs that verify external services.
     pub(crate) external_roots: Arc<ExternalTrust>,
     /// Resolves the host names of external services.

@@ -45,13 +45,14 @@ class Processes:
         self.env = {name: os.environ[name] for name in inherited if name in os.environ}
         self.env["HOME"] = str(directory)
         self._children = {}
+        self._replaced: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
-        for child in self._children.values():
-            if child.poll() is None:
+        for child in [*self._children.values(), *self._replaced]:
+            if child in self._replaced or child.poll() is None:
                 os.killpg(child.pid, signal.SIGKILL)
             child.wait()
 
@@ -87,6 +88,13 @@ class Processes:
         child = self._children.pop(name)
         os.killpg(child.pid, signal.SIGKILL)
         child.wait()
+
+    def expect_successor(self, name: str) -> None:
+        """Lets a server exit in a hot restart.
+
+        It is not reaped until the end, so its ID keeps naming the successor's process group.
+        """
+        self._replaced.append(self._children.pop(name))
 
     def pid(self, name: str) -> int:
         return self._children[name].pid

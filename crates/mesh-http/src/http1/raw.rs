@@ -28,7 +28,8 @@ impl<IO: Transport> Raw<IO> {
         Raw { io: change(self.io), buffered: self.buffered }
     }
 
-    pub(crate) fn with_buffered(io: IO, buffered: BytesMut) -> Self {
+    /// Wraps a connection from which `buffered` has been read. Reads return those bytes first.
+    pub fn with_buffered(io: IO, buffered: BytesMut) -> Self {
         // An empty `Bytes` would keep its buffer alive.
         let buffered = if buffered.is_empty() { Bytes::new() } else { buffered.freeze() };
         Self { io, buffered }

@@ -25,14 +25,14 @@ use crate::worker::Worker;
 /// The delay before retrying a failed bind.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
 
-/// An explicit port, and whether it is bound.
+/// An explicit port or a port of a gateway, and whether it is bound.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct ListenerState {
     /// The listen address.
     pub address: SocketAddr,
     /// The instance whose file declares it.
     pub instance: InstanceId,
-    /// The destination service.
+    /// The destination service, or the gateway's own.
     pub service: ServiceName,
     /// The reason the port is not bound, if it is not.
     pub error: Option<String>,

@@ -8,6 +8,7 @@ use http::Method;
 use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{Forward, Inspector, path_of};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
+use mesh_core::policy::Scheme;
 use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
 use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
@@ -26,8 +27,9 @@ use super::recorder::OutboundRecorder;
 use super::request_info::RequestInfo;
 use super::retry::{ClientContext, OutboundRequest, RetryableBody};
 use super::route_actions::{ActionOutcome, MatchedRouteActions};
+use super::site::SiteRequest;
 use super::sticky::SessionAffinity;
-use super::upload_timeout::read_whole;
+use super::upload_timeout::{pause_max, read_whole};
 use super::{
     CallerIdentity, LocalConnection, TargetMode, backend_routes, caller_name, fallback,
     route_resilience, tunnel,
@@ -40,7 +42,6 @@ use crate::http::normalize::{
 use crate::http::{grpc, headers, normalize};
 use crate::inbound::normalize_upgrade_for_policy;
 use crate::state::config_store::Options;
-use crate::tcp::StreamTimeouts;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::telemetry::response_tracker::RouteRef;
 use crate::upstream::binding::BoundConnection;
@@ -81,7 +82,7 @@ impl NormalizedRequest {
 
     /// Returns the headers that routes match on. They include the host, and include forwarding
     /// headers only if the caller `is_trusted`.
-    fn headers(&self, is_trusted: impl Fn() -> bool) -> Vec<(&str, &[u8])> {
+    pub(super) fn headers(&self, is_trusted: impl Fn() -> bool) -> Vec<(&str, &[u8])> {
         let is_visible =
             |(name, _): &(&str, &[u8])| !is_forwarding_header(name.as_bytes()) || is_trusted();
         let host = (name::HOST, self.authority().as_bytes());
@@ -89,7 +90,7 @@ impl NormalizedRequest {
     }
 
     /// The request as routes see it.
-    fn request<'a>(
+    pub(super) fn request<'a>(
         &'a self, source: &'a CallerIdentity, headers: &'a [(&'a str, &'a [u8])],
     ) -> RouteRequest<'a> {
         let http = HttpRequest { method: self.head.method.as_str(), path: self.path(), headers };
@@ -97,14 +98,14 @@ impl NormalizedRequest {
     }
 
     /// Rewrites or rejects anything that could make the application see something other than what
-    /// `routes` matched on.
-    fn prepare(
+    /// `routes` matched on. The routes of a site always see the forwarding headers.
+    pub(super) fn prepare(
         &mut self, source: &CallerIdentity, routes: &ServiceRoutes, options: &Options,
-        body: &mut ProxyBody,
+        is_site: bool, body: &mut ProxyBody,
     ) -> Result<(), RequestError> {
         let inspector = Inspector::new(None, Some(routes), options.of(&routes.service));
         if normalize::needs_spelling_check(&self.head.method, &self.canonical) {
-            let headers = self.headers(|| inspector.trusts_proxy(&source.id));
+            let headers = self.headers(|| is_site || inspector.trusts_proxy(&source.id));
             let request = self.request(source, &headers);
             if normalize::check_spelling(&inspector, self.target(), &request)? == Forward::Canonical
             {
@@ -168,9 +169,34 @@ pub(super) struct RouteDecision {
     pub(super) actions: Option<Box<MatchedRouteActions>>,
     /// The session affinity state, if the requested service uses it.
     pub(super) session: Option<Box<SessionAffinity>>,
+    /// The scheme that the client used, if it is a client of a gateway.
+    pub(super) site_scheme: Option<Scheme>,
+    /// The resilience policy, if a site's route overrides it.
+    pub(super) site_resilience: Option<Box<Resilience>>,
 }
 
 impl RouteDecision {
+    /// Returns the decision for `subset` of the service of `routes`, whatever its routes say.
+    pub(super) fn without_route(
+        (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), subset: Option<SubsetName>,
+    ) -> Self {
+        Self {
+            snapshot,
+            route: None,
+            service: routes.service.clone(),
+            is_same_service: true,
+            subset,
+            timeout: Duration::from_millis(routes.timeout_ms),
+            is_timeout_shortened: false,
+            connect_timeout: Duration::from_millis(routes.connect_timeout_ms),
+            routes,
+            actions: None,
+            session: None,
+            site_scheme: None,
+            site_resilience: None,
+        }
+    }
+
     /// Returns a decision with the same timeouts for another backend.
     pub(super) fn with_backend(&self, service: ServiceName, subset: Option<SubsetName>) -> Self {
         let (snapshot, routes) = (Arc::clone(&self.snapshot), Arc::clone(&self.routes));
@@ -187,12 +213,16 @@ impl RouteDecision {
             connect_timeout,
             actions: None,
             session: None,
+            site_scheme: self.site_scheme,
+            site_resilience: None,
         }
     }
 
     /// Returns the resilience policy of the matched route.
     pub(super) fn resilience(&self) -> &Resilience {
-        route_resilience(&self.routes, self.route)
+        self.site_resilience
+            .as_deref()
+            .unwrap_or_else(|| route_resilience(&self.routes, self.route))
     }
 
     /// Returns the routes of the backend service.
@@ -210,9 +240,11 @@ impl RouteDecision {
     }
 }
 
-/// Serves one request from a local caller. Every failure becomes a response that explains it.
+/// Serves one request from a local caller, or for a `site`. Every failure becomes a response that
+/// explains it.
 pub(super) async fn serve(
-    local: &LocalConnection, request: Request<RecvBody>, interim: &dyn Interim,
+    local: &LocalConnection, site: Option<&mut SiteRequest<'_>>, request: Request<RecvBody>,
+    interim: &dyn Interim,
 ) -> Response<ProxyBody> {
     let LocalConnection { worker, source, target_mode, .. } = local;
     let started_at = Instant::now();
@@ -233,7 +265,7 @@ pub(super) async fn serve(
     let outcome = match source {
         Ok(_) if is_shed => Err(RequestError::Shed),
         Ok(source) => {
-            exchange(local, source, (request, interim), started_at, &mut recorder.info).await
+            exchange(local, source, site, (request, interim), started_at, &mut recorder.info).await
         }
         Err(error) => {
             recorder.info.method = Some(request.method);
@@ -284,13 +316,13 @@ pub(super) fn reject_request(
 }
 
 async fn exchange(
-    local: &LocalConnection, source: &CallerIdentity,
+    local: &LocalConnection, source: &CallerIdentity, mut site: Option<&mut SiteRequest<'_>>,
     (mut request, interim): (Request<RecvBody>, &dyn Interim), started_at: Instant,
     info: &mut RequestInfo,
 ) -> Result<Response<ProxyBody>, RequestError> {
     let LocalConnection { worker, target_mode, binding, .. } = local;
     info.method = Some(request.method.clone());
-    if request.method == Method::CONNECT {
+    if request.method == Method::CONNECT && site.is_none() {
         // Boxed, so that other requests do not carry this future's state.
         let recorded = (&mut info.service, &mut info.flags);
         return Box::pin(tunnel::open(worker, source, target_mode, &request, recorded)).await;
@@ -299,24 +331,36 @@ async fn exchange(
         TargetMode::Fixed(service) => Some(service),
         TargetMode::ByHost => None,
     };
+    let validated = site.as_mut().and_then(|site| site.target.take());
     let ValidatedTarget { target, authority, canonical } =
-        validate_request(&mut request, fixed_service)?;
+        validated.map_or_else(|| validate_request(&mut request, fixed_service), Ok)?;
     let Request { method, version, fields, body, .. } = request;
     let RequestInfo { trace, span, route: matched_route, method: _, normalized, .. } = info;
     let RequestInfo { service: recorded, attempts, fallback_cause, actions, flags, .. } = info;
     let (path, authority, upgrade) = (Some(target), Some(authority), String::new());
     let head = RequestHead { target: Target::default(), method, path, authority, upgrade, fields };
     let normalized = normalized.insert(NormalizedRequest { head, canonical });
-    let service = match fixed_service {
-        Some(service) => service.clone(),
-        None => service_for_host(worker, &host_of(normalized.authority()))?,
-    };
     let RequestHead { method, upgrade, fields, .. } = &mut normalized.head;
     *upgrade = offered_protocols(method, version, fields, body.length())
         .map_err(RequestError::Rejected)?;
     headers::from_caller(fields);
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &worker.ids);
+    let mut body = ProxyBody::from_caller(body);
+    if let Some(site) = site.as_mut().filter(|site| site.has_routes()) {
+        *recorded = Some(site.gateway().clone());
+        // Boxed, so that other requests do not carry this future's state.
+        match Box::pin(site.route(worker, source, bound, (normalized, flags), body)).await? {
+            ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
+            ActionOutcome::Respond(direct_response) => return Ok(direct_response),
+        }
+    }
+    let service = match (&site, fixed_service) {
+        (Some(site), _) => site.destination()?,
+        (None, Some(service)) => service.clone(),
+        (None, None) => service_for_host(worker, &host_of(normalized.authority()))?,
+    };
+    let RequestHead { upgrade, fields, .. } = &mut normalized.head;
     if !upgrade.is_empty() {
         worker.shared.config.read_options(|options| {
             normalize_upgrade_for_policy(fields, upgrade, options.of(&service))
@@ -328,12 +372,18 @@ async fn exchange(
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
     *recorded = Some(service.clone());
-    let mut decision =
-        route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?;
-    let mut body = ProxyBody::from_caller(body);
+    let mut decision = match site.as_ref().and_then(|site| site.subset) {
+        Some(subset) => RouteDecision::without_route(snapshot_and_routes, Some(subset.clone())),
+        None => {
+            route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?
+        }
+    };
+    if let Some(site) = &site {
+        site.apply_to_decision(&mut decision);
+    }
     if !decision.routes.routes.is_empty() || decision.session.is_some() {
         worker.shared.config.read_options(|options| {
-            normalized.prepare(source, &decision.routes, options, &mut body)
+            normalized.prepare(source, &decision.routes, options, false, &mut body)
         })?;
     }
     let head = &mut normalized.head;
@@ -346,14 +396,13 @@ async fn exchange(
     *matched_route = decision.route.map(|at| RouteRef(service.clone(), at));
     let grpc_timeout = is_grpc.then(|| grpc::deadline(&head.fields)).flatten();
     if let Some(limit) = grpc_timeout {
-        decision.is_timeout_shortened = limit < decision.timeout;
+        decision.is_timeout_shortened |= limit < decision.timeout;
         decision.timeout = decision.timeout.min(limit);
     }
     *recorded = Some(decision.service.clone());
     if !head.upgrade.is_empty() {
         head.fields.remove(name::UPGRADE);
-        let idle =
-            StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle).idle;
+        let idle = pause_max(&decision, &head.fields, worker.shared.limits.idle);
         body = Box::pin(read_whole(body, idle)).await?;
     }
     *actions = decision.actions.take();
@@ -525,6 +574,8 @@ fn decide_route(
         connect_timeout,
         actions,
         session: None,
+        site_scheme: None,
+        site_resilience: None,
     })
 }
 

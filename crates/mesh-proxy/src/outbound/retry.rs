@@ -610,6 +610,6 @@ pub(super) fn outcome_of_error(error: &RequestError) -> Option<Outcome> {
         | RequestError::NoIdentity(_)
         // No endpoint was contacted.
         | RequestError::NoEndpoint(_)
-        | RequestError::NotHosted(_) => None,
+        | RequestError::Auth(_) | RequestError::SecretUnavailable(_) | RequestError::Gateway { .. } | RequestError::NotHosted(_) => None,
     }
 }

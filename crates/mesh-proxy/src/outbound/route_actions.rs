@@ -9,6 +9,7 @@ use http::StatusCode;
 use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{path_of, visible_path};
 use mesh_core::path::{self, Escapes};
+use mesh_core::policy::Scheme;
 use mesh_core::resource::{
     Bandwidth, CompiledRoute, Cors, DirectResponse, FieldChanges, Respond, Rewrite, RouteActions,
     ServiceRoutes, preflight,
@@ -19,6 +20,7 @@ use mesh_traffic::low_discrepancy::Draw;
 
 use super::exchange::{NormalizedRequest, RouteDecision};
 use super::fault::inject_fault;
+use super::header_secrets::HeaderSecrets;
 use super::mirror::MirrorHold;
 use super::{CallerIdentity, mirror};
 use crate::body::ProxyBody;
@@ -30,6 +32,8 @@ use crate::worker::Worker;
 #[derive(Debug)]
 pub(super) struct MatchedRouteActions {
     routes: Arc<ServiceRoutes>,
+    /// Whether `routes` are those of a site.
+    pub(super) is_of_site: bool,
     /// The index of the route, or `None` for the default route.
     route_index: Option<usize>,
     /// The request's `Origin` header, if the route has a CORS policy.
@@ -65,6 +69,7 @@ impl MatchedRouteActions {
         let routes = Arc::clone(routes);
         Some(Box::new(Self {
             routes,
+            is_of_site: false,
             route_index,
             origin: None,
             bandwidth: None,
@@ -110,16 +115,17 @@ impl MatchedRouteActions {
             &route.steering;
         if let Some(response) = response {
             flags.add(RequestFlags::ANSWERED);
-            return Ok(ActionOutcome::Respond(
-                self.apply_to_response(local_response(response, request)?),
-            ));
+            return Ok(ActionOutcome::Respond(self.apply_to_response(local_response(
+                response,
+                request,
+                decision.site_scheme,
+            )?)));
         }
         if let Some(rewrite) = rewrite {
             flags.add(RequestFlags::REWRITTEN);
             apply_rewrite(rewrite, route, request)?;
         }
-        apply_header_changes(&mut request.head.fields, &headers.request)
-            .map_err(|error| route_action_error(&error))?;
+        self.change_request_headers(worker, source, &mut request.head.fields, &headers.request)?;
         let mirror = mirror.as_ref().filter(|_| request.head.upgrade.is_empty());
         let draw = || worker.route_state.draw(Draw::Mirror);
         if let Some(mirror) = mirror.filter(|mirror| mirror.percent.takes(draw())) {
@@ -135,6 +141,32 @@ impl MatchedRouteActions {
             (body, self.mirror_hold) = copied;
         }
         Ok(ActionOutcome::Forward(body))
+    }
+
+    /// Like `apply_header_changes`, with values that may end in a secret of `source`.
+    fn change_request_headers(
+        &self, worker: &Worker, source: &CallerIdentity, fields: &mut Fields,
+        changes: &FieldChanges,
+    ) -> Result<(), RequestError> {
+        if changes.fields().all(|field| field.secret().is_none()) {
+            return apply_header_changes(fields, changes)
+                .map_err(|error| route_action_error(&error));
+        }
+        let config = worker.shared.config.load_active();
+        let edge = source.id.as_service().and_then(|(_, service)| config.edges.of(service));
+        let secrets = HeaderSecrets {
+            caller: &source.name,
+            edge: edge.map(|edge| &**edge),
+            recipient: (!self.is_of_site).then_some(&self.routes.service),
+        };
+        fields.retain(|name, _| !changes.drops(name));
+        changes.fields().try_for_each(|field| {
+            let secret = field.secret().map(|name| secrets.get(name)).transpose()?;
+            let value = [field.value().as_bytes(), secret.unwrap_or_default()].concat();
+            fields
+                .append(field.name().as_bytes(), &value)
+                .map_err(|error| route_action_error(&error))
+        })
     }
 
     /// Returns the response to a CORS preflight request, or `None` for any other request.
@@ -225,7 +257,7 @@ pub fn fuzz_change(fields: &mut Fields, changes: &FieldChanges) -> bool {
 
 /// Builds a route's redirect or direct response.
 fn local_response(
-    action: &DirectResponse, request: &NormalizedRequest,
+    action: &DirectResponse, request: &NormalizedRequest, site_scheme: Option<Scheme>,
 ) -> Result<Response<ProxyBody>, RequestError> {
     match action {
         DirectResponse::Redirect(redirect) => {
@@ -234,6 +266,11 @@ fn local_response(
             // site.
             path::canonical_with(path_of(request.target()), &Escapes::ALL)
                 .map_err(|error| route_action_error(&error))?;
+            let mut redirect = redirect.clone();
+            if redirect.host.is_some() {
+                // A redirect to another host must not take a client from HTTPS to HTTP.
+                redirect.scheme = redirect.scheme.or(site_scheme);
+            }
             let location =
                 redirect.location(request.authority(), &request.canonical.target(request.target()));
             response

@@ -20,10 +20,10 @@ use super::downgrade;
 use super::exchange::RouteDecision;
 use super::retry::OutboundRequest;
 use super::upload_timeout::{
-    ContinueObserver, PAUSED_TOO_LONG, TimeoutCause, Upload, within_deadline,
+    ContinueObserver, PAUSED_TOO_LONG, TimeoutCause, Upload, pause_max, within_deadline,
 };
-use crate::body::ProxyBody;
-use crate::error::{ERROR_HEADER, RequestError};
+use crate::body::{BodyFailure, ProxyBody};
+use crate::error::{ERROR_HEADER, RequestError, is_auth_failure};
 use crate::http::{grpc, headers};
 use crate::inbound;
 use crate::inbound::{InboundContext, InboundResponse};
@@ -82,6 +82,8 @@ pub(super) fn outcome_of(response: &Response<ProxyBody>) -> Outcome {
     match response.fields.get(ERROR_HEADER) {
         Some(b"broken") => Outcome::Broken,
         Some(b"timeout") => Outcome::TooSlow,
+        // An identity provider or authorization hook that is down is not the endpoint's fault.
+        Some(_) if is_auth_failure(&response.fields) => Outcome::Answered(403, None),
         Some(_) | None => {
             let grpc = response.fields.get("grpc-status");
             let grpc = grpc.and_then(|text| str::from_utf8(text).ok()?.parse().ok());
@@ -90,10 +92,24 @@ pub(super) fn outcome_of(response: &Response<ProxyBody>) -> Outcome {
     }
 }
 
+/// Keeps a malformed or truncated request body from counting against the endpoint. Otherwise any
+/// client of a gateway could eject endpoints and open circuits.
+fn attribute_upload_failure(
+    sent: &mut Result<Response<ProxyBody>, FailedAttempt>, failure: &BodyFailure,
+) {
+    if failure.has_happened() {
+        let error = RequestError::Rejected(Reject::bad("the request body is incomplete"));
+        *sent = Err(FailedAttempt::new(error, None, None));
+    } else if let Ok(response) = sent {
+        response.body.share_failure(failure);
+    }
+}
+
 impl OutboundRequest<'_> {
     /// Sends one attempt to `endpoint`, which must respond within `deadline`.
     pub(super) async fn send_to(
-        &self, endpoint: &Endpoint, head: &RequestHead, body: ProxyBody, deadline: AttemptDeadline,
+        &self, endpoint: &Endpoint, head: &RequestHead, mut body: ProxyBody,
+        deadline: AttemptDeadline,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
         let mut in_flight = self.worker.balancer.begin(&self.decision.service, endpoint);
         let attempt = self.begin_outlier_attempt(endpoint);
@@ -101,7 +117,7 @@ impl OutboundRequest<'_> {
         let upload =
             body.activity().filter(|_| deadline.starts_after_upload).map(|activity| Upload {
                 activity,
-                idle: self.stream_timeouts().idle,
+                idle: pause_max(self.decision, &head.fields, self.worker.shared.limits.idle),
                 expects_continue: head.fields.contains(name::EXPECT),
             });
         let activity = upload
@@ -112,6 +128,9 @@ impl OutboundRequest<'_> {
         if let Some(bound) = self.client.bound {
             bound.pin(&self.decision.service, endpoint);
         }
+        let is_public_upload = self.decision.site_scheme.is_some() && !body.is_end();
+        let failure = is_public_upload.then(BodyFailure::default);
+        failure.iter().for_each(|failure| body.share_failure(failure));
         let sent = {
             let sending = pin!(async {
                 if local {
@@ -123,7 +142,7 @@ impl OutboundRequest<'_> {
             });
             within_deadline(sending, deadline, upload).await
         };
-        let sent = sent.unwrap_or_else(|cause| {
+        let mut sent = sent.unwrap_or_else(|cause| {
             if cause == TimeoutCause::Client {
                 return Err(FailedAttempt::new(
                     RequestError::Rejected(PAUSED_TOO_LONG),
@@ -135,6 +154,7 @@ impl OutboundRequest<'_> {
             let error = RequestError::Timeout { what: self.decision.service.to_string(), ms };
             Err(FailedAttempt::new(error, Some(Outcome::TooSlow), None))
         });
+        failure.iter().for_each(|failure| attribute_upload_failure(&mut sent, failure));
         if let Some(wait) = sent.as_ref().ok().and_then(headers::retry_after) {
             self.worker.balancer.back_off(&in_flight, wait);
         }
@@ -161,7 +181,8 @@ impl OutboundRequest<'_> {
             // How quickly the mesh rejects this caller says nothing about the endpoint's latency
             // for others.
             Ok(Response { status, fields, .. })
-                if status.is_client_error() && fields.contains(ERROR_HEADER) =>
+                if status.is_client_error() && fields.contains(ERROR_HEADER)
+                    || is_auth_failure(fields) =>
             {
                 in_flight.record_rejected();
             }

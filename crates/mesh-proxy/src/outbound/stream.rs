@@ -7,7 +7,6 @@ use mesh_core::resource::ServiceRoutes;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::Transport;
 use mesh_net::tls::{PeerIdentity, SvidSource};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::connect::{self, EstablishedStream};
@@ -51,7 +50,7 @@ pub(super) async fn relay_upgraded(
 
 /// Serves one TCP connection to `service`, or closes it if it is rejected.
 pub(super) async fn serve(
-    worker: &Arc<Worker>, caller: TcpStream, source: Result<CallerIdentity, RequestError>,
+    worker: &Arc<Worker>, caller: impl Transport, source: Result<CallerIdentity, RequestError>,
     mut service: ServiceName,
     routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
 ) {
@@ -209,7 +208,7 @@ mod tests {
 
     #[test]
     fn upgraded_connection_state_stays_small() {
-        type Caller = Raw<tcp::CountedIo<TcpStream>>;
+        type Caller = Raw<tcp::CountedIo<tokio::net::TcpStream>>;
         // This is what each hop holds for an idle connection. It must include no buffer and no
         // per-request state.
         type Far = (Box<UpgradedStream>, Option<InFlight>);

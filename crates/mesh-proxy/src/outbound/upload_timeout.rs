@@ -9,10 +9,15 @@ use mesh_http::message::{Body, Fields, Part};
 use mesh_http::{Interim, Reject};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::exchange::RouteDecision;
 use super::send::AttemptDeadline;
 use crate::body::ProxyBody;
 use crate::error::RequestError;
-use crate::tcp::ActivityCounter;
+use crate::http::grpc;
+use crate::tcp::{ActivityCounter, StreamTimeouts};
+
+/// How long a client of a gateway may pause in a request body, unless policy sets `idle_timeout`.
+const GATEWAY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The response to a client that stopped sending its body.
 pub(super) const PAUSED_TOO_LONG: Reject = Reject {
@@ -49,6 +54,15 @@ impl Interim for ContinueObserver<'_> {
         }
         self.client.send(status, fields);
     }
+}
+
+/// Returns how long the client may pause in the body of a request with `fields`. `idle` is the
+/// agent's idle timeout.
+pub(super) fn pause_max(decision: &RouteDecision, fields: &Fields, idle: Duration) -> Duration {
+    // Long pauses are normal in a gRPC stream.
+    let is_strict = decision.site_scheme.is_some() && !grpc::is_grpc_content_type(fields);
+    let default = if is_strict { idle.min(GATEWAY_PAUSE_MAX) } else { idle };
+    StreamTimeouts::from_policy(decision.resilience(), default).idle
 }
 
 /// Awaits `sending` within `deadline`. With an `upload`, the timeout starts at the end of the body, or

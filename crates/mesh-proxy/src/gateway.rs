@@ -1,0 +1,128 @@
+//! The ingress gateway: serves sites to clients outside the mesh.
+//!
+//! Nothing that a client sends is trusted. A client can reach only the services that a site names,
+//! and its requests pass through the outbound pipeline under the gateway's identity, so the callee's
+//! agent authorizes them like any others.
+
+mod client;
+mod client_limits;
+pub(crate) mod compression;
+mod connection;
+mod handshake;
+mod headers;
+pub(crate) mod listeners;
+pub(crate) mod proxy_protocol;
+mod request;
+mod response;
+mod sites;
+mod tls;
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::ArcSwap;
+use mesh_core::hostfile::GatewayListeners;
+use mesh_core::name::ServiceName;
+use tokio_rustls::rustls;
+
+use self::client_limits::ClientLimits;
+use self::sites::SiteTable;
+use self::tls::TlsSettings;
+use crate::state::config_store::ConfigStore;
+use crate::worker::Shared;
+
+/// One gateway instance, shared by its listeners and all workers. State kind: *ephemeral*.
+struct Gateway {
+    service: ServiceName,
+    config: Arc<ConfigStore>,
+    settings: ArcSwap<GatewayListeners>,
+    limits: ClientLimits,
+    tls: TlsSettings,
+    sites: ArcSwap<SiteTable>,
+    /// Held while `sites` is rebuilt, so that an older table never replaces a newer one.
+    rebuilding: Mutex<()>,
+}
+
+impl Gateway {
+    fn new(service: ServiceName, shared: &Shared) -> Result<Self, rustls::Error> {
+        Ok(Self {
+            service,
+            config: Arc::clone(&shared.config),
+            settings: ArcSwap::default(),
+            limits: ClientLimits::new(shared.limits.connections_max),
+            tls: TlsSettings::new()?,
+            sites: ArcSwap::default(),
+            rebuilding: Mutex::default(),
+        })
+    }
+
+    /// Applies the settings of the service file to new connections, and loads new certificates
+    /// before a client needs them.
+    fn update(&self, settings: &GatewayListeners) {
+        if **self.settings.load() != *settings {
+            self.settings.store(Arc::new(settings.clone()));
+        }
+        self.sites();
+    }
+
+    /// Returns the sites of the active config. They never lag behind it, because the agent
+    /// acknowledges a change as soon as it is published.
+    fn sites(&self) -> Arc<SiteTable> {
+        let sites = self.sites.load_full();
+        if sites.is_built_from(&self.config.load_active().edges) { sites } else { self.rebuild() }
+    }
+
+    #[cold]
+    fn rebuild(&self) -> Arc<SiteTable> {
+        let _guard = self.rebuilding.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sites, edges) = (self.sites.load_full(), &self.config.load_active().edges);
+        if sites.is_built_from(edges) {
+            return sites;
+        }
+        let next = Arc::new(sites.updated(edges, &self.service, &self.tls));
+        self.sites.store(Arc::clone(&next));
+        next
+    }
+}
+
+/// Why a connection was closed before it carried a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum Refusal {
+    #[error("the client disconnected")]
+    Disconnected,
+    #[error("the client has reached max_connections_per_client")]
+    Connections,
+    #[error("the client has exceeded max_handshakes_per_client")]
+    Handshakes,
+    #[error("the peer is in proxy_protocol_from, but sent no valid PROXY protocol header")]
+    ProxyProtocol,
+    #[error("the TLS handshake failed")]
+    Tls,
+    #[error("no site has this server name or port")]
+    NoSite,
+    #[error("the site has no certificate; see `mesh sites`")]
+    NoCertificate,
+    #[error("the site's allow_clients or deny_clients rejects the client")]
+    ClientDenied,
+    #[error("the client has exceeded the site's client_rate")]
+    Limited,
+    #[error("the PROXY protocol header or the TLS handshake timed out")]
+    Timeout,
+}
+
+impl Refusal {
+    /// Returns the metric label. A disconnect has none, because TCP health checks cause it.
+    fn label(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Disconnected => return None,
+            Self::Connections => "gateway_connections",
+            Self::Handshakes => "gateway_handshakes",
+            Self::ProxyProtocol => "gateway_proxy_protocol",
+            Self::Tls => "gateway_tls",
+            Self::NoSite => "gateway_no_site",
+            Self::NoCertificate => "gateway_no_certificate",
+            Self::ClientDenied => "gateway_client_denied",
+            Self::Limited => "gateway_limited",
+            Self::Timeout => "gateway_timeout",
+        })
+    }
+}

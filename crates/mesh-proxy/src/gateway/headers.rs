@@ -1,0 +1,76 @@
+//! The headers that change where a request enters the mesh.
+
+use mesh_core::resource::is_forwarding_header;
+use mesh_http::message::{Fields, alias_of, name};
+
+/// Replaces whatever a client claims about itself with what the gateway has observed. The outbound
+/// pipeline removes `x-mesh-*` and other spellings of forwarding headers.
+pub(super) fn from_client(fields: &mut Fields, client: &str, scheme: &str, authority: &str) {
+    let mut has_reserved_option = false;
+    fields.retain(|name, value| {
+        has_reserved_option |= name == b"connection" && list_items(value).any(is_reserved_option);
+        // CGI turns `Proxy` into the variable HTTP_PROXY (CVE-2016-5385).
+        !is_reserved(name) && name != b"proxy"
+    });
+    // A header that `Connection` lists is hop-by-hop, so the client could have ours removed.
+    if has_reserved_option {
+        let mut options = Vec::new();
+        for value in fields.get_all(name::CONNECTION) {
+            let kept: Vec<_> = list_items(value).filter(|item| !is_reserved_option(item)).collect();
+            options.push(kept.join(&b','));
+        }
+        fields.remove(name::CONNECTION);
+        options.iter().for_each(|value| append(fields, name::CONNECTION, value));
+    }
+    append(fields, "x-forwarded-for", client.as_bytes());
+    append(fields, "x-forwarded-proto", scheme.as_bytes());
+    append(fields, "x-forwarded-host", authority.as_bytes());
+}
+
+fn is_reserved(name: &[u8]) -> bool {
+    let is_of_mesh = |name: &[u8]| matches!(name, b"mesh-user" | b"mesh-error" | b"mesh-rule");
+    is_forwarding_header(name)
+        || name.starts_with(b"mesh") && is_of_mesh(alias_of(name).as_deref().unwrap_or(name))
+}
+
+fn is_reserved_option(option: &[u8]) -> bool {
+    !option.eq_ignore_ascii_case(b"keep-alive") && is_reserved(&option.to_ascii_lowercase())
+}
+
+/// Returns the items of a comma-separated header value.
+pub(super) fn list_items(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)
+}
+
+/// Adds a header. Unlike `Fields::set`, it keeps existing values and does not search for them.
+pub(super) fn append(fields: &mut Fields, name: &str, value: &[u8]) {
+    if let Err(error) = fields.append(name.as_bytes(), value) {
+        tracing::debug!(%error, name, "cannot add a header");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(fields: &Fields) -> Vec<String> {
+        let line = |(name, value)| format!("{name}: {}", String::from_utf8_lossy(value));
+        fields.pairs().map(line).collect()
+    }
+
+    #[test]
+    fn client_can_neither_forge_nor_remove_the_headers_of_the_gateway() {
+        let forged = ["x-forwarded-for", "proxy", "mesh-user", "mesh_user", "mesh.user"];
+        let others = [("meshes", "1"), ("connection", "Upgrade, X-Forwarded-For, mesh-user")];
+        let mut fields = forged.map(|name| (name, "forged")).into_iter().chain(others).collect();
+        from_client(&mut fields, "192.0.2.7", "https", "shop.test");
+        let expected = [
+            "meshes: 1",
+            "connection: Upgrade",
+            "x-forwarded-for: 192.0.2.7",
+            "x-forwarded-proto: https",
+            "x-forwarded-host: shop.test",
+        ];
+        assert_eq!(lines(&fields), expected);
+    }
+}

@@ -1,0 +1,75 @@
+//! Resolves the secrets that request header rules name.
+//!
+//! A secret belongs to the caller, whereas a route belongs to the called service. That service
+//! receives the secret only if its owner has listed it, or any service could read its callers'
+//! secrets by writing a route.
+
+use mesh_core::name::{SecretName, ServiceName};
+use mesh_core::resource::ServiceEdge;
+use mesh_core::secret::SecretId;
+use mesh_http::message::is_value;
+
+use crate::error::RequestError;
+
+/// The secrets that one route may use.
+pub(super) struct HeaderSecrets<'a> {
+    pub(super) caller: &'a str,
+    pub(super) edge: Option<&'a ServiceEdge>,
+    /// The service that owns the route, or `None` for a site, which belongs to the caller itself.
+    pub(super) recipient: Option<&'a ServiceName>,
+}
+
+impl HeaderSecrets<'_> {
+    /// Returns the secret `name`, which is a valid header value.
+    pub(super) fn get(&self, name: &SecretName) -> Result<&[u8], RequestError> {
+        let Self { caller, edge, recipient } = self;
+        let problem = match edge.and_then(|edge| edge.secrets.get(&SecretId::Named(name.clone()))) {
+            None => "does not exist",
+            Some(secret) if recipient.is_some_and(|to| !secret.meta.send_to.contains(to)) => {
+                "may not be sent to this service"
+            }
+            Some(secret) if !is_value(&secret.value.0) => "contains a control character",
+            Some(secret) => return Ok(secret.value.0.trim_ascii()),
+        };
+        let send_to = recipient.map(|to| format!(" --send-to {to}")).unwrap_or_default();
+        Err(RequestError::SecretUnavailable(format!(
+            "the route needs the secret {name} of {caller}, which {problem}; \
+             run `mesh secret set {name} --for {caller}{send_to} --file FILE`"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+    use mesh_core::secret::{Secret, SecretMeta, SecretValue};
+
+    use super::*;
+
+    #[test]
+    fn secret_reaches_only_listed_services_and_cannot_add_headers() {
+        let mut edge = ServiceEdge::empty("web".parse().unwrap());
+        for (name, value) in [("key", "hunter2"), ("lines", "hunter2\r\nx-admin: 1")] {
+            let meta = SecretMeta { send_to: vec!["mail".parse().unwrap()], ..Default::default() };
+            let secret = Secret { version: 1, value: SecretValue(value.into()), meta };
+            edge.secrets.insert(SecretId::Named(name.parse().unwrap()), secret);
+        }
+        for (name, recipient, is_sent) in [
+            ("key", Some("mail"), true),
+            ("key", None, true),
+            ("key", Some("other"), false),
+            ("lines", Some("mail"), false),
+            ("missing", None, false),
+        ] {
+            let to = recipient.map(|to| to.parse().unwrap());
+            let secrets =
+                HeaderSecrets { caller: "web", edge: Some(&edge), recipient: to.as_ref() };
+            match secrets.get(&name.parse().unwrap()) {
+                Ok(value) => assert!(is_sent && value == b"hunter2", "{name} to {recipient:?}"),
+                Err(error) => {
+                    assert!(!is_sent && !error.to_string().contains("hunter2"), "{error}")
+                }
+            }
+        }
+    }
+}

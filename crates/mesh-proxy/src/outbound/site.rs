@@ -1,0 +1,142 @@
+//! The first of the two routing stages of a gateway's request.
+//!
+//! The site's route applies its actions and picks a service. That service's own routes then apply
+//! as for any caller, unless the site's route has already named a subset.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::policy::{Scheme, Site};
+use mesh_core::resource::{CompiledRoute, ServiceRoutes};
+use mesh_core::route::{RouteSelection, find};
+use mesh_http::message::Response;
+use mesh_traffic::balance::split_mix;
+use mesh_traffic::low_discrepancy::Draw;
+
+use super::CallerIdentity;
+use super::exchange::{NormalizedRequest, RouteDecision};
+use super::route_actions::{ActionOutcome, MatchedRouteActions};
+use crate::body::ProxyBody;
+use crate::error::RequestError;
+use crate::http::normalize::ValidatedTarget;
+use crate::telemetry::flags::RequestFlags;
+use crate::upstream::binding::BoundConnection;
+use crate::worker::Worker;
+
+/// The routing state of a request that a gateway has admitted to a site.
+pub(crate) struct SiteRequest<'a> {
+    routes: &'a Arc<ServiceRoutes>,
+    scheme: Scheme,
+    /// The request's target, until the exchange takes it.
+    pub(super) target: Option<ValidatedTarget>,
+    route: Option<&'a CompiledRoute>,
+    service: Option<&'a ServiceName>,
+    pub(super) subset: Option<&'a SubsetName>,
+    /// The actions that remain to be applied to the response.
+    actions: Option<Box<MatchedRouteActions>>,
+    /// The part of the timeout that an injected fault has used, if one slows the request down.
+    injected_delay: Option<Duration>,
+}
+
+impl<'a> SiteRequest<'a> {
+    pub(crate) fn new(
+        site: &'a Site, routes: &'a Arc<ServiceRoutes>, scheme: Scheme, target: ValidatedTarget,
+    ) -> Self {
+        Self {
+            routes,
+            scheme,
+            target: Some(target),
+            route: None,
+            service: site.to.as_ref(),
+            subset: None,
+            actions: None,
+            injected_delay: None,
+        }
+    }
+
+    /// Applies the route's actions to the response, which may be an error.
+    pub(crate) fn apply_to_response(&self, response: Response<ProxyBody>) -> Response<ProxyBody> {
+        match &self.actions {
+            Some(actions) => actions.apply_to_response(response),
+            None => response,
+        }
+    }
+
+    pub(super) fn has_routes(&self) -> bool {
+        !self.routes.routes.is_empty()
+    }
+
+    pub(super) fn gateway(&self) -> &ServiceName {
+        &self.routes.service
+    }
+
+    /// Selects the site's route and applies its actions to the request.
+    pub(super) async fn route(
+        &mut self, worker: &Arc<Worker>, source: &CallerIdentity, bound: Option<&BoundConnection>,
+        (request, flags): (&mut NormalizedRequest, &mut RequestFlags), mut body: ProxyBody,
+    ) -> Result<ActionOutcome, RequestError> {
+        let routes = self.routes;
+        // The forwarding headers are the gateway's own.
+        let selection = find(routes, Some(&request.request(source, &request.headers(|| true))));
+        (worker.shared.config)
+            .read_options(|options| request.prepare(source, routes, options, true, &mut body))?;
+        let RouteSelection::Route(route) = selection else {
+            return Ok(ActionOutcome::Forward(body));
+        };
+        self.route = Some(route);
+        // The draw is scrambled, or it would correlate with that of the service's own split.
+        let draw = match bound {
+            _ if route.backends.len() < 2 => 0,
+            Some(bound) => split_mix(bound.id as u64),
+            None => split_mix(worker.route_state.draw(Draw::Split)),
+        };
+        if let Some(backend) = selection.backend(draw) {
+            (self.service, self.subset) = (Some(&backend.service), backend.subset.as_ref());
+        }
+        self.actions = MatchedRouteActions::for_route(routes, &selection, source);
+        let Some(actions) = &mut self.actions else { return Ok(ActionOutcome::Forward(body)) };
+        actions.is_of_site = true;
+        let timeout = Duration::from_millis(route.timeout_ms);
+        let mut decision = RouteDecision::without_route((worker.load(), Arc::clone(routes)), None);
+        (decision.timeout, decision.site_scheme) = (timeout, Some(self.scheme));
+        let outcome =
+            actions.apply_to_request(worker, source, &mut decision, (request, flags), body).await?;
+        self.injected_delay =
+            decision.is_timeout_shortened.then(|| timeout.saturating_sub(decision.timeout));
+        if let ActionOutcome::Respond(_) = outcome {
+            self.actions = None;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the service that the request goes to.
+    pub(super) fn destination(&self) -> Result<ServiceName, RequestError> {
+        self.service.cloned().ok_or_else(|| RequestError::Gateway {
+            status: StatusCode::NOT_FOUND,
+            code: "no_route",
+            reason: "no route of the site matches, and the site has no `to`".to_owned(),
+        })
+    }
+
+    /// Overrides the service's timeout and resilience settings with those of the site's route. What
+    /// that route merely inherited from its first backend overrides nothing.
+    pub(super) fn apply_to_decision(&self, decision: &mut RouteDecision) {
+        decision.site_scheme = Some(self.scheme);
+        let Some(route) = self.route else { return };
+        let first = route.backends.first();
+        let inherited = first.and_then(|backend| decision.snapshot.routes.get(&backend.service));
+        let inherited = inherited.unwrap_or(&decision.routes);
+        if route.timeout_ms != inherited.timeout_ms {
+            decision.timeout = Duration::from_millis(route.timeout_ms);
+        }
+        if route.resilience != inherited.resilience {
+            decision.site_resilience = Some(Box::new(route.resilience.over(decision.resilience())));
+        }
+        if let Some(delay) = self.injected_delay {
+            decision.timeout = decision.timeout.saturating_sub(delay);
+            decision.is_timeout_shortened = true;
+        }
+    }
+}
