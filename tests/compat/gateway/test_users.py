@@ -191,6 +191,13 @@ def test_bad_token_is_rejected_even_where_no_user_is_required(case):
         assert reply.headers["www-authenticate"] == 'Bearer error="invalid_token"'
 
 
+def test_rejected_users_are_not_reported_as_an_outage(cluster, processes):
+    for _ in range(30):
+        assert WEB.call("chat").status == 401
+    processes.wait_until("flows arrive", lambda: "web" in cluster.mesh("denied", "chat").stdout)
+    assert "(unauthenticated)" not in cluster.mesh("status", check=False).stdout
+
+
 def test_grpc_statuses(processes):
     processes.wait_until(
         "rpc is up", lambda: WEB.call_grpc("rpc", bearer()) != StatusCode.UNAVAILABLE
