@@ -125,6 +125,7 @@ pub fn diagnose(
     is_visible: impl Fn([&String; 2]) -> bool,
 ) -> Vec<TrafficProblem> {
     let mut called = declared_upstreams(state);
+    called.extend(sites::called_services(state));
     // A service that was removed together with its callers is not missed.
     called.extend(traffic.called.iter().filter(|name| has_endpoints(state, name)));
     let mut problems = hosts::problems(state, agents);

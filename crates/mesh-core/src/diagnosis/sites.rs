@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use super::{ProblemKind, list, secrets};
 use crate::api::{SiteStatus, TrafficProblem};
 use crate::catalog::Liveness;
-use crate::name::{NodeName, SecretName};
+use crate::name::{NodeName, SecretName, ServiceName};
 use crate::policy::{Site, SiteMode};
 use crate::secret::{CertificateSummary, SecretId};
-use crate::state::ClusterState;
+use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 
 /// A certificate is expiring in this last part of its life. ACME renews it with a third left.
@@ -86,8 +86,16 @@ pub(super) fn problems(state: &ClusterState, site: &Site, now: UnixMillis) -> Ve
     problems
 }
 
+/// Returns the services to which running gateways send their clients.
+pub(super) fn called_services(state: &MeshState) -> impl Iterator<Item = &ServiceName> {
+    state.sites().filter(|site| !gateway_nodes(state, site).is_empty()).flat_map(|site| {
+        let targets = site.routes.iter().flat_map(|route| &route.to);
+        targets.filter(|to| to.weight > 0).filter_map(|to| to.service.as_ref()).chain(&site.to)
+    })
+}
+
 /// An instance with a port is an application, and never a gateway.
-fn gateway_nodes<'a>(state: &'a ClusterState, site: &'a Site) -> BTreeSet<&'a NodeName> {
+fn gateway_nodes<'a>(state: &'a MeshState, site: &'a Site) -> BTreeSet<&'a NodeName> {
     let instances =
         state.instances(&site.gateway).filter(|instance| instance.spec.is_client_only());
     let nodes = instances.filter_map(|instance| state.nodes.get(&instance.node));

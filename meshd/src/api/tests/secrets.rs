@@ -144,7 +144,7 @@ async fn operators_reach_only_their_own_secrets_keys_and_sites() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacing_a_secret_keeps_its_destinations() {
     let policy = "[service.mail]\nprotocol = \"http\"\n[[service.mail.route]]\n\
-        headers.request.set = { authorization = { secret = \"s\" } }";
+        to = [{ service = \"mail\" }]\nheaders.request.set = { authorization = { secret = \"s\" } }";
     let world = with_policy(policy).await;
     let cases =
         [(None, true), (Some(vec![name("mail")]), false), (None, false), (Some(vec![]), true)];
@@ -164,8 +164,8 @@ async fn with_policy(text: &str) -> TestServer {
 }
 
 async fn add_gateway(world: &TestServer) -> TestNode {
-    let node = world.enrol("edge-1", &["edge"]).await;
-    let upsert = vec![InstanceSpec { port: 0, ..spec("edge") }];
+    let node = world.enrol("edge-1", &["edge", "shop"]).await;
+    let upsert = vec![InstanceSpec { port: 0, ..spec("edge") }, spec("shop")];
     node.client.sync_instances(&SyncRequest { upsert, remove: Vec::new() }).await.unwrap();
     node
 }
