@@ -242,6 +242,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/explain": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Explain a request to a site, or one with an end user */
+        post: operations["Explain"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/flows": {
         parameters: {
             query?: never;
@@ -287,6 +304,41 @@ export interface paths {
         put?: never;
         /** Issue a certificate for a service that the node hosts */
         post: operations["Issue"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/keys": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the names and claims of end users' API keys; filter by `service` */
+        get: operations["Keys"];
+        put?: never;
+        /** Create an API key, which appears only in this response */
+        post: operations["CreateKey"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/keys/revoke": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Revoke an API key */
+        post: operations["RevokeKey"];
         delete?: never;
         options?: never;
         head?: never;
@@ -389,6 +441,23 @@ export interface paths {
         get: operations["OwnInstances"];
         /** Add, update or remove instances of the calling node */
         put: operations["SyncInstances"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/node/secrets": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /** Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set */
+        put: operations["PutManagedSecret"];
         post?: never;
         delete?: never;
         options?: never;
@@ -874,6 +943,41 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/secrets": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List secrets, without their values; filter by `service` */
+        get: operations["Secrets"];
+        /** Create or replace a secret of a service */
+        put: operations["SetSecret"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/secrets/delete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Delete a secret of a service */
+        post: operations["DeleteSecret"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/series": {
         parameters: {
             query?: never;
@@ -1004,6 +1108,57 @@ export interface paths {
         get: operations["ServiceRules"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/sites": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List sites with their gateway hosts, destinations, certificates and problems */
+        get: operations["Sites"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/sites/{site}/renew": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Ask a site's gateways to order a new ACME certificate now */
+        post: operations["RenewSite"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/sites/{site}/revocations": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** End a user's login sessions at a site */
+        post: operations["RevokeUser"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1264,6 +1419,23 @@ export interface components {
             /** @description The request ID, which also appears in the server's log. */
             request_id?: string | null;
         };
+        /** @description An item of `GET /v1/keys`. A key has one item for each of its services. */
+        ApiKeyInfo: {
+            /** @description The user's claims. */
+            claims: {
+                [key: string]: string[];
+            };
+            /** @description When it was created. */
+            created_at: components["schemas"]["Millis"];
+            /** @description When it expires, if it does. */
+            expires_at: components["schemas"]["Millis"] | null;
+            /** @description The key's name. */
+            name: components["schemas"]["Name"];
+            /** @description The service for which the key is valid. */
+            service: components["schemas"]["Name"];
+            /** @description The key's set. */
+            set: components["schemas"]["Name"];
+        };
         /** @description The result of a policy change. */
         ApplyAnswer: {
             /** @description IDs of added objects. */
@@ -1521,6 +1693,19 @@ export interface components {
             /** @description `root`, or the role of an intermediate. */
             what: string;
         };
+        /** @description The public facts of a site's certificate. */
+        CertificateSummary: {
+            /** @description The issuer's distinguished name. */
+            issuer: string;
+            /** @description Its DNS names. */
+            names: string[];
+            /** @description The end of its validity. */
+            not_after: components["schemas"]["Millis"];
+            /** @description The start of its validity. */
+            not_before: components["schemas"]["Millis"];
+            /** @description The serial number in hex. */
+            serial: string;
+        };
         /** @description The latest result of one check. */
         CheckStatus: {
             /** @description The check's output when its status last changed, up to 256 bytes. */
@@ -1559,6 +1744,45 @@ export interface components {
              * @default null
              */
             version?: number | null;
+        };
+        /** @description `POST /v1/keys`. */
+        CreateKeyRequest: {
+            /**
+             * @description The user's claims, each with its values.
+             * @default {}
+             */
+            claims?: {
+                [key: string]: string[];
+            };
+            /** @description The key's name, which applications receive as the user. */
+            name: components["schemas"]["Name"];
+            /**
+             * @description The services for which the key is valid. If empty, those of the caller's services whose
+             *     policy accepts the set now.
+             * @default []
+             */
+            services?: components["schemas"]["Name"][];
+            /** @description The key's set. */
+            set: components["schemas"]["Name"];
+            /**
+             * Format: uint64
+             * @description The key's lifetime in seconds. If absent, the key does not expire.
+             * @default null
+             */
+            ttl_seconds?: number | null;
+        };
+        /** @description The response to `POST /v1/keys`. This is the only place where the key is ever shown. */
+        CreateKeyResponse: {
+            /** @description When it expires, if it does. */
+            expires_at: components["schemas"]["Millis"] | null;
+            /** @description The key. */
+            key: string;
+            /** @description The revision after the write. */
+            revision: components["schemas"]["Revision"];
+            /** @description The services for which it is valid. */
+            services: components["schemas"]["Name"][];
+            /** @description Why the key will not work everywhere yet. */
+            warnings: string[];
         };
         /** @description The response to `POST /v1/tokens`. This is the only place where the secret is ever shown. */
         CreateTokenAnswer: {
@@ -1625,6 +1849,18 @@ export interface components {
             expected?: number | null;
             /** @description Object IDs, file names, or `SOURCE//` for all files of a source. */
             ids: string[];
+        };
+        /** @description `POST /v1/secrets/delete`. */
+        DeleteSecretRequest: {
+            /**
+             * @description Delete it even if policy uses it.
+             * @default false
+             */
+            force?: boolean;
+            /** @description The secret's name. */
+            name: components["schemas"]["Name"];
+            /** @description The service that has the secret. */
+            service: components["schemas"]["Name"];
         };
         /** @description `PUT /v1/nodes/{node}/drain`. */
         DrainRequest: {
@@ -1775,6 +2011,82 @@ export interface components {
              *     changes, event numbering has restarted.
              */
             since: components["schemas"]["Millis"];
+        };
+        /** @description `POST /v1/explain`. */
+        ExplainQuery: {
+            /**
+             * Format: ip
+             * @description The address of the client outside the mesh.
+             * @default null
+             */
+            client?: string | null;
+            /** @description The request. */
+            target: components["schemas"]["ExplainTarget"];
+            /**
+             * @description The end user. Without one, the request has no credential.
+             * @default null
+             */
+            user?: components["schemas"]["ExplainUser"] | null;
+        };
+        /** @description The response to `POST /v1/explain`. */
+        ExplainResponse: {
+            /** @description Whether the request would be served, unless an authorization hook or a rate limit rejects it. */
+            allowed: boolean;
+            /** @description The call within the mesh, unless the gateway rejects the request. */
+            call: components["schemas"]["WhyAnswer"] | null;
+            /** @description Why the request ends before any rule is evaluated, if it does. */
+            reason: string | null;
+            /** @description What happens at the gateway, and who the user is, in order. */
+            stages: components["schemas"]["ExplainStage"][];
+            /**
+             * Format: uint16
+             * @description The HTTP status with which the mesh would reject or redirect the request.
+             */
+            status: number | null;
+        };
+        /** @description One fact about the path of a request. */
+        ExplainStage: {
+            /** @description What it is about: `site`, `gateway`, `tls`, `client`, `login` or `user`. */
+            name: string;
+            /** @description The description. */
+            text: string;
+        };
+        /** @description The request to explain. */
+        ExplainTarget: {
+            call: components["schemas"]["WhyQuery"];
+        } | {
+            url: components["schemas"]["ExplainUrl"];
+        };
+        /** @description A request to a site. */
+        ExplainUrl: {
+            /** @description The headers, with names in any case and values as sent. */
+            headers: components["schemas"]["Header"][];
+            /** @description The method, such as `GET`. */
+            method: string;
+            /** @description An `https://` or `http://` URL, or `tcp://GATEWAY:PORT` for a TCP site. */
+            url: string;
+        };
+        /** @description An end user whose credential is assumed to be authentic. */
+        ExplainUser: {
+            /**
+             * @description The values of each claim.
+             * @default {}
+             */
+            claims?: {
+                [key: string]: string[];
+            };
+            /**
+             * @description Whether the claims are those of a bearer token, so that `iss`, `aud`, `exp` and `nbf` are
+             *     checked.
+             * @default false
+             */
+            is_token?: boolean;
+            /**
+             * @description The entry of `[service.NAME.users]` that accepts the credential. By default it is the site's
+             *     login, or else the first entry with which the request is allowed.
+             * @default null
+             */
+            source?: components["schemas"]["Name"] | null;
         };
         /** @description A service's own port that accepts connections that bypass the agent. */
         ExposedPort: {
@@ -2213,6 +2525,36 @@ export interface components {
             /** @description Why the instance is taken out of service. Null ends the maintenance. */
             reason: string | null;
         };
+        /** @description `PUT /v1/node/secrets`: a gateway agent's compare-and-set of an ACME or login secret. */
+        ManagedSecretRequest: {
+            /**
+             * Format: uint64
+             * @description The version to replace, or 0 if the secret must not exist.
+             */
+            expected_version: number;
+            /** @description The secret, which must belong to one of the gateway's sites. */
+            id: string;
+            /** @description The part that is stored without encryption. The server derives `certificate`. */
+            meta: components["schemas"]["SecretMeta"];
+            /** @description The gateway service, which the node must host. */
+            service: components["schemas"]["Name"];
+            /** @description The new value. */
+            value: number[];
+            /** @description Whether to wait until the service's hosts have applied the write. */
+            wait: boolean;
+        };
+        /** @description The response to `PUT /v1/node/secrets`. */
+        ManagedSecretResponse: {
+            /** @description With `wait`, whether every live host of the service applied the write in time. */
+            delivered: boolean;
+            /**
+             * Format: uint64
+             * @description The secret's version after the request, or 0 if it does not exist.
+             */
+            version: number;
+            /** @description False if the secret did not have the expected version. */
+            written: boolean;
+        };
         /** @description A position in the audit chain: an entry's number and its hash, which covers all earlier entries. */
         Mark: {
             /** @description The hash of the entry. */
@@ -2343,6 +2685,15 @@ export interface components {
              *     `/system.slice/web.service`. Absent if the process is in no unit.
              */
             unit: string | null;
+        };
+        /** @description An ACME challenge that is waiting for validation. */
+        PendingChallenge: {
+            /** @description The host name to validate. */
+            host: string;
+            /** @description The expected response (RFC 8555 §8.1). */
+            key_authorization: string;
+            /** @description The challenge's token. */
+            token: string;
         };
         /** @description One interval of a time series. */
         Point: {
@@ -2566,12 +2917,38 @@ export interface components {
          *     above any seen before. Receivers reject revisions older than the one that they hold.
          */
         Revision: string;
+        /** @description `POST /v1/keys/revoke`. */
+        RevokeKeyRequest: {
+            /** @description The key's name. */
+            name: components["schemas"]["Name"];
+            /**
+             * @description The services that lose the key. If empty, all of the caller's services that have it.
+             * @default []
+             */
+            services?: components["schemas"]["Name"][];
+            /** @description The key's set. */
+            set: components["schemas"]["Name"];
+        };
+        /** @description The response to `POST /v1/keys/revoke`. */
+        RevokeKeyResponse: {
+            /** @description The services for which the same key is still valid. */
+            remaining: components["schemas"]["Name"][];
+            /** @description The revision after the write. */
+            revision: components["schemas"]["Revision"];
+            /** @description The services that lost the key. */
+            services: components["schemas"]["Name"][];
+        };
         /** @description `POST /v1/revocations`. */
         RevokeRequest: {
             /** @description A human-readable reason. */
             reason: string;
             /** @description What to revoke. */
             what: components["schemas"]["Revoked"];
+        };
+        /** @description `POST /v1/sites/{site}/revocations`. */
+        RevokeUserRequest: {
+            /** @description The user's `sub` claim. */
+            subject: string;
         };
         /** @description What a deny list entry revokes. */
         Revoked: {
@@ -2700,6 +3077,11 @@ export interface components {
         RuleInfo: {
             /** @description Whether its matches are only counted, and not enforced. */
             audit: boolean;
+            /**
+             * @description Its `user`, `claims` and `client` conditions, such as `user: staff, api`. All must hold.
+             * @default []
+             */
+            conditions?: string[];
             /** @description Where it is defined. */
             definition: components["schemas"]["Definition"];
             /** @description The callers that it applies to, as written in `from`. */
@@ -2739,6 +3121,34 @@ export interface components {
             };
             /** @description A single target, as `host:port`. */
             targets: string[];
+        };
+        /** @description An item of `GET /v1/secrets`. */
+        SecretInfo: {
+            /** @description The leaf certificate, if the value is a PEM chain with its key. */
+            certificate: components["schemas"]["CertificateSummary"] | null;
+            /** @description The secret's name. */
+            name: components["schemas"]["Name"];
+            /** @description The services whose header rules may use it. */
+            send_to: components["schemas"]["Name"][];
+            /** @description The service whose hosts receive the secret. */
+            service: components["schemas"]["Name"];
+            /** @description When it was last set. */
+            updated_at: components["schemas"]["Millis"];
+        };
+        /** @description The part of a secret that is not confidential. */
+        SecretMeta: {
+            /** @description The leaf certificate, if the value is a PEM chain with its key. */
+            certificate: components["schemas"]["CertificateSummary"] | null;
+            /** @description For `Order`, the challenges that every gateway answers. */
+            challenges: components["schemas"]["PendingChallenge"][];
+            /** @description For `Order`, why the last attempt failed. */
+            last_error: string | null;
+            /** @description For `LoginKeys`, the key that verifies assertions. */
+            public_key: string | null;
+            /** @description For `Order`, when the backoff ends. */
+            retry_at: components["schemas"]["Millis"] | null;
+            /** @description The services whose header rules may use the secret. */
+            send_to: components["schemas"]["Name"][];
         };
         /** @description This host's circuit breaker for a service. */
         SeenCircuit: {
@@ -3080,6 +3490,56 @@ export interface components {
             dry_run: boolean;
             /** @description How to handle requests that no rule allows, unless a service overrides it. */
             mode: components["schemas"]["AccessMode"];
+        };
+        /** @description `PUT /v1/secrets`. */
+        SetSecretRequest: {
+            /** @description The name by which policy refers to it. */
+            name: components["schemas"]["Name"];
+            /**
+             * @description The services whose header rules may use the secret. If absent, the secret keeps its list.
+             * @default null
+             */
+            send_to?: components["schemas"]["Name"][] | null;
+            /** @description The service whose hosts receive the secret. */
+            service: components["schemas"]["Name"];
+            /** @description The value. For a site's certificate, the PEM chain and its private key. */
+            value: string;
+        };
+        /** @description An item of `GET /v1/sites`. */
+        SiteStatus: {
+            /** @description The current certificate. */
+            certificate: components["schemas"]["CertificateSummary"] | null;
+            /** @description The name of the ACME server or of the secret that provides the certificate. */
+            certificate_source: string | null;
+            /** @description The services to which the site sends traffic, sorted. */
+            destinations: components["schemas"]["Name"][];
+            /** @description The gateway service. */
+            gateway: components["schemas"]["Name"];
+            /** @description The nodes that run the gateway, except those that are gone. */
+            gateway_nodes: components["schemas"]["Name"][];
+            /** @description Its host names. Empty for a TCP site. */
+            hosts: string[];
+            /** @description Why the last ACME order failed, until one succeeds. */
+            last_error: string | null;
+            /** @description The issuer at which users log in, if the site has a login. */
+            login_issuer: components["schemas"]["Name"] | null;
+            /** @description `acme`, `secret`, `passthrough`, `plaintext` or `tcp`. */
+            mode: string;
+            /** @description The site. */
+            name: components["schemas"]["Name"];
+            /** @description Where it is defined. */
+            origin: components["schemas"]["Origin"];
+            /**
+             * Format: uint16
+             * @description The port of a TCP site.
+             */
+            port: number | null;
+            /** @description The site's entries in `GET /v1/problems`. */
+            problems: components["schemas"]["TrafficProblem"][];
+            /** @description When a failed order is tried again. */
+            retry_at: components["schemas"]["Millis"] | null;
+            /** @description What may break the site for some clients. */
+            warnings: string[];
         };
         /** @description The slowest requests in the mesh. */
         SlowAnswer: {
@@ -3443,7 +3903,9 @@ export interface components {
             fix: string;
             /**
              * @description `duplicate_agent`, `clock_skew`, `unreachable_host`, `rejected_registration`, `no_endpoint`,
-             *     `empty_subset` or `failing_requests`. Later releases may add kinds.
+             *     `empty_subset`, `failing_requests`, `missing_secret`, `site_no_gateway`,
+             *     `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring` or
+             *     `site_order_failing`. Later releases may add kinds.
              */
             kind: string;
             /** @description What is wrong and why, for people to read. */
@@ -4201,6 +4663,39 @@ export interface operations {
             };
         };
     };
+    Explain: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ExplainQuery"];
+            };
+        };
+        responses: {
+            /** @description Explain a request to a site, or one with an end user */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ExplainResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     Flows: {
         parameters: {
             query?: {
@@ -4291,6 +4786,103 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["LeafAnswer"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Keys: {
+        parameters: {
+            query?: {
+                service?: components["schemas"]["Name"];
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the names and claims of end users' API keys; filter by `service` */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiKeyInfo"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    CreateKey: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CreateKeyRequest"];
+            };
+        };
+        responses: {
+            /** @description Create an API key, which appears only in this response */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CreateKeyResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    RevokeKey: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RevokeKeyRequest"];
+            };
+        };
+        responses: {
+            /** @description Revoke an API key */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RevokeKeyResponse"];
                 };
             };
             /** @description What was wrong */
@@ -4518,6 +5110,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    PutManagedSecret: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ManagedSecretRequest"];
+            };
+        };
+        responses: {
+            /** @description Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ManagedSecretResponse"];
                 };
             };
             /** @description What was wrong */
@@ -5504,6 +6129,103 @@ export interface operations {
             };
         };
     };
+    Secrets: {
+        parameters: {
+            query?: {
+                service?: components["schemas"]["Name"];
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List secrets, without their values; filter by `service` */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SecretInfo"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    SetSecret: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["SetSecretRequest"];
+            };
+        };
+        responses: {
+            /** @description Create or replace a secret of a service */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    DeleteSecret: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["DeleteSecretRequest"];
+            };
+        };
+        responses: {
+            /** @description Delete a secret of a service */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     Series: {
         parameters: {
             query?: {
@@ -5756,6 +6478,101 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ServiceRules"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Sites: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List sites with their gateway hosts, destinations, certificates and problems */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SiteStatus"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    RenewSite: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                site: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Ask a site's gateways to order a new ACME certificate now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    RevokeUser: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                site: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RevokeUserRequest"];
+            };
+        };
+        responses: {
+            /** @description End a user's login sessions at a site */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
                 };
             };
             /** @description What was wrong */

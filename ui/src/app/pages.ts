@@ -10,6 +10,7 @@ import { Hosts } from '../pages/hosts/Hosts';
 import { Overview } from '../pages/overview/Overview';
 import { Policy } from '../pages/policy/Policy';
 import { Services } from '../pages/services/Services';
+import { Sites } from '../pages/Sites';
 import { Tap } from '../pages/tap/Tap';
 import { Topology } from '../pages/topology/Topology';
 import { Why } from '../pages/why/Why';
@@ -28,6 +29,7 @@ export const SECTIONS: Record<string, PageEntry[]> = {
     { path: '', title: 'Overview', icon: 'overview', component: Overview },
     { path: 'topology', title: 'Topology', icon: 'topology', component: Topology },
     { path: 'services', title: 'Services', icon: 'service', component: Services },
+    { path: 'sites', title: 'Sites', icon: 'site', component: Sites },
     { path: 'tap', title: 'Live tap', icon: 'tap', component: Tap },
     { path: 'events', title: 'Events', icon: 'events', component: Events },
   ],

@@ -41,3 +41,8 @@ export const ENDPOINT_HEALTH: Record<Schema['EndpointState'], Health> = {
 export function isBehind(agent: Schema['AgentStatus']): boolean {
   return agent.report.applied.localeCompare(agent.wanted, 'en', { numeric: true }) < 0;
 }
+
+/** Returns whether a kind of diagnosed problem breaks traffic already, or only will. */
+export function problemTone(kind: string): 'bad' | 'warn' {
+  return kind === 'site_certificate_expiring' || kind === 'site_order_failing' ? 'warn' : 'bad';
+}

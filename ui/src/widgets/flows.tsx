@@ -9,6 +9,7 @@ import { Rule } from './Source';
 export type Flow = Schema['FlowSums'];
 
 function outcome({ flow, sums }: Flow): { tone: Tone; label: string } {
+  if (flow.flags === 'unauthenticated') return { tone: 'warn', label: 'Unauthenticated' };
   if (flow.verdict === 'denied') return { tone: 'warn', label: 'Denied' };
   if (flow.verdict === 'limited') return { tone: 'warn', label: 'Rate limited' };
   if (flow.flags) return { tone: 'bad', label: flow.flags };
@@ -53,6 +54,7 @@ export function RequestLine({ method, path }: { method?: string | null; path?: s
 
 export function FlowRule({ flow, rules }: { flow: Flow; rules?: Schema['ServiceRules'] }) {
   const { rule } = flow.flow;
+  if (flow.flow.flags === 'authz_denied') return <p>The authorization service rejected it</p>;
   if (rule === 'default') return <p>No rule allows it</p>;
   if (rule === 'audit') return <p>No rule allows it, but the service is in audit mode</p>;
   return rule ? <Rule id={rule} rules={rules} /> : null;

@@ -51,13 +51,19 @@ export class Cluster {
     return this.spawn('mesh', 'ui', '--listen', '127.0.0.1:0', ...flags);
   }
 
-  /** Creates the mesh and starts its first server, which also serves the dashboard. */
-  async init(): Promise<Daemon> {
-    const [certificate, key] = [this.path('ui.pem'), this.path('ui.key')];
-    const request = `req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=ui -addext subjectAltName=IP:${this.sharedHost}`;
+  /** Creates a self-signed certificate, and returns its files. */
+  certificate(name: string, altNames: string) {
+    const [certificate, key] = [this.path(`${name}.pem`), this.path(`${name}.key`)];
+    const request = `req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=${name} -addext subjectAltName=${altNames}`;
     execFileSync('openssl', [...request.split(' '), '-out', certificate, '-keyout', key], {
       stdio: 'pipe',
     });
+    return { certificate, key };
+  }
+
+  /** Creates the mesh and starts its first server, which also serves the dashboard. */
+  async init(): Promise<Daemon> {
+    const { certificate, key } = this.certificate('ui', `IP:${this.sharedHost}`);
     const ui = { listen: `${this.sharedHost}:7310`, certificate, key, hosts: [this.sharedHost] };
     const config = this.#serverConfig(1, `[ui]\n${toml(ui)}`);
     await mesh(['init', '--config', config, '--token-out', this.env.MESH_TOKEN_FILE]);

@@ -9,6 +9,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   'services/search/requests': 'Application',
   'services/catalog/instances': '503',
   'services/orders/rules': '20%',
+  sites: 'shop.localhost',
   'tap?service=orders': 'Start a tap',
   events: 'Instance passing',
   'policy?file=orders.toml': 'no-batch',

@@ -3,6 +3,7 @@
 
 import type { Schema } from '../../api/types';
 import { percent, plural } from '../../lib/format';
+import { problemTone } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
 import { URGENCY, failedShare, isNotable } from '../../lib/traffic';
@@ -56,7 +57,14 @@ function diagnosedProblem(problem: Schema['TrafficProblem']): Problem {
   const { kind, service, node, message, fix, since } = problem;
   const tab = kind === 'failing_requests' ? 'requests' : 'instances';
   const url = service ? links.service(service, tab) : node ? links.host(node) : href(['events']);
-  return { tone: 'bad', title: message, detail: fix, since, url };
+  const isOfSite = kind.startsWith('site_') || message.startsWith('site ');
+  return {
+    tone: problemTone(kind),
+    title: message,
+    detail: fix,
+    since,
+    url: isOfSite ? href(['sites']) : url,
+  };
 }
 
 function hostProblems(node: Schema['Node'], { agents, now }: Inputs): Problem[] {

@@ -95,7 +95,7 @@ function Targets({ targets }: Pick<Schema['RouteInfo'], 'targets'>) {
 function RuleList({ rules }: { rules: Schema['RuleInfo'][] }) {
   return (
     <ul class="list">
-      {rules.map(({ id, kind, from, audit, definition }) => (
+      {rules.map(({ id, kind, from, conditions = [], audit, definition }) => (
         <li key={id} class="stack tight">
           <div class="row">
             <Badge tone={RULE_TONES[kind]}>{words(kind)}</Badge>
@@ -103,6 +103,12 @@ function RuleList({ rules }: { rules: Schema['RuleInfo'][] }) {
             {audit && <Badge>Audit only</Badge>}
             {from.length > 0 && <span class="muted wrap">from {from.join(', ')}</span>}
           </div>
+          {conditions.length > 0 && (
+            <p class="muted wrap">
+              {kind === 'deny' ? 'With' : 'Only with'} {conditions.join(' and ')}
+              {kind === 'deny' && ', or if that is unknown'}
+            </p>
+          )}
           <Source definition={definition} />
         </li>
       ))}

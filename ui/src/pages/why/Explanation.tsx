@@ -8,21 +8,55 @@ import { latency, percent } from '../../lib/format';
 import { ENDPOINT_HEALTH } from '../../lib/health';
 import { HostLink } from '../../widgets/names';
 import { FileLine, Rule } from '../../widgets/Source';
+import type { Question } from './question';
 
-type Answer = Schema['WhyAnswer'];
+type Answer = Schema['ExplainResponse'];
 type Backend = Schema['WhyBackend'];
 
-export function Explanation({ from, to, answer }: { from: string; to: string; answer: Answer }) {
-  const { allowed, backends, route, steps, notes, resilience, path_before, path_after } = answer;
-  const isDenied = backends.some(({ weight, decision }) => weight && !decision.allowed);
-  const verdict = allowed ? 'Allowed' : isDenied ? 'Denied' : 'Fails';
-  const services = [...new Set(backends.map(({ service }) => service))];
+export function Explanation({ question, answer }: { question: Question; answer: Answer }) {
+  const { kind, url, from, to } = question;
+  const { allowed, status, reason, stages, call } = answer;
+  const verdict = verdictOf(answer);
   return (
     <>
       <Notice tone={allowed ? 'good' : 'bad'}>
-        <strong>{verdict}:</strong> {from} → {to} {path_before}, under policy v{answer.version}.
-        {verdict === 'Fails' && ' A destination has no usable instance, or the caller is revoked.'}
+        <strong>{verdict}:</strong>{' '}
+        {kind === 'site' ? url : `${from} → ${to} ${call?.path_before ?? ''}`}
+        {call && `, under policy v${call.version}`}.{status && ` The response is ${status}.`}
+        {reason ? (
+          <Prose text={` Reason: ${reason}.`} />
+        ) : (
+          verdict === 'Fails' && ' A destination has no usable instance, or the caller is revoked.'
+        )}
       </Notice>
+      {stages.length > 0 && (
+        <Card title={kind === 'site' ? 'Gateway and user' : 'User'}>
+          <ul class="list">
+            {stages.map(({ name, text }) => (
+              <li key={name + text} class="wrap">
+                <Badge>{name}</Badge> <Prose text={text} />
+              </li>
+            ))}
+          </ul>
+        </Card>
+      )}
+      {call && <Call answer={call} />}
+    </>
+  );
+}
+
+function verdictOf({ allowed, status, call }: Answer): string {
+  if (allowed) return 'Allowed';
+  if (status && status < 400) return 'Redirected';
+  const isDenied = call?.backends.some(({ weight, decision }) => weight && !decision.allowed);
+  return isDenied || status === 401 || status === 403 ? 'Denied' : 'Fails';
+}
+
+function Call({ answer }: { answer: Schema['WhyAnswer'] }) {
+  const { backends, route, steps, notes, resilience, path_before, path_after } = answer;
+  const services = [...new Set(backends.map(({ service }) => service))];
+  return (
+    <>
       {notes.map((note) => (
         <Notice key={note}>
           <Prose text={note} />

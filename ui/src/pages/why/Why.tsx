@@ -1,44 +1,50 @@
 import { useState } from 'preact/hooks';
 import { post } from '../../api/client';
 import { useQuery } from '../../api/query';
-import type { Schema } from '../../api/types';
-import { Field, TextField, submitting } from '../../components/controls';
+import { Field, Segments, TextField, submitting } from '../../components/controls';
 import { Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
 import { Page } from '../../components/Page';
-import { mesh } from '../../lib/command';
 import { href, navigate, useRoute } from '../../lib/router';
 import { ServiceSuggestions } from '../../widgets/names';
 import { Explanation } from './Explanation';
+import { type Question, isComplete, readQuestion, toCommand, toQuery } from './question';
 
-type Question = Record<'from' | 'to' | 'method' | 'path' | 'headers', string>;
+const KINDS = { call: 'Between services', site: 'To a site' };
 
 export function Why() {
-  const { params } = useRoute();
-  const read = (name: string) => params.get(name) ?? '';
-  const [from, to, method, path] = [read('from'), read('to'), read('method'), read('path')];
-  const question = { from, to, method, path, headers: read('headers') };
-  const key = from && to ? JSON.stringify(question) : null;
-  const answer = useQuery(key, 'state', () => post('/v1/why', toQuery(question)));
-  const { http } = toQuery(question);
-  const header = headerLines(question);
+  const question = readQuestion(useRoute().params);
+  const isSite = question.kind === 'site';
+  const key = JSON.stringify(question);
+  const answer = useQuery(isComplete(question) ? key : null, 'state', () =>
+    post('/v1/explain', toQuery(question)),
+  );
   return (
     <Page
       title="Why"
       description="How a request would be routed and authorized, and which rule decides."
-      command={mesh('why', [from || 'CALLER', to || 'SERVICE', http?.method, http?.path], {
-        header,
-      })}
+      command={toCommand(question)}
     >
+      <div class="row">
+        <Segments
+          label="Kind of request"
+          param="kind"
+          options={KINDS}
+          value={isSite ? 'site' : 'call'}
+        />
+      </div>
       <QuestionForm key={key} initial={question} />
-      {key ? (
+      {isComplete(question) ? (
         <Loaded query={answer}>
-          {(data) => <Explanation from={from} to={to} answer={data} />}
+          {(data) => <Explanation question={question} answer={data} />}
         </Loaded>
       ) : (
         <div class="card">
-          <Empty icon="why" title="Choose a caller and a service">
-            No request is sent. Leave the method and the path empty to ask about a TCP connection.
+          <Empty icon="why" title={isSite ? 'Enter a URL' : 'Choose a caller and a service'}>
+            No request is sent.{' '}
+            {isSite
+              ? 'Add claims to ask about a user who has logged in.'
+              : 'Leave the other fields empty to ask about a TCP connection.'}
           </Empty>
         </div>
       )}
@@ -46,57 +52,62 @@ export function Why() {
   );
 }
 
-function headerLines({ headers }: Question): string[] {
-  return headers.split('\n').filter((line) => line.trim());
-}
-
-function toQuery(question: Question): Schema['WhyQuery'] {
-  const { from, to, method, path } = question;
-  const headers = headerLines(question).map((line): [string, string] => {
-    const [name = '', ...value] = line.split(':');
-    return [name.trim(), value.join(':').trim()];
-  });
-  const isHttp = method || path || headers.length;
-  return {
-    from: toCaller(from),
-    to,
-    http: isHttp ? { method: method.toUpperCase() || 'GET', path: path || '/', headers } : null,
-  };
-}
-
-function toCaller(from: string): Schema['WhyCaller'] {
-  if (from.startsWith('spiffe://')) return { spiffe: from };
-  return from.startsWith('node:') ? { node: from.slice('node:'.length) } : { service: from };
-}
-
 function QuestionForm({ initial }: { initial: Question }) {
   const [question, setQuestion] = useState(initial);
+  const isSite = question.kind === 'site';
   const bind = (name: keyof Question) => ({
     value: question[name],
     onChange: (value: string) => setQuestion({ ...question, [name]: value }),
   });
-  return (
-    <form class="card padded fields" onSubmit={submitting(() => navigate(href(['why'], question)))}>
-      <TextField
-        label="Caller"
-        list="services"
-        placeholder="web or node:web-7"
-        required
-        {...bind('from')}
+  const linesField = (name: keyof Question, label: string, placeholder: string) => (
+    <Field label={`${label}, one per line`}>
+      <textarea
+        rows={Math.min(5, question[name].split('\n').length)}
+        placeholder={placeholder}
+        spellcheck={false}
+        value={question[name]}
+        onInput={(event) => bind(name).onChange(event.currentTarget.value)}
       />
-      <TextField label="Service" list="services" placeholder="orders" required {...bind('to')} />
-      <TextField label="Method" placeholder="GET" {...bind('method')} />
-      <TextField label="Path" placeholder="/v2/items" {...bind('path')} />
-      <Field label="Headers, one per line">
-        <textarea
-          rows={Math.min(5, question.headers.split('\n').length)}
-          placeholder="x-canary: 1"
-          spellcheck={false}
-          value={question.headers}
-          onInput={(event) => bind('headers').onChange(event.currentTarget.value)}
-        />
-      </Field>
-      <button class="button primary">Explain</button>
+    </Field>
+  );
+  return (
+    <form class="card padded stack" onSubmit={submitting(() => navigate(href(['why'], question)))}>
+      <div class="fields">
+        {isSite ? (
+          <TextField
+            label="URL"
+            placeholder="https://shop.example.com/cart"
+            required
+            {...bind('url')}
+          />
+        ) : (
+          <>
+            <TextField
+              label="Caller"
+              list="services"
+              placeholder="web or node:web-7"
+              required
+              {...bind('from')}
+            />
+            <TextField
+              label="Service"
+              list="services"
+              placeholder="orders"
+              required
+              {...bind('to')}
+            />
+          </>
+        )}
+        <TextField label="Method" placeholder="GET" {...bind('method')} />
+        {!isSite && <TextField label="Path" placeholder="/v2/items" {...bind('path')} />}
+        {linesField('headers', 'Headers', 'x-canary: 1')}
+      </div>
+      <div class="fields">
+        {linesField('claims', 'Claims', 'groups=support')}
+        <TextField label="User source" placeholder="staff" {...bind('user')} />
+        <TextField label="Client address" placeholder="203.0.113.7" {...bind('client')} />
+        <button class="button primary">Explain</button>
+      </div>
       <ServiceSuggestions />
     </form>
   );
