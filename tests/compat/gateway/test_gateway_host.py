@@ -1,0 +1,104 @@
+"""A gateway beside the other listeners of its host, and secrets on that host."""
+
+import json
+import socket
+
+import pytest
+
+from harness.cluster import instance
+from harness.processes import LOOPBACK, free_port
+
+ADMIN, DNS = free_port(), free_port()
+CALLER = '[instance.job]\nservice = "job"\nuser = "root"\nupstreams = ["shop"]\n'
+POLICY = """
+site.shop = { gateway = "edge", hosts = ["shop.test"], tls = false, to = "shop" }
+service.shop.protocol = "http"
+[[allow.shop]]
+from = ["edge", "job"]
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def host(cluster, processes, application):
+    cluster.apply("shop", POLICY)
+    cluster.add_host("gw", instance("shop", application) + CALLER)
+    processes.stop("gw")
+    settings = (cluster.home / "gw/agent.toml").read_text()
+    for key, port in (("admin", ADMIN), ("dns", DNS)):
+        settings = settings.replace(f'{key} = ""', f'{key} = "{LOOPBACK}:{port}"')
+    processes.write("gw/agent.toml", settings)
+    cluster.start_agent("gw")
+
+
+def declare_gateway(processes, address):
+    text = f'[instance.edge]\nservice = "edge"\ngateway.http = "{address}"\n'
+    return processes.write("gw/services.d/public.toml", text)
+
+
+def get(processes, url, *options):
+    return processes.run("curl", "--silent", "--max-time", 30, *options, url, check=False).stdout
+
+
+def admin(processes, path):
+    return get(processes, f"http://{LOOPBACK}:{ADMIN}/{path}")
+
+
+def wait_for_caller(processes, address, host, caller):
+    processes.wait_until(
+        f"a request to {address} arrives from {caller}",
+        lambda: f'/svc/{caller}"' in get(processes, f"http://{address}/", f"-HHost: {host}"),
+    )
+
+
+def test_gateway_on_all_addresses_shares_port_80_with_virtual_ips(processes):
+    def names():
+        return json.loads(admin(processes, "status") or "{}").get("names", {})
+
+    processes.wait_until("shop has a virtual IP", lambda: "shop" in names())
+    virtual_ip = names()["shop"]["address"]
+    wait_for_caller(processes, virtual_ip, "shop.mesh", "job")
+    file = declare_gateway(processes, "[::]:80")
+    wait_for_caller(processes, LOOPBACK, "shop.test", "edge")
+    wait_for_caller(processes, virtual_ip, "shop.mesh", "job")
+    file.unlink()
+    processes.wait_until("the gateway is closed", lambda: not get(processes, f"http://{LOOPBACK}/"))
+    wait_for_caller(processes, virtual_ip, "shop.mesh", "job")
+
+
+def test_port_of_another_program_is_reported_and_retried(cluster, processes):
+    address = f"{LOOPBACK}:{cluster.http}"
+    with socket.create_server((LOOPBACK, cluster.http)):
+        declare_gateway(processes, address)
+        warning = f"gateway edge cannot listen on {address}"
+        processes.wait_until(warning, lambda: warning in cluster.mesh("status", check=False).stdout)
+    wait_for_caller(processes, address, "shop.test", "edge")
+
+
+def test_port_of_another_instance_is_a_conflict(processes, application):
+    declare_gateway(processes, f"[::]:{application}")
+    problem = f"but instance.shop has {LOOPBACK}:{application}"
+    processes.wait_until(problem, lambda: problem in admin(processes, "status"))
+
+
+@pytest.mark.parametrize("removed", ["secret", "instance"])
+def test_secret_is_private_and_leaves_the_disk(cluster, processes, removed):
+    value = f"confidential-{removed}"
+
+    def copies():
+        found = processes.run("grep", "-rlF", value, "gw/data", "gw.log", check=False).stdout
+        return sorted(found.split())
+
+    file = declare_gateway(processes, f"{LOOPBACK}:{cluster.http}")
+    cluster.mesh("secret", "set", "key", "--for", "edge", "--file", processes.write("key", value))
+    cache = [f"gw/data/cache/snapshot.{slot}" for slot in (0, 1)]
+    processes.wait_until("the secret is in the cache only", lambda: copies() == cache)
+    cluster.mesh("debug", "--node", "gw", "--out", f"{removed}.tar")
+    views = [admin(processes, path) for path in ("status", "config", "metrics")]
+    for view in (*views, (cluster.home / f"{removed}.tar").read_text("latin-1")):
+        assert value not in view
+        assert ",".join(map(str, value.encode())) not in "".join(view.split())
+    if removed == "secret":
+        cluster.mesh("secret", "delete", "key", "--for", "edge")
+    else:
+        file.unlink()
+    processes.wait_until("the secret has left the disk", lambda: not copies())
