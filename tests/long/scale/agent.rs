@@ -381,7 +381,10 @@ impl Agent {
                     }
                 }
                 Resource::Endpoints(of) => self.count_lapsed(&of.endpoints),
-                Resource::Routes(_) | Resource::Access(_) | Resource::Options(_) => {}
+                Resource::Routes(_)
+                | Resource::Access(_)
+                | Resource::Options(_)
+                | Resource::Edge(_) => {}
             }
         }
         batch.deltas.iter().for_each(|delta| self.count_lapsed(&delta.changed));
@@ -474,7 +477,7 @@ fn revision_of(resource: &Resource) -> Option<Revision> {
         Resource::Routes(routes) => Some(routes.revision),
         Resource::Endpoints(endpoints) => Some(endpoints.revision),
         Resource::Access(access) => Some(access.revision),
-        Resource::Options(_) => None,
+        Resource::Options(_) | Resource::Edge(_) => None,
     }
 }
 
