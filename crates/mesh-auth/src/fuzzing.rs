@@ -19,11 +19,12 @@ use crate::{AuthRuntime, LoginKeys};
 /// A service that accepts every kind of credential and is also the gateway of a site with login.
 pub const SAMPLE_POLICY: &str = r#"
 issuer.corp = { url = "https://login.test", algorithms = ["EdDSA"] }
+service.shop.protocol = "http"
 [site.shop]
 gateway = "edge"
 hosts = ["shop.test"]
 tls = { secret = "cert" }
-to = "edge"
+to = "shop"
 [site.shop.login]
 issuer = "corp"
 client = "shop"

@@ -15,6 +15,7 @@ from harness.cluster import instance
 from harness.curl import curl, wait_for_status
 from harness.processes import free_port
 from harness.servers import APPS
+from harness.upstreams import Caller
 
 PROVIDER_PORT = free_port()
 ISSUER = f"https://127.0.0.1:{PROVIDER_PORT}"
@@ -238,6 +239,22 @@ def test_access_tokens_of_the_provider(cluster, visitor):
     for resource, scope, status in (("billing:RS256", "read", 401), ("orders:RS256", "write", 403)):
         token = access_token(cluster, resource, scope)
         assert visitor.get(API, "--oauth2-bearer", token).status == status
+
+
+def test_application_may_forward_the_assertion_but_not_forge_one(cluster, processes, visitor):
+    worker = Caller("worker", "shop")
+    rule = '{ from = ["worker"], user = ["staff"] },'
+    cluster.apply("login", POLICY.replace("shop = [", f"shop = [{rule}"))
+    cluster.add_host("workers", worker.instance)
+    worker.wait_for(processes, 401, "shop")
+    visitor.log_in("alice")
+    assertion = visitor.get(SHOP).json()["headers"]["mesh-user"]
+    seen = worker.call("shop", "/", {"mesh-user": assertion}).json()["headers"]
+    assert (seen["x-mesh-user"], seen["x-mesh-user-source"]) == ("alice", "staff")
+    header, payload, signature = assertion.split(".")
+    changed = jwt.utils.base64url_decode(payload).replace(b"alice", b"admin")
+    forged = f"{header}.{jwt.utils.base64url_encode(changed).decode()}.{signature}"
+    assert worker.call("shop", "/", {"mesh-user": forged}).status == 401
 
 
 def test_logs_have_no_credentials(cluster, visitor):
