@@ -226,7 +226,12 @@ def test_new_directory_then_restart_without_servers_and_ca(cluster, processes, p
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("service_manager")
 def test_order_is_resumed_after_a_hot_restart(cluster, processes, pebble):
+    for node in GATEWAYS:
+        processes.stop(node)
+        cluster.start_agent(node)
+        wait_for_status(cluster, node, "http://up.test/", 200)
     pebble.resolve("reload.test", "gw-1")
     with Relay(pebble) as relay, expect(pebble, orders=1, certificates=1):
         relay.withheld_path = "/finalize-order"

@@ -411,17 +411,6 @@ def test_certificate_and_policy_change_under_load(cluster):
         assert tls.getpeercert(True) == ssl.PEM_cert_to_DER_cert(certificate.read_text())
 
 
-@pytest.fixture
-def service_manager(processes, monkeypatch):
-    """Receives the sd_notify messages of new processes, without which there is no hot restart."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ThreadPoolExecutor() as pool:
-        manager.bind(str(processes.directory / "notify"))
-        monkeypatch.setitem(processes.env, "NOTIFY_SOCKET", manager.getsockname())
-        pool.submit(list, iter(lambda: manager.recv(4096), b""))
-        yield
-        manager.shutdown(socket.SHUT_RD)
-
-
 @pytest.mark.usefixtures("service_manager")
 def test_hot_restart_under_load(cluster):
     node, done = "restarted", threading.Event()
