@@ -82,7 +82,7 @@ impl ListenerSet {
                         .gateway(instance, service, settings)
                         .and_then(|gateway| self.listen(address, gateway, role)),
                 };
-                let error = result.err().map(|error| describe(address, &error));
+                let error = result.err().map(|error| describe(&error));
                 let (instance, service) = (instance.clone(), service.clone());
                 states.push(ListenerState { address, instance, service, error });
             }
@@ -90,7 +90,9 @@ impl ListenerSet {
         for state in states.iter().filter(|state| !self.states.borrow().contains(state)) {
             let ListenerState { address, instance, error, .. } = state;
             match error {
-                Some(error) => tracing::warn!(%instance, "the gateway {error}"),
+                Some(error) => {
+                    tracing::warn!(%instance, "the gateway cannot listen on {address}: {error}")
+                }
                 None => tracing::info!(%instance, %address, "the gateway is listening"),
             }
         }
@@ -162,11 +164,11 @@ fn roles(settings: &GatewayListeners) -> impl Iterator<Item = (SocketAddr, Liste
     https.into_iter().chain(http).chain(tcp)
 }
 
-fn describe(address: SocketAddr, error: &io::Error) -> String {
+fn describe(error: &io::Error) -> String {
     let advice = match error.kind() {
         io::ErrorKind::PermissionDenied => "a port below 1024 needs CAP_NET_BIND_SERVICE",
         io::ErrorKind::AddrInUse => "stop the process that uses it, or change the service file",
         _ => "check the address in the service file",
     };
-    format!("cannot listen on {address}: {error}; {advice}")
+    format!("{error}; {advice}")
 }
