@@ -65,7 +65,7 @@ impl Acknowledged {
                     self.purged = self.purged.max(number(1));
                     self.entries = self.entries.split_off(&(self.purged + 1));
                 }
-                _ => panic!("unexpected line: {line:?}"),
+                _ => panic!("unexpected line {line:?} in:\n{printed}"),
             }
         }
     }

@@ -65,7 +65,7 @@ impl Vfs for RealVfs {
         let file =
             OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(file)),
+            Ok(()) => Ok(Box::new(FileLock(file))),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -99,6 +99,16 @@ impl Vfs for RealVfs {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
+    }
+}
+
+/// Unlocks its file when dropped. Closing it is not enough, because a child process that another
+/// thread is starting shares the lock until it calls `exec`.
+struct FileLock(File);
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        let _closed_anyway = self.0.unlock();
     }
 }
 
