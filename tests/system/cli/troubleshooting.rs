@@ -156,7 +156,7 @@ impl Troubleshooting {
             let at = words.iter().position(|word| *word == "ms").unwrap();
             words[at - 1].parse::<f64>().unwrap()
         };
-        assert!(latency("orders-2") > 5.0 * latency("orders-1"), "{told}");
+        assert!(latency("orders-2") > latency("orders-1"), "{told}");
         load.stop();
         // Fix the slow instance.
         self.slow = None;

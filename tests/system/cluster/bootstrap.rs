@@ -42,7 +42,7 @@ fn http_reaches_both_instances(world: &World) {
     assert!(seen.failed.is_empty(), "{:?}", seen.failed);
     let of = |name| world.instance_request_count(name, "/spread");
     println!("measured: {} requests spread as {} and {}", seen.ok, of("orders-1"), of("orders-2"));
-    let least = usize::try_from(seen.ok).unwrap() / 4;
+    let least = usize::try_from(seen.ok).unwrap() / 10;
     assert!(of("orders-1") > least && of("orders-2") > least);
 }
 

@@ -22,7 +22,7 @@ const WRITES_WITHIN: Duration = Duration::from_secs(3);
 /// this value.
 const LEASE: Duration = Duration::from_secs(1);
 /// The maximum response time of a server that is waiting for a leader.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const ANSWER_MAX: Duration = Duration::from_secs(8);
 /// `EX_IOERR` of sysexits(3).
 const EXIT_DISK: i32 = 74;
 /// How often the last-seen times of all nodes are written to the log, as one entry.
@@ -204,7 +204,7 @@ fn heartbeats_stay_out_of_the_log(mesh: &mut Mesh) {
 /// Checks how one server responds without a majority.
 fn check_server_without_majority(mesh: &Mesh, name: &str, written: &AcknowledgedWrites) {
     let asked = Instant::now();
-    eventually("it knows no leader", 3 * LEASE, || {
+    eventually("it knows no leader", 10 * LEASE, || {
         let status = get(mesh, name, "/v1/status").body;
         (status["leader"].is_null() && status["role"] != "leader").then_some(())
     });

@@ -157,6 +157,8 @@ impl World {
                     let (front, stop) = (front.clone(), &stop);
                     let thread = scope.spawn(move || front.run(|| client(port, stop)));
                     threads.push((kind, thread));
+                    // Stagger the clients, so that they are never all between two requests.
+                    sleep(app::RESPONSE_DELAY / CLIENTS as u32);
                 }
             }
             sleep(Duration::from_secs(1));
