@@ -31,7 +31,7 @@ pub async fn detect_protocol<IO: Transport>(
 ) -> Option<(DetectedProtocol, Raw<IO>)> {
     let mut buffered = BytesMut::new();
     loop {
-        let limit = if buffered.is_empty() { config.idle_timeout } else { config.head_timeout };
+        let limit = if buffered.is_empty() { config.rest } else { config.head };
         let reading = timeout(limit, poll_fn(|cx| poll_more(&mut io, &mut buffered, cx)));
         let result = tokio::select! {
             biased;
@@ -83,9 +83,9 @@ mod tests {
     use crate::testing::FUTURE_CACHE;
 
     const CONFIG: Config<'_> = Config {
-        idle_timeout: Duration::from_secs(5),
-        head_timeout: Duration::from_secs(1),
-        future_cache: &FUTURE_CACHE,
+        rest: Duration::from_secs(5),
+        head: Duration::from_secs(1),
+        places: &FUTURE_CACHE,
     };
 
     #[tokio::test]

@@ -140,7 +140,7 @@ impl Callers {
             Some(CgroupLookup::Unresolved) => CallerCgroup::Unresolved,
             None => CallerCgroup::Unavailable,
         };
-        resolve(AttestedCaller { uid: owner.uid, cgroup }, &rule_index.rules)
+        resolve(AttestedCaller { uid: owner.uid, place: cgroup }, &rule_index.rules)
     }
 }
 

@@ -166,11 +166,7 @@ pub(crate) fn serve_http(
         let serving = async {
             let Worker { shared, future_cache: places, .. } = &*service.worker;
             let (close_idle, limits) = (&shared.close_idle, &shared.limits);
-            let config = http1::Config {
-                idle_timeout: limits.rest,
-                head_timeout: limits.head,
-                future_cache: places,
-            };
+            let config = http1::Config { rest: limits.rest, head: limits.head, places };
             // Boxed, so that an idle connection does not keep this state.
             let (protocol, stream) = Box::pin(not_http::detect(&service, stream, &config)).await?;
             // During shutdown, requests in flight finish and the client reconnects elsewhere.

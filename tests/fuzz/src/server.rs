@@ -18,11 +18,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Runtime;
 
 /// Timeouts longer than any run, so that anything that waits for them trips libFuzzer's timeout.
-pub const WAITS: Config<'_> = Config {
-    idle_timeout: Duration::from_secs(60),
-    head_timeout: Duration::from_secs(60),
-    future_cache: &PLACES,
-};
+pub const WAITS: Config<'_> =
+    Config { rest: Duration::from_secs(60), head: Duration::from_secs(60), places: &PLACES };
 
 static PLACES: FutureCache = FutureCache::new();
 

@@ -74,7 +74,7 @@ fn find_target<'a>(service: &ServiceName, rules: &'a [CallerRule]) -> Option<Exe
         };
         let unit = rule.unit.as_ref();
         let cgroup = unit.map_or(CallerCgroup::Elsewhere, |unit| CallerCgroup::At(unit.as_str()));
-        let caller = resolve(AttestedCaller { uid: uid.unwrap_or(0), cgroup }, rules);
+        let caller = resolve(AttestedCaller { uid: uid.unwrap_or(0), place: cgroup }, rules);
         let is_identified = caller == Caller::Service(service.clone());
         is_identified.then_some(ExecTarget { cgroup_root: None, unit, uid, gid: None })
     })

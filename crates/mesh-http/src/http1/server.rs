@@ -30,11 +30,11 @@ use crate::{RecvBody, Reject, Service, Transport};
 #[derive(Clone, Copy, Debug)]
 pub struct Config<'a> {
     /// The idle timeout before a request.
-    pub idle_timeout: Duration,
+    pub rest: Duration,
     /// The timeout for a request head, measured from its first byte.
-    pub head_timeout: Duration,
+    pub head: Duration,
     /// The allocation budget shared with other connections.
-    pub future_cache: &'a FutureCache,
+    pub places: &'a FutureCache,
 }
 
 /// Limits how many connections retain the allocation of their last request for the next one. The
@@ -166,12 +166,12 @@ async fn serve_burst<IO: Transport, S: Service>(
     conn: &Arc<SharedConn<IO>>, service: &S, mut head: ParsedRequest, config: &Config<'_>,
     shutdown: &CancellationToken,
 ) -> Result<AfterExchange<S::Body>, Served> {
-    let tick = RELEASE_MEMORY_AFTER.min(config.idle_timeout) / 2;
+    let tick = RELEASE_MEMORY_AFTER.min(config.rest) / 2;
     let (mut timer, mut closed) = (pin!(sleep(tick)), pin!(shutdown.cancelled()));
     let mut cache_slot = None;
     loop {
         let after = exchange(conn, service, head, shutdown).await?;
-        cache_slot = cache_slot.or_else(|| config.future_cache.try_reserve());
+        cache_slot = cache_slot.or_else(|| config.places.try_reserve());
         if cache_slot.is_none() || !matches!(after, AfterExchange::Next) {
             return Ok(after);
         }
@@ -372,7 +372,7 @@ async fn wait_for_head<IO: Transport>(
 ) -> NextEvent {
     let mut skipped_blank_line = false;
     while is_awaiting_request(conn, &mut skipped_blank_line) {
-        let first = timeout(config.idle_timeout, poll_fn(|cx| conn.lock().poll_read(cx)));
+        let first = timeout(config.rest, poll_fn(|cx| conn.lock().poll_read(cx)));
         let first = tokio::select! {
             biased;
             first = first => first,
@@ -400,7 +400,7 @@ async fn wait_for_head<IO: Transport>(
         status: StatusCode::REQUEST_TIMEOUT,
         why: "timed out reading the request headers",
     };
-    timeout(config.head_timeout, read_head).await.unwrap_or(NextEvent::Refuse(timed_out))
+    timeout(config.head, read_head).await.unwrap_or(NextEvent::Refuse(timed_out))
 }
 
 /// Returns whether no byte of a request has arrived. One leading empty line is skipped, because

@@ -93,11 +93,7 @@ fn serving<IO: Transport>(
 ) -> JoinHandle<Served> {
     let (service, config, stop) = (
         Arc::clone(app),
-        Config {
-            idle_timeout: Duration::from_secs(5),
-            head_timeout: head,
-            future_cache: &FUTURE_CACHE,
-        },
+        Config { rest: Duration::from_secs(5), head, places: &FUTURE_CACHE },
         closing.clone(),
     );
     tokio::spawn(async move {

@@ -25,7 +25,7 @@ use crate::{RecvBody, Service, Transport};
 pub async fn serve<IO: Transport, S: Service>(
     io: IO, service: &S, config: &Config<'_>, shutdown: &CancellationToken,
 ) -> Served {
-    let timeouts = ConnTimeouts { idle: config.idle_timeout, head: config.head_timeout };
+    let timeouts = ConnTimeouts { idle: config.rest, head: config.head };
     let limits =
         LocalLimits { header_bytes: service.max_header_bytes(), streams: service.max_streams() };
     let mut driver = H2Driver::new(io, Role::Server, timeouts, limits);
@@ -42,8 +42,7 @@ pub async fn serve<IO: Transport, S: Service>(
             loop {
                 let next = conn.lock().accept();
                 let Some((id, request)) = next else { break };
-                let requests =
-                    requests.get_or_insert_with(|| RequestFutures::new(config.future_cache));
+                let requests = requests.get_or_insert_with(|| RequestFutures::new(config.places));
                 requests.push(exchange(&conn, service, id, request));
             }
             if requests.as_mut().is_some_and(|requests| requests.poll(cx).is_ready()) {

@@ -109,11 +109,8 @@ impl App {
     }
 }
 
-const CONFIG: Config<'_> = Config {
-    idle_timeout: Duration::from_secs(5),
-    head_timeout: Duration::from_secs(5),
-    future_cache: &FUTURE_CACHE,
-};
+const CONFIG: Config<'_> =
+    Config { rest: Duration::from_secs(5), head: Duration::from_secs(5), places: &FUTURE_CACHE };
 
 fn serving<IO: Transport>(
     io: IO, app: &Arc<App>, config: Config<'static>, closing: &CancellationToken,

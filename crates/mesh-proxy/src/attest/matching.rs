@@ -33,7 +33,7 @@ pub struct AttestedCaller<'a> {
     /// The user that created the socket.
     pub uid: u32,
     /// The cgroup of the process that created the socket.
-    pub cgroup: CallerCgroup<'a>,
+    pub place: CallerCgroup<'a>,
 }
 
 /// A caller's cgroup, as far as it can be determined.
@@ -130,7 +130,7 @@ pub fn resolve(caller: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
         Some(Uid::Unknown) | None => true,
     };
     let candidates = rules.iter().filter(matches_user);
-    let cgroup = match caller.cgroup {
+    let cgroup = match caller.place {
         CallerCgroup::At(path) => Some(path),
         CallerCgroup::Elsewhere => None,
         CallerCgroup::Unavailable if candidates.clone().any(|rule| rule.unit.is_some()) => {
@@ -244,7 +244,7 @@ mod tests {
             ("nothing", "", OTHER),
         ];
         for (name, path, want) in cases {
-            let answer = AttestedCaller { uid: 7, cgroup: CallerCgroup::At(path) };
+            let answer = AttestedCaller { uid: 7, place: CallerCgroup::At(path) };
             assert_eq!(resolve(answer, &rules), want, "case: {name}");
         }
     }
@@ -281,7 +281,7 @@ mod tests {
             ("tie of three", WEB, vec![web(), rule("a", "web.service", None), web()], ambiguous),
         ];
         for (name, place, rules, want) in cases {
-            let answer = AttestedCaller { uid: 7, cgroup: place };
+            let answer = AttestedCaller { uid: 7, place };
             assert_eq!(resolve(answer, &rules), want, "case: {name}");
             let backwards: Vec<_> = rules.into_iter().rev().collect();
             assert_eq!(resolve(answer, &backwards), want, "case: {name}, backwards");
@@ -302,11 +302,7 @@ mod tests {
             ("a known unit", WEB, vec![shop(""), web()], service("web")),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(
-                resolve(AttestedCaller { uid: 7, cgroup: place }, &rules),
-                want,
-                "case: {name}"
-            );
+            assert_eq!(resolve(AttestedCaller { uid: 7, place }, &rules), want, "case: {name}");
         }
     }
 
@@ -325,11 +321,7 @@ mod tests {
             ("no rules", CallerCgroup::Unavailable, vec![], OTHER),
         ];
         for (name, place, rules, want) in cases {
-            assert_eq!(
-                resolve(AttestedCaller { uid: 7, cgroup: place }, &rules),
-                want,
-                "case: {name}"
-            );
+            assert_eq!(resolve(AttestedCaller { uid: 7, place }, &rules), want, "case: {name}");
         }
     }
 }

@@ -108,13 +108,13 @@ fn serve_http(
         let limits = &worker.shared.limits;
         let serving = async {
             let mut config = http1::Config {
-                idle_timeout: limits.head,
-                head_timeout: limits.head,
-                future_cache: &worker.future_cache,
+                rest: limits.head,
+                head: limits.head,
+                places: &worker.future_cache,
             };
             let (protocol, io) = Box::pin(detect_protocol(io, &config, &port.close_idle)).await?;
             // Only a client that has sent something gets the longer keep-alive timeout.
-            config.idle_timeout = limits.rest;
+            config.rest = limits.rest;
             Some(match protocol {
                 DetectedProtocol::Http1 => {
                     http1::serve(io, &service, &config, &port.close_idle).await

@@ -125,11 +125,8 @@ pub(super) async fn serve_http<S: Service>(
     let limits = &worker.shared.limits;
     let (tls, activity) = tcp::counted(tls);
     let serving = async {
-        let config = http1::Config {
-            idle_timeout: limits.rest,
-            head_timeout: limits.head,
-            future_cache: &worker.future_cache,
-        };
+        let config =
+            http1::Config { rest: limits.rest, head: limits.head, places: &worker.future_cache };
         let sniffing = Box::pin(detect_protocol(tls, &config, &drain.close_idle));
         let (protocol, tls) = sniffing.await?;
         match protocol {

@@ -66,7 +66,7 @@ async fn own_app() -> (SocketAddr, Arc<App>, CancellationToken) {
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
-            let config = Config { idle_timeout: Duration::from_secs(60), ..CONFIG };
+            let config = Config { rest: Duration::from_secs(60), ..CONFIG };
             serving(stream, &service, config, &stop);
         }
     });

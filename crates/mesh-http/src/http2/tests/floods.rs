@@ -253,9 +253,9 @@ async fn requests_are_cancelled_on_client_disconnect() {
 #[tokio::test]
 async fn slow_headers_and_idle_connections_time_out() {
     let config = Config {
-        idle_timeout: Duration::from_secs(5),
-        head_timeout: Duration::from_millis(200),
-        future_cache: &FUTURE_CACHE,
+        rest: Duration::from_secs(5),
+        head: Duration::from_millis(200),
+        places: &FUTURE_CACHE,
     };
     let half = frame_of(1, 1, 1, &request("GET", "/a", &[]));
     for (what, sent) in [("block", &half[..]), ("frame", &half[..20]), ("header", &half[..4])] {
@@ -276,9 +276,9 @@ async fn slow_headers_and_idle_connections_time_out() {
         assert_eq!(served, Served::Refused);
     }
     let config = Config {
-        idle_timeout: Duration::from_millis(200),
-        head_timeout: Duration::from_secs(5),
-        future_cache: &FUTURE_CACHE,
+        rest: Duration::from_millis(200),
+        head: Duration::from_secs(5),
+        places: &FUTURE_CACHE,
     };
     assert_eq!(Client::silent(config).rest().await, (Vec::new(), Served::Done));
     let mut client = Client::with(config, &[]).await;
@@ -298,9 +298,9 @@ async fn slow_headers_and_idle_connections_time_out() {
 async fn h2_response_without_window_is_reset() {
     let mut client = Client::with(
         Config {
-            idle_timeout: Duration::from_secs(500),
-            head_timeout: Duration::from_secs(5),
-            future_cache: &FUTURE_CACHE,
+            rest: Duration::from_secs(500),
+            head: Duration::from_secs(5),
+            places: &FUTURE_CACHE,
         },
         &[(4, 0)],
     )
@@ -322,9 +322,9 @@ async fn h2_response_without_window_is_reset() {
 #[tokio::test(start_paused = true)]
 async fn consumed_response_may_pause_for_long() {
     let config = Config {
-        idle_timeout: Duration::from_secs(9_000),
-        head_timeout: Duration::from_secs(5),
-        future_cache: &FUTURE_CACHE,
+        rest: Duration::from_secs(9_000),
+        head: Duration::from_secs(5),
+        places: &FUTURE_CACHE,
     };
     let mut client = Client::with(config, &[]).await;
     client.send(&head_of(1, "GET", "/large", true)).await;

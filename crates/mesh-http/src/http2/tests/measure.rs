@@ -57,7 +57,7 @@ fn rate(ours: bool, path: &str, requests: u32) -> f64 {
                     let (stream, _) = listener.accept().await.unwrap();
                     stream.set_nodelay(true).unwrap();
                     if ours {
-                        let config = Config { idle_timeout: Duration::from_secs(60), ..CONFIG };
+                        let config = Config { rest: Duration::from_secs(60), ..CONFIG };
                         let closing = CancellationToken::new();
                         tokio::spawn(async move { serve(stream, &Quick, &config, &closing).await });
                     } else {
