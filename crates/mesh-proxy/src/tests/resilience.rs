@@ -45,6 +45,14 @@ fn deploy(world: &World, apps: &[&App], policy: &Resilience) {
     });
 }
 
+/// Makes every endpoint get requests. Latency-based balancing may avoid one for a whole test.
+fn use_round_robin(world: &World) {
+    swap(&world.n1, |next| {
+        let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
+        routes.balance.by = Balancer::RoundRobin;
+    });
+}
+
 fn retrying(on: &[RetryOn]) -> Retry {
     let mut on: BTreeSet<RetryOn> = on.iter().copied().collect();
     on.insert(RetryOn::Connect);
@@ -164,6 +172,7 @@ async fn first_good_hedged_response_wins_and_cancels_the_rest() {
         (App::new(|_| AppBehavior::Hang).await, App::new(|_| AppBehavior::Answer(200)).await);
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
     deploy(&world, &[&slow, &fast], &Resilience { hedge, ..Resilience::default() });
+    use_round_robin(&world);
     for _ in 0..8 {
         assert_eq!(status(&world, GET).await, 200);
     }
@@ -186,6 +195,7 @@ async fn hedged_request_includes_fully_received_body() {
     let hedge = Some(Hedge { after_ms: 50, max: 1 });
     let retry = Retry { unsafe_methods: true, ..retrying(&[]) };
     deploy(&world, &[&slow, &fast], &Resilience { hedge, ..with_retry(retry) });
+    use_round_robin(&world);
     for _ in 0..8 {
         assert_eq!(status(&world, &post(3_000)).await, 200);
     }
@@ -324,12 +334,7 @@ async fn endpoint_with_truncated_responses_is_ejected() {
     let outlier = Outlier { consecutive_local: 2, eject_ms: 60_000, ..Outlier::default() };
     let policy = Resilience { outlier: Some(Box::new(outlier)), ..Resilience::default() };
     deploy(&world, &[&bad, &good], &policy);
-    swap(&world.n1, |next| {
-        // Use round robin, because latency-based balancing alone would avoid the endpoint for a
-        // while.
-        let routes = Arc::make_mut(next.routes.get_mut(&service("orders")).unwrap());
-        routes.balance.by = Balancer::RoundRobin;
-    });
+    use_round_robin(&world);
     let ends = tokio::time::Instant::now() + Duration::from_secs(20);
     while !world.n1.handle.viewer().view().endpoints.iter().any(|one| one.ejected_ms.is_some()) {
         let mut client = Client::open(world.to_orders).await;
