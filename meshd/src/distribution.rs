@@ -64,6 +64,7 @@ pub(crate) struct Distributor {
     pub(crate) queries: Arc<QueryDispatcher>,
     /// Each agent's quota of the global rate limits, while this server is the leader. Ephemeral.
     pub(crate) quota: Arc<QuotaAllocator>,
+    pub(crate) reports: crate::leader::ReportRouter,
     pub(crate) metrics: Metrics,
     /// The agent stream tasks, awaited on shutdown.
     pub(crate) streams: TaskTracker,

@@ -34,6 +34,7 @@ mod distribution;
 mod events;
 mod flows;
 mod http_limits;
+mod leader;
 mod liveness;
 mod metrics;
 mod query;

@@ -72,6 +72,7 @@ impl AppHandler for PeerRpcHandler {
                 liveness::AGENTS => liveness::serve_agents(&targets.liveness, &body),
                 liveness::CONTESTED => liveness::serve_contested(&targets.liveness, &body),
                 autopilot::HEALTH => targets.autopilot.view.encode_response(),
+                crate::leader::REPORT => targets.distributor.reports.serve(&body),
                 quota::CALL => quota::handle_forwarded_demands(&targets.quota, &body),
                 _ => Err(format!("unknown RPC {name:?}")),
             }

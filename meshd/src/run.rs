@@ -302,6 +302,11 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         flows: Arc::clone(&flows),
         liveness: Arc::clone(&liveness),
         queries: Arc::clone(&queries.dispatcher),
+        reports: crate::leader::ReportRouter {
+            node: node.clone(),
+            sinks: vec![
+            ],
+        },
         quota: Arc::new(QuotaAllocator::new(node.clone(), Arc::clone(&liveness.agents))),
         metrics: metrics.clone(),
         streams,

@@ -4,7 +4,7 @@ use mesh_core::flow::FlowsTaken1;
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::query::QueryV1;
 use mesh_core::stream::{
-    Batch1, Drained1, Left1, NodeRecord1, Redirect1, ServerHello1, Shares1, ToAgent,
+    Batch1, Drained1, LeaderReply1, Left1, NodeRecord1, Redirect1, ServerHello1, Shares1, ToAgent,
 };
 use mesh_proxy::state::config_store::MeshBatch;
 
@@ -33,6 +33,8 @@ pub enum SessionEvent {
     Servers(Vec<String>),
     /// The agent's quotas of global rate limits.
     Shares(Shares1),
+    /// The leader's reply to a report.
+    Reply(Box<LeaderReply1>),
     /// The servers acknowledged a flow report.
     FlowsTaken(FlowsTaken1),
     /// The node's instances no longer receive new requests.
@@ -96,6 +98,8 @@ impl Session {
                 Err(ProtocolError::BeforeHello("its servers"))
             }
             ToAgent::Servers(update) => Ok(Some(SessionEvent::Servers(update.servers))),
+            ToAgent::Reply(_) if !self.hello_received => Err(ProtocolError::BeforeHello("a reply")),
+            ToAgent::Reply(reply) => Ok(Some(SessionEvent::Reply(reply))),
             ToAgent::Shares(_) if !self.hello_received => Err(ProtocolError::BeforeHello("shares")),
             ToAgent::Shares(shares) => Ok(Some(SessionEvent::Shares(shares))),
             ToAgent::FlowsTaken(_) if !self.hello_received => {

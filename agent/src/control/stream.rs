@@ -24,6 +24,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::leader_report::{self, ReportSource};
 use super::queries::{ActiveQueries, QueryContext};
 use super::session::{ProtocolError, Session, SessionEvent};
 use super::{ApiClients, subscriptions};
@@ -52,6 +53,7 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct ControlStream {
     pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) limiter: Arc<Limiter>,
+    pub(crate) report_sources: Vec<Arc<dyn ReportSource>>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) identities: Arc<Identities>,
     pub(crate) clients: Arc<ApiClients>,
@@ -221,6 +223,8 @@ impl ControlStream {
         // The previous stream may have ended before a response arrived.
         drain_requests.mark_changed();
         let mut demands = every(REPORT_EVERY);
+        // The report to the leader uses every other tick, so that it adds no wake-up.
+        let mut is_report_due = false;
         // Attempts that were counted without a stream would appear as a burst.
         drop(self.query_context.viewer.take_endpoint_counts());
         let mut endpoints = every(ENDPOINTS_EVERY);
@@ -242,6 +246,10 @@ impl ControlStream {
                 _ = demands.tick(), if is_active => {
                     if let Some(report) = self.limiter.report(&self.config_store.load()) {
                         stream.send(ToServer::Demands(report)).await?;
+                    }
+                    is_report_due = !is_report_due;
+                    if is_report_due {
+                        self.report_to_leader(&mut stream).await?;
                     }
                 }
                 _ = endpoints.tick() => self.report_endpoints(&mut stream).await?,
@@ -299,6 +307,7 @@ impl ControlStream {
                 SessionEvent::Batch(_)
                 | SessionEvent::Servers(_)
                 | SessionEvent::Shares(_)
+                | SessionEvent::Reply(_)
                 | SessionEvent::FlowsTaken(_)
                 | SessionEvent::Left(_)
                 | SessionEvent::Drained(_)
@@ -359,6 +368,14 @@ impl ControlStream {
         Ok(())
     }
 
+    async fn report_to_leader(&mut self, stream: &mut OpenStream) -> Result<(), DisconnectReason> {
+        if !stream.accepts_endpoints {
+            return Ok(());
+        }
+        let Some(report) = leader_report::collect(&self.report_sources) else { return Ok(()) };
+        stream.send(ToServer::Report(Box::new(report))).await
+    }
+
     /// Sends any subscription changes to the server.
     async fn subscribe(&mut self, stream: &mut OpenStream) -> Result<(), DisconnectReason> {
         self.host.mark_unchanged();
@@ -394,6 +411,10 @@ impl ControlStream {
             }
             SessionEvent::Servers(servers) => {
                 self.clients.set_discovered(&servers);
+                Ok(())
+            }
+            SessionEvent::Reply(reply) => {
+                self.report_sources.iter().for_each(|source| source.on_reply(&reply));
                 Ok(())
             }
             SessionEvent::Shares(shares) => {

@@ -173,6 +173,8 @@ impl AgentParts {
         let control = ControlStream {
             config_store: self.config_store.clone(),
             limiter: self.limiter.clone(),
+            report_sources: vec![
+            ],
             outbox: self.outbox.clone(),
             identities: self.identities.clone(),
             clients: self.clients.clone(),

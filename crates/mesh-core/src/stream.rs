@@ -185,6 +185,8 @@ messages! {
         /// The servers' record of the agent's node, sent at the start and whenever the node or its
         /// instances change. Only sent to agents of feature level 4 or higher.
         NodeRecord(NodeRecord1) = (34, 1);
+        /// The leader's reply to `ToServer::Report`. An empty reply is not sent.
+        Reply(Box<LeaderReply1>) = (50, 1);
     }
 }
 
@@ -217,6 +219,9 @@ messages! {
         /// Recent attempts by destination instance. Only sent after `ToAgent::NodeRecord`, which
         /// shows that the server supports feature level 4.
         Endpoints(EndpointReport1) = (105, 1);
+        /// Input for the leader's controllers, every second unless it is empty. Only sent after
+        /// `ToAgent::NodeRecord`.
+        Report(Box<LeaderReport1>) = (120, 1);
     }
 }
 
@@ -371,6 +376,18 @@ pub struct ExposedPort {
 pub struct HealthReport1 {
     /// The changes, by instance.
     pub changes: BTreeMap<InstanceId, HealthChange>,
+}
+
+/// The payload of `ToServer::Report`, with one section per controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LeaderReport1 {
+}
+
+/// The payload of `ToAgent::Reply`, with one section per controller.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct LeaderReply1 {
 }
 
 /// The payload of `ToServer::Demands`.

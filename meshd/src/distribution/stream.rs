@@ -25,7 +25,7 @@ use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{
-    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, Left1, NodeRecord1, Redirect1,
+    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, LeaderReply1, LeaderReport1, Left1, NodeRecord1, Redirect1,
     ServerHello1, Servers1, Shares1, ToAgent, ToServer,
 };
 use mesh_net::clock;
@@ -144,6 +144,7 @@ async fn run(
         result = stream.write(writer) => result,
         result = stream.report_health() => result.map_err(CloseReason::from),
         result = stream.serve_quotas() => result.map_err(CloseReason::from),
+        result = stream.serve_reports() => result.map_err(CloseReason::from),
         result = stream.store_flows() => result.map_err(CloseReason::from),
         result = stream.serve_drains() => result.map_err(CloseReason::from),
         result = stream.supervise() => result,
@@ -183,6 +184,8 @@ pub(super) struct AgentStream<'a> {
     pub(super) leave_response: Mutex<Option<Left1>>,
     demands: LatestValue<Demands1>,
     shares: LatestValue<Shares1>,
+    report: LatestValue<Box<LeaderReport1>>,
+    reply: LatestValue<Box<LeaderReply1>>,
     /// Flow reports waiting to be stored.
     flows: Queue<FlowReport1>,
     /// Acknowledgements of stored flow reports, waiting to be sent.
@@ -216,6 +219,8 @@ impl<'a> AgentStream<'a> {
             health_changed: Notify::new(),
             demands: LatestValue::default(),
             shares: LatestValue::default(),
+            report: LatestValue::default(),
+            reply: LatestValue::default(),
             flows: Queue::default(),
             flow_acks: Queue::default(),
             drains: LatestValue::default(),
@@ -272,6 +277,7 @@ impl<'a> AgentStream<'a> {
                     let state = self.distributor.node.state();
                     self.distributor.flows.endpoints.record(&state, &report, clock::now());
                 }
+                ToServer::Report(report) => self.report.put(report),
                 ToServer::Demands(demands) => self.demands.put(demands),
                 ToServer::Flows(report) => {
                     if self.flows.put([report]) > WAITING_MAX {
@@ -373,6 +379,7 @@ impl<'a> AgentStream<'a> {
             // All branches are cancel safe, or pinned.
             tokio::select! {
                 result = &mut until => return result,
+                reply = self.reply.take() => writer.message(&ToAgent::Reply(reply)).await?,
                 shares = self.shares.take() => writer.message(&ToAgent::Shares(shares)).await?,
                 query = queries.next() => self.send_query(writer, query).await?,
                 acks = self.flow_acks.take() => {
@@ -402,6 +409,19 @@ impl<'a> AgentStream<'a> {
             return Ok(());
         }
         writer.message(&query).await
+    }
+
+    /// Delivers the agent's reports to the leader, one at a time.
+    async fn serve_reports(&self) -> Result<(), String> {
+        loop {
+            let (report, node) = (self.report.take().await, &self.caller.node);
+            // Boxed, so that a stream without reports does not hold memory for the RPC.
+            match Box::pin(self.distributor.reports.deliver(node, &report)).await {
+                Ok(reply) if reply == LeaderReply1::default() => {}
+                Ok(reply) => self.reply.put(Box::new(reply)),
+                Err(why) => tracing::debug!(%node, why, "cannot deliver a report to the leader"),
+            }
+        }
     }
 
     /// Obtains quotas for the agent's global rate limit reports, one at a time.

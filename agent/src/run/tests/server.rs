@@ -300,7 +300,7 @@ impl FakeServerState {
                 seen.health.extend(report.changes);
                 vec![]
             }
-            ToServer::Endpoints(_) => vec![],
+            ToServer::Report(_) | ToServer::Endpoints(_) => vec![],
             ToServer::Drain(drain) => {
                 let out =
                     |id| seen.health.get(id).is_some_and(|told| told.health == Health::Draining);
