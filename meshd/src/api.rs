@@ -41,6 +41,7 @@ mod series;
 mod servers;
 mod site_certificate;
 mod sites;
+mod sources;
 mod state;
 #[cfg(test)]
 mod tests;

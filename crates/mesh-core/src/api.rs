@@ -18,6 +18,7 @@ mod series;
 mod server;
 mod services;
 mod sites;
+mod sources;
 
 pub use auth::*;
 pub use ca::*;
@@ -38,6 +39,7 @@ pub use series::*;
 pub use server::*;
 pub use services::*;
 pub use sites::*;
+pub use sources::*;
 
 #[doc(hidden)]
 pub use crate::compat::api_aliases::*;

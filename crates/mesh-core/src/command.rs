@@ -7,11 +7,13 @@
 
 mod outcome;
 mod secrets;
+mod sources;
 
 use std::collections::BTreeMap;
 
 pub use outcome::{Outcome, Rejected};
 pub use secrets::SecretChange1;
+pub use sources::{SourceReport, SourceResult, SyncSources1};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -131,6 +133,8 @@ pub enum CommandKind {
     ChangeSecrets1(Box<SecretChange1>),
     /// Like `Restore1`, for a backup that has state extensions.
     Restore2(Restore2),
+    /// Stores what a node has read from registry sources.
+    SyncSources1(SyncSources1),
 }
 
 impl CommandKind {
@@ -170,6 +174,7 @@ impl CommandKind {
             Self::LeaveNode1(_)
             | Self::RequestMaintenance1 { .. }
             | Self::ChangeSecrets1(_)
+            | Self::SyncSources1(_)
             | Self::Restore2(_) => 4,
             Self::Asked1(wrapper) => wrapper.kind.level().max(2),
         }
@@ -232,6 +237,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         },
         CommandKind::ChangeSecrets1(change) => change.is_permitted(principal),
         CommandKind::LeaveNode1(node) => is_own_node(node),
+        CommandKind::SyncSources1(sync) => is_own_node(&sync.node),
         CommandKind::SetNodeAddress1(set) => is_own_node(&set.node),
         CommandKind::SyncInstances1(sync) => is_own_node(&sync.node),
         CommandKind::SetHealth1(set) => is_own_node(&set.node) || is_server,

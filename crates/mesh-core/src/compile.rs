@@ -83,7 +83,7 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
     let external = entry.and_then(|entry| entry.external.as_ref());
     let compile_external = |(external, _): &(External, u64)| {
         Some(Box::new(ExternalService {
-            hosts: external.hosts.clone(),
+            hosts: external.hosts.iter().map(|host| host.without_status()).collect(),
             tls: external.tls.clone(),
             connect_timeout_ms,
             access: access(state, service)?,

@@ -29,7 +29,7 @@ pub mod text;
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
-pub use external::{External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
+pub use external::{DiscoveredEndpoint, Discovery, SourceQuery, SyncStatus, External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
@@ -144,7 +144,7 @@ impl PolicyObject {
     pub fn needs_level_4(&self) -> bool {
         match self {
             Self::Options(_) | Self::Site(_) | Self::Issuer(_) | Self::Acme(_) => true,
-            Self::External(external) => external.has_remote_only_hosts(),
+            Self::External(external) => external.needs_level_4(),
             Self::Service(policy) => {
                 policy.routes.iter().any(|route| route.secrets().next().is_some())
             }

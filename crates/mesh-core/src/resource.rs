@@ -19,7 +19,7 @@ use crate::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use crate::path::Spellings;
 use crate::policy::{AccessMode, HttpMatch, Mode, Origin, Rate, RouteMatch, RuleId, Source};
 pub use crate::policy::{
-    Balance, Balancer, Bandwidth, Circuit, Cors, DirectResponse, ExternalHost, ExternalTls,
+    Balance, Balancer, Bandwidth, Circuit, Cors, DirectResponse, DiscoveredEndpoint, Discovery, ExternalHost, ExternalTls,
     Fallback, Fault, FieldChanges, HashKey, Hedge, LimitId, LimitKey, LimitScope, Locality, Mirror,
     OnLoss, Outlier, Percent, Protocol, ProxyOptions, Redirect, Resilience, Respond, Retry,
     RetryOn, Rewrite, RouteActions, RuleKind, ServiceOptions, is_forwarding_header, is_host_local,

@@ -19,6 +19,7 @@ mod policy;
 mod recover;
 mod register;
 mod secrets;
+mod sources;
 mod trust;
 
 use std::collections::BTreeSet;

@@ -456,7 +456,7 @@ fn backend(
     let rules = compile::access(state, &service)?;
     let routes = compile::routes(state, &service)?;
     let (outside, tls) =
-        routes.outside.map_or_else(Default::default, |outside| (outside.hosts, outside.tls));
+        routes.outside.map_or_else(Default::default, |outside| (ExternalHost::expand(&outside.hosts), outside.tls));
     let is_trusted =
         Inspector::new(Some(&rules), None, options(state, &service)).trusts_proxy(sent.caller);
     let mut headers = sent.http.map(|http| http.headers.to_vec()).unwrap_or_default();
@@ -581,6 +581,10 @@ fn notes(
     let external =
         |name: &ServiceName| state.policy.services.get(name).is_some_and(|p| p.external.is_some());
     let absent = |name: &ServiceName| state.instances(name).next().is_none() && !external(name);
+    if let Some(discovery) = state.discovery(to) {
+        let source = &discovery.query.name;
+        notes.push(format!("the endpoints of {to} come from source {source}: see `mesh sources`"));
+    }
     if absent(to) {
         notes.push(format!("no instance of {to} is registered"));
     }

@@ -291,6 +291,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
         CommandKind::ChangeSecrets1(_) => "change_secrets_1",
         CommandKind::Restore2(_) => "restore_2",
+        CommandKind::SyncSources1(_) => "sync_sources_1",
     }
 }
 

@@ -12,7 +12,7 @@ use super::request::ApiRequest;
 use super::{
     BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, keys,
     live, logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules,
-    scrape, secrets, series, servers, sites, tokens,
+    scrape, secrets, series, servers, sites, sources, tokens,
 };
 use crate::distribution::{self, Caller};
 
@@ -36,7 +36,7 @@ pub(super) async fn dispatch(
         | RouteId::Tokens
         | RouteId::Logins
         | RouteId::Audit
-        | RouteId::OwnInstances
+        | RouteId::OwnInstances | RouteId::OwnSources
         | RouteId::Nodes
         | RouteId::Node
         | RouteId::Services
@@ -102,6 +102,8 @@ pub(super) async fn dispatch(
         RouteId::Keys => keys::list(&request),
         RouteId::CreateKey => keys::create(&request).await,
         RouteId::RevokeKey => keys::revoke(&request).await,
+        RouteId::Sources => sources::list(&request),
+        RouteId::ReportSources => sources::report(&request).await,
         RouteId::Sites => sites::list(&request),
         RouteId::RenewSite => sites::renew(&request).await,
         RouteId::RevokeUser => sites::revoke_user(&request).await,

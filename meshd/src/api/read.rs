@@ -170,6 +170,10 @@ fn render(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Fa
             HandlerResponse::json(&policies::texts(state, request.name()?)?, revision)
         }
         RouteId::Audit => HandlerResponse::json(&audit::page(state, &request.query), revision),
+        RouteId::OwnSources => {
+            let node = nodes::calling_node(request)?;
+            HandlerResponse::json(&super::sources::assignments(state, &node), revision)
+        }
         RouteId::OwnInstances => {
             HandlerResponse::json(&instances_on(state, &nodes::calling_node(request)?), revision)
         }

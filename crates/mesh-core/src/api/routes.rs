@@ -151,6 +151,9 @@ routes! {
     RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json("Written"), "Ask a site's gateways to order a new ACME certificate now";
     RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json("RevokeUserRequest"), Json("Written"), "End a user's login sessions at a site";
     Explain "POST" "/v1/explain" Read false Json("ExplainQuery"), Json("ExplainResponse"), "Explain a request to a site, or one with an end user";
+    Sources "GET" "/v1/sources" Read false Empty, Json("Vec<SourceInfo>"), "List the external services that have a registry source, with their endpoints, age and errors";
+    OwnSources "GET" "/v1/node/sources" Node true Empty, Json("Vec<SourceAssignment>"), "List the registry queries that the calling node may run";
+    ReportSources "PUT" "/v1/node/sources" Node false Json("SourceReportRequest"), Json("Written"), "Store the results of the calling node's registry queries";
 }
 
 #[cfg(test)]

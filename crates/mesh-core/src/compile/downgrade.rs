@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use crate::inspect::Inspector;
 use crate::policy::{
-    AccessMode, DirectResponse, ExternalHost, Field, LimitKey, ProxyOptions, Respond, RouteActions,
+    AccessMode, DirectResponse, Discovery, ExternalHost, Field, LimitKey, ProxyOptions, Respond, RouteActions,
     RuleKind,
 };
 use crate::resource::{CompiledRoute, ExternalService, ServiceAccess, ServiceRoutes};
@@ -21,7 +21,7 @@ impl PolicyOfService {
         self.rules.iter().any(|(rule, _)| rule.conditions().is_some())
             || routes.any(|route| uses_secret(&route.steering))
             || self.limits.iter().flat_map(|(limit, _)| &limit.key).any(LimitKey::needs_context)
-            || self.external.iter().any(|(external, _)| external.has_remote_only_hosts())
+            || self.external.iter().any(|(external, _)| external.needs_level_4())
     }
 }
 
@@ -69,6 +69,7 @@ impl ServiceRoutes {
     pub fn for_older_agent(&self) -> Option<Self> {
         let has_newer_external = self.outside.as_ref().is_some_and(|external| {
             external.hosts.iter().any(ExternalHost::is_remote_only)
+                || Discovery::of(&external.hosts).is_some()
                 || external.access.has_conditions()
         });
         if !has_newer_external && !self.routes.iter().any(|route| uses_secret(&route.steering)) {
@@ -121,6 +122,13 @@ fn make_unavailable(route: &mut CompiledRoute) {
 /// An older agent cannot enforce remote-only hosts. It denies every caller, unless each such host is
 /// an address or TLS verifies its name.
 fn downgrade_external(external: &mut ExternalService) {
+    if Discovery::of(&external.hosts).is_some() {
+        // It has no backup endpoints, and cannot check what a discovered name resolves to.
+        let mut endpoints = ExternalHost::endpoints(&external.hosts);
+        let only_backups = endpoints.iter().all(|endpoint| endpoint.backup);
+        endpoints.retain(|endpoint| only_backups || !endpoint.backup);
+        external.hosts = endpoints.iter().map(|one| one.host.with_remote_only(true)).collect();
+    }
     let verifies_name = external.tls.as_ref().is_some_and(|tls| tls.name.is_none());
     let mut remote_only = external.hosts.iter().filter(|host| host.is_remote_only());
     if !verifies_name && remote_only.any(|host| host.name().parse::<IpAddr>().is_err()) {
@@ -131,5 +139,6 @@ fn downgrade_external(external: &mut ExternalService) {
 
 fn remove_newer_values(external: &mut ExternalService) {
     external.access.remove_conditions();
-    external.hosts = external.hosts.iter().map(|host| host.with_remote_only(false)).collect();
+    let hosts = ExternalHost::expand(&external.hosts);
+    external.hosts = hosts.iter().map(|host| host.with_remote_only(false)).collect();
 }

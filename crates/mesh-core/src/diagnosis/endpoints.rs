@@ -49,6 +49,14 @@ fn is_own_backend(state: &MeshState, service: &ServiceName) -> bool {
 }
 
 fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProblem> {
+    if let Some(discovery) = state.discovery(service)
+        && discovery.permitted().next().is_none()
+    {
+        let source = &discovery.query.name;
+        let message = format!("service {service} is called but has no endpoint from source {source}");
+        let problem = ProblemKind::NoEndpoint.problem(message, "see `mesh sources`".to_owned());
+        return Some(TrafficProblem { service: Some(service.clone()), ..problem });
+    }
     let is_external = state.policy.services.get(service).is_some_and(|of| of.external.is_some());
     let endpoints = compile::endpoints(state, service).endpoints;
     if is_external || endpoints.iter().any(|endpoint| endpoint.state.usable()) {

@@ -1,10 +1,15 @@
 //! `[external.NAME]`: the addresses of a service outside the mesh. As for any other service,
 //! `[service.NAME]` configures how it is called and `[[allow.NAME]]` who may call it.
 
+mod discovery;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 
+use discovery::StoredSource;
+pub use discovery::{DiscoveredEndpoint, Discovery, SourceQuery, SyncStatus};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::Origin;
@@ -12,13 +17,14 @@ use crate::name::ServiceName;
 use crate::path::host_and_port;
 
 /// An external host and port, such as `api.example.com:443`, `192.0.2.7:25` or `[::1]:80`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
 pub struct ExternalHost {
     name: String,
     port: u16,
     is_remote_only: bool,
+    /// Set if this stands for the endpoints of a registry source.
+    discovery: Option<Arc<Discovery>>,
 }
 
 /// Follows a remote-only host in stored and streamed data. Policy text cannot contain it.
@@ -60,6 +66,9 @@ impl ExternalHost {
     /// Returns whether this is `localhost` (RFC 6761 §6.3) or a [host-local](is_host_local)
     /// address. No name is resolved.
     pub fn is_local(&self) -> bool {
+        if let Some(discovery) = &self.discovery {
+            return discovery.query.allow_loopback;
+        }
         self.name.rsplit('.').next() == Some("localhost")
             || self.name().parse().is_ok_and(is_host_local)
     }
@@ -86,13 +95,16 @@ impl FromStr for ExternalHost {
             return Err(invalid(" (host names cannot contain '_')".to_owned()));
         }
         let port = port.ok_or_else(|| invalid(String::new()))?;
-        Ok(Self { name: name.into_owned(), port: port.get(), is_remote_only: false })
+        Ok(Self { name: name.into_owned(), port: port.get(), is_remote_only: false, discovery: None })
     }
 }
 
 impl fmt::Display for ExternalHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.name, self.port)
+        match self.discovery {
+ Some(_) => f.write_str(&self.name),
+ None => write!(f, "{}:{}", self.name, self.port),
+}
     }
 }
 
@@ -110,6 +122,9 @@ impl TryFrom<String> for ExternalHost {
 impl Serialize for ExternalHost {
     /// JSON never has the suffix, because released API clients would reject it.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if let Some(discovery) = self.discovery.clone() {
+            return StoredSource { discovery, remote_only: self.is_remote_only }.serialize(serializer);
+        }
         let has_suffix = self.is_remote_only && !serializer.is_human_readable();
         let suffix = if has_suffix { REMOTE_ONLY_SUFFIX } else { "" };
         serializer.serialize_str(&format!("{self}{suffix}"))
@@ -149,6 +164,11 @@ pub struct External {
 }
 
 impl External {
+    /// Returns whether servers and agents below feature level 4 cannot decode it.
+    pub(crate) fn needs_level_4(&self) -> bool {
+        self.has_remote_only_hosts() || self.discovery().is_some()
+    }
+
     /// Returns whether any of its hosts is [remote-only](ExternalHost::is_remote_only).
     pub fn has_remote_only_hosts(&self) -> bool {
         self.hosts.iter().any(ExternalHost::is_remote_only)

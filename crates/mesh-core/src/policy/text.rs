@@ -11,6 +11,7 @@ mod balance;
 mod check;
 mod direct_response;
 mod external;
+mod external_source;
 mod matches;
 mod options;
 mod print;

@@ -93,6 +93,7 @@ impl MeshState {
             CommandKind::AcceptLoss1(accept) => self.accept_loss(accept),
             CommandKind::ForgetNodes1(forget) => self.forget_nodes(forget),
             CommandKind::SyncInstances1(sync) => self.sync_instances(sync)?,
+            CommandKind::SyncSources1(sync) => self.sync_sources(sync, at)?,
             CommandKind::SetHealth1(set) => self.set_health(set)?,
             CommandKind::SetLiveness1(set) => self.set_liveness(set),
             CommandKind::ApplyPolicy1(apply) => return self.apply_policy(by, apply, at),

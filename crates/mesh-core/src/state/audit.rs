@@ -224,6 +224,8 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         CommandKind::Restore2(restore) => describe_restore(before, after, &restore.core),
         // The secret store writes its own entries.
         CommandKind::ChangeSecrets1(_) => return None,
+        // Like health, discovered endpoints change too often to be audited.
+        CommandKind::SyncSources1(_) => return None,
         CommandKind::SetFeatureLevel1(level) => entry_body(
             "set_feature_level",
             "mesh",

@@ -162,6 +162,9 @@ impl MeshState {
             entry.rules.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             entry.limits.sort_by(|(a, _), (b, _)| a.id.cmp(&b.id));
             let existing = self.policy.services.get(&name);
+            if let Some(existing) = existing {
+                entry.keep_discovered(existing);
+            }
             entry.modified = existing.map_or(self.revision, |existing| existing.modified);
             if existing.is_none_or(|existing| **existing != entry) {
                 entry.modified = self.revision;

@@ -21,6 +21,7 @@ use mesh_core::api::{
     SetAccessResponse, SetSecretRequest, SiteStatus, SlowResponse, SyncRequest, TokenInfo,
     TopologyResponse, TransferRequest, VersionTexts, WriteResponse,
 };
+use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
 use mesh_core::name::{NodeName, ServerName, ServiceName, SiteName, TokenId};
@@ -248,6 +249,14 @@ methods! {
     revoke_key(request: &RevokeKeyRequest) -> RevokeKeyResponse = RevokeKey "", (send request);
     /// Lists the sites with their certificates and problems.
     sites() -> Vec<SiteStatus> = Sites "", (ask);
+    /// Lists the external services that have a registry source.
+    sources() -> Vec<SourceInfo> = Sources "", (ask);
+    /// Lists the registry queries that this node may run.
+    own_sources(options: ReadOptions) -> Response<Vec<SourceAssignment>>
+        = OwnSources "", (get options);
+    /// Stores the results of this node's registry queries.
+    report_sources(request: &SourceReportRequest) -> WriteResponse
+        = ReportSources "", (send request);
     /// Asks a site's gateways to order a new ACME certificate.
     renew_site(site: &SiteName) -> WriteResponse = RenewSite site.as_str(), (send);
     /// Ends a user's login sessions at a site.

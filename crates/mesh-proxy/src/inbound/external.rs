@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::path;
-use mesh_core::resource::{ExternalHost, ExternalService, Protocol, ServiceEndpoints};
+use mesh_core::resource::{Discovery, ExternalHost, ExternalService, Protocol, ServiceEndpoints};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::{SendError, Sent};
 use mesh_http::http2;
@@ -120,6 +120,10 @@ impl Worker {
             // The check is on the address that is dialed, so a later DNS response cannot evade it.
             if host.is_remote_only() && is_local_address(address)? {
                 let reason = "the address is local to this host, which is allowed only if an admin applies the external service";
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
+            }
+            if Discovery::of(&external.hosts).is_some_and(|it| !it.query.permits(address.ip())) {
+                let reason = "the address is local to this host, and comes from a registry source";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
             }
             let stream = TcpStream::connect(address).await?;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use mesh_core::intercept::SSH_PORT;
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{ServiceEndpoints, ServiceRoutes};
+use mesh_core::resource::{ExternalHost, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
 pub(crate) use rule::rule_probe_address;
@@ -263,7 +263,7 @@ impl PortCache {
 /// hosts in ascending order.
 pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec<u16> {
     let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP_PORT);
-    let external = routes.outside.iter().flat_map(|external| &external.hosts);
+    let external = routes.outside.iter().flat_map(|external| ExternalHost::expand(&external.hosts));
     let mut declared: BTreeSet<u16> = external.map(|host| host.port()).collect();
     declared.extend(endpoints.endpoints.iter().map(|endpoint| endpoint.port));
     let others = declared.into_iter().filter(|port| Some(*port) != http);

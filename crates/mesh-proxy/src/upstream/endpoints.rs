@@ -177,7 +177,8 @@ impl LoadBalancer {
             let mut in_panic_mode = false;
             if may_exclude {
                 let eligible: Vec<u32> = pool.iter().copied().filter(trusted).collect();
-                in_panic_mode = params.is_panic_mode(eligible.len(), pool.len());
+                let has_backup = || params.is_external && group.tiers(0)[1].iter().any(trusted);
+                in_panic_mode = params.is_panic_mode(eligible.len(), pool.len()) && !has_backup();
                 pool = if in_panic_mode { pool } else { Cow::Owned(eligible) };
             }
             let local_zone_count = (!tried.is_empty()).then(|| group.count_in_local_zone(&pool));

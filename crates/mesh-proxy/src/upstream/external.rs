@@ -50,7 +50,8 @@ impl ExternalClients {
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |existing: &&Arc<ExternalPools>| {
-            existing.hosts == external.hosts && existing.tls == external.tls
+            is_same_definition(&existing.hosts, &external.hosts)
+                && existing.tls == external.tls
         };
         if let Some(existing) = all.get(service).filter(same) {
             return Arc::clone(existing);
@@ -84,6 +85,14 @@ impl ExternalClients {
             snapshot.outside(service).is_some()
         });
     }
+}
+
+/// Returns whether two lists of hosts differ at most in their discovered endpoints.
+fn is_same_definition(old: &[ExternalHost], new: &[ExternalHost]) -> bool {
+    fn definition(host: &ExternalHost) -> (&str, u16, bool) {
+        (host.name(), host.port(), host.is_remote_only())
+    }
+    old.iter().map(definition).eq(new.iter().map(definition))
 }
 
 impl Transport for AppConnection {

@@ -1,13 +1,13 @@
 //! Parses `[external.NAME]`.
 
-use super::PositionedObject;
+use super::{PositionedObject, external_source};
 use crate::limits::OUTSIDE_HOSTS_MAX;
 use crate::name::ServiceName;
 use crate::path::canonical_host;
 use crate::policy::{External, ExternalTls, PolicyObject};
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
-const EXTERNAL: Keys = Keys { known: &["hosts", "tls"], reserved: &["cert", "key", "proxy"] };
+const EXTERNAL: Keys = Keys { known: &["hosts", "source", "tls"], reserved: &["cert", "key", "proxy"] };
 const TLS: Keys = Keys { known: &["name", "ca"], reserved: &["cert", "key"] };
 const HOSTS: &str = "a list such as [\"api.example.com:443\"]";
 
@@ -31,13 +31,17 @@ fn external(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, name: Option<ServiceName>,
 ) -> Option<External> {
     reader.keys(table, &EXTERNAL);
-    let hosts = match table.get("hosts") {
-        Some(value) => {
+    let hosts = match (table.get("hosts"), table.get("source")) {
+        (_, Some(value)) => {
+            reader.reject_keys(table, &["hosts"], "together with source");
+            external_source::query(reader, value).into_iter().map(Into::into).collect()
+        }
+        (Some(value), None) => {
             let items = reader.array("hosts", value, HOSTS, OUTSIDE_HOSTS_MAX).unwrap_or_default();
             let expected_item = "a string such as \"api.example.com:443\"";
             items.iter().filter_map(|item| reader.parsed("host", item, expected_item)).collect()
         }
-        None => {
+        (None, None) => {
             reader.missing(
                 table.span.clone(),
                 format!("{table_name} has no hosts, expected {HOSTS}"),

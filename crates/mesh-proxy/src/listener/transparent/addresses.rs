@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwapOption;
 use hashbrown::HashMap;
 use mesh_core::name::ServiceName;
+use mesh_core::resource::ExternalHost;
 use mesh_core::snapshot::ProxySnapshot;
 
 use crate::listener::virtual_ip;
@@ -74,7 +75,7 @@ fn build_index(snapshot: &ProxySnapshot) -> HashMap<SocketAddr, ServiceName> {
         add(instance.address.ip(), instance.address.port(), &instance.service);
     }
     for (service, routes) in &snapshot.routes {
-        for host in routes.outside.iter().flat_map(|outside| &outside.hosts) {
+        for host in routes.outside.iter().flat_map(|outside| ExternalHost::expand(&outside.hosts)) {
             if let Ok(ip) = host.name().parse() {
                 add(ip, host.port(), service);
             }

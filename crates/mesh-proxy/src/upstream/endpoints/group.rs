@@ -157,7 +157,9 @@ impl EndpointGroup {
     /// healthy members are so few that they would be overloaded.
     pub(super) fn tiers(&self, panic_percent: u32) -> [&[u32]; 2] {
         let [healthy, suspect] = &self.tiers;
-        match locality::panics(healthy.len(), healthy.len() + suspect.len(), panic_percent) {
+        // The second tier of an external service holds its backup endpoints.
+        let all = healthy.len() + suspect.len();
+        match locality::panics(healthy.len(), all, panic_percent) && !self.is_external {
             true => [&self.usable, &[]],
             false => [healthy, suspect],
         }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hashbrown::HashMap;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
-use mesh_core::resource::{Endpoint, EndpointState, ExternalHost, ServiceEndpoints};
+use mesh_core::resource::{DiscoveredEndpoint, Discovery, Endpoint, EndpointState, ExternalHost, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};
@@ -60,9 +60,13 @@ struct Resolution {
     /// When the result expires.
     expires_at: Instant,
     endpoints: Arc<ServiceEndpoints>,
-    /// The host that each endpoint's address belongs to.
-    endpoint_hosts: Vec<ExternalHost>,
+    targets: Targets,
+    /// The targets before the last change, for requests that have already picked an endpoint.
+    replaced: Targets,
 }
+
+/// The address of each endpoint, and the host that it belongs to.
+type Targets = HashMap<InstanceId, (SocketAddr, ExternalHost)>;
 
 /// The result of a cache lookup.
 #[derive(Debug)]
@@ -121,7 +125,7 @@ impl ExternalResolver {
             return Err(reason);
         }
         let guard = Arc::new(guard);
-        let look_up = hosts.iter().map(|host| {
+        let look_up = ExternalHost::expand(hosts).into_iter().map(|host| {
             let (name, port) = (host.name().to_owned(), host.port());
             let guard = Arc::clone(&guard);
             async move {
@@ -152,9 +156,11 @@ impl ExternalResolver {
         results: Vec<io::Result<Vec<SocketAddr>>>,
     ) -> io::Result<Arc<ServiceEndpoints>> {
         let mut names = self.lock();
-        let previous = names.get(service).filter(|found| found.hosts == hosts);
+        let previous = names.get(service).filter(|found| found.has_same_definition(hosts));
+        let listed = ExternalHost::endpoints(hosts);
         let (mut all, mut error) = (Vec::new(), None);
-        for (host, results) in hosts.iter().zip(results) {
+        for (listed, results) in listed.iter().zip(results) {
+            let host = &listed.host;
             let addresses = results.unwrap_or_else(|cause| {
                 // Keep the previous addresses, because nothing indicates that they are wrong.
                 let last = previous.map(|found| found.addresses_of(host)).unwrap_or_default();
@@ -162,20 +168,26 @@ impl ExternalResolver {
                 error = Some(io::Error::new(cause.kind(), format!("{host}: {cause}")));
                 last
             });
-            all.extend(addresses.into_iter().map(|address| (address, host)));
+            all.extend(addresses.into_iter().map(|address| (address, listed)));
         }
         let ttl = if error.is_some() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL };
         if all.is_empty() {
-            let none = || io::Error::new(io::ErrorKind::NotFound, "no host has an address");
+            let reason = match Discovery::of(hosts) {
+                Some(_) => "its registry source lists no endpoint: see `mesh sources`",
+                None => "no host has an address",
+            };
+            let none = || io::Error::new(io::ErrorKind::NotFound, reason);
             return Err(error.unwrap_or_else(none));
         }
-        let (endpoints, endpoint_hosts) = build_endpoints(service, node, all);
+        let (endpoints, targets) = build_endpoints(service, node, all);
+        let replaced = previous.filter(|found| found.hosts != hosts);
+        let replaced = replaced.map(|found| found.targets.clone()).unwrap_or_default();
         // Keep the same `Arc` if nothing changed, so that load balancers keep their state.
         let same = previous.map(|found| &found.endpoints).filter(|last| ***last == endpoints);
         let endpoints = same.map_or_else(|| Arc::new(endpoints), Arc::clone);
         let (hosts, expires_at) = (hosts.to_vec(), Instant::now() + ttl);
         let found =
-            Resolution { hosts, expires_at, endpoints: Arc::clone(&endpoints), endpoint_hosts };
+            Resolution { hosts, expires_at, endpoints: Arc::clone(&endpoints), targets, replaced };
         names.insert(service.clone(), found);
         Ok(endpoints)
     }
@@ -186,9 +198,7 @@ impl ExternalResolver {
     ) -> Option<(SocketAddr, ExternalHost)> {
         let all = self.lock();
         let found = all.get(service)?;
-        let mut endpoints = found.endpoints.endpoints.iter().zip(&found.endpoint_hosts);
-        let (endpoint, host) = endpoints.find(|(one, _)| one.instance.as_str() == instance)?;
-        Some((endpoint.address, host.clone()))
+        found.targets.get(instance).or_else(|| found.replaced.get(instance)).cloned()
     }
 
     /// Returns the endpoints of `service`, if it has been resolved.
@@ -206,7 +216,7 @@ impl ExternalResolver {
         &self, service: &ServiceName, hosts: &[ExternalHost],
     ) -> Option<Arc<ServiceEndpoints>> {
         let all = self.lock();
-        let found = all.get(service).filter(|found| found.hosts == hosts)?;
+        let found = all.get(service).filter(|found| found.has_same_definition(hosts))?;
         Some(Arc::clone(&found.endpoints))
     }
 
@@ -227,11 +237,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Resolution {
     fn addresses_of(&self, host: &ExternalHost) -> Vec<SocketAddr> {
-        let endpoints = self.endpoints.endpoints.iter().zip(&self.endpoint_hosts);
-        endpoints
-            .filter(|(_, endpoint_host)| *endpoint_host == host)
-            .map(|(endpoint, _)| endpoint.address)
-            .collect()
+        let own = self.targets.values().filter(|(_, target)| target == host);
+        own.map(|(address, _)| *address).collect()
+    }
+
+    /// Returns whether `hosts` differ from the resolved ones at most in discovered endpoints.
+    fn has_same_definition(&self, hosts: &[ExternalHost]) -> bool {
+        super::is_same_definition(&self.hosts, hosts)
     }
 }
 
@@ -243,6 +255,9 @@ async fn resolve_host(
     name: String, port: u16, guard: Arc<LookupGuard>,
 ) -> io::Result<Vec<SocketAddr>> {
     static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
+    if let Ok(address) = name.parse() {
+        return Ok(vec![SocketAddr::new(address, port)]);
+    }
     let permit = LOOKUP_PERMITS.acquire().await;
     let task = tokio::task::spawn_blocking(move || {
         let found = (name.as_str(), port).to_socket_addrs();
@@ -279,27 +294,28 @@ fn has_route(address: &SocketAddr) -> bool {
 /// Builds one endpoint per address, sorted, together with the host that each belongs to. They are
 /// reached directly from `node`, not through another agent.
 fn build_endpoints(
-    service: &ServiceName, node: &NodeName, mut all: Vec<(SocketAddr, &ExternalHost)>,
-) -> (ServiceEndpoints, Vec<ExternalHost>) {
+    service: &ServiceName, node: &NodeName, mut all: Vec<(SocketAddr, &DiscoveredEndpoint)>,
+) -> (ServiceEndpoints, Targets) {
     // Resolvers vary the order. An address shared by two hosts is assigned to the first.
     all.sort_by_key(|(address, _)| *address);
     all.dedup_by_key(|(address, _)| *address);
-    let endpoint = |(address, host): (SocketAddr, &ExternalHost)| {
+    let endpoint = |(address, listed): (SocketAddr, &DiscoveredEndpoint)| {
         let endpoint = Endpoint {
             instance: instance_id(address)?,
             node: node.clone(),
             address,
             port: address.port(),
-            weight: 1,
-            zone: None,
+            weight: listed.weight,
+            zone: listed.zone.clone(),
             subsets: Vec::new(),
-            state: EndpointState::Healthy,
+            state: if listed.backup { EndpointState::Suspect } else { EndpointState::Healthy },
         };
-        Some((endpoint, host.clone()))
+        let target = (endpoint.instance.clone(), (address, listed.host.clone()));
+        Some((endpoint, target))
     };
-    let (endpoints, endpoint_hosts) = all.into_iter().filter_map(endpoint).unzip();
+    let (endpoints, targets) = all.into_iter().filter_map(endpoint).unzip();
     let (service, revision) = (service.clone(), Revision::ZERO);
-    (ServiceEndpoints { service, revision, endpoints, address: None }, endpoint_hosts)
+    (ServiceEndpoints { service, revision, endpoints, address: None }, targets)
 }
 
 /// Returns the instance id for `address`, such as `192-0-2-7-443`. This always succeeds.
