@@ -178,6 +178,11 @@ impl ServiceGlob {
         }
     }
 
+    /// Returns whether the pattern matches every service that `other` matches.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.0.strip_suffix('*').map_or(self == other, |prefix| other.0.starts_with(prefix))
+    }
+
     /// Returns the service name, unless the pattern ends with `*`.
     pub(crate) fn exact_name(&self) -> Option<&str> {
         (!self.0.ends_with('*')).then_some(&self.0)

@@ -244,7 +244,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         CommandKind::ApplyPolicy1(apply) => {
             let services = || apply.files.iter().flat_map(|f| &f.objects);
             trust::permits(principal, WritePolicy)
-                && services().all(|o| trust::may_write(principal, o.service()))
+                && services().all(|o| trust::may_write_object(principal, o))
         }
     }
 }

@@ -220,6 +220,15 @@ names! {
     RequestId = "request id", &[];
 }
 
+impl ServiceName {
+    /// Returns the reserved name that stands for the whole mesh. It must never be stored or sent,
+    /// because it does not parse.
+    pub(crate) fn whole_mesh() -> &'static Self {
+        static NAME: ServiceName = ServiceName(SmolStr::new_static("mesh"));
+        &NAME
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,7 @@
 
 mod balance;
 mod cors;
+mod extension;
 mod external;
 mod fault;
 mod headers;
@@ -30,6 +31,7 @@ pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
 pub use external::{DiscoveredEndpoint, Discovery, SourceQuery, SyncStatus, External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
+pub use extension::{CheckContext, ExtensionKind, PolicyTable, TableScope};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
@@ -60,6 +62,9 @@ pub use crate::compat::policy_aliases::*;
 use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
+extension::extensions! {
+}
+
 /// A policy object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -80,11 +85,14 @@ pub enum PolicyObject {
     Issuer(Issuer),
     /// `[acme.NAME]`.
     Acme(AcmeProvider),
+    /// Any other table.
+    Extension(Extension),
 }
 
 impl PolicyObject {
     /// Returns the service that the object applies to: the name that an operator's token must
     /// cover. For a site that is its gateway, and for an issuer or ACME provider its own name.
+    /// A table that is not about one service returns the reserved name `mesh`: see [`Self::scope`].
     pub fn service(&self) -> &ServiceName {
         match self {
             Self::Service(policy) => &policy.service,
@@ -95,6 +103,18 @@ impl PolicyObject {
             Self::Site(site) => &site.gateway,
             Self::Issuer(issuer) => &issuer.name,
             Self::Acme(provider) => &provider.name,
+            Self::Extension(extension) => match extension.table().scope() {
+                TableScope::Service(service) => service,
+                TableScope::Pattern(_) | TableScope::Mesh => ServiceName::whole_mesh(),
+            },
+        }
+    }
+
+    /// Returns what the object applies to.
+    pub fn scope(&self) -> TableScope<'_> {
+        match self {
+            Self::Extension(extension) => extension.table().scope(),
+            other => TableScope::Service(other.service()),
         }
     }
 
@@ -109,6 +129,7 @@ impl PolicyObject {
             Self::Site(site) => &site.origin,
             Self::Issuer(issuer) => &issuer.origin,
             Self::Acme(provider) => &provider.origin,
+            Self::Extension(extension) => extension.table().origin(),
         }
     }
 
@@ -123,6 +144,7 @@ impl PolicyObject {
             Self::Site(site) => format!("site.{}", site.name),
             Self::Issuer(issuer) => format!("issuer.{}", issuer.name),
             Self::Acme(provider) => format!("acme.{}", provider.name),
+            Self::Extension(extension) => extension.table().id(),
         }
     }
 
@@ -136,14 +158,14 @@ impl PolicyObject {
             | Self::External(_)
             | Self::Options(_)
             | Self::Issuer(_)
-            | Self::Acme(_) => &[],
+            | Self::Acme(_) | Self::Extension(_) => &[],
         }
     }
 
     /// Returns whether the object needs feature level [`ProxyOptions::LEVEL`].
     pub fn needs_level_4(&self) -> bool {
         match self {
-            Self::Options(_) | Self::Site(_) | Self::Issuer(_) | Self::Acme(_) => true,
+            Self::Options(_) | Self::Site(_) | Self::Issuer(_) | Self::Acme(_) | Self::Extension(_) => true,
             Self::External(external) => external.needs_level_4(),
             Self::Service(policy) => {
                 policy.routes.iter().any(|route| route.secrets().next().is_some())

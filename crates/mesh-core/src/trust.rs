@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{KeyHash, NodePolicy};
 use crate::identity::{CaRole, SpiffeId, TrustDomain};
 use crate::name::{NodeName, OperatorName, ServerName, ServiceName, TokenId};
+use crate::policy::{PolicyObject, TableScope};
 use crate::time::UnixMillis;
 
 /// A certificate in DER. It is not secret.
@@ -405,6 +406,17 @@ pub fn may_write(principal: &Principal, service: &ServiceName) -> bool {
         Some(Role::Admin) => true,
         Some(Role::Operator { services }) => services.iter().any(|glob| glob.matches(service)),
         Some(Role::Viewer | Role::Metrics) | None => false,
+    }
+}
+
+/// Returns whether `principal` may write the policy object `object`.
+pub fn may_write_object(principal: &Principal, object: &PolicyObject) -> bool {
+    match (object.scope(), principal.role()) {
+        (TableScope::Service(service), _) => may_write(principal, service),
+        (TableScope::Pattern(pattern), Some(Role::Operator { services })) => {
+            services.iter().any(|glob| glob.covers(pattern))
+        }
+        (TableScope::Pattern(_) | TableScope::Mesh, role) => matches!(role, Some(Role::Admin)),
     }
 }
 

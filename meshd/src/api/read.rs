@@ -468,6 +468,7 @@ fn summarize_object(object: &PolicyObject) -> String {
             }
         },
         PolicyObject::Issuer(issuer) => issuer.url.clone(),
+        PolicyObject::Extension(extension) => extension.table().summary(),
         PolicyObject::Acme(provider) => provider.directory.clone(),
         PolicyObject::Options(one) => text::option_keys(&one.options).join(", "),
         PolicyObject::External(external) => {

@@ -38,7 +38,7 @@ impl EdgeIndex {
                 | PolicyObject::Rule(_)
                 | PolicyObject::Limit(_)
                 | PolicyObject::External(_)
-                | PolicyObject::Options(_) => {}
+                | PolicyObject::Options(_) | PolicyObject::Extension(_) => {}
             }
         }
         index

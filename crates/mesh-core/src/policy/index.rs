@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{PolicyObject, ProxyOptions, Site, UserSource};
+use super::{Extension, PolicyObject, ProxyOptions, Site, UserSource};
 use crate::name::{ServiceName, SiteName, UserSourceName};
 
 /// Policy objects by name.
@@ -12,6 +12,7 @@ pub(super) struct PolicyIndex<'a> {
     pub(super) issuers: BTreeSet<&'a ServiceName>,
     pub(super) acme: BTreeSet<&'a ServiceName>,
     pub(super) options: BTreeMap<&'a ServiceName, &'a ProxyOptions>,
+    pub(super) extensions: BTreeMap<&'a ServiceName, Vec<&'a Extension>>,
     /// The claims that each site with a login keeps in its sessions.
     session_claims: BTreeMap<&'a SiteName, BTreeSet<&'a str>>,
 }
@@ -36,6 +37,9 @@ impl<'a> PolicyIndex<'a> {
                 }
                 PolicyObject::Options(table) => {
                     index.options.insert(&table.service, &table.options);
+                }
+                PolicyObject::Extension(extension) => {
+                    index.extensions.entry(object.service()).or_default().push(extension);
                 }
                 PolicyObject::Service(_)
                 | PolicyObject::Rule(_)

@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 use super::{ActiveFile, MeshState, PendingVersion};
 use crate::command::{CommandKind, EndTrial1, Outcome, Rejected};
 use crate::time::UnixMillis;
-use crate::trust::{Principal, may_write};
+use crate::trust::{Principal, may_write_object};
 
 impl PendingVersion {
     /// Returns a copy without the files, which are compared separately.
@@ -83,7 +83,7 @@ impl MeshState {
         let current = pending.replaced.keys().filter_map(|name| self.policy.files.get(name));
         let before = pending.replaced.values().flatten();
         let mut objects = current.chain(before).flat_map(|active_file| &active_file.file.objects);
-        match objects.find(|object| !may_write(by, object.service())) {
+        match objects.find(|object| !may_write_object(by, object)) {
             Some(object) => {
                 Err(Rejected::Forbidden { by: format!("{by} (writing {})", object.id()) })
             }

@@ -17,7 +17,7 @@ use crate::name::ServiceName;
 use crate::policy::text::{self, Diagnostic};
 use crate::policy::{PolicyFile, PolicyObject, ServiceOptions, ServicePolicy};
 use crate::time::UnixMillis;
-use crate::trust::{Principal, may_write};
+use crate::trust::{Principal, may_write_object};
 
 /// Policy files by name.
 type Files = OrdMap<String, Arc<ActiveFile>>;
@@ -41,7 +41,7 @@ impl MeshState {
         let mut files = self.policy.files.clone();
         let replaced = apply.files.iter().map(|file| &file.name).chain(&apply.remove);
         let objects = replaced.filter_map(|name| files.get(name)).flat_map(|f| &f.file.objects);
-        if let Some(object) = objects.into_iter().find(|o| !may_write(by, o.service())) {
+        if let Some(object) = objects.into_iter().find(|o| !may_write_object(by, o)) {
             return Err(Rejected::Forbidden { by: format!("{by} (writing {})", object.id()) });
         }
         for name in &apply.remove {
@@ -215,7 +215,7 @@ impl PolicyOfService {
             // Options are looked up in the service's file. See `MeshState::options`.
             PolicyObject::Options(_) => {}
             // See `compile::EdgeIndex`.
-            PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {}
+            PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {}
             PolicyObject::Rule(rule) => self.rules.push((rule.clone(), version)),
             PolicyObject::External(external) => self.external = Some((external.clone(), version)),
             PolicyObject::Limit(limit) => self.limits.push((limit.clone(), version)),

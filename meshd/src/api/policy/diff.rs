@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
-use mesh_core::policy::{PolicyFile, PolicyObject, Source, lint, text};
+use mesh_core::policy::{PolicyFile, PolicyObject, Source, TableScope, lint, text};
 use mesh_core::state::MeshState;
 
 pub(super) const DIFF_WARNINGS_MAX: usize = 50;
@@ -49,7 +49,7 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
             | PolicyObject::Options(_)
             | PolicyObject::Site(_)
             | PolicyObject::Issuer(_)
-            | PolicyObject::Acme(_) => None,
+            | PolicyObject::Acme(_) | PolicyObject::Extension(_) => None,
         })
         .collect();
     let local_datacenter = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
@@ -123,7 +123,7 @@ pub(super) fn destinations(object: &PolicyObject) -> Vec<&ServiceName> {
         | PolicyObject::Limit(_)
         | PolicyObject::External(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) => Vec::new(),
+        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => Vec::new(),
     }
 }
 
@@ -151,6 +151,10 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
             let called = ReferencedName::Service(&rule.id.service);
             rule.callers().iter().flat_map(names_in_source).chain([called]).collect()
         }
+        PolicyObject::Extension(_) => match object.scope() {
+            TableScope::Service(service) => BTreeSet::from([ReferencedName::Service(service)]),
+            TableScope::Pattern(_) | TableScope::Mesh => BTreeSet::new(),
+        },
         PolicyObject::Limit(limit) => BTreeSet::from([ReferencedName::Service(&limit.id.service)]),
         PolicyObject::Options(one) => {
             let routing = one.options.accept_routes_from.iter().map(ReferencedName::Service);

@@ -3,9 +3,9 @@
 //! A file belongs to whoever may write all of its services. A file without objects names no service
 //! and would count against nobody's quota, so only admins can store one.
 
-use mesh_core::policy::{PolicyFile, PolicyObject};
+use mesh_core::policy::{PolicyFile, PolicyObject, TableScope};
 use mesh_core::state::{ActiveFile, MeshState};
-use mesh_core::trust::{Principal, Role, may_write};
+use mesh_core::trust::{Principal, Role, may_write_object};
 
 use super::PolicyChange;
 use crate::api::error::{Failure, FailureKind};
@@ -87,6 +87,10 @@ fn describe(object: &PolicyObject) -> String {
         PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {
             format!("{} (its token does not cover that name)", object.id())
         }
+        other if other.scope() == TableScope::Mesh => format!("{} (only admins may)", other.id()),
+        other if matches!(other.scope(), TableScope::Pattern(_)) => {
+            format!("{} (its token does not cover the whole pattern)", other.id())
+        }
         other => format!("policy about service {}", other.service()),
     }
 }
@@ -96,5 +100,5 @@ fn is_stored(state: &MeshState, file: &PolicyFile) -> bool {
 }
 
 fn foreign_object<'a>(file: &'a PolicyFile, principal: &Principal) -> Option<&'a PolicyObject> {
-    file.objects.iter().find(|object| !may_write(principal, object.service()))
+    file.objects.iter().find(|object| !may_write_object(principal, object))
 }

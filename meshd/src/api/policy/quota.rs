@@ -6,7 +6,7 @@
 
 use mesh_core::limits::{POLICY_APPLY_BYTES_MAX, SERVICES_MAX};
 use mesh_core::state::MeshState;
-use mesh_core::trust::{Principal, Role, may_write};
+use mesh_core::trust::{Principal, Role, may_write, may_write_object};
 
 use crate::api::error::{Failure, FailureKind};
 
@@ -74,7 +74,7 @@ fn measure(state: &MeshState, principal: &Principal) -> [Usage; 3] {
     let [mut files, mut bytes, mut services] = [Usage::default(); 3];
     for file in state.policy.files.values().map(|active_file| &active_file.file) {
         let is_own = !file.objects.is_empty()
-            && file.objects.iter().all(|object| may_write(principal, object.service()));
+            && file.objects.iter().all(|object| may_write_object(principal, object));
         files.add(1, is_own);
         bytes.add(file.text.len(), is_own);
     }

@@ -15,6 +15,7 @@ use crate::limits::{
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::index::PolicyIndex;
 use crate::policy::{
+    CheckContext, Extension,
     DirectResponse, External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, PathMatch,
     PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteActions,
     RouteMatch, Rule, RuleKind, ServiceOptions, ServicePolicy, Target, ValueMatch,
@@ -67,6 +68,11 @@ pub(crate) fn run_checks(
                 PolicyObject::Limit(limit) => checker.limit(file_index, limit),
                 PolicyObject::Options(options) => checker.options(file_index, options),
                 PolicyObject::Site(site) => checker.site(file_index, site),
+                PolicyObject::Extension(extension) => {
+                    for message in extension.table().check(&checker) {
+                        checker.error(file_index, object.origin().line, message);
+                    }
+                }
                 PolicyObject::External(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) => {}
             }
         }
@@ -171,7 +177,7 @@ impl<'a> Checker<'a> {
                 PolicyObject::Options(_)
                 | PolicyObject::Site(_)
                 | PolicyObject::Issuer(_)
-                | PolicyObject::Acme(_) => {}
+                | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {}
                 PolicyObject::External(External { service, origin, .. }) => {
                     self.externals.entry(service).or_insert(origin);
                 }
@@ -459,6 +465,24 @@ impl<'a> Checker<'a> {
     }
 }
 
+impl CheckContext for Checker<'_> {
+    fn service(&self, service: &ServiceName) -> Option<&ServicePolicy> {
+        self.services.get(service).copied()
+    }
+
+    fn is_external(&self, service: &ServiceName) -> bool {
+        self.externals.contains_key(service)
+    }
+
+    fn not_http(&self, service: &ServiceName) -> Option<String> {
+        self.non_http_reason(service)
+    }
+
+    fn tables(&self, service: &ServiceName) -> &[&Extension] {
+        self.index.extensions.get(service).map_or(&[][..], Vec::as_slice)
+    }
+}
+
 /// Counts the regexes in `object`.
 fn patterns(object: &PolicyObject) -> usize {
     let path = |path: &PathMatch| usize::from(matches!(path, PathMatch::Regex(_)));
@@ -476,7 +500,7 @@ fn patterns(object: &PolicyObject) -> usize {
         PolicyObject::External(_)
         | PolicyObject::Options(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) => 0,
+        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => 0,
     }
 }
 
@@ -495,7 +519,7 @@ fn duplicate_message(object: &PolicyObject, id: &str, first: &Origin) -> String 
         | PolicyObject::External(_)
         | PolicyObject::Site(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) => {
+        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {
             format!("{id} is declared twice, first at {first}")
         }
     }

@@ -33,6 +33,7 @@ pub fn print(objects: &[PolicyObject]) -> String {
             }
             PolicyObject::Site(one) => site::print(&mut out, one),
             PolicyObject::Issuer(issuer) => provider::print_issuer(&mut out, issuer),
+            PolicyObject::Extension(extension) => extension.table().print(&mut out),
             PolicyObject::Acme(acme) => provider::print_acme(&mut out, acme),
             PolicyObject::Rule(rule) => print_rule(&mut out, rule),
             PolicyObject::Limit(limit) => print_limit(&mut out, limit),

@@ -90,6 +90,7 @@ fn without_origins(mut objects: Vec<PolicyObject>) -> Vec<PolicyObject> {
                 site.routes.iter_mut().for_each(|route| route.origin = Origin::default());
             }
             PolicyObject::Issuer(issuer) => issuer.origin = Origin::default(),
+            PolicyObject::Extension(_) => {}
             PolicyObject::Acme(provider) => provider.origin = Origin::default(),
         }
     }

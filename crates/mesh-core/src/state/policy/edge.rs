@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::Files;
 use super::delta::changed_objects;
 use crate::name::ServiceName;
-use crate::policy::{PolicyObject, Site, SiteMode, UserSource};
+use crate::policy::{ExtensionKind, PolicyObject, Site, SiteMode, TableScope, UserSource};
 use crate::state::MeshState;
 
 /// An object that the compiled edge resource of another service can depend on.
@@ -24,6 +24,11 @@ impl MeshState {
         self.policy.files.values().flat_map(|active| &active.file.objects)
     }
 
+    /// Returns the active tables of type `T`. This scans the whole policy.
+    pub fn tables<'a, T: ExtensionKind + 'a>(&'a self) -> impl Iterator<Item = &'a T> {
+        self.policy_objects().filter_map(T::of)
+    }
+
     /// Returns the active sites. This scans the whole policy.
     pub fn sites(&self) -> impl Iterator<Item = &Site> {
         self.policy_objects().filter_map(|object| match object {
@@ -39,6 +44,11 @@ impl MeshState {
         let (mut changed, mut dependents) = (BTreeSet::new(), BTreeSet::new());
         for object in changed_objects(before, &after) {
             changed.extend(as_dependency(object));
+            if let (PolicyObject::Extension(_), TableScope::Service(service)) =
+                (object, object.scope())
+            {
+                dependents.insert(service);
+            }
             if let PolicyObject::Site(site) = object {
                 dependents.insert(&site.gateway);
             }
@@ -63,7 +73,7 @@ impl MeshState {
 
 /// Returns whether the per-service index covers `object`.
 pub(super) fn is_indexed(object: &PolicyObject) -> bool {
-    !matches!(object, PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_))
+    !matches!(object, PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) | PolicyObject::Extension(_))
 }
 
 /// Returns whether validating `object` needs files that the index does not lead to.
@@ -97,7 +107,7 @@ fn as_dependency(object: &PolicyObject) -> Option<Dependency<'_>> {
         PolicyObject::Rule(_)
         | PolicyObject::Limit(_)
         | PolicyObject::External(_)
-        | PolicyObject::Options(_) => None,
+        | PolicyObject::Options(_) | PolicyObject::Extension(_) => None,
     }
 }
 
