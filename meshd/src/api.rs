@@ -20,6 +20,8 @@ mod dispatch;
 mod enrol;
 mod error;
 mod flows;
+mod group_join;
+mod groups;
 mod keys;
 mod listen;
 mod live;

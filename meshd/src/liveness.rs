@@ -15,6 +15,7 @@ mod rpc;
 mod task;
 #[cfg(test)]
 mod tests;
+mod vanished;
 
 use std::sync::Arc;
 

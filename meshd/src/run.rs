@@ -328,6 +328,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         blocking_queries: Semaphore::new(config.limits.watches),
         live_streams: Default::default(),
         lints: Default::default(),
+        machines: Default::default(),
         problems: Default::default(),
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),

@@ -20,6 +20,7 @@ pub mod fuzzing;
 mod jwks;
 mod jwt;
 mod login;
+mod machine;
 mod provider;
 mod runtime;
 #[cfg(test)]
@@ -31,5 +32,6 @@ pub use error::{AuthError, LoginError};
 pub use fetch::FetchError;
 pub use jwt::unverified_claims;
 pub use login::{CALLBACK_PATH, LOGOUT_PATH, LoginKeys, LoginRequest, LoginStep, Session};
+pub use machine::{MachineError, MachineVerifier};
 pub use runtime::AuthRuntime;
 pub use verify::Verified;

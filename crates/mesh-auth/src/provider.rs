@@ -3,7 +3,7 @@
 //! One task per provider does all fetching, so a request that is canceled cannot cancel a fetch.
 //! A failed fetch changes nothing. The task ends when no configuration uses its provider.
 
-mod documents;
+pub(crate) mod documents;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -5,12 +5,14 @@
 //! feature level that supports it. Decoding is strict, and a command that cannot be decoded stops
 //! the server.
 
+mod groups;
 mod outcome;
 mod secrets;
 mod sources;
 
 use std::collections::BTreeMap;
 
+pub use groups::GroupChange1;
 pub use outcome::{Outcome, Rejected};
 pub use secrets::SecretChange1;
 pub use sources::{SourceReport, SourceResult, SyncSources1};
@@ -133,6 +135,8 @@ pub enum CommandKind {
     ChangeSecrets1(Box<SecretChange1>),
     /// Like `Restore1`, for a backup that has state extensions.
     Restore2(Restore2),
+    /// Changes a host group.
+    ChangeGroup1(crate::name::GroupName, Box<GroupChange1>),
     /// Stores what a node has read from registry sources.
     SyncSources1(SyncSources1),
 }
@@ -174,6 +178,7 @@ impl CommandKind {
             Self::LeaveNode1(_)
             | Self::RequestMaintenance1 { .. }
             | Self::ChangeSecrets1(_)
+            | Self::ChangeGroup1(..)
             | Self::SyncSources1(_)
             | Self::Restore2(_) => 4,
             Self::Asked1(wrapper) => wrapper.kind.level().max(2),
@@ -236,6 +241,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
             kind => may_propose(principal, kind),
         },
         CommandKind::ChangeSecrets1(change) => change.is_permitted(principal),
+        CommandKind::ChangeGroup1(_, change) => change.is_permitted(principal),
         CommandKind::LeaveNode1(node) => is_own_node(node),
         CommandKind::SyncSources1(sync) => is_own_node(&sync.node),
         CommandKind::SetNodeAddress1(set) => is_own_node(&set.node),

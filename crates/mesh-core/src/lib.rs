@@ -41,6 +41,7 @@ pub mod policy;
 pub mod unit;
 
 pub mod hostfile;
+pub mod group;
 
 pub mod intercept;
 

@@ -190,6 +190,8 @@ names! {
     ServiceName = "service name", &RESERVED_SERVICES;
     /// The name of a node (a host with an agent), such as `web-7`.
     NodeName = "node name", &[];
+    /// The name of a host group, such as `web`.
+    GroupName = "group name", &[];
     /// The name of a control server, such as `ctl-1`.
     ServerName = "server name", &[];
     /// The name of an instance of a service, such as `web-2`. It is unique on its node.

@@ -32,6 +32,8 @@ use crate::trust::{CertAuthority, Login, Revocation, Token};
 pub struct StateExtensions {
     #[serde(skip_serializing_if = "SecretStore::is_empty")]
     pub(crate) secrets: SecretStore,
+    #[serde(skip_serializing_if = "crate::group::GroupStore::is_empty")]
+    pub(crate) groups: crate::group::GroupStore,
 }
 
 impl StateExtensions {

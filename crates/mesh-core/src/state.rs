@@ -10,6 +10,7 @@ mod ca;
 mod cluster;
 mod diff;
 mod events;
+mod groups;
 mod history;
 mod logins;
 mod node_lifecycle;

@@ -14,6 +14,7 @@ use super::{
     live, logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules,
     scrape, secrets, series, servers, sites, sources, tokens,
 };
+use super::{group_join, groups};
 use crate::distribution::{self, Caller};
 
 pub(super) async fn dispatch(
@@ -107,6 +108,14 @@ pub(super) async fn dispatch(
         RouteId::Sites => sites::list(&request),
         RouteId::RenewSite => sites::renew(&request).await,
         RouteId::RevokeUser => sites::revoke_user(&request).await,
+        RouteId::Groups => groups::list(&request),
+        RouteId::Group => groups::get(&request).await,
+        RouteId::SetGroup => groups::set(&request).await,
+        RouteId::DeleteGroup => groups::delete(&request).await,
+        RouteId::CreateGroupToken => groups::create_token(&request).await,
+        RouteId::JoinGroup => group_join::join(&request).await,
+        RouteId::UnblockHost => groups::unblock(&request).await,
+        RouteId::DrainGroupHost => groups::drain(&request).await,
         RouteId::Explain => read::explain(&request),
     }
 }
@@ -120,7 +129,9 @@ fn metrics(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<MetricsResponse, Failure> {
     let (server, node) = (&request.server, &request.server.node);
     server.metrics.raft(&node.metrics(), node.leader().is_some());
-    server.metrics.nodes(node.state().nodes.values().map(|node| node.liveness));
+    let state = node.cluster_state();
+    let expected = state.nodes.values().filter(|node| !state.has_vanished(node));
+    server.metrics.nodes(expected.map(|node| node.liveness));
     problems::update_metric(request);
     let registry = server.registry.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     // The lock keeps a concurrent scrape from seeing these gauges while they are rebuilt.

@@ -185,6 +185,7 @@ impl From<Rejected> for Failure {
             Rejected::Exists { .. } => (FailureKind::Conflict, "exists"),
             Rejected::TokenInvalid => (FailureKind::Unauthenticated, "token_invalid"),
             Rejected::TokenExpired(_) => (FailureKind::Forbidden, "token_expired"),
+            Rejected::JoinDenied(_) => (FailureKind::Forbidden, "join_denied"),
             Rejected::TokenUsed(_) => (FailureKind::Forbidden, "token_used"),
             Rejected::TokenScope { .. } => (FailureKind::Forbidden, "token_scope"),
             Rejected::NodePolicy { .. } => (FailureKind::Forbidden, "node_policy"),

@@ -95,7 +95,18 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<why::WhyResponse>();
     generator.subschema_for::<why::WhyQuery>();
     add_gateway_schemas(&mut generator);
+    add_group_schemas(&mut generator);
     generator.take_definitions(true)
+}
+
+/// Adds the bodies of the routes for host groups.
+fn add_group_schemas(generator: &mut SchemaGenerator) {
+    generator.subschema_for::<api::GroupDrainRequest>();
+    generator.subschema_for::<api::GroupInfo>();
+    generator.subschema_for::<api::GroupTokenRequest>();
+    generator.subschema_for::<api::JoinGroupRequest>();
+    generator.subschema_for::<api::JoinGroupResponse>();
+    generator.subschema_for::<api::UnblockHostRequest>();
 }
 
 /// Adds the bodies of the routes for sites, secrets and end users.

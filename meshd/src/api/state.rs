@@ -50,6 +50,8 @@ pub(crate) struct Server {
     pub(crate) live_streams: CallerSlots,
     /// The policy checks in progress.
     pub(crate) lints: LintQueue,
+    /// Verifies the JWTs of joining hosts.
+    pub(crate) machines: mesh_auth::MachineVerifier,
     /// When each current problem began. Ephemeral.
     pub(crate) problems: ProblemTracker,
     /// The lifetime of agent and service certificates.

@@ -38,7 +38,8 @@ pub(super) async fn create(request: &ApiRequest) -> Result<HandlerResponse, Fail
 }
 
 pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    write(request, CommandKind::DeleteToken1(request.name()?)).await
+    let state = request.server.node.cluster_state();
+    write(request, super::groups::token_deletion(&state, request.name()?)).await
 }
 
 pub(super) fn list(state: &MeshState) -> Vec<TokenInfo> {

@@ -1,16 +1,18 @@
 //! Decides which liveness changes the leader writes, as a pure function of the heartbeats that it
 //! has seen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::catalog::{Liveness, Node};
 use mesh_core::command::SetLiveness1;
+use mesh_core::group::GroupStore;
 use mesh_core::limits::{CLOCK_OFF_MS_MAX, RECONNECT_MS_MAX};
 use mesh_core::name::NodeName;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 
 use super::Tick;
+use super::vanished::VanishedHosts;
 
 /// The mass-failure guard does not apply with fewer nodes than this.
 pub(super) const GUARD_NODES_MIN: usize = 10;
@@ -57,6 +59,9 @@ pub(crate) struct Leases {
     last_seen_written_at: Option<Tick>,
     /// When the leader last checked for nodes to remove.
     pub(super) reap_checked_at: Option<Tick>,
+    /// The host groups, whose hosts are expected to vanish.
+    pub(super) groups: GroupStore,
+    pub(super) vanished: VanishedHosts,
 }
 
 impl Leases {
@@ -87,7 +92,9 @@ impl Leases {
                 }
                 Liveness::Gone => {
                     self.suspect_since.remove(node);
-                    self.recent_expiries.push(now);
+                    if self.groups.group_of(node).is_none() {
+                        self.recent_expiries.push(now);
+                    }
                 }
             }
         }
@@ -205,6 +212,12 @@ fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState
     let recently_gone =
         leases.recent_expiries.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
     let (mut total, mut silent) = (recently_gone, recently_gone);
+    // A group that loses some hosts is scaling in. One that loses all may be cut off.
+    let is_heard = |node: &Node| {
+        leases.last(node).is_some_and(|at| now.tick.since(at) < rules.heartbeat * 2)
+    };
+    let members = state.nodes.values().filter_map(|node| Some((node, leases.groups.group_of(&node.name)?)));
+    let heard_groups: BTreeSet<_> = members.filter(|(node, _)| is_heard(node)).map(|(_, group)| group).collect();
     for node in state.nodes.values() {
         let is_silent = match node.liveness {
             Liveness::Gone => continue,
@@ -214,7 +227,8 @@ fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState
             Liveness::Alive => silence(rules, now, leases, node) >= rules.heartbeat * 2,
         };
         total += 1;
-        silent += usize::from(is_silent);
+        let is_expected = leases.groups.group_of(&node.name).is_some_and(|group| heard_groups.contains(group));
+        silent += usize::from(is_silent && !is_expected);
     }
     total >= GUARD_NODES_MIN && silent * 100 >= total * GUARD_PERCENT
 }

@@ -43,6 +43,16 @@ pub(super) async fn reap_nodes(tracker: &LivenessTracker, leases: &mut Leases, n
     }
 }
 
+/// Removes the hosts of groups that have been absent for long enough.
+pub(super) async fn forget_vanished(tracker: &LivenessTracker, leases: &mut Leases, now: Moment) {
+    for removal in leases.vanished.take_due(&tracker.node.cluster_state(), now.tick) {
+        let by = Principal::Server(tracker.node.name().clone());
+        if let Err(error) = tracker.node.propose_as_leader(by, removal, PROPOSE_MAX).await {
+            return tracing::warn!(%error, "cannot forget the vanished hosts of a group; will retry");
+        }
+    }
+}
+
 /// Returns the removals that are due at `now`. A node's instances are removed after `after` and
 /// return with the node. The node itself is removed once its certificate can no longer be renewed.
 fn due_removals(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNodes1> {

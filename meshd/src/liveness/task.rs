@@ -98,6 +98,8 @@ async fn leader_round(tracker: &LivenessTracker, leases: &mut Leases) {
     tracker.agents.expire_remote(now.tick, rules.ttl);
     tracker.rebalancer.rebalance(tracker, &tracker.rebalancer.agent_counts(tracker, now.tick));
     reaper::reap_nodes(tracker, leases, now).await;
+    reaper::forget_vanished(tracker, leases, now).await;
+    leases.groups = tracker.node.cluster_state().groups().clone();
     let Some(set) = liveness_changes(rules, now, leases, &state) else { return };
     for (node, liveness) in &set.nodes {
         tracing::info!(%node, ?liveness, "the lease of a node changed");

@@ -17,27 +17,27 @@ const FILE_BYTES_MAX: u64 = 4 * RESPONSE_BYTES_MAX as u64;
 
 /// Where a provider's documents come from. Issuers share keys only if all of this is equal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Location {
-    pub(super) issuer: String,
-    pub(super) jwks_url: Option<String>,
-    pub(super) uses_discovery: bool,
+pub(crate) struct Location {
+    pub(crate) issuer: String,
+    pub(crate) jwks_url: Option<String>,
+    pub(crate) uses_discovery: bool,
 }
 
 /// A provider's documents as it served them.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Documents {
-    pub(super) fetched_at: UnixMillis,
-    pub(super) discovery: Option<Value>,
-    pub(super) jwks: Value,
+pub(crate) struct Documents {
+    pub(crate) fetched_at: UnixMillis,
+    pub(crate) discovery: Option<Value>,
+    pub(crate) jwks: Value,
 }
 
 impl Location {
-    pub(super) fn file_name(&self) -> String {
+    pub(crate) fn file_name(&self) -> String {
         let id = serde_json::json!([self.issuer, self.jwks_url, self.uses_discovery]);
         mesh_net::hash::key_hash(id.to_string().as_bytes()).to_string()
     }
 
-    pub(super) async fn fetch(&self, client: &LazyClient) -> Result<Documents, FetchError> {
+    pub(crate) async fn fetch(&self, client: &LazyClient) -> Result<Documents, FetchError> {
         let mut discovery = None;
         if self.uses_discovery {
             discovery = Some(client.get_json(Endpoints::discovery_url(&self.issuer)?).await?);
@@ -52,7 +52,7 @@ impl Location {
 }
 
 impl Documents {
-    pub(super) async fn load(path: &Path) -> io::Result<Option<Self>> {
+    pub(crate) async fn load(path: &Path) -> io::Result<Option<Self>> {
         let path = path.to_owned();
         match tokio::task::spawn_blocking(move || read_checked(&path, FILE_BYTES_MAX)).await? {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -61,7 +61,7 @@ impl Documents {
         }
     }
 
-    pub(super) async fn save(&self, path: &Path) -> io::Result<()> {
+    pub(crate) async fn save(&self, path: &Path) -> io::Result<()> {
         let (path, bytes) = (path.to_owned(), serde_json::to_vec(self)?);
         let write = move || {
             if let Some(directory) = path.parent() {

@@ -151,6 +151,14 @@ routes! {
     RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json("Written"), "Ask a site's gateways to order a new ACME certificate now";
     RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json("RevokeUserRequest"), Json("Written"), "End a user's login sessions at a site";
     Explain "POST" "/v1/explain" Read false Json("ExplainQuery"), Json("ExplainResponse"), "Explain a request to a site, or one with an end user";
+    Groups "GET" "/v1/groups" Read false Empty, Json("Vec<GroupInfo>"), "List host groups with their hosts";
+    Group "GET" "/v1/groups/{group}" Read false Empty, Json("GroupInfo"), "Get a host group";
+    SetGroup "PUT" "/v1/groups/{group}" Admin false Json("GroupSettings"), Json("Written"), "Create a host group or replace its settings";
+    DeleteGroup "DELETE" "/v1/groups/{group}" Admin false Empty, Json("Written"), "Delete a host group, and remove and revoke its hosts";
+    CreateGroupToken "POST" "/v1/groups/{group}/tokens" Admin false Json("GroupTokenRequest"), Json("CreateTokenAnswer"), "Create a group's join token or scaler token";
+    JoinGroup "POST" "/v1/groups/{group}/join" Public false Json("JoinGroupRequest"), Json("JoinGroupResponse"), "Exchange a group's token or a JWT for a node name and a single-use join token";
+    UnblockHost "POST" "/v1/groups/{group}/unblock" Admin false Json("UnblockHostRequest"), Json("Written"), "Let a removed or revoked host join its group again";
+    DrainGroupHost "PUT" "/v1/groups/{group}/drain" Read false Json("GroupDrainRequest"), Json("Written"), "Drain a group's host or return it to service; only for admins and the group's scaler tokens";
     Sources "GET" "/v1/sources" Read false Empty, Json("Vec<SourceInfo>"), "List the external services that have a registry source, with their endpoints, age and errors";
     OwnSources "GET" "/v1/node/sources" Node true Empty, Json("Vec<SourceAssignment>"), "List the registry queries that the calling node may run";
     ReportSources "PUT" "/v1/node/sources" Node false Json("SourceReportRequest"), Json("Written"), "Store the results of the calling node's registry queries";
@@ -169,7 +177,8 @@ mod tests {
             let writes =
                 matches!(route.permission, Admin | Tokens | WritePolicy) && route.method != "GET";
             assert!(!(writes && route.watch), "{} watches and writes", route.path);
-            let reads = matches!(route.permission, Read | Metrics);
+            // Scalers have the viewer role, and the state machine checks their right to drain.
+            let reads = matches!(route.permission, Read | Metrics) && route.id != RouteId::DrainGroupHost;
             let asks = matches!(route.id, RouteId::Why | RouteId::Explain | RouteId::LintPolicy);
             assert!(
                 !reads || asks || route.method == "GET",

@@ -179,6 +179,9 @@ pub enum Rejected {
         /// The required level.
         level: u32,
     },
+    /// A host with a genuine credential may not join its group.
+    #[error("{0}")]
+    JoinDenied(String),
     /// Another write changed the secret first.
     #[error("the secret is at version {now}, expected {expected}")]
     SecretVersion {

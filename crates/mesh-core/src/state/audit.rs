@@ -10,6 +10,7 @@ use super::audit_format::entry_body;
 use super::{MeshState, audit_format};
 use crate::audit::{Actor, AuditLog, AuditScope, ChainError, ChainPosition, EntryBody};
 use crate::command::{Command, CommandKind, Restore1};
+use crate::group::HOST_TOKEN_PREFIX;
 use crate::name::{NodeName, RequestId, ServerName};
 use crate::trust::{Principal, Role};
 
@@ -51,6 +52,9 @@ impl MeshState {
             // Viewers have no log of their own, and must not be able to evict the entries of
             // admins.
             CommandKind::TapDenied1(_) => AuditScope::Operators,
+            // Neither must the hosts of groups, which come and go all day.
+            CommandKind::ChangeGroup1(_, change) if change.is_routine() => AuditScope::Nodes,
+            CommandKind::EnrolNode1(enrol) if enrol.token.as_str().starts_with(HOST_TOKEN_PREFIX) => AuditScope::Nodes,
             _ => audit_scope_of(by),
         };
         append(self.log_mut(scope), actor, body);
@@ -223,7 +227,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         CommandKind::Restore1(restore) => describe_restore(before, after, restore),
         CommandKind::Restore2(restore) => describe_restore(before, after, &restore.core),
         // The secret store writes its own entries.
-        CommandKind::ChangeSecrets1(_) => return None,
+        CommandKind::ChangeSecrets1(_) | CommandKind::ChangeGroup1(..) => return None,
         // Like health, discovered endpoints change too often to be audited.
         CommandKind::SyncSources1(_) => return None,
         CommandKind::SetFeatureLevel1(level) => entry_body(

@@ -35,10 +35,14 @@ impl ClusterState {
             CommandKind::ChangeSecrets1(change) => {
                 self.change_secrets(index, command, change).unwrap_or_else(Outcome::Rejected)
             }
+            CommandKind::ChangeGroup1(name, change) => {
+                self.change_group(index, command, name, change).unwrap_or_else(Outcome::Rejected)
+            }
             CommandKind::Restore1(_) => self.restore(index, command, &StateExtensions::default()),
             CommandKind::Restore2(restore) => self.restore(index, command, &restore.extensions),
             _ => self.core_mut().apply(index, command),
         };
+        self.update_members(command, &outcome);
         if clean_up_trigger(self) != before {
             self.clean_up_secrets(command.at);
         }
@@ -48,7 +52,8 @@ impl ClusterState {
     /// Reports every object of either part that differs from `before` to `visitor`.
     pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
         self.core.changes(&before.core, visitor);
-        let StateExtensions { secrets } = &self.extensions;
+        let StateExtensions { groups, secrets } = &self.extensions;
+        diff_map("groups", &before.groups().0, &groups.0, visitor);
         diff_map("secrets", &before.secrets().0, &secrets.0, visitor);
     }
 
@@ -61,7 +66,8 @@ impl ClusterState {
         let before = Arc::clone(&self.core);
         let outcome = self.core_mut().apply(index, command);
         if !matches!(outcome, Outcome::Rejected(_)) {
-            let StateExtensions { secrets } = backup;
+            let StateExtensions { groups, secrets } = backup;
+            self.restore_groups(groups, before.is_same_mesh(self));
             self.restore_secrets(secrets, before.is_same_mesh(self));
         }
         outcome

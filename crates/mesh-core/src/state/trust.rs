@@ -207,7 +207,7 @@ impl MeshState {
     /// A leaf is valid for a day and can be renewed for 90 more, except by a removed node. Entries
     /// for removed nodes therefore last only a day, which suits autoscaled fleets. Identities are
     /// never dropped, because new certificates can be issued for them.
-    fn drop_stale_revocations(&mut self) {
+    pub(super) fn drop_stale_revocations(&mut self) {
         const KEPT_MS: u64 = 120 * 24 * 3600 * 1000;
         let enrolled_serials: BTreeSet<_> =
             self.nodes.values().map(|node| serials_of(&node.key)).collect();

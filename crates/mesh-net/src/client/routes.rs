@@ -22,6 +22,9 @@ use mesh_core::api::{
     TopologyResponse, TransferRequest, VersionTexts, WriteResponse,
 };
 use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
+use mesh_core::api::{GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse, UnblockHostRequest};
+use mesh_core::group::GroupSettings;
+use mesh_core::name::GroupName;
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
 use mesh_core::name::{NodeName, ServerName, ServiceName, SiteName, TokenId};
@@ -104,6 +107,27 @@ methods! {
     enrol(request: &EnrolRequest) -> EnrolResponse = Enrol "", (send request);
     /// Checks whether a join token can enroll a node, without using it up.
     check_enrol(request: &EnrolCheckRequest) -> Ready = CheckEnrol "", (send request);
+    /// Lists the host groups.
+    groups() -> Vec<GroupInfo> = Groups "", (ask);
+    /// Returns a host group.
+    group(group: &GroupName) -> GroupInfo = Group group.as_str(), (ask);
+    /// Creates a host group or replaces its settings.
+    set_group(group: &GroupName, settings: &GroupSettings) -> WriteResponse
+        = SetGroup group.as_str(), (send settings);
+    /// Deletes a host group, and removes and revokes its hosts.
+    delete_group(group: &GroupName) -> WriteResponse = DeleteGroup group.as_str(), (send);
+    /// Creates a group's join token or scaler token.
+    create_group_token(group: &GroupName, request: &GroupTokenRequest) -> CreateTokenResponse
+        = CreateGroupToken group.as_str(), (send request);
+    /// Asks to join a group. The same request may be repeated.
+    join_group(group: &GroupName, request: &JoinGroupRequest) -> JoinGroupResponse
+        = JoinGroup group.as_str(), (send request);
+    /// Lets a removed or revoked host join its group again.
+    unblock_host(group: &GroupName, request: &UnblockHostRequest) -> WriteResponse
+        = UnblockHost group.as_str(), (send request);
+    /// Drains a group's host, or returns it to service.
+    drain_group_host(group: &GroupName, request: &GroupDrainRequest) -> WriteResponse
+        = DrainGroupHost group.as_str(), (send request);
     /// Renews this node's certificate, even if it has expired.
     renew(request: &RenewRequest) -> LeafResponse = Renew "", (send request);
     /// Issues the certificate of a service that this node hosts.

@@ -142,7 +142,7 @@ fn permission_table_matches_committed_file() {
     );
     assert_eq!(rights().len(), ROUTES.len());
     let public = ROUTES.iter().filter(|route| route.permission == Permission::Public).count();
-    assert_eq!(public, 6, "review what a new public route exposes before changing this count");
+    assert_eq!(public, 7, "review what a new public route exposes before changing this count");
 }
 
 /// Returns a node certificate that expired a few minutes ago.
