@@ -1,0 +1,192 @@
+//! Runs a task for each assigned query, and sends its results to the servers.
+//!
+//! A node that is not the reporter of a service follows the registry anyway, so that it can take
+//! over at once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::api::{SourceAssignment, SourceReportRequest};
+use mesh_core::command::{SourceReport, SourceResult};
+use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::policy::{DiscoveredEndpoint, SyncStatus};
+use mesh_net::telemetry::Chain;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep};
+
+use super::source::RegistrySource;
+use crate::api_clients::ApiClients;
+use crate::backoff;
+use crate::config::SourceConfig;
+
+/// How often results are collected, which bounds the rate of writes to the Raft log.
+const REPORT_EVERY: Duration = Duration::from_millis(250);
+/// How long a listing must stay empty to count. A registry that has lost its state lists nothing
+/// until the services register again.
+const EMPTY_GRACE: Duration = Duration::from_secs(15);
+const REPEAT_EVERY: Duration = Duration::from_millis(SourceReport::REPEAT_MS);
+
+/// State kind: *ephemeral*.
+pub(super) struct Reporter {
+    node: NodeName,
+    sources: BTreeMap<ServiceName, Arc<RegistrySource>>,
+    queries: BTreeMap<ServiceName, RunningQuery>,
+    tasks: JoinSet<()>,
+}
+
+struct RunningQuery {
+    assignment: SourceAssignment,
+    kind: &'static str,
+    latest: watch::Receiver<Option<Observation>>,
+    /// Whether to report even if the result has not changed.
+    is_due: bool,
+    task: AbortHandle,
+}
+
+struct Observation {
+    result: SourceResult,
+    since: Instant,
+}
+
+impl Reporter {
+    pub(super) fn new(node: NodeName, sources: BTreeMap<ServiceName, SourceConfig>) -> Self {
+        let open = |(name, config)| (name, Arc::new(RegistrySource::new(config)));
+        let sources = sources.into_iter().map(open).collect();
+        Self { node, sources, queries: BTreeMap::new(), tasks: JoinSet::new() }
+    }
+
+    pub(super) async fn run(
+        &mut self, clients: &ApiClients, mut assignments: watch::Receiver<Vec<SourceAssignment>>,
+    ) {
+        let (mut repeated_at, mut failures) = (Instant::now(), 0_u32);
+        loop {
+            sleep(REPORT_EVERY).await;
+            if assignments.has_changed().unwrap_or(false) {
+                let assigned = assignments.borrow_and_update().clone();
+                self.assign(assigned);
+            }
+            if failures > 0 || repeated_at.elapsed() >= REPEAT_EVERY {
+                self.queries.values_mut().for_each(|query| query.is_due = true);
+                repeated_at = Instant::now();
+            }
+            let mut result = Ok(());
+            for request in self.take_reports() {
+                result = result.and(clients.current().report_sources(&request).await.map(drop));
+            }
+            failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+            if let Err(error) = result {
+                if failures.is_power_of_two() {
+                    tracing::warn!("cannot report registry endpoints, retrying: {}", Chain(&error));
+                }
+                sleep(backoff::wait_before(failures, backoff::random_permille())).await;
+            }
+        }
+    }
+
+    pub(super) async fn stop(mut self) {
+        self.tasks.shutdown().await;
+    }
+
+    fn assign(&mut self, assignments: Vec<SourceAssignment>) {
+        let mut previous = std::mem::take(&mut self.queries);
+        for assignment in assignments {
+            let running = previous.remove(&assignment.service);
+            let running = running.filter(|running| running.assignment.query == assignment.query);
+            let Some(mut running) = running.or_else(|| self.start(&assignment)) else { continue };
+            running.is_due |= assignment.current.as_ref().is_none_or(|it| it.node != self.node);
+            running.assignment = assignment;
+            self.queries.insert(running.assignment.service.clone(), running);
+        }
+        while self.tasks.try_join_next().is_some() {}
+    }
+
+    /// Returns `None` if this node does not have the source.
+    fn start(&mut self, assignment: &SourceAssignment) -> Option<RunningQuery> {
+        let source = Arc::clone(self.sources.get(&assignment.query.name)?);
+        let (kind, (sender, latest)) = (source.kind(), watch::channel(None::<Observation>));
+        let SourceAssignment { service, query, .. } = assignment.clone();
+        let publish = move |result: SourceResult| {
+            if sender.borrow().as_ref().is_some_and(|last| last.result == result) {
+                return;
+            }
+            if let SourceResult::Failed(error) = &result {
+                tracing::warn!(%service, "cannot read the registry, keeping its endpoints: {error}");
+            }
+            sender.send_replace(Some(Observation { result, since: Instant::now() }));
+        };
+        let task = self.tasks.spawn(async move { source.follow(&query, publish).await });
+        Some(RunningQuery { assignment: assignment.clone(), kind, latest, is_due: true, task })
+    }
+
+    /// Returns the reports that are due, in requests that fit the API's size limit.
+    fn take_reports(&mut self) -> Vec<SourceReportRequest> {
+        let (mut requests, mut endpoints) = (Vec::<SourceReportRequest>::new(), 0);
+        for report in self.queries.values_mut().filter_map(|query| query.take_report(&self.node)) {
+            let count = match &report.result {
+                SourceResult::Listed(listed) => listed.len(),
+                SourceResult::Unchanged | SourceResult::Failed(_) => 0,
+            };
+            endpoints += count;
+            let fits = endpoints <= DiscoveredEndpoint::PER_SERVICE_MAX;
+            match requests.last_mut() {
+                Some(last) if fits && last.reports.len() < SourceReport::BATCH_MAX => {
+                    last.reports.push(report);
+                }
+                Some(_) | None => {
+                    requests.push(SourceReportRequest { reports: vec![report] });
+                    endpoints = count;
+                }
+            }
+        }
+        requests
+    }
+}
+
+impl RunningQuery {
+    fn take_report(&mut self, node: &NodeName) -> Option<SourceReport> {
+        let SourceAssignment { service, query, current } = &self.assignment;
+        let latest = self.latest.borrow_and_update();
+        self.is_due |= latest.has_changed();
+        let observation = latest.as_ref()?;
+        if !self.is_due || !observation.may_report(node, current.as_ref(), Instant::now()) {
+            return None;
+        }
+        self.is_due = false;
+        Some(SourceReport {
+            service: service.clone(),
+            query: query.clone(),
+            kind: self.kind.to_owned(),
+            result: observation.result.clone(),
+        })
+    }
+}
+
+impl Drop for RunningQuery {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl Observation {
+    fn may_report(&self, node: &NodeName, current: Option<&SyncStatus>, now: Instant) -> bool {
+        let is_empty = self.result == SourceResult::Listed(Vec::new());
+        let is_success = !matches!(self.result, SourceResult::Failed(_));
+        (!is_empty || now >= self.since + EMPTY_GRACE)
+            && current.is_none_or(|status| status.yields_to(node, is_success))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn empty_listing_counts_only_after_the_grace_period() {
+        let (node, since) = ("a".parse().unwrap(), Instant::now());
+        let empty = Observation { result: SourceResult::Listed(Vec::new()), since };
+        assert!(!empty.may_report(&node, None, since + EMPTY_GRACE - REPORT_EVERY));
+        assert!(empty.may_report(&node, None, since + EMPTY_GRACE));
+    }
+}
