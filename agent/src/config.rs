@@ -3,14 +3,16 @@
 //!
 //! Every setting has one entry in `SETTINGS`.
 
-use std::collections::BTreeSet;
+mod sources;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::thread::available_parallelism;
 use std::time::Duration;
 
 use mesh_core::intercept;
-use mesh_core::name::{NodeName, ZoneName};
+use mesh_core::name::{NodeName, ServiceName, ZoneName};
 pub use mesh_net::otlp::Collector;
 use mesh_net::settings::{self, Key, Kind, Table};
 pub use mesh_net::settings::{SettingProblem, Settings, SettingsError as ConfigError};
@@ -19,6 +21,7 @@ use mesh_net::token::JOIN_TOKEN_FILE;
 pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
 pub use mesh_telemetry::access_log::SinkConfig;
+pub(crate) use sources::SourceConfig;
 
 #[doc(hidden)]
 pub use crate::compat::config_aliases::*;
@@ -100,6 +103,8 @@ pub struct Config {
 pub struct ExtendedConfig {
     /// The port advertised to other agents. `None` uses the port of `inbound`.
     pub advertise_port: Option<u16>,
+    /// The registries that this agent reads, by name.
+    pub(crate) sources: BTreeMap<ServiceName, SourceConfig>,
 }
 
 /// How to handle redirected connections whose destination is not a mesh service.
@@ -180,7 +185,8 @@ impl Config {
         settings: &Settings, host: &str,
     ) -> Result<(Self, ExtendedConfig), ConfigError> {
         let mut reader = ConfigReader(settings::Reader::new(settings));
-        let (config, extended) = (reader.config(host), reader.extended());
+        let config = reader.config(host);
+        let extended = reader.extended(config.as_ref().map_or(Path::new(""), |it| &it.ca_bundle));
         reader.0.finish(config.map(|config| (config, extended)))
     }
 
@@ -201,7 +207,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESH_AGENT", keys: &KEYS };
 
-const KEYS: [Key; 31] = [
+const KEYS: [Key; 32] = [
     Key::new("node", Kind::Text, "\"web-7\"", "Name of this node [default: the host's name]"),
     Key::new("servers", Kind::List, "[\"ctl-1:7300\"]", "Control servers, as host:port"),
     Key::new("token_file", Kind::Text, "\"/etc/mesh/join.token\"", "File with the join token"),
@@ -286,6 +292,7 @@ const KEYS: [Key; 31] = [
         "File with headers for the collector, such as authorization: Bearer ...",
     ),
     Key::new("otlp.timeout", Kind::Text, "\"10s\"", "Timeout for exporting one batch"),
+    Key::new("source", Kind::TextOrTables(&sources::KEYS), "\"off\"", "Registry sources: off, or one table per source in the file"),
     Key::new("log", Kind::Text, "\"info\"", "Log filter"),
     Key::new("log_format", Kind::Text, "\"text\"", "Log format: text or json"),
     Key::new(
@@ -369,9 +376,9 @@ impl ConfigReader<'_> {
         Some(config)
     }
 
-    fn extended(&mut self) -> ExtendedConfig {
+    fn extended(&mut self, ca_bundle: &Path) -> ExtendedConfig {
         let expected = "a port from 1 to 65535 such as";
-        ExtendedConfig { advertise_port: self.0.value("advertise_port", expected, port) }
+        ExtendedConfig { sources: sources::read(&mut self.0, ca_bundle), advertise_port: self.0.value("advertise_port", expected, port) }
     }
 
     fn servers(&mut self) -> Option<Vec<String>> {

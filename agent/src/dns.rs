@@ -23,6 +23,8 @@ mod sample;
 mod server;
 mod write;
 
+pub(crate) use resolv_conf::host_name_servers;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

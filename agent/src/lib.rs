@@ -20,6 +20,7 @@ mod run;
 pub mod error;
 
 mod gateway;
+mod sources;
 mod generation;
 
 pub mod hot_restart;

@@ -21,6 +21,7 @@ pub use crate::commands::leave::LeaveArgs;
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
 pub use crate::commands::site::SiteCommand;
+pub use crate::commands::sources::SourcesArgs;
 pub use crate::commands::ui::UiArgs;
 pub use crate::commands::user::UserCommand;
 pub use crate::commands::why::args::WhyRequestArgs;
@@ -276,6 +277,8 @@ Examples:
 Examples:
   mesh sites")]
     Sites,
+    /// Show the age and errors of endpoints from other registries
+    Sources(SourcesArgs),
     /// Set, list and delete secrets, such as TLS certificates
     #[command(subcommand)]
     Secret(SecretCommand),

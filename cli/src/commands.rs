@@ -49,6 +49,7 @@ pub(crate) mod show;
 pub(crate) mod site;
 pub(crate) mod slow;
 pub(crate) mod snapshot;
+pub(crate) mod sources;
 pub(crate) mod stat;
 pub(crate) mod status;
 pub(crate) mod tap;

@@ -57,6 +57,12 @@ impl UpstreamWatcher {
     }
 }
 
+/// Returns the name servers that other programs on this host use. Blocks on disk I/O.
+pub(crate) fn host_name_servers() -> Result<Vec<SocketAddr>, FileError> {
+    let bytes = files::read_bounded(Path::new(HOST_FILE), RESOLV_CONF_BYTES_MAX)?;
+    Ok(nameservers(&String::from_utf8_lossy(&bytes)).filter_map(address).collect())
+}
+
 /// Reads both files and selects the upstreams. Blocks on disk I/O.
 fn load(own_ip: IpAddr) -> Result<Upstreams, FileError> {
     let read = |path: &str| match files::read_bounded(Path::new(path), RESOLV_CONF_BYTES_MAX) {

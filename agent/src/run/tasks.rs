@@ -269,6 +269,11 @@ impl AgentParts {
             clock: self.clock.clone(),
         };
         group.spawn("gateway", |stop| gateway::run(gateway, stop));
+        if !self.extended.sources.is_empty() {
+            let (node, sources) = (self.enrolled.host.node.clone(), self.extended.sources.clone());
+            let clients = self.clients.clone();
+            group.spawn("sources", |stop| crate::sources::run(node, sources, clients, stop));
+        }
         group
     }
 

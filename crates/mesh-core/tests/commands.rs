@@ -191,6 +191,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     ];
     samples.extend(ca_samples());
     samples.extend(secret_samples());
+    samples.push(("sync_sources_1", agent("n-1"), source_sample()));
     samples
 }
 
@@ -232,6 +233,18 @@ fn ca_samples() -> Vec<(&'static str, Principal, CommandKind)> {
         ("restore_1-rotating", admin(), restore(2, &rotating_state())),
     ];
     steps.chain(others).collect()
+}
+
+fn source_sample() -> CommandKind {
+    use mesh_core::command::{SourceReport, SourceResult, SyncSources1};
+    let mut world = World::new();
+    world.level(4);
+    world.policy("db.toml", "[external.db]\nsource = { name = 'consul', service = 'db' }\n");
+    let query = &world.state.discovery(&name("db")).unwrap().query;
+    let listed = vec![mesh_core::policy::DiscoveredEndpoint::new(name("10.0.0.7:5432"))];
+    let results = [SourceResult::Listed(listed), SourceResult::Unchanged, SourceResult::Failed("timeout".into())];
+    let report = |result| SourceReport { service: name("db"), query: query.clone(), kind: "consul".into(), result };
+    CommandKind::SyncSources1(SyncSources1 { node: name("n-1"), reports: results.map(report).into() })
 }
 
 fn secret_samples() -> Vec<(&'static str, Principal, CommandKind)> {

@@ -35,6 +35,7 @@ pub mod log_throttle;
 pub mod escape;
 
 pub mod otlp;
+pub mod registry_client;
 
 pub mod report;
 

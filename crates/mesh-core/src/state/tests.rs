@@ -18,6 +18,7 @@ mod props;
 mod rejected;
 mod restore;
 mod secrets;
+mod sources;
 mod tokens;
 
 use super::*;

@@ -351,6 +351,7 @@ mod tests {
     fn endpoints_are_independent_of_resolver_order() {
         let (service, node) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let hosts = hosts(&["a.example:443", "b.example:443"]);
+        let hosts = ExternalHost::endpoints(&hosts);
         let all = ["[2001:db8::1]:443", "192.0.2.9:443", "192.0.2.7:443"];
         let mut all: Vec<_> =
             all.iter().map(|endpoint| (endpoint.parse().unwrap(), &hosts[0])).collect();
