@@ -162,6 +162,14 @@ pub fn member_names(group: &GroupName, secret: &KeyHash) -> Option<(NodeName, To
     Some((node, format!("{HOST_TOKEN_PREFIX}{suffix}").parse().ok()?))
 }
 
+/// Returns whether `node` has the form of a name that `group` gives its hosts.
+pub fn is_member_name(group: &GroupName, node: &NodeName) -> bool {
+    node.as_str().rsplit_once('-').is_some_and(|(prefix, suffix)| {
+        let is_hex = suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
+        prefix == group.as_str() && suffix.len() == SUFFIX_LEN && is_hex
+    })
+}
+
 impl GroupSettings {
     /// Checks the settings of the group `name`.
     ///
