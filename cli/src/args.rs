@@ -16,6 +16,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use crate::commands::exec::ExecArgs;
+pub use crate::commands::group::args::{GroupCommand, GroupJoinArgs, GroupSetArgs, GroupTokenArgs};
 pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
 pub use crate::commands::leave::LeaveArgs;
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
@@ -224,6 +225,9 @@ Examples:
     Setup(SetupArgs),
     /// Drain this host and remove it from the mesh
     Leave(LeaveArgs),
+    /// Manage groups of hosts that join and leave by themselves
+    #[command(subcommand)]
+    Group(GroupCommand),
     /// Apply policy files
     #[command(name = "apply")]
     ScopedApply(ScopedApplyArgs),

@@ -167,7 +167,7 @@ impl Context {
         given.ok_or_else(none)
     }
 
-    fn has_token(&self) -> bool {
+    pub(crate) fn has_token(&self) -> bool {
         let text = self.args.token.as_ref().is_some_and(|text| !text.trim().is_empty());
         text || self.args.token_file.as_ref().is_some_and(|path| !path.as_os_str().is_empty())
     }

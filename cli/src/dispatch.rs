@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 
 use crate::args::{Cli, Command};
-use crate::commands::{sources, 
+use crate::commands::{group, sources, 
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
@@ -85,6 +85,7 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Version => version::run(context),
         Command::Exec(args) => exec::run(args).await,
         Command::Setup(args) => setup::run(context, args).await,
+        Command::Group(command) => group::run(context, command).await,
         Command::Leave(args) => leave::run(context, args).await,
         Command::Ui(args) => ui::run(context, args).await,
         Command::Sources(args) => sources::run(context, args).await,

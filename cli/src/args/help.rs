@@ -16,7 +16,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Gateway and end users", &["site", "secret", "key", "user"]),
     ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),
     ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
-    ("Cluster", &["server", "node", "snapshot"]),
+    ("Cluster", &["server", "node", "group", "snapshot"]),
     ("Security", &["access", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),
     ("Other", &["net", "completions", "man"]),
 ];

@@ -1,7 +1,7 @@
 //! `mesh join`.
 
 pub(crate) mod args;
-mod run;
+pub(super) mod run;
 mod verify;
 
 pub(crate) use run::run;

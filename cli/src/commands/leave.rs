@@ -23,7 +23,7 @@ use crate::util::prompt::confirm;
 use crate::util::time::parse_duration;
 
 /// The data directory of the packaged agent.
-const DATA_DIR: &str = "/var/lib/mesh-agent";
+pub(super) const DATA_DIR: &str = "/var/lib/mesh-agent";
 const UNITS_DIR: &str = "/etc/systemd/system";
 const POLL: Duration = Duration::from_millis(100);
 /// Longer than the stop timeout of the agent's unit.
@@ -46,6 +46,9 @@ pub struct LeaveArgs {
     /// Do not ask for confirmation
     #[arg(long, env = "MESH_LEAVE_YES", value_parser = FalseyValueParser::new())]
     yes: bool,
+    /// Leave the agent running and enabled, as a group's host does at shutdown
+    #[arg(long, env = "MESH_LEAVE_KEEP_AGENT", value_parser = FalseyValueParser::new())]
+    keep_agent: bool,
     #[command(flatten)]
     socket: SocketArgs,
 }
@@ -84,17 +87,18 @@ pub(crate) async fn run(context: &Context, args: LeaveArgs) -> Result<(), CliErr
         }
         return Err(error);
     }
-    let is_packaged = socket == Path::new(DEFAULT_SOCKET);
-    if is_packaged {
+    let removes_agent = socket == Path::new(DEFAULT_SOCKET) && !args.keep_agent;
+    if removes_agent {
         remove_agent().await.map_err(|error| {
             CliError::Refused(format!(
                 "{node} was removed from the mesh, but its agent was not: {error}\n  hint: stop the agent and empty {DATA_DIR}"
             ))
         })?;
     }
-    let value = serde_json::json!({ "node": node, "agent_stopped": is_packaged });
-    context.output.show(&value, || match is_packaged {
+    let value = serde_json::json!({ "node": node, "agent_stopped": removes_agent });
+    context.output.show(&value, || match removes_agent {
         true => format!("{node} has left the mesh; mesh-agent is stopped and disabled"),
+        false if args.keep_agent => format!("{node} has left the mesh"),
         false => format!("{node} has left the mesh\nnext: stop its agent and empty its data_dir"),
     })
 }
@@ -160,23 +164,34 @@ async fn set_drain(
 /// Stops and disables the packaged agent, and deletes its state so that the host can join again.
 async fn remove_agent() -> Result<(), CliError> {
     note("stopping mesh-agent");
-    // Stopping can take longer than `subprocess::run` allows.
+    if Path::new("/etc/mesh/group.env").exists() {
+        // Otherwise the host would join its group again.
+        systemctl(&["disable", "--now", "mesh-group"]).await?;
+    }
+    systemctl(&["disable", "--now", "mesh-agent"]).await?;
+    let dir = Path::new(DATA_DIR);
+    empty_dir(dir, &[]).map_err(|error| CliError::file("empty", dir, error))
+}
+
+/// Runs systemctl. Stopping the agent can take longer than `subprocess::run` allows.
+pub(super) async fn systemctl(args: &[&str]) -> Result<(), CliError> {
     let mut command = tokio::process::Command::new("systemctl");
-    command.args(["disable", "--now", "mesh-agent"]).kill_on_drop(true);
+    command.args(args).kill_on_drop(true);
     let failed = |cause: &dyn std::fmt::Display| CliError::Refused(format!("systemctl: {cause}"));
     let output = tokio::time::timeout(STOP_TIMEOUT, command.output()).await;
     let output = output.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
     if !output.status.success() {
         return Err(failed(&String::from_utf8_lossy(&output.stderr).trim()));
     }
-    let dir = Path::new(DATA_DIR);
-    empty_dir(dir).map_err(|error| CliError::file("empty", dir, error))
+    Ok(())
 }
 
-fn empty_dir(dir: &Path) -> std::io::Result<()> {
+/// Deletes the entries of `dir`, except for those named in `keep`.
+pub(super) fn empty_dir(dir: &Path, keep: &[&str]) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         match entry.file_type()?.is_dir() {
+            _ if keep.iter().any(|name| entry.file_name() == *name) => {}
             true => fs::remove_dir_all(entry.path())?,
             false => fs::remove_file(entry.path())?,
         }

@@ -2,6 +2,7 @@
 
 mod adoption;
 pub(crate) mod args;
+mod groups;
 pub(super) mod problems;
 pub(super) mod render;
 pub(super) mod run;

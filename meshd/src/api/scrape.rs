@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use mesh_core::api::ScrapeGroup;
-use mesh_core::state::MeshState;
+use mesh_core::state::ClusterState;
 
 use super::HandlerResponse;
 use super::error::Failure;
 use super::request::ApiRequest;
 
 pub(super) fn targets(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let state = request.server.node.state();
+    let state = request.server.node.cluster_state();
     HandlerResponse::json(&groups(&state), state.revision)
 }
 
 /// Returns a target for every agent, at its inbound port, and for every server. Gone nodes are
-/// included, because alerts depend on their scrapes failing.
-fn groups(state: &MeshState) -> Vec<ScrapeGroup> {
-    let nodes = state.nodes.values().map(|node| {
+/// included, because alerts depend on their scrapes failing, unless they belong to a host group.
+fn groups(state: &ClusterState) -> Vec<ScrapeGroup> {
+    let nodes = state.nodes.values().filter(|node| !state.has_vanished(node)).map(|node| {
         let zone = node.zone.as_ref().map(|zone| ("zone", zone.to_string()));
         let labels: Vec<_> = [("node", node.name.to_string())].into_iter().chain(zone).collect();
         group(SocketAddr::new(node.address, node.port).to_string(), "/metrics", &labels)

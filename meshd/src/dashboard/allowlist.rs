@@ -31,7 +31,7 @@ pub(super) fn find_route(
 
 fn is_allowed_read(route: &RouteSpec) -> bool {
     use RouteId::{Bundle, Logins, OpenApi, Ready, Tokens};
-    route.permission == Permission::Read
+    (route.permission == Permission::Read && route.id != RouteId::DrainGroupHost)
         || matches!(route.id, Ready | OpenApi | Bundle | Tokens | Logins)
 }
 
@@ -67,6 +67,7 @@ mod tests {
         let never = [Some(RouteNotAllowed); 2];
         // The rejections by a normal and by a read-only dashboard.
         let cases = [
+            ("PUT", "/v1/groups/web/drain", never),
             ("GET", "/v1/services/orders", [None, None]),
             ("POST", "/v1/why", [None, None]),
             ("GET", "/v1/tokens", [None, None]),

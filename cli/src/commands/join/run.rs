@@ -40,6 +40,10 @@ struct JoinPlan {
 
 fn plan(context: &Context, mut args: JoinArgs) -> Result<JoinPlan, CliError> {
     let token = context.join_token(TokenKind::JoinNode)?;
+    if token.id.as_str().starts_with(mesh_core::group::GROUP_TOKEN_PREFIX) {
+        let text = "this is the token of a host group\n  hint: use `mesh group join`";
+        return Err(CliError::Usage(text.to_owned()));
+    }
     let node: NodeName = match args.node.clone() {
         Some(node) => node,
         None => host_name("--node")?,
@@ -62,14 +66,7 @@ fn plan(context: &Context, mut args: JoinArgs) -> Result<JoinPlan, CliError> {
 
 fn write(context: &Context, plan: JoinPlan) -> Result<(), CliError> {
     let JoinPlan { args, token, node, existing } = plan;
-    let text = token.to_text();
-    for path in [&args.token_out, &args.config] {
-        make_parent(path)?;
-    }
-    let failed = |reason| CliError::Refused(root_hint(&Chain(&reason).to_string()));
-    write_atomic(&args.token_out, format!("{}\n", text.as_str()).as_bytes()).map_err(failed)?;
-    let retained = retained_settings(&args, &existing)?;
-    write_settings(&args.config, &(render_config(&args, &node) + &retained))?;
+    write_files(&args, &token, &node, &existing)?;
     let value = serde_json::json!({ "node": node, "config": args.config });
     context.output.show(&value, || {
         format!(
@@ -77,6 +74,18 @@ fn write(context: &Context, plan: JoinPlan) -> Result<(), CliError> {
             args.config.display()
         )
     })
+}
+
+/// Writes the token and the agent's settings, which keep the other keys of `existing`.
+pub(crate) fn write_files(args: &JoinArgs, token: &JoinToken, node: &NodeName, existing: &str) -> Result<(), CliError> {
+    let text = token.to_text();
+    for path in [&args.token_out, &args.config] {
+        make_parent(path)?;
+    }
+    let failed = |reason| CliError::Refused(root_hint(&Chain(&reason).to_string()));
+    write_atomic(&args.token_out, format!("{}\n", text.as_str()).as_bytes()).map_err(failed)?;
+    let retained = retained_settings(args, existing)?;
+    write_settings(&args.config, &(render_config(args, node) + &retained))
 }
 
 /// Fails if this host's agent has already enrolled, because it would use the identity in `data_dir`
@@ -94,7 +103,7 @@ fn ensure_not_enrolled(data_dir: &Path) -> Result<(), CliError> {
 }
 
 /// Returns `server` as `host:port`. The port may be omitted, and an HTTPS URL is accepted too.
-fn parse_server(server: &str) -> Result<String, CliError> {
+pub(crate) fn parse_server(server: &str) -> Result<String, CliError> {
     let bare = server.strip_prefix("https://").unwrap_or(server).trim_end_matches('/');
     let address = match bare.parse::<Ipv6Addr>() {
         Ok(address) => format!("[{address}]:{API_PORT}"),
@@ -173,7 +182,7 @@ fn write_settings(path: &Path, text: &str) -> Result<(), CliError> {
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(write_error)
 }
 
-fn make_parent(path: &Path) -> Result<(), CliError> {
+pub(crate) fn make_parent(path: &Path) -> Result<(), CliError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     std::fs::create_dir_all(parent).map_err(|error| {
         CliError::Refused(root_hint(&format!("cannot create {}: {error}", parent.display())))

@@ -109,8 +109,12 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
         result => Some(result.map_err(|error| error.to_string())),
     };
     let is_diagnosed = traffic.is_some();
-    let inputs = StatusInputs { status, servers, agents, nodes, instances, services, ca, traffic };
+    let mut inputs = StatusInputs { status, servers, agents, nodes, instances, services, ca, traffic };
+    // Older releases have no host groups.
+    let groups = client.groups().await.unwrap_or_default();
+    let group_notes = super::groups::excuse_absent_hosts(&mut inputs, &groups, now());
     let mut health = render::evaluate_health(inputs, now());
+    health.notes.extend(group_notes);
     if !is_diagnosed {
         health.notes.push("this server is too old to tell whether traffic works".to_owned());
     }

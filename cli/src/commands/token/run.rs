@@ -54,17 +54,18 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     let response = context.client()?.create_token(&request).await?;
     let expires = relative(response.expires_at, requested_at);
     note(&format!("token {}: {what}; expires {expires}", response.id));
-    match &args.out {
-        Some(path) => {
-            save_token(path, &response)?;
-            note(&format!("written to {}", path.display()));
-            let value = serde_json::json!({ "id": response.id, "expires_at": response.expires_at });
-            context.output.show(&value, String::new)?;
-        }
-        None => context.output.show(&response, || response.token.clone())?,
-    }
+    print_created(context, &response, args.out.as_deref())?;
     advice.iter().for_each(|text| note(text));
     Ok(())
+}
+
+/// Writes a new token to the file `out`, or else prints it.
+pub(crate) fn print_created(context: &Context, response: &CreateTokenResponse, out: Option<&Path>) -> Result<(), CliError> {
+    let Some(path) = out else { return context.output.show(response, || response.token.clone()) };
+    save_token(path, response)?;
+    note(&format!("written to {}", path.display()));
+    let value = serde_json::json!({ "id": response.id, "expires_at": response.expires_at });
+    context.output.show(&value, String::new)
 }
 
 /// Checks that a token TTL is in range and returns it in seconds.
@@ -127,7 +128,7 @@ pub(super) fn save_token(path: &Path, created: &CreateTokenResponse) -> Result<(
 }
 
 /// Checks the output path before the token is created, so that the token is not lost.
-fn check_output_path(path: &Path) -> Result<(), CliError> {
+pub(crate) fn check_output_path(path: &Path) -> Result<(), CliError> {
     let write_error = |reason: &str| Err(CliError::file("write", path, reason));
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     match folder {
