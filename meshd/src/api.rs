@@ -26,6 +26,7 @@ mod keys;
 mod listen;
 mod live;
 mod logins;
+mod node_catalog;
 mod node_commands;
 mod node_lifecycle;
 mod nodes;

@@ -6,6 +6,7 @@
 mod bridge;
 mod check;
 mod check_options;
+mod consul;
 mod gateway;
 mod identity;
 mod instance;

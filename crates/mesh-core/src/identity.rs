@@ -371,6 +371,11 @@ pub fn server_name(trust_domain: &TrustDomain, dc: &Datacenter, service: &Servic
     format!("{service}.{NAMESPACE}.{dc}.{trust_domain}")
 }
 
+/// Parses `<ns>-<dc>-<service>`, the TLS server name that Traefik sends to a Consul Connect service.
+pub fn parse_connect_server_name(dc: &Datacenter, text: &str) -> Option<ServiceName> {
+    text.strip_prefix(&format!("{NAMESPACE}-{dc}-"))?.parse().ok()
+}
+
 /// Parses a TLS server name into its service and datacenter, if it belongs to this trust domain.
 pub fn parse_server_name(
     trust_domain: &TrustDomain, text: &str,

@@ -76,6 +76,7 @@ pub mod quota;
 pub mod flow;
 
 pub mod compile;
+pub mod consul;
 
 pub mod batch_plan;
 

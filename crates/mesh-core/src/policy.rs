@@ -5,6 +5,7 @@
 //! replicas diverge.
 
 mod balance;
+mod consul;
 mod cors;
 mod extension;
 mod external;
@@ -29,6 +30,7 @@ pub mod text;
 
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
+pub use consul::ConsulPolicy;
 pub use cors::{Cors, InvalidOrigin, preflight};
 pub use external::{DiscoveredEndpoint, Discovery, SourceQuery, SyncStatus, External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
 pub use extension::{CheckContext, ExtensionKind, PolicyTable, TableScope};
@@ -63,6 +65,8 @@ use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
 extension::extensions! {
+    /// `[consul]`.
+    Consul(ConsulPolicy),
 }
 
 /// A policy object.

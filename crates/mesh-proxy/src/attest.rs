@@ -116,7 +116,7 @@ impl Callers {
     /// microseconds in total, which is cheaper than switching threads. Only the first caller from a
     /// new cgroup costs more, because the directories of the rules' units are rescanned, subject to
     /// a budget.
-    pub(crate) fn identify_inline(&self, accepted: impl AsFd) -> Caller {
+    pub fn identify_inline(&self, accepted: impl AsFd) -> Caller {
         self.identify(accepted.as_fd(), None)
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod accept;
 pub(crate) mod explicit;
+pub mod instance_address;
 pub(crate) mod mtls;
 pub(crate) mod transparent;
 pub mod virtual_ip;

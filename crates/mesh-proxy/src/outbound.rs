@@ -11,6 +11,7 @@ mod exchange;
 mod fallback;
 mod fault;
 mod header_secrets;
+pub(crate) mod instance;
 mod mirror;
 mod not_http;
 mod recorder;
@@ -74,6 +75,8 @@ impl CallerIdentity {
 pub(crate) enum TargetMode {
     /// Always this service, regardless of the Host header.
     Fixed(ServiceName),
+    /// Always this instance, regardless of the Host header and of routes.
+    Instance(Arc<instance::InstanceTarget>),
     /// The service that the Host header names.
     ByHost,
 }
@@ -139,7 +142,7 @@ pub(crate) async fn serve_target(
     ServeFuture(Box::pin(async move {
         let close = &registration.close;
         // Boxed, because an `async fn` stores its arguments twice.
-        Box::pin(stream::serve(&worker, stream, source, target, routes, close)).await;
+        Box::pin(stream::serve(&worker, stream, source, target, None, routes, close)).await;
     }))
 }
 
@@ -258,7 +261,7 @@ impl LocalConnection {
         &self, caller: impl Transport, target: ServiceName, close: &CloseSignal,
     ) {
         let routes = self.worker.wait_for_routes(&target).await;
-        stream::serve(&self.worker, caller, self.source.clone(), target, routes, close).await;
+        stream::serve(&self.worker, caller, self.source.clone(), target, None, routes, close).await;
     }
 
     /// Relays a connection that a response with `body` has switched to another protocol.
@@ -276,6 +279,7 @@ impl LocalConnection {
     fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
         self.worker.shared.config.read_options(|options| match &self.target_mode {
             TargetMode::Fixed(service) => limit(options.of(service)),
+            TargetMode::Instance(target) => limit(options.of(&target.service)),
             TargetMode::ByHost => {
                 options.all().map(limit).fold(limit(&ProxyOptions::DEFAULT), usize::max)
             }

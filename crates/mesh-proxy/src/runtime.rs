@@ -130,7 +130,8 @@ pub async fn start_with_auth(
         transparent::TransparentListener::open(transparent_listener, &deps.listeners)
     };
     let transparent_listener = deps.redirected.map(open_transparent).transpose()?;
-    let acceptor = mtls::acceptor(&deps.identities).map_err(ProxyError::Tls)?;
+    let datacenter = deps.live.load().host.datacenter.clone();
+    let acceptor = mtls::acceptor(&deps.identities, datacenter).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
     let http_address = http.as_ref().and_then(|http| http.local_addr().ok());
     let (workers, threads) = start_workers(&deps, auth).map_err(ProxyError::Worker)?;

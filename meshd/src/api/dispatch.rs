@@ -37,7 +37,7 @@ pub(super) async fn dispatch(
         | RouteId::Tokens
         | RouteId::Logins
         | RouteId::Audit
-        | RouteId::OwnInstances | RouteId::OwnSources
+        | RouteId::OwnInstances | RouteId::OwnSources | RouteId::CatalogSummary
         | RouteId::Nodes
         | RouteId::Node
         | RouteId::Services
@@ -103,6 +103,7 @@ pub(super) async fn dispatch(
         RouteId::Keys => keys::list(&request),
         RouteId::CreateKey => keys::create(&request).await,
         RouteId::RevokeKey => keys::revoke(&request).await,
+        RouteId::CatalogPage => super::node_catalog::page(&request),
         RouteId::Sources => sources::list(&request),
         RouteId::ReportSources => sources::report(&request).await,
         RouteId::Sites => sites::list(&request),

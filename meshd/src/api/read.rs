@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::caller_key::CallerKey;
 use super::error::{Failure, FailureKind};
+use super::node_catalog::{self, CatalogAccess};
 use super::rate_limit::WATCH_RETRY_SECONDS;
 use super::request::ApiRequest;
 use super::{HandlerResponse, audit, auth, logins, nodes, policy as policies, tokens};
@@ -106,11 +107,16 @@ async fn block(request: &ApiRequest, index: Revision) {
     let wait = request.query.wait.unwrap_or(WAIT_DEFAULT);
     let deadline = Instant::now() + wait + jitter(wait);
     let mut changed = node.changed();
+    // Computed once, because it scans the policy. A change to it ends the wait.
+    let is_catalog = request.spec.id == RouteId::CatalogSummary;
+    let catalog = is_catalog.then(|| CatalogAccess::of(request, &node.state()).ok()).flatten();
     loop {
         changed.borrow_and_update();
         let state = node.state();
         let other_epoch = state.revision.epoch != index.epoch;
-        if other_epoch || modified(request, &state) > index {
+        let last_change =
+            catalog.as_ref().map_or_else(|| modified(request, &state), |it| it.modified(&state));
+        if other_epoch || last_change > index {
             return;
         }
         // Both branches are cancel safe.
@@ -174,6 +180,7 @@ fn render(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Fa
             let node = nodes::calling_node(request)?;
             HandlerResponse::json(&super::sources::assignments(state, &node), revision)
         }
+        RouteId::CatalogSummary => node_catalog::summary(request, state),
         RouteId::OwnInstances => {
             HandlerResponse::json(&instances_on(state, &nodes::calling_node(request)?), revision)
         }

@@ -123,6 +123,9 @@ fn add_gateway_schemas(generator: &mut SchemaGenerator) {
     generator.subschema_for::<api::SecretInfo>();
     generator.subschema_for::<api::SetSecretRequest>();
     generator.subschema_for::<api::SiteStatus>();
+    generator.subschema_for::<api::CatalogPage>();
+    generator.subschema_for::<api::CatalogRequest>();
+    generator.subschema_for::<api::CatalogSummary>();
     generator.subschema_for::<api::SourceAssignment>();
     generator.subschema_for::<api::SourceInfo>();
     generator.subschema_for::<api::SourceReportRequest>();

@@ -160,6 +160,8 @@ routes! {
     UnblockHost "POST" "/v1/groups/{group}/unblock" Admin false Json("UnblockHostRequest"), Json("Written"), "Let a removed or revoked host join its group again";
     DrainGroupHost "PUT" "/v1/groups/{group}/drain" Read false Json("GroupDrainRequest"), Json("Written"), "Drain a group's host or return it to service; only for admins and the group's scaler tokens";
     Sources "GET" "/v1/sources" Read false Empty, Json("Vec<SourceInfo>"), "List the external services that have a registry source, with their endpoints, age and errors";
+    CatalogSummary "GET" "/v1/node/catalog" Node true Empty, Json("CatalogSummary"), "List the services that the calling node may show in Consul's API, with their revisions";
+    CatalogPage "POST" "/v1/node/catalog" Node false Json("CatalogRequest"), Json("CatalogPage"), "Get the instances of services that the calling node may show in Consul's API";
     OwnSources "GET" "/v1/node/sources" Node true Empty, Json("Vec<SourceAssignment>"), "List the registry queries that the calling node may run";
     ReportSources "PUT" "/v1/node/sources" Node false Json("SourceReportRequest"), Json("Written"), "Store the results of the calling node's registry queries";
 }

@@ -36,8 +36,10 @@ const INSTANCE: Keys = Keys {
         "calls_as",
         "bridge",
         "gateway",
+        "tags",
+        "export_key",
     ],
-    reserved: &["drain", "ports", "protocol", "tags"],
+    reserved: &["drain", "ports", "protocol"],
 };
 /// The keys that have no effect on an instance without a port.
 const PORT_KEYS: [&str; 6] = ["address", "weight", "check", "plaintext", "public", "calls_as"];
@@ -90,6 +92,7 @@ fn instance(
     let unit = table.get("unit").and_then(|v| reader.string_if("unit", v, UNIT_TEXT, is_unit));
     let user = table.get("user").and_then(|v| user(reader, v));
     let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
+    let meta = super::consul::with_tags(reader, table, meta);
     let has_bridge = table.get("bridge").is_some();
     let upstreams = table
         .get("upstreams")
@@ -106,6 +109,7 @@ fn instance(
         bridge: table.get("bridge").and_then(|v| bridge(reader, v, &upstreams)),
         gateway: gateway::read(reader, table, listens),
         checks: check_options,
+        export_key: super::consul::export_key(reader, table),
     };
     validate_checks(reader, table_name, table, id.as_ref(), &checks);
     let port = port?;

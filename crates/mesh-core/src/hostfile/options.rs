@@ -23,6 +23,8 @@ pub struct InstanceDefinition {
 pub struct InstanceOptions {
     /// Whether clients outside the mesh are meant to reach the instance's port directly.
     pub public: bool,
+    /// Whether the instance's processes may read the service's private key from Consul's API.
+    pub export_key: bool,
     /// The service that the instance's processes call as, if it is not the instance's own.
     pub calls_as: Option<ServiceName>,
     /// The container network that may use the instance's non-loopback upstream ports.

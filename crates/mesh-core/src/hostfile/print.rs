@@ -9,6 +9,7 @@ use super::{
     UpstreamFile, gateway,
 };
 use crate::catalog::InstanceSpec;
+use crate::consul::labels;
 use crate::tomltext::{format_duration, inline, list, string};
 
 /// Serializes `instances` in order, omitting default values.
@@ -43,8 +44,13 @@ fn print_instance(instance: &InstanceFile, options: &InstanceOptions) -> String 
     }
     lines.extend(instance.unit.as_ref().map(|unit| format!("unit = {}", string(unit))));
     lines.extend(instance.user.as_ref().map(|user| format!("user = {}", string(user))));
-    if !instance.meta.is_empty() {
-        let meta = instance.meta.iter().map(|(key, value)| (key, string(value)));
+    let mut meta = instance.meta.clone();
+    let tags = labels::take(&mut meta, labels::TAGS);
+    if !tags.is_empty() {
+        lines.push(format!("tags = {}", list(tags.iter().map(|tag| string(tag)))));
+    }
+    if !meta.is_empty() {
+        let meta = meta.iter().map(|(key, value)| (key, string(value)));
         lines.push(format!("meta = {}", inline(meta)));
     }
     if !instance.upstreams.is_empty() {
@@ -71,6 +77,9 @@ fn print_instance(instance: &InstanceFile, options: &InstanceOptions) -> String 
 fn print_options(lines: &mut Vec<String>, options: &InstanceOptions) {
     if let Some(listeners) = &options.gateway {
         lines.push(format!("gateway = {}", gateway::print(listeners)));
+    }
+    if options.export_key {
+        lines.push("export_key = true".to_owned());
     }
     if options.public {
         lines.push("public = true".to_owned());

@@ -9,6 +9,7 @@
 mod authorize;
 mod balance;
 mod check;
+mod consul;
 mod direct_response;
 mod external;
 mod external_source;
@@ -37,7 +38,7 @@ pub use crate::tomltext::Diagnostic;
 use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
-    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "acme"],
+    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "consul", "acme"],
     reserved: &["defaults"],
 };
 
@@ -73,6 +74,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "site" => parsed.extend(named_tables(reader, key, value, site::read)),
             "issuer" => parsed.extend(named_tables(reader, key, value, provider::read_issuer)),
             "acme" => parsed.extend(named_tables(reader, key, value, provider::read_acme)),
+            "consul" => parsed.extend(consul::read(reader, value)),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";

@@ -25,6 +25,7 @@ use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
 use mesh_core::api::{GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse, UnblockHostRequest};
 use mesh_core::group::GroupSettings;
 use mesh_core::name::GroupName;
+use mesh_core::api::{CatalogPage, CatalogRequest, CatalogSummary};
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
 use mesh_core::name::{NodeName, ServerName, ServiceName, SiteName, TokenId};
@@ -275,6 +276,9 @@ methods! {
     sites() -> Vec<SiteStatus> = Sites "", (ask);
     /// Lists the external services that have a registry source.
     sources() -> Vec<SourceInfo> = Sources "", (ask);
+    /// Lists the services that this node may show in Consul's API.
+    catalog_summary(options: ReadOptions) -> Response<CatalogSummary>
+        = CatalogSummary "", (get options);
     /// Lists the registry queries that this node may run.
     own_sources(options: ReadOptions) -> Response<Vec<SourceAssignment>>
         = OwnSources "", (get options);
@@ -297,6 +301,15 @@ impl Client {
         // The request is a POST but changes nothing, so it is safe to retry.
         let request = ApiRequest { idempotent: true, ..call(RouteId::Why, "", Some(json(query)?)) };
         self.read(request).await
+    }
+
+    /// Gets the instances of services that this node may show in Consul's API.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn catalog_page(&self, request: &CatalogRequest) -> Result<Response<CatalogPage>, ClientError> {
+        let request = call(RouteId::CatalogPage, "", Some(json(request)?));
+        self.read(ApiRequest { idempotent: true, ..request }).await
     }
 
     /// Like `why`, for a request to a site or one with an end user.

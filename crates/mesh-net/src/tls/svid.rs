@@ -89,6 +89,11 @@ impl Svid {
         })
     }
 
+    /// Returns the private key in PKCS#8, for a program that does its own TLS.
+    pub fn reveal_key(&self) -> &[u8] {
+        &self.key_der
+    }
+
     fn certify(&self) -> Result<CertifiedKey, TlsError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key_der.to_vec()));
         CertifiedKey::from_der(self.chain.clone(), key, &provider()).map_err(TlsError::Key)

@@ -31,15 +31,15 @@ use crate::worker::task_pool::StreamJob;
 
 /// Builds the TLS acceptor of the inbound port. It requires TLS 1.3 and a service or node
 /// certificate, and presents the identity of the requested service or of the node.
-pub(crate) fn acceptor(identities: &Arc<Identities>) -> Result<TlsAcceptor, TlsError> {
+pub(crate) fn acceptor(identities: &Arc<Identities>, datacenter: mesh_core::name::Datacenter) -> Result<TlsAcceptor, TlsError> {
     let known = Arc::clone(identities);
     let find = move |sni: &str| {
         if sni == identity::MESH_NAME {
             return Some(known.node());
         }
         let trust_domain = known.trust().bundle().trust_domain.clone();
-        let (service, _) = identity::parse_server_name(&trust_domain, sni)?;
-        known.service(&service)
+        let service = identity::parse_server_name(&trust_domain, sni).map(|(service, _)| service);
+        known.service(&service.or_else(|| identity::parse_connect_server_name(&datacenter, sni))?)
     };
     let roles = &[CaRole::Service, CaRole::Node];
     let config = tls::server_config(
@@ -95,7 +95,9 @@ async fn serve_connection(
     let requested = name
         .as_deref()
         .and_then(|name| identity::parse_server_name(&host.trust_domain, name))
-        .filter(|(_, datacenter)| *datacenter == host.datacenter);
+        .filter(|(_, datacenter)| *datacenter == host.datacenter)
+        .map(|(service, _)| service)
+        .or_else(|| identity::parse_connect_server_name(&host.datacenter, name.as_deref()?));
     // Boxed, so that no branch pays for the memory of the others.
     match (session, requested, peer) {
         (InboundSession::Plain(tls), _, Some(peer))
@@ -109,11 +111,11 @@ async fn serve_connection(
             ))
             .await;
         }
-        (InboundSession::Plain(tls), Some((service, _)), Some(peer)) => {
+        (InboundSession::Plain(tls), Some(service), Some(peer)) => {
             let peer = VerifiedPeer::new(peer, PeerTransport::Native);
             Box::pin(native_client::serve(worker, *tls, peer, service, registration)).await;
         }
-        (InboundSession::Link(tls), Some((service, _)), Some(peer)) => {
+        (InboundSession::Link(tls), Some(service), Some(peer)) => {
             let peer = VerifiedPeer::with_address(peer, PeerTransport::Link, Some(from));
             Box::pin(serve_link(worker, tls, peer, service, registration)).await;
         }

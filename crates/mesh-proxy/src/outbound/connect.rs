@@ -15,6 +15,7 @@ use mesh_traffic::retry;
 use mesh_traffic::retry::{NOT_SENT_ATTEMPTS_MAX, Outcome};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::instance::InstanceTarget;
 use super::retry::permit_error;
 use super::sticky::SessionAffinity;
 use super::{CallerIdentity, backend_routes, fallback, route_resilience};
@@ -52,10 +53,19 @@ pub(super) struct TcpRouteDecision {
     /// The backend service.
     pub(super) service: ServiceName,
     subset: Option<SubsetName>,
+    /// The instance whose address the client dialed.
+    instance: Option<Arc<InstanceTarget>>,
     connect_timeout: Duration,
 }
 
 impl TcpRouteDecision {
+    /// Returns the decision for `target`, whatever the routes of its service say.
+    pub(super) fn for_instance(target: Arc<InstanceTarget>, snapshot: Arc<ProxySnapshot>, routes: Arc<ServiceRoutes>) -> Self {
+        let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
+        let (service, instance) = (target.service.clone(), Some(target));
+        Self { snapshot, routes, route: None, service, subset: None, instance, connect_timeout }
+    }
+
     /// Returns the resilience policy of the matched route.
     pub(super) fn resilience(&self) -> &Resilience {
         route_resilience(&self.routes, self.route)
@@ -97,6 +107,7 @@ pub(super) async fn route_tcp(
                 route,
                 service,
                 subset,
+                instance: None,
                 connect_timeout,
             });
         }
@@ -111,7 +122,7 @@ pub(super) async fn connect(
     worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
     let error = match connect_with_permit(worker, source, decision).await {
-        Err(error) if fallback::applies_to(&error) => error,
+        Err(error) if fallback::applies_to(&error) && decision.instance.is_none() => error,
         outcome => return outcome,
     };
     let circuit = decision.backend_resilience().and_then(|policy| policy.circuit.as_ref());
@@ -123,7 +134,7 @@ pub(super) async fn connect(
     let (snapshot, routes) = Box::pin(worker.wait_for_routes(other)).await?;
     let (service, connect_timeout) = (other.clone(), decision.connect_timeout);
     let other =
-        TcpRouteDecision { snapshot, routes, route: None, service, subset: None, connect_timeout };
+        TcpRouteDecision { snapshot, routes, route: None, service, subset: None, instance: None, connect_timeout };
     let mut connected = Box::pin(connect_with_permit(worker, source, &other)).await?;
     connected.flags.add(RequestFlags::FALLBACK);
     connected.fallback_service = Some(other.service);
@@ -195,7 +206,7 @@ async fn connect_with_retries(
     let pick_params =
         PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), session.key);
     let pick_params = pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
-    let policy = decision.resilience().retry.as_deref();
+    let policy = decision.resilience().retry.as_deref().filter(|_| decision.instance.is_none());
     let outlier = decision.backend_resilience().and_then(|policy| policy.outlier.as_deref());
     let max_attempts = policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1);
     if let Some(policy) = policy {
@@ -221,7 +232,10 @@ async fn connect_with_retries(
                 break;
             }
         }
-        let mut endpoint = worker.pick(&pick_params, &tried);
+        let mut endpoint = match &decision.instance {
+            Some(target) => target.pick(worker, &pick_params).filter(|_| number == 0),
+            None => worker.pick(&pick_params, &tried),
+        };
         if let (None, Some(policy)) = (endpoint, policy) {
             // All endpoints have been tried. Back off, then allow them again.
             let pause = retry::backoff_ms(policy, number, worker.balancer.draw());

@@ -23,6 +23,7 @@ use mesh_traffic::low_discrepancy::Draw;
 use tokio::time::Instant;
 
 use super::attempt_log::AttemptLog;
+use super::instance::InstanceTarget;
 use super::recorder::OutboundRecorder;
 use super::request_info::RequestInfo;
 use super::retry::{ClientContext, OutboundRequest, RetryableBody};
@@ -160,6 +161,8 @@ pub(super) struct RouteDecision {
     /// Whether `routes` belong to the backend service.
     pub(super) is_same_service: bool,
     pub(super) subset: Option<SubsetName>,
+    /// The instance whose address the client dialed.
+    pub(super) instance: Option<Arc<InstanceTarget>>,
     pub(super) timeout: Duration,
     /// Whether the caller's deadline or an injected fault shortened the timeout. A timeout then
     /// does not count against the endpoint.
@@ -193,7 +196,7 @@ impl RouteDecision {
             actions: None,
             session: None,
             site_scheme: None,
-            site_resilience: None,
+            site_resilience: None, instance: None,
         }
     }
 
@@ -214,7 +217,7 @@ impl RouteDecision {
             actions: None,
             session: None,
             site_scheme: self.site_scheme,
-            site_resilience: None,
+            site_resilience: None, instance: None,
         }
     }
 
@@ -329,6 +332,7 @@ async fn exchange(
     }
     let fixed_service = match target_mode {
         TargetMode::Fixed(service) => Some(service),
+        TargetMode::Instance(target) => Some(&target.service),
         TargetMode::ByHost => None,
     };
     let validated = site.as_mut().and_then(|site| site.target.take());
@@ -372,9 +376,13 @@ async fn exchange(
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
     *recorded = Some(service.clone());
-    let mut decision = match site.as_ref().and_then(|site| site.subset) {
-        Some(subset) => RouteDecision::without_route(snapshot_and_routes, Some(subset.clone())),
-        None => {
+    let mut decision = match (site.as_ref().and_then(|site| site.subset), target_mode) {
+        (Some(subset), _) => RouteDecision::without_route(snapshot_and_routes, Some(subset.clone())),
+        (None, TargetMode::Instance(target)) => RouteDecision {
+            instance: Some(Arc::clone(target)),
+            ..RouteDecision::without_route(snapshot_and_routes, None)
+        },
+        (None, TargetMode::Fixed(_) | TargetMode::ByHost) => {
             route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?
         }
     };
@@ -470,7 +478,7 @@ async fn send_or_fall_back(
             }
             Ok(response)
         }
-        Err(error) if fallback::applies_to(&error) => {
+        Err(error) if fallback::applies_to(&error) && decision.instance.is_none() => {
             // Boxed, so that most requests do not carry this future's state.
             let falling_back = fallback::fallback_response(
                 &request,
@@ -575,7 +583,7 @@ fn decide_route(
         actions,
         session: None,
         site_scheme: None,
-        site_resilience: None,
+        site_resilience: None, instance: None,
     })
 }
 

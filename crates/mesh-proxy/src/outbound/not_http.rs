@@ -47,7 +47,7 @@ pub(super) fn reject(local: &LocalConnection, reject: &Reject) -> Response<Proxy
             record(&local.worker, &local.source, service.as_str());
             RequestError::Rejected(reject.clone()).response()
         }
-        TargetMode::Fixed(_) | TargetMode::ByHost => {
+        TargetMode::Fixed(_) | TargetMode::Instance(_) | TargetMode::ByHost => {
             exchange::reject_request(&local.worker, &local.source, reject)
         }
     }

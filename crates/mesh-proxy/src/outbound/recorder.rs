@@ -119,6 +119,7 @@ fn flow_of<'a>(
 ) -> Option<Flow<'a>> {
     let fixed_service = match target_mode {
         TargetMode::Fixed(service) => Some(service),
+        TargetMode::Instance(target) => Some(&target.service),
         TargetMode::ByHost => None,
     };
     let service = info.service.as_ref().or(fixed_service);

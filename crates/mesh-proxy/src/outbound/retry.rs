@@ -285,7 +285,7 @@ impl<'a> OutboundRequest<'a> {
             }
             let deadline = AttemptDeadline { starts_after_upload, ..self.attempt_deadline() };
             let (endpoint, sent) = match policy.hedge {
-                Some(hedge) if self.may_repeat(head) && self.client.bound.is_none() => {
+                Some(hedge) if self.may_repeat(head) && self.client.bound.is_none() && self.decision.instance.is_none() => {
                     tried.push(endpoint);
                     let tried_before = tried.len();
                     let sending = self.send_hedge(head.clone(), endpoint, body, deadline);
@@ -330,6 +330,9 @@ impl<'a> OutboundRequest<'a> {
                 }
             };
             tried.push(endpoint);
+            if self.decision.instance.is_some() {
+                break;
+            }
             let pushback_delay = match pushback {
                 Some(Pushback::Stop) => break,
                 Some(Pushback::Wait(pause)) => Some(pause),
@@ -419,6 +422,9 @@ impl<'a> OutboundRequest<'a> {
     fn pick<'e>(
         &self, pick_params: &PickParams<'e>, tried: &mut Vec<&'e Endpoint>,
     ) -> Option<&'e Endpoint> {
+        if let Some(target) = &self.decision.instance {
+            return target.pick(self.worker, pick_params);
+        }
         if let Some(pinned) = self
             .client
             .bound

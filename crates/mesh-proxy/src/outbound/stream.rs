@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::connect::{self, EstablishedStream};
 use super::fault::inject_connection_fault;
+use super::instance::InstanceTarget;
 use super::{CallerIdentity, caller_name};
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
@@ -51,7 +52,7 @@ pub(super) async fn relay_upgraded(
 /// Serves one TCP connection to `service`, or closes it if it is rejected.
 pub(super) async fn serve(
     worker: &Arc<Worker>, caller: impl Transport, source: Result<CallerIdentity, RequestError>,
-    mut service: ServiceName,
+    mut service: ServiceName, instance: Option<Arc<InstanceTarget>>,
     routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
 ) {
     let started_at = Instant::now();
@@ -64,7 +65,10 @@ pub(super) async fn serve(
             Some(_) => inject_connection_fault(worker, &source, &routes, &mut flags).await?,
             None => None,
         };
-        let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
+        let decision = match instance {
+            Some(target) => connect::TcpRouteDecision::for_instance(target, snapshot, routes),
+            None => connect::route_tcp(worker, &service, (snapshot, routes)).await?,
+        };
         service = decision.service.clone();
         let timeouts =
             StreamTimeouts::from_policy(decision.resilience(), worker.shared.limits.idle);

@@ -34,7 +34,7 @@ pub(super) async fn open(
     let host = normalize::connect_target_host(request)?;
     let service = match target_mode {
         TargetMode::ByHost => service_for_host(worker, &host)?,
-        TargetMode::Fixed(_) => {
+        TargetMode::Fixed(_) | TargetMode::Instance(_) => {
             let reason = "CONNECT is only supported on the listener that routes by Host";
             return Err(RequestError::BadRequest(reason.to_owned()));
         }

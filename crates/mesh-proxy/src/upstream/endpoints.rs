@@ -221,6 +221,11 @@ impl LoadBalancer {
         })
     }
 
+    /// Prepares `begin` for an endpoint that the client picked.
+    pub(crate) fn note_pick(&self) {
+        self.last_pick_ns.store(self.now_ns(), Ordering::Relaxed);
+    }
+
     /// Counts a request as in flight on the just-picked `endpoint` until the returned guard is
     /// dropped.
     pub(crate) fn begin(&self, service: &ServiceName, endpoint: &Endpoint) -> InFlight {
