@@ -19,6 +19,7 @@ pub use crate::commands::exec::ExecArgs;
 pub use crate::commands::group::args::{GroupCommand, GroupJoinArgs, GroupSetArgs, GroupTokenArgs};
 pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
 pub use crate::commands::leave::LeaveArgs;
+pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
 pub use crate::commands::site::SiteCommand;
@@ -286,6 +287,9 @@ Examples:
     /// Set, list and delete secrets, such as TLS certificates
     #[command(subcommand)]
     Secret(SecretCommand),
+    /// Follow and control canary releases
+    #[command(subcommand)]
+    Rollout(RolloutCommand),
     /// Create, list and revoke the API keys of end users
     #[command(subcommand)]
     Key(KeyCommand),

@@ -41,6 +41,7 @@ pub(crate) mod revoke;
 pub(crate) mod rollback;
 #[cfg(test)]
 mod samples;
+pub(crate) mod rollout;
 pub(crate) mod secret;
 pub(crate) mod server;
 pub(crate) mod service;

@@ -91,6 +91,7 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Sources(args) => sources::run(context, args).await,
         Command::Sites => site::run(context, site::SiteCommand::List).await,
         Command::Site(command) => site::run(context, command).await,
+        Command::Rollout(command) => crate::commands::rollout::run(context, command).await,
         Command::Secret(command) => secret::run(context, command).await,
         Command::Key(command) => key::run(context, command).await,
         Command::User(command) => user::run(context, command).await,

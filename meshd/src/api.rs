@@ -39,6 +39,7 @@ mod request;
 mod rules;
 mod schema;
 mod scrape;
+mod rollouts;
 mod secrets;
 mod series;
 mod servers;

@@ -6,3 +6,4 @@ pub(crate) mod backups;
 pub(crate) mod ca_rotation;
 pub(crate) mod feature_level;
 pub(crate) mod quota;
+pub(crate) mod rollouts;

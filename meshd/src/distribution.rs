@@ -17,6 +17,7 @@ mod history;
 mod latest;
 pub(crate) mod notifier;
 pub(crate) mod options;
+mod rollouts;
 mod queue;
 mod stream;
 mod subscribers;

@@ -9,6 +9,7 @@ use mesh_raft::{AppHandler, Node};
 
 use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::quota::{self, QuotaAllocator};
+use crate::controllers::rollouts::{self, RolloutController};
 use crate::distribution::{Distributor, acks, delivery};
 use crate::flows::{self, Flows};
 use crate::liveness::{self, LivenessTracker};
@@ -24,6 +25,7 @@ pub(crate) struct RpcTargets {
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<QueryRouter>,
     pub(crate) quota: Arc<QuotaAllocator>,
+    pub(crate) rollouts: Arc<RolloutController>,
 }
 
 /// Handles RPCs from the other servers. The reference is weak because the server owns the Raft node
@@ -73,6 +75,8 @@ impl AppHandler for PeerRpcHandler {
                 liveness::CONTESTED => liveness::serve_contested(&targets.liveness, &body),
                 autopilot::HEALTH => targets.autopilot.view.encode_response(),
                 crate::leader::REPORT => targets.distributor.reports.serve(&body),
+                rollouts::STATUS => write(&targets.rollouts.status()),
+                rollouts::COUNTS => write(&targets.rollouts.counts(&decode_rpc(&body)?)),
                 quota::CALL => quota::handle_forwarded_demands(&targets.quota, &body),
                 _ => Err(format!("unknown RPC {name:?}")),
             }

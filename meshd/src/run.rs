@@ -28,6 +28,7 @@ use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::backups::{self, Backups};
 use crate::controllers::ca_rotation::{self, CaController};
 use crate::controllers::quota::{self, QuotaAllocator};
+use crate::controllers::rollouts::RolloutController;
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::DataDir;
 use crate::distribution::{
@@ -290,6 +291,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         stop: stop.clone(),
     });
     let credentials = Arc::new(credentials);
+    let rollouts = Arc::new(RolloutController::new(node.clone(), Arc::clone(&liveness.agents)));
     let distributor = Arc::new(Distributor {
         node: node.clone(),
         cache: ResourceCache::default(),
@@ -305,6 +307,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         reports: crate::leader::ReportRouter {
             node: node.clone(),
             sinks: vec![
+                rollouts.clone(),
             ],
         },
         quota: Arc::new(QuotaAllocator::new(node.clone(), Arc::clone(&liveness.agents))),
@@ -323,6 +326,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         flows,
         liveness,
         queries,
+        rollouts,
         attempt_limits: Budgets::new(),
         rate_limits: CallerRateLimits::new(),
         blocking_queries: Semaphore::new(config.limits.watches),
@@ -359,6 +363,7 @@ fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
         liveness: Arc::clone(&server.liveness),
         queries: Arc::clone(&server.queries),
         quota: Arc::clone(&server.distributor.quota),
+        rollouts: Arc::clone(&server.rollouts),
     })
 }
 
@@ -388,7 +393,7 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks
         .spawn("leases", liveness::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
     tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
-    tasks.spawn("trials", auto_rollback::run(node(), tasks.stop_signal()));
+    tasks.spawn("trials", auto_rollback::run(node(), Arc::clone(&server.rollouts), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
     tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));
     tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));

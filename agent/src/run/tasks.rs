@@ -174,6 +174,7 @@ impl AgentParts {
             config_store: self.config_store.clone(),
             limiter: self.limiter.clone(),
             report_sources: vec![
+                Arc::new(crate::control::leader_report::GateReporter(self.config_store.clone())),
             ],
             outbox: self.outbox.clone(),
             identities: self.identities.clone(),

@@ -64,6 +64,9 @@ pub struct ScopedApplyArgs {
     /// operator's unconfirmed version
     #[arg(long, env = "MESH_APPLY_FORCE", value_parser = FalseyValueParser::new())]
     pub force: bool,
+    /// With --confirm, revert as soon as a changed service fails this gate, such as 'errors < 1%'
+    #[arg(long, env = "MESH_APPLY_GATE", requires = "confirm", value_delimiter = ',')]
+    pub gate: Vec<mesh_core::rollout::Gate>,
     /// Do not ask for confirmation
     #[arg(long, env = "MESH_APPLY_YES", value_parser = FalseyValueParser::new())]
     pub yes: bool,
@@ -71,14 +74,14 @@ pub struct ScopedApplyArgs {
 
 impl From<ApplyArgs> for ScopedApplyArgs {
     fn from(apply: ApplyArgs) -> Self {
-        Self { apply, source: None, force: false, yes: false }
+        Self { apply, gate: Vec::new(), source: None, force: false, yes: false }
     }
 }
 
 /// Checks the files locally, then has the servers validate them against the active policy and merge
 /// them into it.
 pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), CliError> {
-    let ScopedApplyArgs { apply: args, source, force, yes } = args;
+    let ScopedApplyArgs { apply: args, gate, source, force, yes } = args;
     let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
     let mut files = collect(&paths)?;
     let checked = check_policy(&files);
@@ -99,11 +102,13 @@ pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), 
     for file in &mut files {
         file.name = request.stored_name(&file.name);
     }
+    super::rollout::check_gates(&client, &gate).await?;
     let mut dry_run = request.clone();
     dry_run.dry_run = true;
     confirm_apply(send(&client, dry_run), yes || request.dry_run).await?;
     let response = send(&client, request).await.map_err(|error| apply_error(error, &files))?;
-    show(context, &response, args.dry_run)
+    let shown = show(context, &response, args.dry_run);
+    super::rollout::set_gates(&client, &response, &gate).await.and(shown)
 }
 
 /// Sends `request`. An older server does not know `force`, and replaces any file without it.

@@ -26,6 +26,7 @@ use crate::name::{Datacenter, InstanceId, NodeName, RequestId, ServerName, Token
 use crate::policy::{AccessMode, PolicyFile, ProxyOptions};
 use crate::query::TapFilter;
 pub use crate::replicated::ServerRecord;
+use crate::rollout::RolloutChange1;
 use crate::rotation::{CrossCert, MissingNodes, Scope};
 use crate::time::UnixMillis;
 use crate::trust::{self, CertAuthority, Login, Principal, Revocation, SealedKey, Token};
@@ -133,6 +134,8 @@ pub enum CommandKind {
     },
     /// Changes the secrets, API keys or revoked users of a service.
     ChangeSecrets1(Box<SecretChange1>),
+    /// Changes a rollout, or the gates of an unconfirmed policy version.
+    ChangeRollout1(Box<RolloutChange1>),
     /// Like `Restore1`, for a backup that has state extensions.
     Restore2(Restore2),
     /// Changes a host group.
@@ -177,6 +180,7 @@ impl CommandKind {
             Self::SetAccess1 { .. } => 3,
             Self::LeaveNode1(_)
             | Self::RequestMaintenance1 { .. }
+            | Self::ChangeRollout1(_)
             | Self::ChangeSecrets1(_)
             | Self::ChangeGroup1(..)
             | Self::SyncSources1(_)
@@ -239,6 +243,11 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         CommandKind::Asked1(wrapper) => match &wrapper.kind {
             CommandKind::Asked1(_) => false,
             kind => may_propose(principal, kind),
+        },
+        CommandKind::ChangeRollout1(change) => match &**change {
+            RolloutChange1::Act { service, .. } => is_server || trust::may_write(principal, service),
+            RolloutChange1::GateTrial(_) => trust::permits(principal, WritePolicy),
+            RolloutChange1::FailTrial { .. } => is_server,
         },
         CommandKind::ChangeSecrets1(change) => change.is_permitted(principal),
         CommandKind::ChangeGroup1(_, change) => change.is_permitted(principal),

@@ -7,6 +7,7 @@
 mod affected;
 mod downgrade;
 mod edge;
+mod rollout;
 
 use std::net::SocketAddr;
 

@@ -51,6 +51,8 @@ pub mod secret;
 
 pub mod rotation;
 
+pub mod rollout;
+
 pub mod audit;
 
 pub mod command;

@@ -18,6 +18,7 @@ mod options;
 mod pattern;
 mod rate_limit;
 mod resilience;
+mod rollout;
 mod route_action;
 mod rule;
 mod service;
@@ -45,6 +46,7 @@ pub use options::{ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_prot
 pub use pattern::Pattern;
 pub use rate_limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
 pub use resilience::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
+pub use rollout::{CanarySplit, Gate, GateSet, InvalidGate, Rollout};
 pub use route_action::{
     DirectResponse, HeaderChanges, Mirror, Redirect, Respond, Rewrite, RouteActions, Scheme,
 };
@@ -65,6 +67,8 @@ use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
 extension::extensions! {
+    /// `[rollout.NAME]`.
+    Rollout(Rollout),
     /// `[consul]`.
     Consul(ConsulPolicy),
 }

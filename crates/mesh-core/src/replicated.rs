@@ -32,6 +32,10 @@ use crate::trust::{CertAuthority, Login, Revocation, Token};
 pub struct StateExtensions {
     #[serde(skip_serializing_if = "SecretStore::is_empty")]
     pub(crate) secrets: SecretStore,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) rollouts: OrdMap<ServiceName, Arc<crate::rollout::RolloutRecord>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) trial_gates: Option<Arc<crate::rollout::TrialGates>>,
     #[serde(skip_serializing_if = "crate::group::GroupStore::is_empty")]
     pub(crate) groups: crate::group::GroupStore,
 }

@@ -19,6 +19,7 @@ mod pending_confirm;
 mod policy;
 mod recover;
 mod register;
+mod rollouts;
 mod secrets;
 mod sources;
 mod trust;

@@ -382,6 +382,9 @@ pub struct HealthReport1 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaderReport1 {
+    /// The counts for the gates of rollouts and of an unconfirmed policy version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollouts: Option<crate::rollout::RolloutReport>,
 }
 
 /// The payload of `ToAgent::Reply`, with one section per controller.

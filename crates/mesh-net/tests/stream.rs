@@ -97,6 +97,7 @@ fn to_agent() -> Vec<ToAgent> {
             modified: Revision::new(1, 9),
             address: ([10, 0, 0, 7], 7443).into(),
         }),
+        ToAgent::Reply(Box::default()),
     ];
     first.into_iter().chain(resources.map(ToAgent::Resource)).chain(last).collect()
 }
@@ -200,6 +201,7 @@ fn to_server() -> Vec<ToServer> {
         latency: Latency::of(&[4]),
     };
     all.push(ToServer::Endpoints(EndpointReport1 { endpoints: vec![counts] }));
+    all.push(ToServer::Report(Box::default()));
     all
 }
 

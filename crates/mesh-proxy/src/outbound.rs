@@ -5,6 +5,7 @@
 
 mod attempt_log;
 pub(crate) mod bridge;
+mod canary;
 mod connect;
 mod downgrade;
 mod exchange;

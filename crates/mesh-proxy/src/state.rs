@@ -1,5 +1,6 @@
 //! Host-wide state that the agent updates and all workers read.
 
+pub mod canaries;
 pub mod config_store;
 pub mod identities;
 pub(crate) mod overload;

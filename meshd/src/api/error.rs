@@ -190,7 +190,7 @@ impl From<Rejected> for Failure {
             Rejected::TokenScope { .. } => (FailureKind::Forbidden, "token_scope"),
             Rejected::NodePolicy { .. } => (FailureKind::Forbidden, "node_policy"),
             Rejected::Instance(_) => (FailureKind::Invalid, "invalid"),
-            Rejected::Conflict { .. } | Rejected::SecretVersion { .. } => {
+            Rejected::Conflict { .. } | Rejected::Rollout(_) | Rejected::SecretVersion { .. } => {
                 (FailureKind::Conflict, "conflict")
             }
             Rejected::OnTrial { .. } => (FailureKind::Conflict, "on_trial"),

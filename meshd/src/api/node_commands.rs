@@ -16,7 +16,7 @@ use crate::liveness;
 /// Explains a request from or to the calling node.
 pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let node = calling_node(request)?;
-    let (query, state) = (request.json::<WhyQuery>()?, request.server.node.state());
+    let (query, state) = (request.json::<WhyQuery>()?, request.server.node.cluster_state());
     if !involves_node(&state, &query, &node) {
         let text = format!(
             "node {node} hosts neither the caller nor {}; other requests need an API token",
@@ -24,10 +24,12 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
         );
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
-    let response = why_without_header_values(&state, &query).map_err(|error| match error {
+    let weighted = state.with_rollout_weights([&query.to]);
+    let mut response = why_without_header_values(&weighted, &query).map_err(|error| match error {
         WhyError::NotInitialised => Failure::not_initialised(),
         WhyError::Path(_) => Failure::field("http.path", error.to_string()),
     })?;
+    super::rollouts::annotate(&state, &mut response);
     HandlerResponse::json(&response, state.revision)
 }
 

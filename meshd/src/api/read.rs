@@ -303,17 +303,20 @@ pub(super) async fn agents(request: &ApiRequest) -> Result<HandlerResponse, Fail
 }
 
 pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let (query, state) = (request.json::<WhyQuery>()?, request.server.node.state());
-    let response = why::why(&state, &query).map_err(|error| match error {
+    let (query, state) = (request.json::<WhyQuery>()?, request.server.node.cluster_state());
+    let weighted = state.with_rollout_weights([&query.to]);
+    let mut response = why::why(&weighted, &query).map_err(|error| match error {
         WhyError::NotInitialised => Failure::not_initialised(),
         WhyError::Path(_) => Failure::field("http.path", error.to_string()),
     })?;
+    super::rollouts::annotate(&state, &mut response);
     HandlerResponse::json(&response, state.revision)
 }
 
 pub(super) fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (query, state) = (request.json::<ExplainQuery>()?, request.server.node.cluster_state());
-    let response = why::explain(&state, state.secrets(), &query, clock::now()).map_err(
+    let weighted = state.with_rollout_weights(state.policy.services.keys());
+    let mut response = why::explain(&weighted, state.secrets(), &query, clock::now()).map_err(
         |error| match error {
             ExplainError::Call(WhyError::NotInitialised) => Failure::not_initialised(),
             ExplainError::Call(WhyError::Path(_)) | ExplainError::Url(_) => {
@@ -321,6 +324,7 @@ pub(super) fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> 
             }
         },
     )?;
+    response.call.iter_mut().for_each(|call| super::rollouts::annotate(&state, call));
     HandlerResponse::json(&response, state.revision)
 }
 

@@ -114,6 +114,9 @@ fn add_gateway_schemas(generator: &mut SchemaGenerator) {
     generator.subschema_for::<api::ApiKeyInfo>();
     generator.subschema_for::<api::CreateKeyRequest>();
     generator.subschema_for::<api::CreateKeyResponse>();
+    generator.subschema_for::<api::RolloutList>();
+    generator.subschema_for::<api::RolloutRequest>();
+    generator.subschema_for::<api::PolicyGatesRequest>();
     generator.subschema_for::<api::DeleteSecretRequest>();
     generator.subschema_for::<api::ManagedSecretRequest>();
     generator.subschema_for::<api::ManagedSecretResponse>();

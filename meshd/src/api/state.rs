@@ -40,6 +40,7 @@ pub(crate) struct Server {
     pub(crate) flows: Arc<Flows>,
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<QueryRouter>,
+    pub(crate) rollouts: Arc<crate::controllers::rollouts::RolloutController>,
     /// The remaining budgets for attempts.
     pub(crate) attempt_limits: Budgets,
     /// The recent request rate of each client.

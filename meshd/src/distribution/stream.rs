@@ -321,6 +321,7 @@ impl<'a> AgentStream<'a> {
             // A server that is behind the agent may not know of the options yet.
             if !has_caught_up {
                 options::resend(&state, &mut lock(&self.held_revisions));
+                super::rollouts::resend(&state, &mut lock(&self.held_revisions));
                 self.distributor.edges.resend(&state, &mut lock(&self.held_revisions));
                 has_caught_up = state.revision >= self.cursor;
             }
@@ -457,7 +458,11 @@ impl<'a> AgentStream<'a> {
         let level = self.caller.level;
         let extra: Vec<_> = updates
             .iter()
-            .filter_map(|update| options::to_send(state, &update.key, level))
+            .filter_map(|update| {
+                let mut options = options::to_send(state, &update.key, level).cloned();
+                super::rollouts::add_options(state, &update.key, level, &mut options);
+                options
+            })
             .collect();
         let has_edge =
             |update: &&Piece| self.edge_frame(state, update).is_some_and(|frame| !frame.is_empty());
@@ -477,7 +482,7 @@ impl<'a> AgentStream<'a> {
             writer.bytes(frame.ok_or_else(|| format!("cannot encode {:?}", update.key))?).await?;
         }
         for options in extra {
-            let resource = Resource::Options(Box::new(options.clone()));
+            let resource = Resource::Options(Box::new(options));
             writer.message(&ToAgent::Resource(resource)).await?;
         }
         self.distributor.metrics.batches.inc();
@@ -494,8 +499,9 @@ impl<'a> AgentStream<'a> {
         updates
     }
 
-    fn frame(&self, state: &MeshState, update: &Piece) -> Option<Bytes> {
-        match options::substitute(state, &update.key, self.caller.level) {
+    fn frame(&self, state: &ClusterState, update: &Piece) -> Option<Bytes> {
+        let weighted = super::rollouts::substitute(state, &update.key, self.caller.level);
+        match weighted.or_else(|| options::substitute(state, &update.key, self.caller.level)) {
             Some(resource) => mesh_net::stream::encode(&ToAgent::Resource(resource)).ok(),
             None => {
                 self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)

@@ -140,6 +140,9 @@ routes! {
     LintPolicy "POST" "/v1/policy/lint" Read false Json("LintRequest"), Json("LintResponse"), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
     SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json("MaintenanceRequest"), Json("Written"), "Start or end the maintenance of an instance through its node's agent";
     WhoAmI "GET" "/v1/whoami" Read false Empty, Json("Identity"), "Get the caller's name, role and permissions";
+    Rollouts "GET" "/v1/rollouts" Read false Empty, Json("RolloutList"), "List rollouts with their step and the counts of stable and canary";
+    ChangeRollout "POST" "/v1/rollouts" WritePolicy false Json("RolloutRequest"), Json("Written"), "Pause, resume, promote, abort or retry a rollout";
+    SetPolicyGates "POST" "/v1/policy/gates" WritePolicy false Json("PolicyGatesRequest"), Json("Written"), "Roll back the unconfirmed policy version early if it fails these gates";
     Secrets "GET" "/v1/secrets" Read false Empty, Json("Vec<SecretInfo>"), "List secrets, without their values; filter by `service`";
     SetSecret "PUT" "/v1/secrets" WritePolicy false Json("SetSecretRequest"), Json("Written"), "Create or replace a secret of a service";
     DeleteSecret "POST" "/v1/secrets/delete" WritePolicy false Json("DeleteSecretRequest"), Json("Written"), "Delete a secret of a service";

@@ -154,6 +154,9 @@ pub enum Rejected {
     /// The CA is not in a state that allows this step.
     #[error("the CA: {0}")]
     Rotation(String),
+    /// The rollout is not in a state that allows this action.
+    #[error("{0}")]
+    Rollout(String),
     /// The principal lacks permission.
     #[error("{by} may not do this")]
     Forbidden {

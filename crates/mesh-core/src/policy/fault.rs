@@ -117,6 +117,8 @@ const MILLION: u32 = 1_000_000;
 impl Percent {
     /// 100%.
     pub const ALL: Self = Self(MILLION);
+    /// 0%.
+    pub const NONE: Self = Self(0);
 
     /// Returns whether a request is selected, given a uniformly distributed `draw`.
     pub fn takes(self, draw: u64) -> bool {

@@ -41,6 +41,12 @@ pub struct ProxyOptions {
     /// The external authorization service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authorize: Option<ExternalAuthz>,
+    /// The current step of the service's rollout. Servers add it when they send the options.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<Box<super::CanarySplit>>,
+    /// The gates of an unconfirmed policy version that affects the service. Servers add them too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trial_gates: Option<Box<super::GateSet>>,
 }
 
 impl ProxyOptions {
@@ -72,6 +78,8 @@ impl ProxyOptions {
         accept_routes_from: Vec::new(),
         users: BTreeMap::new(),
         authorize: None,
+        rollout: None,
+        trial_gates: None,
     };
 
     /// The largest header section, in bytes.

@@ -19,6 +19,7 @@ mod print;
 mod provider;
 mod rate_limit;
 mod resilience;
+mod rollout;
 mod route_action;
 mod rule;
 mod service;
@@ -38,7 +39,7 @@ pub use crate::tomltext::Diagnostic;
 use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
-    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "consul", "acme"],
+    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "rollout", "consul", "acme"],
     reserved: &["defaults"],
 };
 
@@ -75,6 +76,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "issuer" => parsed.extend(named_tables(reader, key, value, provider::read_issuer)),
             "acme" => parsed.extend(named_tables(reader, key, value, provider::read_acme)),
             "consul" => parsed.extend(consul::read(reader, value)),
+            "rollout" => parsed.extend(named_tables(reader, key, value, rollout::read)),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";

@@ -38,11 +38,15 @@ impl ClusterState {
             CommandKind::ChangeGroup1(name, change) => {
                 self.change_group(index, command, name, change).unwrap_or_else(Outcome::Rejected)
             }
+            CommandKind::ChangeRollout1(change) => {
+                self.change_rollout(index, command, change).unwrap_or_else(Outcome::Rejected)
+            }
             CommandKind::Restore1(_) => self.restore(index, command, &StateExtensions::default()),
             CommandKind::Restore2(restore) => self.restore(index, command, &restore.extensions),
             _ => self.core_mut().apply(index, command),
         };
         self.update_members(command, &outcome);
+        self.sync_rollouts(before.0);
         if clean_up_trigger(self) != before {
             self.clean_up_secrets(command.at);
         }
@@ -52,8 +56,12 @@ impl ClusterState {
     /// Reports every object of either part that differs from `before` to `visitor`.
     pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
         self.core.changes(&before.core, visitor);
-        let StateExtensions { groups, secrets } = &self.extensions;
+        let StateExtensions { rollouts, trial_gates, groups, secrets } = &self.extensions;
         diff_map("groups", &before.groups().0, &groups.0, visitor);
+        diff_map("rollouts", before.rollouts(), rollouts, visitor);
+        if before.trial_gates() != trial_gates.as_deref() {
+            visitor.object("trial_gates", (), before.trial_gates(), trial_gates.as_deref());
+        }
         diff_map("secrets", &before.secrets().0, &secrets.0, visitor);
     }
 
@@ -66,8 +74,10 @@ impl ClusterState {
         let before = Arc::clone(&self.core);
         let outcome = self.core_mut().apply(index, command);
         if !matches!(outcome, Outcome::Rejected(_)) {
-            let StateExtensions { groups, secrets } = backup;
+            let StateExtensions { rollouts, trial_gates, groups, secrets } = backup;
             self.restore_groups(groups, before.is_same_mesh(self));
+            self.extensions.rollouts = rollouts.clone();
+            self.extensions.trial_gates = trial_gates.clone();
             self.restore_secrets(secrets, before.is_same_mesh(self));
         }
         outcome

@@ -230,6 +230,14 @@ methods! {
         = Topology "", (ask flow_query(since, service, None));
     /// Returns a service's routes and rules with their files, lines and authors.
     service_rules(service: &ServiceName) -> ServiceRules = ServiceRules service.as_str(), (ask);
+    /// Returns the state of every rollout.
+    rollouts() -> mesh_core::api::RolloutList = Rollouts "", (ask);
+    /// Pauses, resumes, promotes, aborts or retries a rollout.
+    change_rollout(request: &mesh_core::api::RolloutRequest) -> WriteResponse
+        = ChangeRollout "", (send request);
+    /// Sets the gates of the unconfirmed policy version.
+    set_policy_gates(request: &mesh_core::api::PolicyGatesRequest) -> WriteResponse
+        = SetPolicyGates "", (send request);
     /// Creates a CSR for a new root CA that an external CA will sign.
     ca_csr() -> CsrResponse = CaCsr "", (send);
     /// Starts a rotation to the root CA that an external CA has signed.

@@ -20,6 +20,7 @@ use super::retry::permit_error;
 use super::sticky::SessionAffinity;
 use super::{CallerIdentity, backend_routes, fallback, route_resilience};
 use crate::error::RequestError;
+use crate::state::canaries::GateProbe;
 use crate::outbound::exchange::FIRST_USES;
 use crate::outbound::send::UNREACHABLE_COOLDOWN;
 use crate::tcp::tunnel::UpstreamStream;
@@ -45,6 +46,8 @@ pub(super) struct EstablishedStream {
 
 /// The routing decision for a TCP connection.
 pub(super) struct TcpRouteDecision {
+    /// Counts the attempts, if a rollout chose the subset.
+    gate_probe: Option<Arc<GateProbe>>,
     snapshot: Arc<ProxySnapshot>,
     /// The routes of the requested service.
     routes: Arc<ServiceRoutes>,
@@ -91,7 +94,7 @@ pub(super) async fn route_tcp(
     let draw = worker.route_state.draw(Draw::Split);
     for _ in 0..FIRST_USES {
         let selection = find(&routes, None);
-        let (service, subset) = match selection.backend(draw) {
+        let (service, mut subset) = match selection.backend(draw) {
             Some(backend) => (backend.service.clone(), backend.subset.clone()),
             None => (target.clone(), None),
         };
@@ -101,7 +104,11 @@ pub(super) async fn route_tcp(
         };
         if service == *target || snapshot.endpoints.contains_key(&service) {
             let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
+            let canaries = worker.shared.config.canaries();
+            let split = || canaries.split(&snapshot, &service, &mut subset, || worker.balancer.draw());
+            let gate_probe = canaries.is_used().then(split).flatten();
             return Ok(TcpRouteDecision {
+                gate_probe,
                 snapshot,
                 routes,
                 route,
@@ -121,7 +128,13 @@ pub(super) async fn route_tcp(
 pub(super) async fn connect(
     worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
-    let error = match connect_with_permit(worker, source, decision).await {
+    let canaries = worker.shared.config.canaries();
+    let started_at = canaries.is_used().then(Instant::now);
+    let connected = connect_with_permit(worker, source, decision).await;
+    if let Some(started_at) = started_at {
+        canaries.count_for_trial(&decision.service, started_at.elapsed(), connected.is_err());
+    }
+    let error = match connected {
         Err(error) if fallback::applies_to(&error) && decision.instance.is_none() => error,
         outcome => return outcome,
     };
@@ -133,8 +146,10 @@ pub(super) async fn connect(
     worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
     let (snapshot, routes) = Box::pin(worker.wait_for_routes(other)).await?;
     let (service, connect_timeout) = (other.clone(), decision.connect_timeout);
+    let mut subset = None;
+    let gate_probe = canaries.split(&snapshot, &service, &mut subset, || worker.balancer.draw());
     let other =
-        TcpRouteDecision { snapshot, routes, route: None, service, subset: None, instance: None, connect_timeout };
+        TcpRouteDecision { gate_probe, snapshot, routes, route: None, service, subset, instance: None, connect_timeout };
     let mut connected = Box::pin(connect_with_permit(worker, source, &other)).await?;
     connected.flags.add(RequestFlags::FALLBACK);
     connected.fallback_service = Some(other.service);
@@ -249,7 +264,8 @@ async fn connect_with_retries(
         }
         let attempt = outlier
             .map(|policy| worker.shared.resilience.get_or_create(service).begin(endpoint, *policy));
-        let in_flight = worker.balancer.begin(service, endpoint);
+        let mut in_flight = worker.balancer.begin(service, endpoint);
+        in_flight.set_gate_probe(decision.gate_probe.as_ref());
         let outcome =
             connect_to(worker, source, decision, endpoint, Instant::now() + *connect_timeout).await;
         let health_outcome = outcome_of(outcome.as_ref().err().map(|(error, _)| error));

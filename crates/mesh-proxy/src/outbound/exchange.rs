@@ -42,6 +42,7 @@ use crate::http::normalize::{
 };
 use crate::http::{grpc, headers, normalize};
 use crate::inbound::normalize_upgrade_for_policy;
+use crate::state::canaries::GateProbe;
 use crate::state::config_store::Options;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::telemetry::response_tracker::RouteRef;
@@ -176,6 +177,8 @@ pub(super) struct RouteDecision {
     pub(super) site_scheme: Option<Scheme>,
     /// The resilience policy, if a site's route overrides it.
     pub(super) site_resilience: Option<Box<Resilience>>,
+    /// Counts the attempts, if a rollout chose the subset.
+    pub(super) gate_probe: Option<Arc<GateProbe>>,
 }
 
 impl RouteDecision {
@@ -196,7 +199,7 @@ impl RouteDecision {
             actions: None,
             session: None,
             site_scheme: None,
-            site_resilience: None, instance: None,
+            site_resilience: None, gate_probe: None, instance: None,
         }
     }
 
@@ -217,7 +220,7 @@ impl RouteDecision {
             actions: None,
             session: None,
             site_scheme: self.site_scheme,
-            site_resilience: None, instance: None,
+            site_resilience: None, gate_probe: None, instance: None,
         }
     }
 
@@ -279,6 +282,10 @@ pub(super) async fn serve(
     let malformed = fate.malformed().map(|reason| Err(RequestError::Rejected(Reject::bad(reason))));
     let outcome = malformed.unwrap_or(outcome);
     drop(fate);
+    if worker.shared.config.canaries().is_used() {
+        let service = recorder.info.service.as_ref();
+        super::canary::count_for_trial(worker, service, &outcome, started_at.elapsed());
+    }
     let (mut tracker, grpc_status) = recorder.record(&outcome);
     let ambiguous = matches!(outcome, Err(RequestError::BadRequest(_) | RequestError::Rejected(_)));
     let is_unknown = source.is_err() || matches!(outcome, Err(RequestError::NoIdentity(_)));
@@ -388,6 +395,9 @@ async fn exchange(
     };
     if let Some(site) = &site {
         site.apply_to_decision(&mut decision);
+    }
+    if worker.shared.config.canaries().is_used() {
+        super::canary::split(worker, source, &mut decision, &normalized.head.fields, bound);
     }
     if !decision.routes.routes.is_empty() || decision.session.is_some() {
         worker.shared.config.read_options(|options| {
@@ -583,7 +593,7 @@ fn decide_route(
         actions,
         session: None,
         site_scheme: None,
-        site_resilience: None, instance: None,
+        site_resilience: None, gate_probe: None, instance: None,
     })
 }
 

@@ -63,6 +63,9 @@ pub(super) async fn fallback_response(
                     fallback_decision(decision, fallback_service, snapshot_and_routes);
                 // Queueing or earlier attempts have used up part of the fallback service's time.
                 decision.is_timeout_shortened |= !matches!(error, RequestError::CircuitOpen(_));
+                if worker.shared.config.canaries().is_used() {
+                    super::canary::split(worker, source, &mut decision, &head.fields, client.bound);
+                }
                 let mut fallback_request =
                     OutboundRequest::new(worker, source, &decision, None, *client);
                 fallback_request.deadline = request.deadline;

@@ -112,6 +112,7 @@ impl OutboundRequest<'_> {
         deadline: AttemptDeadline,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
         let mut in_flight = self.worker.balancer.begin(&self.decision.service, endpoint);
+        in_flight.set_gate_probe(self.decision.gate_probe.as_ref());
         let attempt = self.begin_outlier_attempt(endpoint);
         let local = endpoint.node == self.decision.snapshot.host.node;
         let upload =

@@ -24,6 +24,8 @@ pub use options::Options;
 use tokio::sync::watch;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use super::canaries::Canaries;
+
 /// Maximum number of services subscribed on first use.
 pub(crate) const WANTED_MAX: usize = 1024;
 
@@ -108,6 +110,7 @@ pub struct ConfigStore {
     /// The container networks of this host's instances.
     bridges: ArcSwap<BTreeMap<InstanceId, Bridge>>,
     gateways: ArcSwap<Gateways>,
+    canaries: Canaries,
 }
 
 impl ConfigStore {
@@ -168,6 +171,7 @@ impl ConfigStore {
             original_endpoints: Mutex::default(),
             bridges: ArcSwap::default(),
             gateways: ArcSwap::default(),
+            canaries: Canaries::default(),
         })
     }
 
@@ -180,6 +184,11 @@ impl ConfigStore {
     /// Returns the active snapshot together with the options of the same revision.
     pub fn load_active(&self) -> Arc<ActiveConfig> {
         self.active.load_full()
+    }
+
+    /// Returns the rollouts and gates that the options define.
+    pub fn canaries(&self) -> &Canaries {
+        &self.canaries
     }
 
     /// Calls `read` with the current options.
@@ -300,7 +309,14 @@ impl ConfigStore {
     }
 
     fn replace(&self, next: impl Fn(&ActiveConfig) -> ActiveConfig) {
-        self.active.rcu(|current| next(current));
+        self.active.rcu(|current| {
+            let next = next(current);
+            // This comes first, so that no request sees a service's routes without its split.
+            if !Arc::ptr_eq(&next.options, &current.options) {
+                self.canaries.update(next.options.by_service());
+            }
+            next
+        });
         self.generation.send_modify(|generation| *generation += 1);
     }
 

@@ -115,6 +115,8 @@ pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'stat
         accept_routes_from,
         users,
         authorize,
+        rollout: _,
+        trial_gates: _,
     } = options;
     let routing_services = accept_routes_from.iter().map(|service| string(service.as_str()));
     let named = Spellings::NAMED.iter().filter(|(_, one)| spellings.cover(*one));

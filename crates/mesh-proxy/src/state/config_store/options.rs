@@ -26,6 +26,10 @@ impl Options {
         self.0.values()
     }
 
+    pub(super) fn by_service(&self) -> impl Iterator<Item = (&ServiceName, &ProxyOptions)> {
+        self.0.iter()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -12,6 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use super::counters::AttemptCounters;
 use crate::http::grpc;
+use crate::state::canaries::GateProbe;
 use crate::upstream::resilience::{Permit, ResponseObserver};
 
 /// How long an endpoint that refused a request is avoided. It is short because a restarted endpoint
@@ -149,6 +150,8 @@ pub(crate) struct InFlight {
     permit: Option<Permit>,
     /// Observes the rest of the response, if policy tracks endpoint health.
     observer: Option<ResponseObserver>,
+    /// Counts the attempt for the gates of a rollout.
+    gate_probe: Option<Arc<GateProbe>>,
 }
 
 impl InFlight {
@@ -164,12 +167,20 @@ impl InFlight {
             app_us: 0,
             permit: None,
             observer: None,
+            gate_probe: None,
         }
     }
 
     /// Holds the permit `permit` until the request ends.
     pub(crate) fn hold_permit(&mut self, permit: Permit) {
         self.permit = Some(permit);
+    }
+
+    /// Makes the attempt count for the gates of a rollout, if there is one.
+    pub(crate) fn set_gate_probe(&mut self, probe: Option<&Arc<GateProbe>>) {
+        if let Some(probe) = probe {
+            self.gate_probe = Some(Arc::clone(probe));
+        }
     }
 
     /// Sets the observer for the rest of the response.
@@ -232,6 +243,7 @@ impl InFlight {
         if ok {
             self.counted.store(COUNT_SUCCESS, Ordering::Relaxed);
             self.load.attempts.count_timed(took);
+            self.gate_probe.iter().for_each(|probe| probe.count(took, false));
         } else {
             self.count_failed();
         }
@@ -241,8 +253,17 @@ impl InFlight {
     /// Counts the attempt as failed, at most once. Load balancing is not affected.
     pub(crate) fn count_failed(&self) {
         match self.counted.swap(COUNT_FINAL, Ordering::Relaxed) {
-            COUNT_PENDING => self.load.attempts.count_failed(),
-            COUNT_SUCCESS => self.load.attempts.count_failed_late(),
+            COUNT_PENDING => {
+                self.load.attempts.count_failed();
+                if let Some(probe) = &self.gate_probe {
+                    let started = self.started_ns.load(Ordering::Relaxed);
+                    probe.count(elapsed_ns(self.origin).saturating_sub(started), true);
+                }
+            }
+            COUNT_SUCCESS => {
+                self.load.attempts.count_failed_late();
+                self.gate_probe.iter().for_each(|probe| probe.count_late_failure());
+            }
             _ => {}
         }
     }
@@ -311,6 +332,7 @@ impl Drop for InFlight {
             let waited = now.saturating_sub(*self.started_ns.get_mut());
             if *self.counted.get_mut() == COUNT_PENDING {
                 self.load.attempts.count_timed(waited);
+                self.gate_probe.iter().for_each(|probe| probe.count_abandoned(waited));
             }
             let waited = waited.min(FAILURE_NS);
             let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);
