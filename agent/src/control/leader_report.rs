@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use mesh_core::stream::{LeaderReply1, LeaderReport1};
+use mesh_proxy::state::config_store::ConfigStore;
 
 /// A feature that has a section in the report. Its methods run on the stream's task, so they must
 /// not block.
@@ -15,6 +16,15 @@ pub(crate) trait ReportSource: Send + Sync {
 
     /// Handles the leader's reply.
     fn on_reply(&self, _reply: &LeaderReply1) {}
+}
+
+/// Reports the counts for the gates of rollouts and of an unconfirmed policy version.
+pub(crate) struct GateReporter(pub(crate) Arc<ConfigStore>);
+
+impl ReportSource for GateReporter {
+    fn fill(&self, report: &mut LeaderReport1) {
+        report.rollouts = self.0.canaries().take_report();
+    }
 }
 
 /// Returns the next report, unless it would be empty.

@@ -1,0 +1,147 @@
+//! `mesh rollout`, and the gates of `mesh apply --confirm`.
+
+mod render;
+mod watch;
+
+use std::time::Duration;
+
+use clap::builder::FalseyValueParser;
+use clap::{Args, Subcommand};
+use mesh_core::api::{ApplyResponse, PolicyGatesRequest, RolloutList, RolloutRequest, RolloutStatus};
+use mesh_core::name::ServiceName;
+use mesh_core::rollout::{Gate, RolloutAction};
+use mesh_net::client::Client;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::time::parse_duration;
+
+/// The subcommands of `mesh rollout`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Applying a [rollout.NAME] table starts a rollout. These commands never change the policy.
+
+Examples:
+  mesh rollout status
+  mesh rollout watch orders")]
+#[non_exhaustive]
+pub enum RolloutCommand {
+    /// List rollouts, or compare the stable and canary subsets of one
+    #[command(after_help = "Examples:\n  mesh rollout status\n  mesh rollout status orders")]
+    #[non_exhaustive]
+    Status {
+        /// Service to show in detail
+        service: Option<ServiceName>,
+    },
+    /// Follow a rollout; exit 0 once it is promoted, or 1 if it is rolled back
+    #[command(after_help = "Examples:\n  mesh rollout watch orders --for 1h")]
+    #[non_exhaustive]
+    Watch {
+        /// Service that has the rollout
+        service: ServiceName,
+        /// Exit 1 if it has not ended after this long, such as 1h; the rollout continues
+        #[arg(long = "for", env = "MESH_ROLLOUT_WATCH_FOR", value_parser = parse_duration, value_name = "TIME")]
+        limit: Option<Duration>,
+    },
+    /// Stay at the current step; the gates still apply
+    #[command(after_help = "Examples:\n  mesh rollout pause orders")]
+    Pause(RolloutTarget),
+    /// Continue after a pause
+    #[command(after_help = "Examples:\n  mesh rollout resume orders")]
+    Resume(RolloutTarget),
+    /// Approve the next step, and take it now
+    #[command(after_help = "Examples:\n  mesh rollout promote orders\n  mesh rollout promote orders --full")]
+    #[non_exhaustive]
+    Promote {
+        /// The rollout.
+        #[command(flatten)]
+        target: RolloutTarget,
+        /// Skip all remaining steps and gates
+        #[arg(long, env = "MESH_ROLLOUT_PROMOTE_FULL", value_parser = FalseyValueParser::new())]
+        full: bool,
+    },
+    /// Return all traffic to the stable subset
+    #[command(after_help = "Examples:\n  mesh rollout abort orders -m 'wrong totals'")]
+    Abort(RolloutTarget),
+    /// Start over from the first step after a rollback
+    #[command(after_help = "Examples:\n  mesh rollout retry orders")]
+    Retry(RolloutTarget),
+}
+
+/// The rollout that a command changes.
+#[derive(Clone, Debug, Args)]
+pub struct RolloutTarget {
+    /// Service that has the rollout
+    service: ServiceName,
+    /// Reason, for the audit log
+    #[arg(long, short, env = "MESH_ROLLOUT_MESSAGE")]
+    message: Option<String>,
+}
+
+/// `mesh rollout`.
+pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<(), CliError> {
+    let client = context.client()?;
+    let (RolloutTarget { service, message }, action) = match command {
+        RolloutCommand::Status { service: None } => {
+            let list = client.rollouts().await?;
+            return context.output.show(&list, || render::list(&list.rollouts));
+        }
+        RolloutCommand::Status { service: Some(service) } => {
+            let status = find(client.rollouts().await?, &service)?;
+            return context.output.show(&status, || render::detail(&status));
+        }
+        RolloutCommand::Watch { service, limit } => {
+            return watch::run(context, &client, &service, limit).await;
+        }
+        RolloutCommand::Pause(target) => (target, RolloutAction::Pause),
+        RolloutCommand::Resume(target) => (target, RolloutAction::Resume),
+        RolloutCommand::Promote { target, full: false } => (target, RolloutAction::Promote),
+        RolloutCommand::Promote { target, full: true } => (target, RolloutAction::PromoteFull),
+        RolloutCommand::Abort(target) => (target, RolloutAction::Abort),
+        RolloutCommand::Retry(target) => (target, RolloutAction::Retry),
+    };
+    let before = find(client.rollouts().await?, &service)?;
+    // A promotion that is sent twice, or that races with the leader, must not skip a step.
+    let expected = (action == RolloutAction::Promote).then_some(before.modified);
+    let request = RolloutRequest { service, action, expected, message };
+    let written = client.change_rollout(&request).await?;
+    let after = client.rollouts().await.ok().and_then(|list| find(list, &request.service).ok());
+    context.output.show(&written, || {
+        after.map_or_else(|| format!("rollout.{} is changed", request.service), |of| render::headline(&of))
+    })
+}
+
+/// Checks, before a policy is applied, that the servers will accept `gates` for it.
+pub(super) async fn check_gates(client: &Client, gates: &[Gate]) -> Result<(), CliError> {
+    let (count, max) = (gates.len(), Gate::COUNT_MAX);
+    if count > max {
+        return Err(CliError::Usage(format!("--gate is given {count} times, expected at most {max}")));
+    }
+    if count > 0 {
+        client.rollouts().await?;
+    }
+    Ok(())
+}
+
+/// Sets `gates` for the version that an apply created, if it created one.
+pub(super) async fn set_gates(
+    client: &Client, applied: &ApplyResponse, gates: &[Gate],
+) -> Result<(), CliError> {
+    if gates.is_empty() || applied.confirm_until.is_none() {
+        return Ok(());
+    }
+    let version = applied.version;
+    let request = PolicyGatesRequest { version, gates: gates.iter().map(Gate::to_string).collect() };
+    client.set_policy_gates(&request).await.inspect_err(|_| {
+        note(&format!("v{version} is active without gates; `mesh confirm --undo` rolls it back"));
+    })?;
+    note(&format!("it will be rolled back sooner if a gate fails: {}", request.gates.join(", ")));
+    Ok(())
+}
+
+fn find(list: RolloutList, service: &ServiceName) -> Result<RolloutStatus, CliError> {
+    list.rollouts.into_iter().find(|one| one.service == *service).ok_or_else(|| {
+        CliError::Refused(format!("{service} has no rollout: apply a [rollout.{service}] table"))
+    })
+}

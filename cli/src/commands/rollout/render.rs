@@ -1,0 +1,83 @@
+//! The output of `mesh rollout`.
+
+use mesh_core::api::{RolloutStatus, RolloutSubset};
+use mesh_core::rollout::RolloutPhase;
+
+use crate::output::{green, red, sanitize, table};
+use crate::util::numbers::{format_micros, percent};
+
+pub(super) fn list(rollouts: &[RolloutStatus]) -> String {
+    if rollouts.is_empty() {
+        return "no rollouts; applying a [rollout.NAME] table starts one".to_owned();
+    }
+    let share = |subset: &RolloutSubset| format!("{} {}%", subset.name, subset.percent);
+    let rows = rollouts.iter().map(|one| {
+        vec![
+            one.service.to_string(),
+            one.phase.as_str().to_owned(),
+            format!("{}/{}", one.step, one.steps.len()),
+            share(&one.stable),
+            share(&one.canary),
+            sanitize(&one.message),
+        ]
+    });
+    table(&["SERVICE", "PHASE", "STEP", "STABLE", "CANARY", "MESSAGE"], rows)
+}
+
+/// Returns the phase, the step and the canary's share in one line.
+pub(super) fn headline(status: &RolloutStatus) -> String {
+    let RolloutStatus { service, phase, step, steps, canary, .. } = status;
+    let phase = match phase {
+        RolloutPhase::Promoted => green(phase.as_str()),
+        RolloutPhase::RolledBack => red(phase.as_str()),
+        RolloutPhase::Progressing | RolloutPhase::Paused => phase.as_str().to_owned(),
+    };
+    let (share, name) = (canary.percent, &canary.name);
+    format!("{service}: {phase} at step {step} of {}, {share}% to {name}", steps.len())
+}
+
+/// Shows the stable subset and the canary side by side.
+pub(super) fn detail(status: &RolloutStatus) -> String {
+    let row = |label: &str, cell: &dyn Fn(&RolloutSubset) -> String| {
+        vec![label.to_owned(), cell(&status.stable), cell(&status.canary)]
+    };
+    let latency = |of: &RolloutSubset| match of.requests {
+        0 => "-".to_owned(),
+        _ => format_micros(of.mean_latency_us),
+    };
+    let mut rows = vec![
+        row("subset", &|of| of.name.to_string()),
+        row("traffic", &|of| format!("{}%", of.percent)),
+        row("healthy instances", &|of| of.instances.to_string()),
+        row("requests", &|of| of.requests.to_string()),
+        row("mean latency", &latency),
+    ];
+    for (index, gate) in status.gates.iter().enumerate() {
+        let outcome = if gate.starts_with("errors") { "failed" } else { "slower" };
+        rows.push(row(&sanitize(gate), &|of| match of.bad.get(index) {
+            Some(bad) if of.requests > 0 => format!("{bad} {outcome} ({})", percent(*bad, of.requests)),
+            Some(_) | None => "-".to_owned(),
+        }));
+    }
+    let comparison = table(&["", "STABLE", "CANARY"], rows);
+    let (headline, message) = (headline(status), sanitize(&status.message));
+    let hint = hint(status).map(|hint| format!("\n\n{hint}")).unwrap_or_default();
+    format!("{headline}\n{message}\n\n{}{hint}", comparison.trim_end())
+}
+
+/// Returns what the user can do next.
+pub(super) fn hint(status: &RolloutStatus) -> Option<String> {
+    let RolloutStatus { service, stable, .. } = status;
+    Some(match status.phase {
+        RolloutPhase::Progressing if status.needs_approval => {
+            format!("to approve: mesh rollout promote {service}")
+        }
+        RolloutPhase::Progressing => return None,
+        RolloutPhase::Paused => format!("to continue: mesh rollout resume {service}"),
+        RolloutPhase::RolledBack => format!("to start over: mesh rollout retry {service}"),
+        RolloutPhase::Promoted => format!(
+            "before you delete [rollout.{service}], stop {} and update the routes that name it",
+            stable.name
+        ),
+    })
+}

@@ -1,0 +1,72 @@
+//! `mesh rollout watch`: one line for each change, and a live progress line on a terminal.
+
+use std::io::{IsTerminal, Write};
+use std::time::{Duration, Instant};
+
+use mesh_core::api::RolloutStatus;
+use mesh_core::name::ServiceName;
+use mesh_core::rollout::RolloutPhase;
+use mesh_net::client::Client;
+
+use super::{find, render};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::sanitize;
+
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// How long the servers may be unavailable, as during an election.
+const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
+const BAR_WIDTH: usize = 20;
+
+pub(super) async fn run(
+    context: &Context, client: &Client, service: &ServiceName, limit: Option<Duration>,
+) -> Result<(), CliError> {
+    let (started, mut answered, mut shown) = (Instant::now(), Instant::now(), None);
+    while limit.is_none_or(|limit| shown.is_none() || started.elapsed() < limit) {
+        let response = client.rollouts().await.map_err(CliError::from);
+        show_progress("");
+        match response {
+            Err(CliError::Unavailable(_)) if shown.is_some() && answered.elapsed() < UNAVAILABLE_MAX => {
+                show_progress("waiting for the servers");
+            }
+            response => {
+                let status = find(response?, service)?;
+                if status.phase.is_final() {
+                    context.output.line(&status, || Some(render::detail(&status)))?;
+                    return (status.phase == RolloutPhase::Promoted).then_some(()).ok_or(CliError::No);
+                }
+                // A countdown is not a change.
+                let state = Some((status.modified, status.message.replace(char::is_numeric, "")));
+                if shown != state {
+                    context.output.line(&status, || Some(change_line(&status)))?;
+                }
+                (answered, shown) = (Instant::now(), state);
+                show_progress(&progress_line(&status));
+            }
+        }
+        tokio::time::sleep(POLL_EVERY).await;
+    }
+    show_progress("");
+    Err(CliError::Refused(format!("the rollout of {service} has not ended in time, and continues")))
+}
+
+fn change_line(status: &RolloutStatus) -> String {
+    let hint = render::hint(status).map(|hint| format!("\n{hint}")).unwrap_or_default();
+    format!("{}; {}{hint}", render::headline(status), sanitize(&status.message))
+}
+
+fn progress_line(status: &RolloutStatus) -> String {
+    let canary = &status.canary;
+    let bar = "#".repeat((BAR_WIDTH * status.step / status.steps.len().max(1)).min(BAR_WIDTH));
+    let (bad, message) = (canary.bad.iter().max().unwrap_or(&0), sanitize(&status.message));
+    format!("[{bar:-<BAR_WIDTH$}] {}%  {} requests, {bad} bad  {message}", canary.percent, canary.requests)
+}
+
+/// Replaces the terminal's current line. Wrapping is off meanwhile, so that it stays one line.
+fn show_progress(text: &str) {
+    let mut terminal = std::io::stderr();
+    if terminal.is_terminal() && std::env::var("TERM").is_ok_and(|name| name != "dumb") {
+        // Standard error may be closed, which must not affect the result.
+        let _ = write!(terminal, "\r\x1b[K\x1b[?7l{text}\x1b[?7h");
+    }
+}

@@ -1,0 +1,90 @@
+//! The bodies of the routes for rollouts and gates.
+
+use serde::{Deserialize, Serialize};
+
+use crate::name::{ServiceName, SubsetName};
+use crate::revision::Revision;
+use crate::rollout::{RolloutAction, RolloutPhase};
+use crate::time::UnixMillis;
+
+/// The response to `GET /v1/rollouts`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RolloutList {
+    /// The rollouts, sorted by service.
+    pub rollouts: Vec<RolloutStatus>,
+}
+
+/// The state of a rollout.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RolloutStatus {
+    /// The service.
+    pub service: ServiceName,
+    /// The phase.
+    pub phase: RolloutPhase,
+    /// What the rollout is waiting for, or why it ended.
+    pub message: String,
+    /// Whether only an approval is missing for the next step.
+    pub needs_approval: bool,
+    /// The canary's percentage of the traffic at each step.
+    pub steps: Vec<f64>,
+    /// How many steps have started.
+    pub step: usize,
+    /// The gates, such as `errors < 1%`.
+    pub gates: Vec<String>,
+    /// The stable subset.
+    pub stable: RolloutSubset,
+    /// The canary.
+    pub canary: RolloutSubset,
+    /// When the step or the phase last changed.
+    pub changed_at: UnixMillis,
+    /// The revision of that change.
+    pub modified: Revision,
+}
+
+/// One side of a rollout, as its callers see it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RolloutSubset {
+    /// The subset.
+    pub name: SubsetName,
+    /// Its percentage of the traffic.
+    pub percent: f64,
+    /// Its healthy instances.
+    pub instances: usize,
+    /// The requests during the rollout, including retries.
+    pub requests: u64,
+    /// For each gate, the requests that failed or were too slow.
+    pub bad: Vec<u64>,
+    /// The mean time to the response headers in microseconds, or 0 without requests.
+    pub mean_latency_us: u64,
+}
+
+/// `POST /v1/rollouts`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct RolloutRequest {
+    /// The service.
+    pub service: ServiceName,
+    /// The change.
+    pub action: RolloutAction,
+    /// If set, the request is rejected unless this is the rollout's `modified` revision.
+    #[serde(default)]
+    pub expected: Option<Revision>,
+    /// The reason, up to 1,024 bytes.
+    #[serde(default)]
+    pub message: Option<String>,
+}
+
+/// `POST /v1/policy/gates`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PolicyGatesRequest {
+    /// The version that is pending confirmation.
+    pub version: u64,
+    /// One to eight gates, such as `errors < 1%` or `p99 < 300ms`.
+    pub gates: Vec<String>,
+}

@@ -1,0 +1,22 @@
+//! Canary releases: their replicated record, the callers' counts, and the test that judges them.
+//!
+//! A caller's agent splits the traffic and counts attempts. The leader adds the counts up and
+//! proposes each step. Steps change the record and never the policy files.
+
+mod counts;
+mod judge;
+mod progress;
+mod record;
+
+pub use counts::{Breach, Comparison, Counts, GateReport, RolloutReport};
+pub use judge::{BRAKE_EVIDENCE, GateVerdict, ROLLBACK_EVIDENCE, Tally};
+pub use progress::{Capacity, NextMove, Progress, WaitReason};
+pub use record::{
+    RolloutAction, RolloutChange1, RolloutPhase, RolloutRecord, RolloutShares, TrialGates,
+    WEIGHT_MAX,
+};
+
+pub use crate::policy::{CanarySplit, Gate, GateSet, Percent};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,141 @@
+//! The sequential test for gates.
+//!
+//! For a share `q` of bad requests among `n`, the evidence against a true share of `b` is the
+//! log-likelihood ratio `n (q ln(q/b) + (1-q) ln((1-q)/(1-b)))`. Chance rarely makes it large,
+//! however often it is evaluated. It uses floating point, so `apply` must never call it.
+
+use super::{Breach, Comparison, Counts};
+use crate::policy::Gate;
+
+/// The evidence at which the leader rolls back.
+pub const ROLLBACK_EVIDENCE: f64 = 9.0;
+/// The evidence at which an agent stops using the canary. It is higher, because each of many agents
+/// could raise a false alarm.
+pub const BRAKE_EVIDENCE: f64 = 12.0;
+/// The evidence that delays a step, or shows that a gate is met.
+const STEP_EVIDENCE: f64 = 3.0;
+/// The fewest bad requests that fail a gate.
+const BAD_MIN: u64 = 5;
+/// Recent counts are also judged alone, so that a long good record cannot hide a sudden failure.
+const WINDOW_MS: u64 = 60_000;
+
+/// What the counts say about a set of gates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GateVerdict {
+    /// Nothing speaks against the canary.
+    Clear,
+    /// The canary is probably over a bound.
+    Doubtful(Breach),
+    /// Both subsets are over a bound, and the canary is not clearly twice as bad.
+    BothFail(Breach),
+    /// The canary is over a bound.
+    Failed(Breach),
+}
+
+/// The counts of one run. Ephemeral. Times are monotonic milliseconds.
+#[derive(Clone, Debug, Default)]
+pub struct Tally {
+    total: Comparison,
+    recent: Comparison,
+    recent_since: u64,
+}
+
+impl Tally {
+    /// Continues from `total` at `now`.
+    pub fn new(total: Comparison, now: u64) -> Self {
+        Self { total, recent: Comparison::default(), recent_since: now }
+    }
+
+    /// Returns the counts so far.
+    pub fn total(&self) -> &Comparison {
+        &self.total
+    }
+
+    /// Adds `counts` at `now`.
+    pub fn add(&mut self, gates: &[Gate], counts: &Comparison, now: u64) {
+        if now.saturating_sub(self.recent_since) >= WINDOW_MS {
+            self.start_window(gates, now);
+        }
+        self.total.add(counts);
+        self.recent.add(counts);
+    }
+
+    /// Starts a new window. After an outage of both subsets the totals start over too, because they
+    /// would count against the canary once it has more of the traffic.
+    pub fn start_window(&mut self, gates: &[Gate], now: u64) {
+        let is_outage = matches!(self.judge(gates, ROLLBACK_EVIDENCE), GateVerdict::BothFail(_));
+        *self = Self::new(if is_outage { Comparison::default() } else { self.total }, now);
+    }
+
+    /// Returns the worst verdict of any gate. A gate fails at the evidence `threshold`.
+    pub fn judge(&self, gates: &[Gate], threshold: f64) -> GateVerdict {
+        let verdicts = gates.iter().copied().enumerate().map(|gate| {
+            match judge_gate(&self.recent, gate, threshold) {
+                recent @ (GateVerdict::Failed(_) | GateVerdict::BothFail(_)) => recent,
+                GateVerdict::Clear | GateVerdict::Doubtful(_) => {
+                    judge_gate(&self.total, gate, threshold)
+                }
+            }
+        });
+        let severity = |verdict: &GateVerdict| match verdict {
+            GateVerdict::Clear => 0,
+            GateVerdict::Doubtful(_) => 1,
+            GateVerdict::BothFail(_) => 2,
+            GateVerdict::Failed(_) => 3,
+        };
+        verdicts.max_by_key(severity).unwrap_or(GateVerdict::Clear)
+    }
+
+    /// Returns the gate that is furthest from being shown to hold, and how many more good requests
+    /// would show it.
+    pub fn shortfall(&self, gates: &[Gate]) -> Option<(Gate, u64)> {
+        let canary = &self.total.canary;
+        let lacking = gates.iter().enumerate().map(|(index, gate)| {
+            let (mut low, mut high) = (0, 1_u64 << 40);
+            while low < high {
+                let more = low.midpoint(high);
+                let requests = canary.requests.saturating_add(more);
+                if evidence(canary.bad_for(index), requests, gate.bound()) <= -STEP_EVIDENCE {
+                    high = more;
+                } else {
+                    low = more + 1;
+                }
+            }
+            (*gate, low)
+        });
+        lacking.filter(|(_, more)| *more > 0).max_by_key(|(_, more)| *more)
+    }
+}
+
+fn judge_gate(counts: &Comparison, (index, gate): (usize, Gate), threshold: f64) -> GateVerdict {
+    let (bad, requests) = (counts.canary.bad_for(index), counts.canary.requests);
+    let breach = Breach { gate, bad, requests };
+    let stable = bad_share(&counts.stable, index);
+    let stable_fails = stable > gate.bound();
+    // Twice the stable subset's share, or half of its successes if that is reached first.
+    let bound = if stable_fails { (2.0 * stable).min(stable.midpoint(1.0)) } else { gate.bound() };
+    if bad >= BAD_MIN && evidence(bad, requests, bound) >= threshold {
+        GateVerdict::Failed(breach)
+    } else if evidence(bad, requests, gate.bound()) < STEP_EVIDENCE {
+        GateVerdict::Clear
+    } else if stable_fails {
+        GateVerdict::BothFail(breach)
+    } else {
+        GateVerdict::Doubtful(breach)
+    }
+}
+
+fn bad_share(counts: &Counts, index: usize) -> f64 {
+    counts.bad_for(index) as f64 / counts.requests.max(1) as f64
+}
+
+/// Returns the evidence that the true share is above `bound`. It is negative for a share below.
+fn evidence(bad: u64, requests: u64, bound: f64) -> f64 {
+    if requests == 0 {
+        return 0.0;
+    }
+    let share = bad as f64 / requests as f64;
+    let term = |q: f64, b: f64| if q > 0.0 { q * (q / b).ln() } else { 0.0 };
+    let ratio = requests as f64 * (term(share, bound) + term(1.0 - share, 1.0 - bound));
+    ratio.copysign(share - bound)
+}

@@ -1,0 +1,1 @@
+//! Tests of gates, and seeded simulations of whole rollouts.

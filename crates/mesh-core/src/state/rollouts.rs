@@ -1,0 +1,207 @@
+//! Keeps one record for each `[rollout.NAME]` table, and applies changes to rollouts and to the
+//! gates of an unconfirmed policy version. A change raises the revision of the service's routes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use super::apply::{at_most, not_found};
+use super::audit_format::{entry_body, list};
+use super::{ClusterState, MeshState, PendingVersion};
+use crate::audit::EntryBody;
+use crate::command::{Command, Outcome, Rejected};
+use crate::name::ServiceName;
+use crate::policy::{Gate, GateSet, Rollout, TableScope};
+use crate::rollout::{
+    Comparison, RolloutAction, RolloutChange1, RolloutPhase, RolloutRecord, TrialGates,
+};
+use crate::trust::Principal;
+
+impl ClusterState {
+    /// Returns the rollouts by service.
+    pub fn rollouts(&self) -> &OrdMap<ServiceName, Arc<RolloutRecord>> {
+        &self.extensions.rollouts
+    }
+
+    /// Returns the gates of the unconfirmed policy version, if it has any.
+    pub fn trial_gates(&self) -> Option<&TrialGates> {
+        self.extensions.trial_gates.as_deref()
+    }
+
+    /// Applies `change`, which is the payload of `command`. An error changes nothing.
+    pub(super) fn change_rollout(
+        &mut self, index: u64, command: &Command, change: &RolloutChange1,
+    ) -> Result<Outcome, Rejected> {
+        self.check_admissible(command)?;
+        let (mut next, revision) = (self.clone(), self.revision_at(index));
+        next.core_mut().advance_to(revision, command.at);
+        let entry = match change {
+            RolloutChange1::Act { service, action, expected, reason, counts } => {
+                let old = self.rollouts().get(service);
+                let old = old.ok_or_else(|| not_found("rollout", service))?;
+                if expected.is_some_and(|expected| expected != old.modified) {
+                    let text = format!("rollout.{service} has changed: it is {}", old.summary());
+                    return Err(Rejected::Rollout(text));
+                }
+                let mut record = RolloutRecord::clone(old);
+                record.counts = counts.as_deref().copied().unwrap_or(old.counts);
+                next.act_on_rollout(record, *action, reason)?
+            }
+            RolloutChange1::GateTrial(gates) => next.gate_trial(&command.by, gates)?,
+            RolloutChange1::FailTrial { version, reason } => {
+                let pending = self.pending_version(*version)?;
+                let core = next.core_mut();
+                core.policy.trial = None;
+                core.roll_back(&pending, &command.by, &format!("v{version} failed a gate: {reason}"));
+                core.allocate_addresses(self);
+                entry_body("fail_policy_gate", format!("v{version}"), String::new(), reason.clone())
+            }
+        };
+        next.core_mut().append_audit(command, entry);
+        *self = next;
+        Ok(Outcome::Done(revision))
+    }
+
+    /// Brings the records in line with the policy after a command.
+    pub(super) fn sync_rollouts(&mut self, version_before: u64) {
+        let pending = self.policy.trial.as_ref().map(|pending| pending.version);
+        let gates = &mut self.extensions.trial_gates;
+        if let Some(ended) = gates.take_if(|trial| Some(trial.gates.id) != pending) {
+            ended.services.iter().for_each(|name| self.core_mut().mark_policy_modified(name));
+        }
+        if self.policy.version == version_before {
+            return;
+        }
+        let mut records = OrdMap::new();
+        for spec in self.tables::<Rollout>() {
+            records.insert(spec.service.clone(), Arc::new(self.record_for(spec)));
+        }
+        let old = std::mem::replace(&mut self.extensions.rollouts, records.clone());
+        let names = old.keys().chain(records.keys());
+        let changed: BTreeSet<_> = names.filter(|name| old.get(*name) != records.get(*name)).collect();
+        if !changed.is_empty() {
+            self.core_mut().mark_routes_to(&changed);
+        }
+    }
+
+    /// Returns the record for `spec`. A changed table starts over, except that a promoted release
+    /// stays promoted, because its stable instances may be gone.
+    fn record_for(&self, spec: &Rollout) -> RolloutRecord {
+        let old = self.rollouts().get(&spec.service);
+        let subset = self.service_policy(&spec.service).and_then(|of| of.subsets.get(&spec.to));
+        let canary_meta = subset.map(|subset| subset.meta.clone()).unwrap_or_default();
+        let mut record = RolloutRecord {
+            spec: spec.clone(),
+            canary_meta,
+            run: old.map_or(0, |old| old.run.saturating_add(1)).max(self.clock.0),
+            phase: RolloutPhase::Progressing,
+            step: 0,
+            is_stalled: false,
+            reason: String::new(),
+            counts: Comparison::default(),
+            changed_at: self.clock,
+            modified: self.revision,
+        };
+        let Some(old) = old.filter(|old| old.canary_meta == record.canary_meta) else {
+            return record;
+        };
+        if *spec == (Rollout { origin: spec.origin.clone(), ..old.spec.clone() }) {
+            return RolloutRecord { spec: record.spec, ..RolloutRecord::clone(old) };
+        }
+        match old.phase {
+            RolloutPhase::Promoted => (record.phase, record.step) = (old.phase, spec.steps.len()),
+            RolloutPhase::Paused => record.phase = old.phase,
+            RolloutPhase::Progressing | RolloutPhase::RolledBack => {}
+        }
+        record
+    }
+
+    fn act_on_rollout(
+        &mut self, mut record: RolloutRecord, action: Option<RolloutAction>, reason: &str,
+    ) -> Result<EntryBody, Rejected> {
+        let (service, before) = (record.spec.service.clone(), record.summary());
+        record.is_stalled = action.is_none();
+        if let Some(action) = action {
+            record.act(action, self.clock).map_err(Rejected::Rollout)?;
+            (record.reason, record.modified) = (reason.to_owned(), self.revision);
+            self.core_mut().mark_routes_to(&BTreeSet::from([&service]));
+        }
+        let what = match action {
+            None => "rollout_stalled",
+            Some(RolloutAction::Pause) => "pause_rollout",
+            Some(RolloutAction::Resume) => "resume_rollout",
+            Some(RolloutAction::Promote | RolloutAction::PromoteFull) => "promote_rollout",
+            Some(RolloutAction::Abort) => "abort_rollout",
+            Some(RolloutAction::Retry) => "retry_rollout",
+        };
+        let entry = entry_body(what, &service, before, format!("{} ({reason})", record.summary()));
+        self.extensions.rollouts.insert(service, Arc::new(record));
+        Ok(entry)
+    }
+
+    fn gate_trial(&mut self, by: &Principal, gates: &GateSet) -> Result<EntryBody, Rejected> {
+        let (pending, version) = (self.pending_version(gates.id)?, format!("v{}", gates.id));
+        self.check_may_finish(by, &pending)?;
+        at_most("number of gates", gates.gates.len(), Gate::COUNT_MAX)?;
+        if self.trial_gates().is_some_and(|existing| existing.gates != *gates) {
+            return Err(Rejected::Exists { what: "a gate of policy".to_owned(), name: version });
+        }
+        let changed = self.services_on_trial(&pending);
+        // Agents count a request for the service that it is routed to.
+        let mut services = changed.clone();
+        for policy in changed.iter().filter_map(|name| self.service_policy(name)) {
+            services.extend(policy.destinations().cloned());
+        }
+        for site in self.sites().filter(|site| pending.replaced.contains_key(&site.origin.file)) {
+            services.extend(site.destinations().cloned());
+        }
+        services.iter().for_each(|name| self.core_mut().mark_policy_modified(name));
+        self.extensions.trial_gates = Some(Arc::new(TrialGates { gates: gates.clone(), services }));
+        Ok(entry_body("gate_policy", version, String::new(), list(&gates.gates)))
+    }
+}
+
+impl MeshState {
+    /// Returns the state that would result if `by` rolled back the unconfirmed policy version.
+    pub fn without_pending_version(&self, by: &Principal) -> Self {
+        let mut state = self.clone();
+        if let Some(pending) = state.policy.trial.take() {
+            state.roll_back(&pending, by, "");
+        }
+        state
+    }
+
+    /// Returns the services that the old or new text of the files of `pending` applies to.
+    fn services_on_trial(&self, pending: &PendingVersion) -> BTreeSet<ServiceName> {
+        let current = pending.replaced.keys().filter_map(|name| self.policy.files.get(name));
+        let files = current.chain(pending.replaced.values().flatten());
+        let (all, mut services) = (self.service_names(), BTreeSet::new());
+        for object in files.flat_map(|active| &active.file.objects) {
+            match object.scope() {
+                TableScope::Service(name) => services.extend([name.clone()]),
+                TableScope::Pattern(pattern) => {
+                    services.extend(all.iter().filter(|name| pattern.matches(name)).cloned());
+                }
+                TableScope::Mesh => return all.into_iter().collect(),
+            }
+        }
+        services
+    }
+
+    fn pending_version(&self, version: u64) -> Result<Arc<PendingVersion>, Rejected> {
+        let pending = self.policy.trial.clone().filter(|pending| pending.version == version);
+        pending.ok_or_else(|| not_found("pending policy version", format!("v{version}")))
+    }
+
+    /// Raises the revision of `services` and of those that route to them, whose routes contain the
+    /// split for older agents.
+    fn mark_routes_to(&mut self, services: &BTreeSet<&ServiceName>) {
+        let policies = self.policy.services.values().filter_map(|entry| entry.service.as_ref());
+        let routing = policies.filter(|of| of.destinations().any(|to| services.contains(to)));
+        let routing: Vec<_> = routing.map(|policy| policy.service.clone()).collect();
+        for service in routing.iter().chain(services.iter().copied()) {
+            self.mark_policy_modified(service);
+        }
+    }
+}

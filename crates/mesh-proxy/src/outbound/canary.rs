@@ -1,0 +1,59 @@
+//! Applies rollouts and policy gates to outbound HTTP requests.
+
+use std::time::Duration;
+
+use mesh_core::name::ServiceName;
+use mesh_core::resource::HashKey;
+use mesh_http::message::{Fields, Response};
+use mesh_traffic::balance::split_mix;
+
+use super::CallerIdentity;
+use super::exchange::RouteDecision;
+use super::send::outcome_of;
+use super::sticky::SessionAffinity;
+use crate::body::ProxyBody;
+use crate::error::{ERROR_HEADER, RequestError};
+use crate::upstream::binding::BoundConnection;
+use crate::upstream::endpoints::balance_of;
+use crate::worker::Worker;
+
+/// Sends the request to the stable subset or the canary, if its backend has a rollout. A session
+/// stays on one side, and so does a connection that has authenticated.
+#[cold]
+pub(super) fn split(
+    worker: &Worker, source: &CallerIdentity, decision: &mut RouteDecision, fields: &Fields,
+    bound: Option<&BoundConnection>,
+) {
+    let balance = balance_of(decision.backend_routes());
+    let mut key = decision.session.as_ref().and_then(|session| session.key);
+    if key.is_none() && balance.by.key().is_some_and(|key| *key != HashKey::Caller) {
+        let caller = (&source.id, &decision.snapshot.host.node);
+        let session = SessionAffinity::of(balance, caller, Some(fields));
+        key = session.key;
+        if decision.is_same_service {
+            decision.session = Some(Box::new(session));
+        }
+    }
+    let key = key.or(bound.map(|bound| bound.id as u64));
+    // Derive a different number from the key than the routes and the load balancers do.
+    let draw = || key.map_or_else(|| worker.balancer.draw(), |key| split_mix(split_mix(!key)));
+    let RouteDecision { snapshot, service, subset, gate_probe, .. } = decision;
+    *gate_probe = worker.shared.config.canaries().split(snapshot, service, subset, draw);
+}
+
+/// Counts a request as its caller saw it. The mesh's own denials are failures here, because they
+/// are how a wrong policy shows.
+#[cold]
+pub(super) fn count_for_trial(
+    worker: &Worker, service: Option<&ServiceName>,
+    outcome: &Result<Response<ProxyBody>, RequestError>, took: Duration,
+) {
+    let has_failed = match outcome {
+        Ok(response) => response.fields.contains(ERROR_HEADER) || !outcome_of(response).is_good(),
+        Err(RequestError::Rejected(_) | RequestError::CallerGone) => return,
+        Err(_) => true,
+    };
+    if let Some(service) = service {
+        worker.shared.config.canaries().count_for_trial(service, took, has_failed);
+    }
+}

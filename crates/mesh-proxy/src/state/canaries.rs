@@ -1,0 +1,189 @@
+//! The host's view of rollouts and of the gates of an unconfirmed policy version: the split, the
+//! counts for the leader, and the local brake. Ephemeral.
+//!
+//! The brake is evaluated when a bad attempt is counted, so it needs neither a server nor a timer.
+//! Once engaged, it holds until the run ends. A host without rollouts pays one atomic load.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::resource::ProxyOptions;
+use mesh_core::rollout::{
+    BRAKE_EVIDENCE, Breach, CanarySplit, Comparison, Counts, GateReport, GateSet, GateVerdict,
+    RolloutReport, Tally,
+};
+use mesh_core::snapshot::ProxySnapshot;
+
+/// The rollouts and gates of the services that this host calls.
+#[derive(Debug, Default)]
+pub struct Canaries {
+    is_used: AtomicBool,
+    services: ArcSwap<BTreeMap<ServiceName, GatedService>>,
+}
+
+#[derive(Debug)]
+struct GatedService {
+    split: Option<Box<CanarySplit>>,
+    rollout: Option<Arc<GateCounter>>,
+    trial: Option<Arc<GateCounter>>,
+}
+
+impl Canaries {
+    /// Returns the counts since the last call, if there are any.
+    pub fn take_report(&self) -> Option<RolloutReport> {
+        let mut report = RolloutReport::default();
+        for (name, service) in self.services.load().iter() {
+            let take = |counter: &Arc<GateCounter>| Some((name.clone(), counter.take_report()?));
+            report.rollouts.extend(service.rollout.as_ref().and_then(take));
+            report.trial.extend(service.trial.as_ref().and_then(take));
+        }
+        (report != RolloutReport::default()).then_some(report)
+    }
+
+    /// Returns whether any service has a rollout or gates.
+    #[inline]
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Acquire)
+    }
+
+    /// Follows new options. A run that continues keeps its counts and its brake.
+    pub(super) fn update<'a>(&self, all: impl Iterator<Item = (&'a ServiceName, &'a ProxyOptions)>) {
+        let (before, mut services) = (self.services.load(), BTreeMap::new());
+        for (name, options) in all.filter(|(_, of)| of.rollout.is_some() || of.trial_gates.is_some()) {
+            let counter = |gates: Option<&GateSet>, old: Option<Arc<GateCounter>>| {
+                let gates = gates?;
+                let old = old.filter(|old| old.gates == *gates);
+                Some(old.unwrap_or_else(|| Arc::new(GateCounter::new(name, gates))))
+            };
+            let (split, old) = (options.rollout.clone(), before.get(name));
+            let gates = split.as_ref().and_then(|split| split.gates.as_ref());
+            let rollout = counter(gates, old.and_then(|old| old.rollout.clone()));
+            let trial = counter(options.trial_gates.as_deref(), old.and_then(|old| old.trial.clone()));
+            services.insert(name.clone(), GatedService { split, rollout, trial });
+        }
+        let is_used = !services.is_empty();
+        self.services.store(Arc::new(services));
+        self.is_used.store(is_used, Ordering::Release);
+    }
+
+    /// Replaces `subset` by the side that `draw` selects, if a rollout of `service` covers it. The
+    /// same draw only ever moves towards the canary as its share grows.
+    pub(crate) fn split(
+        &self, snapshot: &ProxySnapshot, service: &ServiceName, subset: &mut Option<SubsetName>,
+        draw: impl FnOnce() -> u64,
+    ) -> Option<Arc<GateProbe>> {
+        let services = self.services.load();
+        let GatedService { split, rollout, .. } = services.get(service)?;
+        let split = split.as_ref().filter(|split| split.covers(subset.as_ref()))?;
+        let endpoints = &snapshot.endpoints.get(service)?.endpoints;
+        let has_instance = |subset: &SubsetName| {
+            endpoints.iter().any(|one| one.state.usable() && one.subsets.contains(subset))
+        };
+        let is_braked = rollout.as_ref().is_some_and(|counter| counter.brake.get().is_some());
+        let is_canary = split.share.takes(draw()) && !(is_braked && has_instance(&split.stable));
+        *subset = split.destination(subset.as_ref(), is_canary, has_instance).cloned();
+        let is_canary = *subset.as_ref()? == split.canary;
+        Some(Arc::new(GateProbe { counter: rollout.clone()?, is_canary }))
+    }
+
+    /// Counts a request to `service` for the gates of the unconfirmed policy version.
+    pub(crate) fn count_for_trial(&self, service: &ServiceName, took: Duration, has_failed: bool) {
+        if let Some(counter) = self.services.load().get(service).and_then(|of| of.trial.as_ref()) {
+            let latency_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+            let canary = Counts::of_attempt(&counter.gates.gates, latency_us, has_failed);
+            counter.lock().unreported.add(&Comparison { canary, ..Comparison::default() });
+        }
+    }
+}
+
+/// Counts the attempts of one request for the side that it was sent to.
+#[derive(Debug)]
+pub(crate) struct GateProbe {
+    counter: Arc<GateCounter>,
+    is_canary: bool,
+}
+
+impl GateProbe {
+    /// Counts an attempt whose response started, or that failed, after `took_ns`.
+    pub(crate) fn count(&self, took_ns: u64, has_failed: bool) {
+        self.add(self.attempt(took_ns, has_failed));
+    }
+
+    /// Turns a counted success into a failure, after a reset or an error in gRPC trailers.
+    pub(crate) fn count_late_failure(&self) {
+        self.add(Counts { requests: 0, ..self.attempt(0, true) });
+    }
+
+    /// Counts an attempt that the caller or a hedge cancelled, if it was already too slow.
+    pub(crate) fn count_abandoned(&self, waited_ns: u64) {
+        let counts = self.attempt(waited_ns, false);
+        if counts.has_bad() {
+            self.add(counts);
+        }
+    }
+
+    fn attempt(&self, took_ns: u64, has_failed: bool) -> Counts {
+        Counts::of_attempt(&self.counter.gates.gates, took_ns / 1000, has_failed)
+    }
+
+    fn add(&self, counts: Counts) {
+        let mut sides = Comparison::default();
+        *if self.is_canary { &mut sides.canary } else { &mut sides.stable } = counts;
+        self.counter.add(&sides);
+    }
+}
+
+/// The counts of one run, shared by all workers.
+#[derive(Debug)]
+struct GateCounter {
+    service: ServiceName,
+    gates: GateSet,
+    started: Instant,
+    sums: Mutex<GateSums>,
+    brake: OnceLock<Breach>,
+}
+
+#[derive(Debug, Default)]
+struct GateSums {
+    unreported: Comparison,
+    tally: Tally,
+}
+
+impl GateCounter {
+    fn new(service: &ServiceName, gates: &GateSet) -> Self {
+        Self {
+            service: service.clone(),
+            gates: gates.clone(),
+            started: Instant::now(),
+            sums: Mutex::default(),
+            brake: OnceLock::new(),
+        }
+    }
+
+    fn add(&self, counts: &Comparison) {
+        let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let (gates, mut sums) = (&self.gates.gates, self.lock());
+        sums.unreported.add(counts);
+        sums.tally.add(gates, counts, now);
+        if counts.canary.has_bad()
+            && let GateVerdict::Failed(breach) = sums.tally.judge(gates, BRAKE_EVIDENCE)
+            && self.brake.set(breach).is_ok()
+        {
+            tracing::warn!(service = %self.service, "local brake: avoiding the canary: {breach}");
+        }
+    }
+
+    fn take_report(&self) -> Option<GateReport> {
+        let counts = std::mem::take(&mut self.lock().unreported);
+        let report = GateReport { id: self.gates.id, counts, brake: self.brake.get().copied() };
+        (counts != Comparison::default() || report.brake.is_some()).then_some(report)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, GateSums> {
+        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

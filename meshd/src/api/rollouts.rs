@@ -1,0 +1,100 @@
+//! Handlers for rollouts, and for the gates of an unconfirmed policy version.
+
+use std::collections::BTreeSet;
+
+use mesh_core::api::{PolicyGatesRequest, RolloutRequest};
+use mesh_core::command::{CommandKind, Rejected};
+use mesh_core::name::ServiceName;
+use mesh_core::policy::{Gate, GateSet, ProxyOptions};
+use mesh_core::rollout::{RolloutAction, RolloutChange1, RolloutPhase};
+use mesh_core::state::ClusterState;
+use mesh_core::trust::may_write;
+use mesh_core::why::WhyResponse;
+
+use super::HandlerResponse;
+use super::error::{Failure, FailureKind};
+use super::nodes::{check_text, write};
+use super::request::ApiRequest;
+use crate::controllers::rollouts::{COUNTS, STATUS};
+use crate::leader;
+
+const MESSAGE_BYTES_MAX: usize = 1024;
+
+pub(super) async fn list(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let server = &request.server;
+    check_level(request)?;
+    let list = leader::ask(&server.node, STATUS, &(), || server.rollouts.status()).await;
+    let list = list.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    HandlerResponse::json(&list, server.node.state().revision)
+}
+
+pub(super) async fn act(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let RolloutRequest { service, action, expected, message } = request.json()?;
+    let (server, by) = (&request.server, &request.principal);
+    check_level(request)?;
+    check_text("message", message.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)?;
+    if !may_write(by, &service) {
+        return Err(Rejected::Forbidden { by: format!("{by} (changing rollout.{service})") }.into());
+    }
+    check_destination(&server.node.cluster_state(), &service, action)?;
+    // The counts only inform, so an abort does not depend on them.
+    let counts = leader::ask(&server.node, COUNTS, &service, || server.rollouts.counts(&service));
+    let counts = counts.await.unwrap_or_default();
+    let reason = message.map_or_else(|| format!("by {by}"), |text| format!("by {by}: {text}"));
+    let change = RolloutChange1::Act { service, action: Some(action), expected, reason, counts };
+    write(request, CommandKind::ChangeRollout1(Box::new(change))).await
+}
+
+pub(super) async fn set_gates(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let PolicyGatesRequest { version, gates } = request.json()?;
+    check_level(request)?;
+    if !(1..=Gate::COUNT_MAX).contains(&gates.len()) {
+        let text = format!("{} gates, expected 1 to {}", gates.len(), Gate::COUNT_MAX);
+        return Err(Failure::field("gates", text));
+    }
+    let gates: Result<Vec<Gate>, _> = gates.iter().map(|gate| gate.parse()).collect();
+    let gates = gates.map_err(|error| Failure::field("gates", error.to_string()))?;
+    let change = RolloutChange1::GateTrial(GateSet { id: version, gates });
+    write(request, CommandKind::ChangeRollout1(Box::new(change))).await
+}
+
+/// Names the rollouts in a `response` that was computed from `with_rollout_weights`.
+pub(super) fn annotate(state: &ClusterState, response: &mut WhyResponse) {
+    let services: BTreeSet<_> = response.backends.iter().map(|one| &one.service).collect();
+    for record in services.into_iter().filter_map(|service| state.rollouts().get(service)) {
+        let (service, origin) = (&record.spec.service, &record.spec.origin);
+        if response.route.origin.as_ref() == Some(origin) {
+            response.route.id = format!("service.{service}/default");
+        }
+        response.notes.push(format!("rollout.{service} ({origin}) is {}", record.summary()));
+    }
+}
+
+/// Rejects ending a rollout on a subset that has no instances, unless that stops a running canary.
+fn check_destination(
+    state: &ClusterState, service: &ServiceName, action: RolloutAction,
+) -> Result<(), Failure> {
+    let Some(record) = state.rollouts().get(service) else { return Ok(()) };
+    let subset = match (action, record.phase) {
+        (RolloutAction::Abort, RolloutPhase::Promoted) => &record.spec.from,
+        (RolloutAction::Promote | RolloutAction::PromoteFull, phase) if !phase.is_final() => {
+            &record.spec.to
+        }
+        _ => return Ok(()),
+    };
+    if state.usable_instances(service, subset) > 0 {
+        return Ok(());
+    }
+    Err(Rejected::Rollout(format!("{service} has no healthy instance in {subset}: start one first")).into())
+}
+
+fn check_level(request: &ApiRequest) -> Result<(), Failure> {
+    let (level, needed) = (request.server.node.state().feature_level, ProxyOptions::LEVEL);
+    if level >= needed {
+        return Ok(());
+    }
+    let text = format!(
+        "rollouts and gates need feature level {needed}, and the mesh is at level {level}: upgrade all servers first"
+    );
+    Err(Failure::new(FailureKind::Conflict, "feature_level", text))
+}
