@@ -50,3 +50,45 @@ impl VanishedHosts {
         removals
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::testing::groups::GroupWorld;
+    use mesh_core::testing::{name, server, set_liveness};
+
+    use super::*;
+    use crate::liveness::leases::{Leases, Moment, Rules, liveness_changes};
+
+    #[test]
+    fn a_mass_failure_restarts_the_wait() {
+        let (mut world, mut vanished) = (GroupWorld::new(9), VanishedHosts::default());
+        let [lost, other] = [1, 2].map(|number| world.join_machine(number));
+        world.apply(server(), set_liveness(lost.as_str(), Liveness::Gone)).unwrap();
+        let mut due_at = |seconds: u64, liveness| {
+            world.apply(server(), set_liveness(other.as_str(), liveness)).unwrap();
+            vanished.take_due(&world.state, Tick(seconds * 1000))
+        };
+        assert_eq!(due_at(0, Liveness::Alive), []);
+        assert_eq!(due_at(99, Liveness::Suspect), []);
+        assert_eq!(due_at(100, Liveness::Alive), []);
+        assert_eq!(due_at(159, Liveness::Alive), []);
+        assert_eq!(due_at(160, Liveness::Alive), [GroupChange1::Forget(vec![lost]).of(name("web"))]);
+    }
+
+    #[test]
+    fn only_the_silence_of_a_whole_group_trips_the_guard() {
+        let mut world = GroupWorld::new(20);
+        let nodes: Vec<_> = (0..20).map(|number| world.join_machine(number)).collect();
+        let now = Moment { tick: Tick(60_000), wall: world.now.plus(600_000) };
+        for (heard, expected) in [(10, Liveness::Gone), (1, Liveness::Gone), (0, Liveness::Suspect)] {
+            let mut leases = Leases::new(Tick(0));
+            leases.groups = world.state.groups().clone();
+            leases.last_heartbeats.extend(nodes[..heard].iter().map(|node| (node.clone(), now.tick)));
+            let rules = Rules { heartbeat: 3_000, ttl: 10_000 };
+            let changes = liveness_changes(rules, now, &leases, &world.state).unwrap();
+            assert_eq!(Vec::from_iter(changes.nodes.into_values()), vec![expected; 20 - heard]);
+        }
+    }
+}
