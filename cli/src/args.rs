@@ -316,7 +316,9 @@ pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
             source: None,
             force: false,
             yes: false,
+            gate,
         }) = &cli.command
+            && gate.is_empty()
         {
             cli.command = Command::Apply(apply.clone());
         }
