@@ -30,5 +30,9 @@
   roles:
     - role: mesh_agent
   post_tasks:
+    - name: Find the name of a group's host
+      ansible.builtin.include_tasks: tasks/node-name.yml
+      when: mesh_group is defined
+
     - name: Wait until the host is registered
       ansible.builtin.include_tasks: tasks/agent-is-back.yml

@@ -13,6 +13,10 @@
         fail_msg: "name the hosts: ansible-playbook drain.yml --limit web-7"
         quiet: true
 
+    - name: Find the name of a group's host
+      ansible.builtin.include_tasks: tasks/node-name.yml
+      when: mesh_group is defined
+
     - name: Check whether it is drained
       ansible.builtin.command: "mesh node show --output=json {{ mesh_own_name }}"
       delegate_to: "{{ groups['meshd'] | first }}"

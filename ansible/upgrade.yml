@@ -68,6 +68,10 @@
   vars:
     mesh_upgrade: true
   pre_tasks:
+    - name: Find the name of a group's host
+      ansible.builtin.include_tasks: tasks/node-name.yml
+      when: mesh_group is defined
+
     - name: Record the health of its instances
       ansible.builtin.command: "mesh node show --output=json {{ mesh_own_name }}"
       delegate_to: "{{ groups['meshd'] | first }}"

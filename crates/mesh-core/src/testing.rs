@@ -4,6 +4,7 @@
 
 mod ca;
 mod generate;
+pub mod groups;
 mod secrets;
 
 use std::collections::BTreeMap;

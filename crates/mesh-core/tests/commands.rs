@@ -191,6 +191,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     ];
     samples.extend(ca_samples());
     samples.extend(secret_samples());
+    samples.extend(group_samples());
     samples.push(("sync_sources_1", agent("n-1"), source_sample()));
     samples
 }
@@ -245,6 +246,17 @@ fn source_sample() -> CommandKind {
     let results = [SourceResult::Listed(listed), SourceResult::Unchanged, SourceResult::Failed("timeout".into())];
     let report = |result| SourceReport { service: name("db"), query: query.clone(), kind: "consul".into(), result };
     CommandKind::SyncSources1(SyncSources1 { node: name("n-1"), reports: results.map(report).into() })
+}
+
+fn group_samples() -> [(&'static str, Principal, CommandKind); 3] {
+    use mesh_core::command::GroupChange1::{Admit, Set};
+    use mesh_core::testing::groups::{group_settings, group_token};
+    let admit = Admit { proof: mesh_core::group::JoinProof::Machine("i-1".into()), secret: key(1) };
+    [
+        ("change_group_1-set", admin(), Set(group_settings(9)).of(name("web"))),
+        ("change_group_1-create-token", admin(), group_token(20).of(name("web"))),
+        ("change_group_1-admit", server(), admit.of(name("web"))),
+    ]
 }
 
 fn secret_samples() -> Vec<(&'static str, Principal, CommandKind)> {

@@ -45,6 +45,7 @@ fn units_are_valid_and_least_privileged() {
                 text.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
             let may = match name {
                 "mesh-agent.service" => "CAP_NET_BIND_SERVICE",
+                "mesh-group-join.service" => "CAP_DAC_OVERRIDE",
                 "mesh-net.service"
                 | "mesh-names.service"
                 | "mesh-net-count.service"

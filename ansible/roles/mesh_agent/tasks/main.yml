@@ -18,7 +18,7 @@
   ansible.builtin.command:
     argv: [mesh, node, show, "{{ mesh_own_name }}", --output=json]
   delegate_to: "{{ groups['meshd'] | first }}"
-  when: mesh_agent_identity.stat.exists and mesh_agent_services | length > 0
+  when: mesh_agent_identity.stat.exists and mesh_agent_services | length > 0 and mesh_group is not defined
   register: mesh_agent_node
   check_mode: false
   changed_when: false
@@ -29,6 +29,10 @@
   delegate_to: "{{ groups['meshd'] | first }}"
   when: mesh_agent_node is not skipped and (mesh_agent_node.stdout | from_json).node.policy.services | sort != mesh_agent_services | sort
   changed_when: true
+
+- name: Install the units of pools
+  ansible.builtin.include_tasks: pools.yml
+  when: mesh_pool_units is defined
 
 - name: Write the host files
   ansible.builtin.copy:
@@ -43,7 +47,11 @@
 
 - name: Join the mesh
   ansible.builtin.include_tasks: join.yml
-  when: not mesh_agent_identity.stat.exists
+  when: not mesh_agent_identity.stat.exists and mesh_group is not defined
+
+- name: Join a host group
+  ansible.builtin.include_tasks: group.yml
+  when: mesh_group is defined
 
 - name: Write the settings
   ansible.builtin.template:
@@ -52,11 +60,12 @@
     owner: root
     group: root
     mode: "0644"
+  when: mesh_group is not defined
 
 - name: Start the agent
   ansible.builtin.systemd_service:
     name: mesh-agent
-    state: started
+    state: "{{ omit if mesh_agent_image else 'started' }}"
     enabled: true
 
 # A reload drops no requests. Check on every run, even if nothing changed: an earlier run may have
@@ -73,13 +82,14 @@
       journalctl -q -n 1 -p err -o cat _SYSTEMD_UNIT=mesh-agent.service >&2
       exit 1
   register: mesh_agent_newer
+  when: not mesh_agent_image
   changed_when: mesh_agent_newer.stdout != ''
 
 # Enables DNS names such as orders.mesh, and confirmed transparent proxy rules.
 - name: Enable mesh DNS names and nftables rules
   ansible.builtin.systemd_service:
     name: mesh-net
-    state: started
+    state: "{{ omit if mesh_agent_image else 'started' }}"
     enabled: true
   when: mesh_agent_names
 

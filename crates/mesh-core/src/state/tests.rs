@@ -8,6 +8,7 @@ mod audit;
 mod ca;
 mod client_only;
 mod events;
+mod groups;
 mod history;
 mod logins;
 mod node_lifecycle;
