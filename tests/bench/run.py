@@ -4,6 +4,8 @@ See README.md. Python 3 standard library only. All traffic stays on 127.0.0.1 in
 import argparse, glob, json, os, re, select, shutil, signal, socket, statistics as st, subprocess as sp, sys, time, urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
+import realistic
+
 ROOT = os.path.dirname(os.path.abspath(__file__))
 MB = os.path.join(ROOT, "bin", "meshbench")
 CERTS = os.path.join(ROOT, "state", "certs")
@@ -30,6 +32,7 @@ TESTS = {
     "tcp_down1":  ("tcp", "tcp --mode download --conns 1", 1, "gbps", True, "tcp"),
     "conn_http":  ("http", "http --close --conns 16", 1, "rps", True, "conn"),
     "conn_tcp":   ("tcp", "tcp --mode connect --conns 16", 1, "rps", True, "conn"),
+    **{name: (w.port, w.label, 1, "rps", True, "real") for name, w in realistic.WORKLOADS.items()},
 }
 
 # peers that are opaque to HTTP: shown, but no candidate for "best peer" in the HTTP tests
@@ -212,6 +215,10 @@ def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     extra = peer.call("client_args", kind)
     d = secs or a.secs * factor
     warmup = warmup_of(a, args)
+    if test in realistic.WORKLOADS:
+        cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + realistic.client_command(realistic.WORKLOADS[test], port, f"svc-{peer.services // 2}.mesh")
+        if a.warmup: realistic.measure(cmd, a.warmup, None, lambda: 0)
+        return realistic.measure(cmd, d, requests, lambda: cpu_of(peer.pids))
     cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + [MB] + args.split() + ["--target", f"127.0.0.1:{port}", "--duration", str(d), "--warmup", str(warmup),
         "--host", host or f"svc-{peer.services // 2}.mesh", "--pids", ",".join(peer.pids) or "0", "--other", str(a.be_pid)] + (["--requests", str(requests)] if requests else []) + extra.split()
     spin = []
@@ -346,7 +353,7 @@ def summarise(path, subject=None):
             sp_ = f"{fmt(min(spread))}..{fmt(max(spread))}" if spread else "-"
             ratio = f"{(v / bv if up else v / bv):.2f}" if v and bv else "-"
             errs = sum(g(p, "errors")) + sum(g(p, "non2xx"))
-            rows.append([p, fmt(m("gbps"), 2) + " Gb/s" if bulk else fmt(m("rps")), fmt(m(norm), 2 if bulk else None), fmt(m("p50")), fmt(m("p90")), fmt(m("p99")), fmt(min(g(p, "p99"))), fmt(m("p50") - direct) if not bulk else "-",
+            rows.append([p, fmt(m("gbps"), 2) + " Gb/s" if bulk else fmt(m("rps")), fmt(m(norm), 2 if bulk else None), fmt(m("p50")), fmt(m("p90")), fmt(m("p99")), fmt(min(filter(None, g(p, "p99")), default=None)), fmt(m("p50") - direct) if m("p50") and not bulk else "-",
                          fmt(m("cpu_gb") if bulk else m("cpu_100k"), 2), fmt(m("sw_req"), 2) if not bulk else "-", sp_, ratio, str(errs), str(len(g(p, "ok")))])
         table(rows, ["peer", "Gb/s" if bulk else "rps", "Gb/s per proxy core" if bulk else "rps per proxy core", "p50 us", "p90", "p99", "p99 best round", "+p50 vs direct", "CPU s/GB" if bulk else "CPU s/100k", "switches/req", f"spread of {key}", f"{key} / best peer ({best[key][1]})", "errors", "n"])
         print()
@@ -408,7 +415,7 @@ def main():
     ap.add_argument("--rounds", type=int, default=3)
     ap.add_argument("--secs", type=float, default=3, help="measured seconds of a saturation run; fixed-rate runs take 5x")
     ap.add_argument("--warmup", type=float, default=0.5, help="seconds; more than one is for 256 connections, and fewer get their part of it")
-    ap.add_argument("--tests", default="", help="comma list or groups (h1,rate,h2,tcp,conn); default all")
+    ap.add_argument("--tests", default="h1,rate,h2,tcp,conn", help="comma list of tests or groups; the group real needs a run of its own")
     ap.add_argument("--profile", choices=("pin1", "free2"), default="pin1", help="pin1: 1 worker each, both proxies on core 0, load+backend on core 1; free2: 2 workers, unpinned")
     ap.add_argument("--phases", default="check,matrix,mem,size")
     ap.add_argument("--rt", type=int, default=1, help="1: fixed-rate and single-connection runs (low CPU) use SCHED_FIFO for proxies, backend and load, so that the tail is not the time slices of other jobs")
@@ -440,17 +447,21 @@ def main():
         finally: sh(f"ip netns del {ns}")
         sys.exit(rc)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    tests = [t for t in TESTS if not a.tests or t in a.tests.split(",") or TESTS[t][5] in a.tests.split(",")]
+    tests = [t for t in TESTS if t in a.tests.split(",") or TESTS[t][5] in a.tests.split(",")]
+    real = [t for t in tests if t in realistic.WORKLOADS]
+    if real and (real != tests or {"check", "mem", "size", "syscalls"} & set(a.phases.split(","))):
+        sys.exit("the group real has nginx as its backend: run it without other tests, and with --phases matrix or instructions")
+    backend = realistic.prepare_backend(BE["http"], BE["h2"]) if real else [MB, "backend", "--http", BE["http"], "--h2", BE["h2"], "--tcp", BE["tcp"]]
     names = [(p, None) for p in a.peers.split(",") if p] + list(subj.items())
     out = a.out or os.path.join(ROOT, "results", time.strftime("%Y%m%d-%H%M%S") + "-" + a.profile + ".jsonl")
     os.makedirs(os.path.dirname(out), exist_ok=True)
     f = open(out, "a")
     def rec(**k): f.write(json.dumps(k) + "\n"); f.flush()
-    be = sp.Popen((["taskset", "-c", a.load_cpus] if a.load_cpus else []) + [MB, "backend", "--http", BE["http"], "--h2", BE["h2"], "--tcp", BE["tcp"]], stdout=sp.DEVNULL)
+    be = sp.Popen((["taskset", "-c", a.load_cpus] if a.load_cpus else []) + backend, stdout=sp.DEVNULL)
     a.be_pid = be.pid
     peers = []
     try:
-        wait_port(9001); wait_port(9003)
+        wait_port(9001); wait_port(9002 if real else 9003)
         peers = [Peer(n, a, script=s) for n, s in names]
         rec(rec="meta", time=time.strftime("%F %T"), profile=a.profile, secs=a.secs, rounds=a.rounds, together=a.together, kernel=os.uname().release, **machine(), cc=open("/proc/sys/net/ipv4/tcp_congestion_control").read().strip(),
             versions={p.name: p.call("version") for p in peers})
