@@ -1,0 +1,37 @@
+"""Responds with its port. `PUT /MODE` sets how it misbehaves: good, flaky, slow or truncated."""
+
+import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import count
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    wbufsize = -1
+    mode = "good"
+    numbers = count()
+
+    def do_PUT(self) -> None:
+        Handler.mode = self.path[1:]
+        self.respond(200)
+
+    def do_GET(self) -> None:
+        if self.mode == "slow":
+            time.sleep(1.1)
+        fails = self.mode == "flaky" and next(self.numbers) % 2 == 0
+        self.respond(503 if fails else 200, truncated=self.mode == "truncated")
+
+    def respond(self, status: int, truncated: bool = False) -> None:
+        body = sys.argv[1].encode()
+        self.send_response_only(status)
+        self.send_header("content-length", str(len(body) + truncated))
+        self.end_headers()
+        self.wfile.write(body)
+        self.close_connection |= truncated
+
+
+if __name__ == "__main__":
+    ThreadingHTTPServer.request_queue_size = 128
+    ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), Handler).serve_forever()

@@ -1,0 +1,236 @@
+"""Canary releases and policy gates, with three servers and a caller on another host."""
+
+import os
+import time
+from collections import Counter
+from contextlib import closing
+from http.client import HTTPConnection
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster
+from harness.load import Load
+from harness.processes import LOOPBACK
+from harness.servers import start_python
+from harness.upstreams import Caller
+
+SERVICE = """
+[[allow.orders]]
+from = ["web"]
+[service.orders]
+subset.v1.meta.version = "1"
+subset.v2.meta.version = "2"
+"""
+HTTP = 'protocol = "http"\n'
+HALF = 'steps = ["50%", "100%"]\n'
+
+
+class Release:
+    """Two versions of `orders`, and their caller."""
+
+    def __init__(self, cluster):
+        self.cluster, self.processes = cluster, cluster.processes
+        self.ports = {name: start_python(self.processes, "canary") for name in ("v1", "v2")}
+        self.caller = Caller("web", "orders")
+        instances = (
+            f'[instance.{name}]\nservice = "orders"\nport = {port}\nmeta.version = "{name[1]}"\n'
+            for name, port in self.ports.items()
+        )
+        cluster.add_host("callee", "".join(instances))
+        cluster.add_host("caller", self.caller.instance)
+
+    def set_canary(self, mode):
+        with closing(HTTPConnection(LOOPBACK, self.ports["v2"], timeout=60)) as connection:
+            connection.request("PUT", f"/{mode}")
+            connection.getresponse().read()
+
+    def start(self, keys="", service=HTTP):
+        table = f'[rollout.orders]\nfrom = "v1"\nto = "v2"\n{keys}'
+        self.cluster.apply("orders", f"{SERVICE}{service}\n{table}")
+        self.wait_for(step=1)
+
+    def status(self):
+        return self.cluster.query("rollout", "status", "orders")
+
+    def wait_for(self, **fields):
+        self.processes.wait_until(fields, lambda: fields.items() <= self.status().items())
+        self.cluster.mesh("wait")
+        return self.status()
+
+    def command(self, verb, *flags, check=True):
+        done = self.cluster.mesh("rollout", verb, "orders", *flags, check=check)
+        self.cluster.mesh("wait")
+        return done
+
+    def load(self, rate=500):
+        return Load(self.caller.ports["orders"], rate)
+
+    def version(self, headers=None, caller=None):
+        body = (caller or self.caller).call("orders", headers=headers).body
+        return {str(port): name for name, port in self.ports.items()}[body]
+
+    def versions(self, headers=None, caller=None):
+        return {self.version(headers, caller) for _ in range(40)}
+
+
+@pytest.fixture(scope="module")
+def deployed(processes, binaries):
+    return Release(Cluster(processes, binaries, servers=3))
+
+
+@pytest.fixture
+def release(deployed):
+    deployed.set_canary("good")
+    deployed.cluster.apply("orders", SERVICE + HTTP)
+    deployed.caller.wait_for(deployed.processes, 200, "orders")
+    return deployed
+
+
+def test_bad_canary_is_rolled_back_although_retries_hide_its_failures(release):
+    release.start(service=HTTP + 'retry = { attempts = 5, on = ["503"] }')
+    policy = release.cluster.mesh("get").stdout
+    release.set_canary("flaky")
+    started = time.monotonic()
+    with release.load() as load:
+        watch = release.command("watch", check=False)
+    print(f"rolled back after {time.monotonic() - started:.1f} s, {load.statuses}\n{watch.stdout}")
+    assert watch.returncode == 1
+    assert "requests failed, expected errors < 1%" in watch.stdout
+    assert set(load.statuses) == {200}
+    status = release.status()
+    assert 5 <= status["canary"]["bad"][0] < 100
+    # 15 seconds' worth of requests.
+    assert status["stable"]["requests"] < 15 * 500
+    assert release.versions() == {"v1"}
+    assert release.cluster.mesh("get").stdout == policy
+
+
+def test_good_canary_reaches_all_traffic_without_a_failed_request(release):
+    release.start('every = "1s"\napprove = ["100%"]')
+    with release.load() as load:
+        assert release.wait_for(needs_approval=True)["canary"]["percent"] == 50
+        release.command("promote")
+        print(release.command("watch").stdout)
+    assert set(load.statuses) == {200}
+    assert release.versions() == {"v2"}
+
+
+@pytest.mark.parametrize(
+    ("mode", "gate"),
+    [("truncated", "errors < 1%"), pytest.param("slow", "p99 < 1s", marks=pytest.mark.slow)],
+)
+def test_gates_apply_while_paused_and_a_retry_starts_afresh(release, mode, gate):
+    release.start(f'{HALF}gates = ["{gate}"]')
+    release.command("pause")
+    release.set_canary(mode)
+    with release.load(100):
+        assert gate in release.wait_for(phase="rolled_back")["message"]
+    assert "mesh rollout retry orders" in release.command("resume", check=False).stderr
+    release.set_canary("good")
+    release.command("retry")
+    assert release.wait_for(step=1, phase="progressing")["canary"]["bad"] == [0]
+    assert release.versions() == {"v1", "v2"}
+
+
+def test_without_traffic_it_says_what_it_lacks(release):
+    release.start(HALF + 'every = "1s"')
+    message = "waiting for traffic: 299 more good requests would show errors < 1%"
+    assert release.wait_for(message=message)["step"] == 1
+    assert "has not ended" in release.command("watch", "--for", "1ms", check=False).stderr
+    why = release.cluster.mesh("why", "web", "orders", "GET", "/").stdout
+    print(why)
+    assert "subset v2" in why
+    assert "progressing, 50% to v2" in why
+
+
+def test_sessions_move_only_towards_the_canary_and_testers_keep_their_route(release):
+    service = """
+        balance = { by = "ring_hash", key = { header = "x-user" } }
+        route = [
+            { match = { header = { x-canary = "1" } }, to = [{ subset = "v2" }] },
+            { to = [{ subset = "v1" }] },
+        ]
+    """
+    release.start('steps = ["25%", "75%", "100%"]', HTTP + service)
+
+    def canary_users():
+        return {user for user in range(60) if release.version({"x-user": str(user)}) == "v2"}
+
+    first = canary_users()
+    release.command("promote")
+    assert set() < first < canary_users() < set(range(60))
+    release.command("abort", "-m", "wrong totals")
+    assert "wrong totals" in release.status()["message"]
+    assert not canary_users()
+    assert release.version({"x-canary": "1"}) == "v2"
+
+
+def test_tcp_connections_are_split_and_counted(release):
+    release.start(HALF, 'protocol = "tcp"')
+    seen = Counter(release.version() for _ in range(40))
+    assert set(seen) == {"v1", "v2"}
+    release.processes.wait_until(
+        "the counts arrive", lambda: release.status()["canary"]["requests"] == seen["v2"]
+    )
+    release.command("promote", "--full")
+    assert release.versions() == {"v2"}
+
+
+def test_policy_that_fails_its_gate_is_rolled_back(release):
+    cluster, processes = release.cluster, release.processes
+    mistake = processes.write("policy/orders.toml", SERVICE.replace("web", "wbe") + HTTP)
+    cluster.mesh("apply", mistake, "--yes", "--confirm", "1h", "--gate", "errors < 1%")
+    with release.load(100) as load:
+        processes.wait_until("a gate fails", lambda: "failed a gate" in cluster.mesh("log").stdout)
+    assert load.statuses[403] >= 5
+    release.caller.wait_for(processes, 200, "orders")
+
+
+def test_local_brake_works_without_servers(release):
+    cluster, processes = release.cluster, release.processes
+    release.start(HALF)
+    for server in cluster.servers:
+        processes.kill(server)
+    assert release.versions() == {"v1", "v2"}
+    release.set_canary("flaky")
+    statuses = Counter(release.caller.call("orders").status for _ in range(200))
+    versions = release.versions()
+    cluster.start_server(*cluster.servers)
+    assert 5 <= statuses[503] <= 15
+    assert versions == {"v1"}
+    release.wait_for(phase="rolled_back")
+
+
+@pytest.mark.slow
+def test_killing_the_leader_at_each_step_skips_none(release):
+    cluster = release.cluster
+    release.start('every = "8s"')
+    with release.load() as load:
+        for step in range(1, 6):
+            release.processes.wait_until(step, lambda step=step: release.status()["step"] >= step)
+            leader = cluster.leader()
+            release.processes.kill(leader)
+            cluster.leader()
+            cluster.start_server(leader)
+        release.command("watch")
+    assert set(load.statuses) == {200}
+    entries = sorted(cluster.query("audit")["entries"], key=lambda entry: entry["at"])
+    steps = [entry for entry in entries if entry["what"] == "promote_rollout"][-6:]
+    assert [step["after"].split()[1] for step in steps] == "1% 5% 25% 50% 100% 100%".split()
+    assert all(later["at"] - earlier["at"] >= 8000 for earlier, later in pairwise(steps))
+
+
+def test_released_agent_follows_the_weights(release, monkeypatch):
+    caller = Caller("web", "orders")
+    with monkeypatch.context() as patch:
+        patch.setattr(release.cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
+        release.cluster.add_host("old", caller.instance)
+    caller.wait_for(release.processes, 200, "orders")
+    release.start(HALF)
+    assert release.versions(caller=caller) == {"v1", "v2"}
+    release.command("promote")
+    assert release.versions(caller=caller) == {"v2"}
+    release.command("abort")
+    assert release.versions(caller=caller) == {"v1"}

@@ -1,0 +1,89 @@
+import { useApi } from '../../api/query';
+import type { Schema } from '../../api/types';
+import { Status } from '../../components/Badge';
+import { Card } from '../../components/Card';
+import { Filter, useFilter } from '../../components/controls';
+import { Loaded } from '../../components/Loaded';
+import { Empty } from '../../components/Notice';
+import { Page } from '../../components/Page';
+import { Ago } from '../../components/Time';
+import { words } from '../../lib/format';
+import { href } from '../../lib/router';
+import type { Tone } from '../../lib/traffic';
+import { Actions } from './Actions';
+import { Comparison } from './Comparison';
+import './rollouts.css';
+
+type Rollout = Schema['RolloutStatus'];
+
+const TONES: Record<Rollout['phase'], Tone> = {
+  progressing: 'neutral',
+  paused: 'warn',
+  promoted: 'good',
+  rolled_back: 'bad',
+};
+
+export function Rollouts() {
+  const query = useApi('/v1/rollouts', {}, 'always');
+  const matches = useFilter();
+  const isDone = (rollout: Rollout) => Number(rollout.phase === 'promoted');
+  return (
+    <Page
+      title="Rollouts"
+      description="Canary releases, judged by what their callers see."
+      command="mesh rollout status"
+      actions={<Filter label="Filter rollouts" />}
+    >
+      <Loaded query={query}>
+        {({ rollouts }) => {
+          const shown = rollouts.filter(({ service, phase }) => matches(service, words(phase)));
+          if (shown.length) {
+            return shown
+              .toSorted((a, b) => isDone(a) - isDone(b))
+              .map((rollout) => <RolloutCard key={rollout.service} {...rollout} />);
+          }
+          return (
+            <Empty icon="rollout" title={rollouts.length ? 'No matching rollouts' : 'No rollouts'}>
+              A <code>[rollout.NAME]</code> table in the policy moves traffic to a new version.
+            </Empty>
+          );
+        }}
+      </Loaded>
+    </Page>
+  );
+}
+
+function RolloutCard(rollout: Rollout) {
+  const { service, phase, message, steps, step } = rollout;
+  return (
+    <Card
+      title={service}
+      hint={<Status tone={TONES[phase]} label={words(phase)} />}
+      actions={<Actions {...rollout} />}
+    >
+      <div class="stack padded">
+        <ol class={`rollout-steps ${phase}`} aria-label="Steps">
+          {steps.map((percent, index) => (
+            <li
+              key={percent}
+              class={index < step ? 'reached' : undefined}
+              aria-current={index === step - 1 ? 'step' : undefined}
+            >
+              {percent}%
+            </li>
+          ))}
+        </ol>
+        <p class="wrap">{message}</p>
+      </div>
+      <Comparison {...rollout} />
+      <div class="card-footer">
+        <span class="muted small">
+          Last change <Ago at={rollout.changed_at} />
+        </span>
+        <a class="push small" href={href(['services', service], { by: 'subset' })}>
+          Charts by subset
+        </a>
+      </div>
+    </Card>
+  );
+}
