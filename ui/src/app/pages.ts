@@ -9,6 +9,7 @@ import { Events } from '../pages/Events';
 import { Hosts } from '../pages/hosts/Hosts';
 import { Overview } from '../pages/overview/Overview';
 import { Policy } from '../pages/policy/Policy';
+import { Rollouts } from '../pages/rollouts/Rollouts';
 import { Services } from '../pages/services/Services';
 import { Sites } from '../pages/Sites';
 import { Tap } from '../pages/tap/Tap';
@@ -35,6 +36,7 @@ export const SECTIONS: Record<string, PageEntry[]> = {
   ],
   Configure: [
     { path: 'policy', title: 'Policy', icon: 'file', component: Policy },
+    { path: 'rollouts', title: 'Rollouts', icon: 'rollout', component: Rollouts },
     { path: 'why', title: 'Why', icon: 'why', component: Why },
   ],
   Operate: [

@@ -17,6 +17,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   'policy/history/5': 'weight = 80',
   'policy/edit?file=orders.toml': 'No errors',
   'why?from=batch&to=orders&path=/v2/orders': 'Denied by this rule',
+  rollouts: 'Canary (v2)',
   hosts: 'Up to date',
   'hosts/app-1': 'In flight',
   cluster: 'Leader',

@@ -272,6 +272,7 @@ impl DevMesh {
         format!(
             "  mesh status\n\
              \x20 mesh top\n\
+             \x20 mesh rollout watch cart  # `mesh rollout retry cart` replays it\n\
              \x20 mesh why batch orders GET /v2/orders/export\n\
              \x20 curl -H 'x-canary: 1' http://{web}/v2/orders  # as web, to the canary\n"
         )

@@ -31,6 +31,7 @@ A shop of 11 services is running, with these faults to find:
   shipping   fails most requests, so `mesh status` reports a problem
   search     is slow
   orders     has a canary, v2, that is slower than v1 and returns errors
+  cart       has a rollout to a broken v2, which the mesh is about to roll back
   catalog    has an instance that fails its health check
   batch      is denied access to orders";
 
@@ -65,7 +66,7 @@ pub(super) const HOSTS: [SampleHost; 6] = [
         apps: &[
             named("orders-2", ORDERS),
             named("catalog-2", CATALOG),
-            named("cart-2", CART),
+            SampleApp { instance: "cart-2", version: "2", ..CART },
             named("shipping-1", SHIPPING),
         ],
     },

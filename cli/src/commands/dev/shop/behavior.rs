@@ -179,6 +179,7 @@ pub(super) fn fault(app: &SampleApp) -> Fault {
         ("shipping", _) => {
             Fault { error_percent: 75, status: StatusCode::SERVICE_UNAVAILABLE, ..none }
         }
+        ("cart", "2") => Fault { error_percent: 50, ..none },
         ("orders", "2") => Fault { extra_millis: 150, error_percent: 15, ..none },
         _ => none,
     }

@@ -62,6 +62,19 @@ from = ["gateway"]
 protocol = "http"
 timeout  = "2s"
 
+[service.cart.subset.v1]
+meta = { version = "1" }
+
+[service.cart.subset.v2]
+meta = { version = "2" }
+
+[rollout.cart]
+from  = "v1"
+to    = "v2"
+steps = ["10%", "25%", "50%", "100%"]
+every = "15s"
+gates = ["errors < 1%", "p99 < 1s"]
+
 [[allow.cart]]
 name = "storefront"
 from = ["web"]
