@@ -1,12 +1,10 @@
 ---
 # The servers choose the name of a group's host.
-- name: Ask the agent for its node name
-  ansible.builtin.command: mesh agent status --output=json
-  check_mode: false
-  changed_when: false
-  failed_when: node_name_status.stdout == ''
-  register: node_name_status
+- name: Read the agent's settings
+  ansible.builtin.slurp:
+    src: /etc/mesh/agent.toml
+  register: node_name_settings
 
-- name: Use that name
+- name: Use the node name in them
   ansible.builtin.set_fact:
-    mesh_name: "{{ (node_name_status.stdout | from_json).node }}"
+    mesh_name: "{{ node_name_settings.content | b64decode | regex_findall('^node = .([a-z0-9-]+)', multiline=true) | first }}"

@@ -1,0 +1,234 @@
+"""Host groups: joining by token and by JWT, vanishing, revocation and the scaler's rights."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
+import pytest
+
+from harness.cluster import Cluster, instance
+from harness.processes import free_port
+from harness.servers import APPS
+
+NUMBERS = count()
+
+
+class Host:
+    """A host with the packages installed and one application, which has not joined yet."""
+
+    def __init__(self, cluster, group):
+        self.cluster, self.group, self.node = cluster, group, None
+        self.name, self.port = f"host-{next(NUMBERS)}", free_port()
+        self.home = cluster.home / self.name
+        # Any open port passes the default health check.
+        cluster.set_instances(self.name, instance("web", cluster.servers["meshd"]))
+        settings = {
+            "data_dir": f"{self.home}/data",
+            "services_dir": f"{self.home}/services.d",
+            "socket": f"{self.home}/agent.sock",
+            "address": "127.0.0.1",
+            "inbound": f"127.0.0.1:{self.port}",
+            "workers": 1,
+            **dict.fromkeys(("http", "admin", "intercept", "dns"), ""),
+        }
+        text = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+        self.config = cluster.processes.write(f"{self.name}/agent.toml", text)
+
+    def join(self, *credential):
+        """Returns the error message, which is empty on success."""
+        done = self.cluster.mesh(
+            *("group", "join", "--group", self.group, "--config", self.config, "--output=json"),
+            *("--token-out", self.home / "token", *credential),
+            check=False,
+        )
+        if done.returncode != 0:
+            return done.stderr
+        self.node = json.loads(done.stdout)["node"]
+        return ""
+
+    def start(self):
+        command = (self.cluster.binaries / "mesh-agent", "--config", self.config)
+        self.cluster.processes.start(self.name, *command, port=self.port)
+        wait(self.cluster, "it registers", lambda: self.show().get("instances"))
+
+    def show(self):
+        shown = self.cluster.mesh("node", "show", self.node, "--output=json", check=False)
+        return json.loads(shown.stdout or "{}")
+
+    def kill(self):
+        self.cluster.processes.kill(self.name)
+
+
+@pytest.fixture(scope="module")
+def cluster(processes, binaries):
+    cluster = Cluster(processes, binaries)
+    processes.stop("meshd")
+    processes.env["SSL_CERT_FILE"] = str(cluster.authority.certificate)
+    processes.env.update(MESHD_HEARTBEAT="1s", MESHD_LEASE="5s")
+    cluster.start_server()
+    return cluster
+
+
+@pytest.fixture
+def group(cluster):
+    name = f"g{next(NUMBERS)}"
+    cluster.mesh("group", "set", name, "--service", "web")
+    yield name
+    cluster.mesh("group", "delete", name, "--yes")
+    assert cluster.query("nodes") == []
+
+
+@pytest.fixture(scope="module")
+def issuer(cluster, processes):
+    port = free_port()
+    command = ("node", APPS / "oidc_provider.js", port, *cluster.authority.issue("127.0.0.1"))
+    processes.start("provider", *command, port=port)
+    return f"https://127.0.0.1:{port}"
+
+
+def wait(cluster, description, condition):
+    cluster.processes.wait_until(description, condition)
+
+
+def create_token(cluster, group, *flags):
+    return "--token", cluster.mesh("group", "token", group, *flags).stdout.strip()
+
+
+def states(cluster, group):
+    return sorted(host["state"] for host in cluster.query("group", "show", group)["hosts"])
+
+
+def fetch(cluster, *arguments):
+    trust = ("--cacert", cluster.authority.certificate)
+    return cluster.processes.run("curl", "--silent", *trust, *arguments).stdout
+
+
+def issue(cluster, issuer, audience="mesh", scope="write"):
+    form = f"grant_type=client_credentials&resource=urn:{audience}:RS256&scope={scope}"
+    text = fetch(cluster, "--user", "robot:robot", "--data", form, f"{issuer}/token")
+    return json.loads(text)["access_token"]
+
+
+def by_jwt(cluster, group, jwt):
+    pin = cluster.query("group", "show", group)["ca_pin"]
+    return "--ca-pin", pin, "--jwt-file", cluster.processes.write("jwt", f"{jwt}\n")
+
+
+def test_fifty_hosts_race_for_twenty_uses_and_half_of_them_vanish(cluster, group):
+    token = create_token(cluster, group, "--uses", 20)
+    hosts = [Host(cluster, group) for _ in range(50)]
+    with ThreadPoolExecutor(50) as pool:
+        errors = [error for error in pool.map(lambda host: host.join(*token), hosts) if error]
+    assert len(errors) == 30
+    assert all("no uses left" in error for error in errors)
+    hosts = [host for host in hosts if host.node]
+    for host in hosts:
+        host.start()
+    assert len(cluster.query("nodes")) == 20
+    wait(cluster, "status is green", lambda: cluster.query("status")["ok"])
+
+    for host in hosts[:10]:
+        host.kill()
+    half = ["alive"] * 10 + ["vanished"] * 10
+    wait(cluster, "half have vanished", lambda: states(cluster, group) == half)
+    wait(cluster, "status is green", lambda: cluster.query("status")["ok"])
+    assert "10 disconnected hosts" in cluster.mesh("status", check=False).stdout
+    assert cluster.query("services")[0]["instances"] == 10
+
+    returned, forgotten = hosts[:2]
+    name = returned.node
+    assert (returned.join(*token), returned.node) == ("", name)
+    returned.start()
+    wait(cluster, "it is back", lambda: states(cluster, group).count("alive") == 11)
+    cluster.mesh("group", "set", group, "--forget-after", "2s")
+    wait(cluster, "they are forgotten", lambda: len(cluster.query("nodes")) == 11)
+
+    name = forgotten.node
+    assert forgotten.join(*create_token(cluster, group)) == ""
+    assert forgotten.node != name
+    forgotten.start()
+    for host in [returned, forgotten, *hosts[10:]]:
+        host.kill()
+
+
+@pytest.mark.parametrize("keys", ["discovery", "file"])
+def test_only_the_right_jwt_joins_and_only_once(cluster, group, issuer, keys):
+    rule = ["--issuer", issuer, "--audience", "mesh", "--claim", "scope=write"]
+    if keys == "file":
+        rule += ["--jwks-file", cluster.processes.write("jwks", fetch(cluster, f"{issuer}/jwks"))]
+    cluster.mesh("group", "set", group, *rule)
+    host, clone = Host(cluster, group), Host(cluster, group)
+    good, reader = issue(cluster, issuer), issue(cluster, issuer, scope="read")
+    for jwt, reason in [
+        (reader, "has the wrong value"),
+        (issue(cluster, issuer, audience="other"), "audience"),
+        (f"{good.rpartition('.')[0]}.{reader.rpartition('.')[2]}", "signature"),
+    ]:
+        assert reason in host.join(*by_jwt(cluster, group, jwt))
+    credential = by_jwt(cluster, group, good)
+    assert host.join(*credential) == ""
+    host.start()
+    assert "already joined" in clone.join(*credential)
+
+    host.kill()
+    cluster.mesh("node", "remove", host.node, "--yes")
+    assert "mesh group unblock" in host.join(*credential)
+    assert "mesh group unblock" in clone.join(*credential)
+    cluster.mesh("group", "unblock", group, host.node)
+    assert host.join(*credential) == ""
+
+
+def test_revoking_a_host_ends_its_token(cluster, group):
+    host, token = Host(cluster, group), create_token(cluster, group)
+    assert host.join(*token) == ""
+    host.start()
+    host.kill()
+    cluster.mesh("revoke", "--node", host.node, "--yes")
+    assert "revoked together with" in Host(cluster, group).join(*token)
+    assert "mesh group unblock" in host.join(*create_token(cluster, group))
+
+
+def test_settings_and_token_deletion_take_effect(cluster, group):
+    host, token = Host(cluster, group), create_token(cluster, group)
+    assert host.join(*token) == ""
+    cluster.mesh("group", "set", group, "--service", "web,db", "--max-nodes", 1)
+    host.start()
+    host.kill()
+    assert host.show()["node"]["policy"]["services"] == ["web", "db"]
+    cluster.mesh("token", "delete", token[1].split(".")[2])
+    assert "not one of group" in Host(cluster, group).join(*token)
+
+
+def test_only_the_groups_scaler_may_drain_and_it_may_do_nothing_else(cluster, group):
+    host = Host(cluster, group)
+    assert host.join(*create_token(cluster, group)) == ""
+    host.start()
+    cluster.mesh("group", "set", "other", "--service", "web")
+    own, other = (create_token(cluster, name, "--scaler") for name in (group, "other"))
+
+    def drain(token, name):
+        url = f"https://127.0.0.1:{cluster.servers['meshd']}/v1/groups/{name}/drain"
+        body = json.dumps({"node": host.node, "drained": True})
+        options = ("--insecure", "--oauth2-bearer", token[1], "-X", "PUT", "--json", body)
+        return json.loads(fetch(cluster, *options, url)).get("code")
+
+    assert (drain(other, group), drain(other, "other")) == ("forbidden", "not_found")
+    assert drain(own, group) is None
+    assert host.show()["node"]["drained"] == "scaling in"
+    for command in [("group", "token", group), ("node", "remove", host.node, "--yes")]:
+        assert "permission" in cluster.mesh(*command, *own, check=False).stderr
+    host.kill()
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--max-nodes 0", "expected 1 to"),
+        ("--issuer https://127.0.0.1:1 --audience a", "require a claim"),
+        ("--issuer https://127.0.0.1:1 --audience a --claim a", "NAME=VALUE"),
+        ("--issuer https://127.0.0.1:1 --audience a --claim a=b", "cannot get the issuer's keys"),
+        ("--issuer nowhere --audience a --claim a=b", "not an https URL"),
+    ],
+)
+def test_bad_settings_are_rejected(cluster, group, flags, message):
+    assert message in cluster.mesh("group", "set", group, *flags.split(), check=False).stderr
