@@ -1,0 +1,21 @@
+//! `mesh import`.
+//!
+//! Every key of the input is translated or appears in the notes. The translated rules never allow
+//! a call between services that Consul denies.
+
+pub(crate) mod args;
+mod checks;
+mod draft;
+mod entry;
+mod hcl;
+mod instances;
+mod intentions;
+mod inventory;
+mod matches;
+mod names;
+mod resolver;
+mod routing;
+mod run;
+mod translate;
+
+pub(crate) use run::run;

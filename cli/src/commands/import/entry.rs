@@ -1,0 +1,173 @@
+//! Reads Consul's objects, and keeps track of what was not translated.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use mesh_net::escape::one_line;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::hcl::into_list;
+
+/// Keys that only Consul's storage uses.
+const BOOKKEEPING: [&str; 5] = ["CreateIndex", "ModifyIndex", "Hash", "CreatedAt", "UpdatedAt"];
+
+/// The list of everything that was left out or changed. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Notes(Arc<Mutex<BTreeSet<String>>>);
+
+impl Notes {
+    pub(super) fn add(&self, place: &str, text: impl Display) {
+        self.lock().insert(one_line(&format!("{place}: {text}")));
+    }
+
+    pub(super) fn take(&self) -> Vec<String> {
+        std::mem::take(&mut *self.lock()).into_iter().collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// An object whose keys match in any case and with or without underscores.
+///
+/// Reading a key removes it. Dropping the object notes the keys that remain, without their values,
+/// which may be secret. As in Go, a zero value is the same as none.
+pub(super) struct ConsulEntry {
+    /// What to call it in notes.
+    pub(super) place: String,
+    members: Map<String, Value>,
+    notes: Notes,
+}
+
+impl ConsulEntry {
+    pub(super) fn new(place: String, value: Value, notes: &Notes) -> Self {
+        let mut members = match value {
+            Value::Object(members) => members,
+            other => Map::from_iter([("a value that is not an object".to_owned(), other)]),
+        };
+        members.retain(|key, value| {
+            let scopes = ["namespace", "partition", "sourcens", "destinationns"];
+            *value != "default" || !scopes.iter().any(|scope| fold_key(key).ends_with(scope))
+        });
+        let mut entry = Self { place, members, notes: notes.clone() };
+        entry.ignore(&BOOKKEEPING);
+        entry
+    }
+
+    pub(super) fn peek(&self, key: &str) -> Option<&Value> {
+        self.members.get(&self.spelling(key)?).filter(|value| !is_zero(value))
+    }
+
+    /// Reads a key. A value of another type stays, and is therefore noted.
+    pub(super) fn take<T: DeserializeOwned>(&mut self, key: &str) -> Option<T> {
+        let value = T::deserialize(self.peek(key)?).ok()?;
+        self.remove(key);
+        Some(value)
+    }
+
+    pub(super) fn text(&mut self, key: &str) -> Option<String> {
+        self.take(key)
+    }
+
+    pub(super) fn flag(&mut self, key: &str) -> bool {
+        self.take(key).unwrap_or(false)
+    }
+
+    /// Reads a duration, which is a string or a number of nanoseconds.
+    pub(super) fn duration(&mut self, key: &str) -> Option<String> {
+        self.text(key).or_else(|| Some(format!("{}ms", self.take::<f64>(key)? / 1e6)))
+    }
+
+    /// Reads an object with arbitrary keys, which HCL may spread over several blocks.
+    pub(super) fn map<T: DeserializeOwned>(&mut self, key: &str) -> BTreeMap<String, T> {
+        let value = self.spelling(key).and_then(|key| self.members.get(&key)).cloned();
+        let blocks = Value::Array(into_list(value.unwrap_or_default()));
+        let Ok(blocks) = serde_json::from_value::<Vec<BTreeMap<String, T>>>(blocks) else {
+            return BTreeMap::new();
+        };
+        self.remove(key);
+        blocks.into_iter().flatten().collect()
+    }
+
+    pub(super) fn children(&mut self, key: &str) -> Vec<Self> {
+        let all = into_list(self.remove(key).unwrap_or_default());
+        let has_several = all.len() > 1;
+        let name = |index| if has_several { format!("{key}[{index}]") } else { key.to_owned() };
+        all.into_iter().enumerate().map(|(index, value)| self.nested(&name(index), value)).collect()
+    }
+
+    /// Reads a single object. A missing one is empty, and several stay unread.
+    pub(super) fn child(&mut self, key: &str) -> Self {
+        let has_several = self.peek(key).and_then(Value::as_array).is_some_and(|all| all.len() > 1);
+        let only = if has_several { None } else { self.children(key).pop() };
+        only.unwrap_or_else(|| self.nested(key, Value::Null))
+    }
+
+    pub(super) fn nested(&self, name: &str, value: Value) -> Self {
+        Self::new(format!("{}, {name}", self.place), value, &self.notes)
+    }
+
+    /// Removes keys that have no effect on traffic.
+    pub(super) fn ignore(&mut self, keys: &[&str]) {
+        for key in keys {
+            self.remove(key);
+        }
+    }
+
+    /// Returns whether every key has been read.
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.values().all(is_zero)
+    }
+
+    pub(super) fn note(&self, text: impl Display) {
+        self.notes.add(&self.place, text);
+    }
+
+    /// Gives up on the whole object.
+    pub(super) fn skip(&mut self, reason: impl Display) {
+        self.note(format!("skipped: {reason}"));
+        self.discard();
+    }
+
+    /// Forgets an object that the mesh does not need.
+    pub(super) fn discard(&mut self) {
+        self.members.clear();
+    }
+
+    fn remove(&mut self, key: &str) -> Option<Value> {
+        self.members.remove(&self.spelling(key)?)
+    }
+
+    fn spelling(&self, key: &str) -> Option<String> {
+        let wanted = fold_key(key);
+        self.members.keys().find(|key| fold_key(key) == wanted).cloned()
+    }
+}
+
+impl Drop for ConsulEntry {
+    fn drop(&mut self) {
+        let unread = self.members.iter().filter(|(_, value)| !is_zero(value));
+        let keys: Vec<&str> = unread.map(|(key, _)| key.as_str()).collect();
+        if !keys.is_empty() {
+            self.note(format!("not translated: {}", keys.join(", ")));
+        }
+    }
+}
+
+fn fold_key(key: &str) -> String {
+    key.replace('_', "").to_ascii_lowercase()
+}
+
+fn is_zero(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_f64() == Some(0.0),
+        Value::String(text) => text.is_empty() || text == "0s",
+        Value::Array(items) => items.is_empty(),
+        Value::Object(members) => members.values().all(is_zero),
+    }
+}

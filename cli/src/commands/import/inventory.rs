@@ -1,0 +1,270 @@
+//! Collects Consul's objects from its API and from files. A file overrides the API.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use mesh_net::files::read_bounded;
+use mesh_net::registry_client::{DOCUMENT_BYTES_MAX, RegistryClient, RegistryError};
+use mesh_net::telemetry::Chain;
+use serde_json::{Value, json};
+
+use super::entry::{ConsulEntry, Notes};
+use super::hcl::{self, into_list};
+use crate::error::CliError;
+
+/// The kinds of config entries to fetch. The API cannot list them.
+const KINDS: &str = "proxy-defaults service-defaults service-router service-splitter \
+    service-resolver service-intentions ingress-gateway terminating-gateway api-gateway http-route \
+    tcp-route mesh exported-services jwt-provider sameness-group";
+/// A name that no intention has, to ask for the default decision.
+const UNKNOWN_SERVICE: &str = "mesh-import-unknown-service";
+
+#[derive(Default)]
+pub(super) struct Inventory {
+    /// By node and service ID.
+    pub(super) nodes: BTreeMap<String, BTreeMap<String, ConsulService>>,
+    /// By kind and name.
+    pub(super) config: BTreeMap<(String, String), ConsulEntry>,
+    /// Whether a call without an intention is allowed, if that is known.
+    pub(super) default_allows: Option<bool>,
+    /// The node of the agent that was asked.
+    agent_node: Option<String>,
+    pub(super) notes: Notes,
+}
+
+pub(super) struct ConsulService {
+    pub(super) name: String,
+    pub(super) definition: ConsulEntry,
+    pub(super) checks: Vec<ConsulEntry>,
+}
+
+impl Inventory {
+    pub(super) async fn fetch(&mut self, client: &RegistryClient) -> Result<(), RegistryError> {
+        let agent = get(client, &["agent", "self"], &[]).await?;
+        self.agent_node = agent["Config"]["NodeName"].as_str().map(str::to_owned);
+        let services = get(client, &["catalog", "services"], &[]).await?;
+        for (name, _) in services.as_object().into_iter().flatten() {
+            if name != "consul" {
+                let instances = get(client, &["health", "service", name], &[]).await?;
+                into_list(instances).iter().for_each(|instance| self.add_registered(instance));
+            }
+        }
+        self.add_intentions(get(client, &["connect", "intentions"], &[]).await?);
+        for kind in KINDS.split_whitespace() {
+            let entries = match get(client, &["config", kind], &[]).await {
+                Err(RegistryError::Status(_, text)) if text.contains("invalid config entry kind") => {
+                    continue;
+                }
+                entries => entries?,
+            };
+            for entry in into_list(entries) {
+                self.add_config(ConsulEntry::new(kind.to_owned(), entry, &self.notes));
+            }
+        }
+        self.fetch_default(client, &agent).await?;
+        self.note_other_data(client).await;
+        Ok(())
+    }
+
+    async fn fetch_default(
+        &mut self, client: &RegistryClient, agent: &Value,
+    ) -> Result<(), RegistryError> {
+        let pair = [("source", UNKNOWN_SERVICE), ("destination", UNKNOWN_SERVICE)];
+        let decision = get(client, &["connect", "intentions", "check"], &pair).await?;
+        // An intention from * to * hides the default, which still applies to HTTP permissions.
+        let is_default = !self.config.contains_key(&("service-intentions".into(), "*".into()));
+        let settings = &agent["DebugConfig"];
+        let acl = [&settings["ACLResolverSettings"], settings].map(|it| &it["ACLDefaultPolicy"]);
+        let denies = match settings["DefaultIntentionPolicy"].as_str() {
+            None | Some("") => settings["ACLsEnabled"] == true && acl.contains(&&json!("deny")),
+            Some(policy) => policy == "deny",
+        };
+        self.default_allows = Some(if is_default || settings.is_null() {
+            decision["Allowed"] == true
+        } else {
+            !denies
+        });
+        if settings["ACLsEnabled"] == true {
+            let text = "tokens and policies are not translated, and Consul before 1.11 omits what this token cannot read without saying so";
+            self.notes.add("ACLs", text);
+        }
+        Ok(())
+    }
+
+    async fn note_other_data(&self, client: &RegistryClient) {
+        let keys = get(client, &["kv", ""], &[("keys", ""), ("separator", "/")]).await;
+        let queries = get(client, &["query"], &[]).await;
+        let datacenters = get(client, &["catalog", "datacenters"], &[]).await;
+        for (place, found, expected) in
+            [("KV store", keys, 0), ("prepared queries", queries, 0), ("other datacenters", datacenters, 1)]
+        {
+            match found.map(into_list) {
+                Ok(all) if all.len() <= expected => {}
+                Err(RegistryError::Status(status, _)) if status == 404 => {}
+                Ok(_) => self.notes.add(place, "not translated: the mesh has no equivalent"),
+                Err(error) => self.notes.add(place, format!("not read: {}", Chain(&error))),
+            }
+        }
+    }
+
+    fn add_registered(&mut self, instance: &Value) {
+        let node = instance["Node"]["Node"].as_str().unwrap_or_default();
+        let mut checks = Vec::new();
+        for check in instance["Checks"].as_array().into_iter().flatten() {
+            if check["ServiceID"] != "" {
+                checks.push(check.clone());
+            } else if check["CheckID"] != "serfHealth" {
+                let text = format!("skipped the node-level check {}", check["CheckID"]);
+                self.notes.add(&format!("node {node}"), text);
+            }
+        }
+        if instance["Node"]["Meta"]["external-node"] == "true" {
+            let text = "has no Consul agent: consider [external.NAME] instead of its service files";
+            self.notes.add(&format!("node {node}"), text);
+        }
+        let mut service = instance["Service"].as_object().cloned().unwrap_or_default();
+        service.insert("Checks".to_owned(), checks.into());
+        // Consul derives these from the address.
+        service.remove("TaggedAddresses");
+        self.add_service(node, ConsulEntry::new(format!("node {node}"), service.into(), &self.notes));
+    }
+
+    /// Converts the list that all versions serve into the config entries of Consul 1.9.
+    fn add_intentions(&mut self, intentions: Value) {
+        let mut by_destination = BTreeMap::<String, Vec<Value>>::new();
+        for one in into_list(intentions) {
+            let destination = one["DestinationName"].as_str().unwrap_or_default().to_owned();
+            by_destination.entry(destination).or_default().push(json!({
+                "Name": one["SourceName"], "Namespace": one["SourceNS"], "Peer": one["SourcePeer"],
+                "Partition": one["SourcePartition"], "SamenessGroup": one["SourceSamenessGroup"],
+                "Action": one["Action"], "Permissions": one["Permissions"], "JWT": one["JWT"],
+                "DestinationNS": one["DestinationNS"],
+            }));
+        }
+        for (name, sources) in by_destination {
+            let entry = json!({ "Kind": "service-intentions", "Name": name, "Sources": sources });
+            self.add_config(ConsulEntry::new("intentions".to_owned(), entry, &self.notes));
+        }
+    }
+
+    /// Reads the files of one host.
+    pub(super) fn read(&mut self, paths: &[PathBuf], node: Option<&str>) -> Result<(), CliError> {
+        let (mut services, mut checks, mut node_name) = (Vec::new(), Vec::new(), None);
+        for mut document in self.documents(paths)? {
+            let kind = document.peek("Kind").and_then(Value::as_str);
+            if kind.is_some_and(|kind| kind != "connect-proxy") {
+                self.add_config(document);
+            } else if document.peek("Name").is_some() {
+                services.push(document);
+            } else {
+                node_name = document.text("node_name").or(node_name);
+                services.extend(["service", "services"].iter().flat_map(|key| document.children(key)));
+                checks.extend(["check", "checks"].iter().flat_map(|key| document.children(key)));
+                let entries = document.child("config_entries").children("bootstrap");
+                entries.into_iter().for_each(|entry| self.add_bootstrap(entry));
+            }
+        }
+        let node = node.map(str::to_owned).or(node_name).or(self.agent_node.take());
+        let node = node.as_deref().unwrap_or("local");
+        services.into_iter().for_each(|service| self.add_service(node, service));
+        for mut check in checks {
+            match check.text("ServiceID").and_then(|id| self.nodes.get_mut(node)?.get_mut(&id)) {
+                Some(service) => service.checks.push(check),
+                None => check.skip("it belongs to no service, and the mesh has no node-level checks"),
+            }
+        }
+        Ok(())
+    }
+
+    fn documents(&self, paths: &[PathBuf]) -> Result<Vec<ConsulEntry>, CliError> {
+        let mut documents = Vec::new();
+        for path in paths {
+            for file in list_files(path).map_err(|error| CliError::file("read", path, error))? {
+                let place = file.display().to_string();
+                if file != *path && file.extension().is_none_or(|it| it != "json" && it != "hcl") {
+                    self.notes.add(&place, "skipped: not a .json or .hcl file");
+                    continue;
+                }
+                let value = parse_file(&file).map_err(|why| CliError::file("import", &file, why))?;
+                let entry = |value| ConsulEntry::new(place.clone(), value, &self.notes);
+                documents.extend(into_list(value).into_iter().map(entry));
+            }
+        }
+        Ok(documents)
+    }
+
+    fn add_service(&mut self, node: &str, mut definition: ConsulEntry) {
+        let Some(name) = definition.text("Name").or_else(|| definition.text("Service")) else {
+            return definition.skip("it has no name");
+        };
+        let id = definition.text("ID").unwrap_or_else(|| name.clone());
+        definition.place = format!("node {node}, service {id}");
+        let checks = ["check", "checks"].iter().flat_map(|key| definition.children(key)).collect();
+        let services = self.nodes.entry(node.to_owned()).or_default();
+        if let Some(mut earlier) = services.insert(id, ConsulService { name, definition, checks }) {
+            if self.default_allows.is_none() {
+                earlier.definition.note("defined twice: the last definition is used");
+            }
+            earlier.discard();
+        }
+    }
+
+    /// Consul creates such an entry only if it does not exist.
+    fn add_bootstrap(&mut self, mut entry: ConsulEntry) {
+        let text = |key| entry.peek(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+        if self.config.contains_key(&(text("Kind"), text("Name"))) {
+            entry.discard();
+        } else {
+            self.add_config(entry);
+        }
+    }
+
+    fn add_config(&mut self, mut entry: ConsulEntry) {
+        let [kind, name] = ["Kind", "Name"].map(|key| entry.text(key).unwrap_or_default());
+        let origin = std::mem::replace(&mut entry.place, format!("{kind} {name}"));
+        if entry.peek("Namespace").or(entry.peek("Partition")).is_some() {
+            return entry.skip("the mesh has no namespaces or partitions");
+        }
+        let is_from_file = origin != kind;
+        if let Some(mut earlier) = self.config.insert((kind, name), entry) {
+            if is_from_file {
+                earlier.note(format!("defined twice: the definition in {origin} is used"));
+            }
+            earlier.discard();
+        }
+    }
+}
+
+impl ConsulService {
+    pub(super) fn discard(&mut self) {
+        self.checks.iter_mut().chain([&mut self.definition]).for_each(ConsulEntry::discard);
+    }
+}
+
+async fn get(
+    client: &RegistryClient, path: &[&str], query: &[(&str, &str)],
+) -> Result<Value, RegistryError> {
+    client.get(&[&["v1"], path].concat(), query).await?.json().await
+}
+
+/// Returns a file, or the sorted contents of a directory. Like Consul, it does not descend.
+fn list_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
+    if !path.metadata()?.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let files = path.read_dir()?.map(|entry| entry.map(|entry| entry.path()));
+    let mut files = files.collect::<Result<Vec<_>, _>>()?;
+    files.sort();
+    Ok(files)
+}
+
+fn parse_file(path: &Path) -> Result<Value, String> {
+    let bytes = read_bounded(path, DOCUMENT_BYTES_MAX as u64).map_err(|it| Chain(&it).to_string())?;
+    let text = str::from_utf8(&bytes).map_err(|_| "it is not UTF-8: convert it with iconv")?;
+    let text = text.trim_start_matches('\u{feff}');
+    if text.trim_start().starts_with(['{', '[']) {
+        serde_json::from_str(text).map_err(|error| error.to_string())
+    } else {
+        hcl::parse(text)
+    }
+}
