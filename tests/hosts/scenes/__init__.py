@@ -1,5 +1,6 @@
 """What happens to a fleet, in the order in which it does. Each scene leaves the mesh well."""
 
+from scenes.elastic import host_group, pools
 from scenes.ending import back_in, by_rpm, lintian, purge
 from scenes.failing import (
     cut_off, frozen, full_disk, long_off, one_way, unplugged, without_servers, wrong_clock,
@@ -18,6 +19,7 @@ SCENES = [
     packages, typed, newcomer, single_host, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
     without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
+    pools, host_group,
     purge, by_rpm, lintian,
 ]
 # Scenes that --short leaves out.

@@ -21,12 +21,18 @@ export function serviceHealth(service: Schema['ServiceSummary'] | undefined, sta
   return { tone: 'good', label: 'Healthy' };
 }
 
-export function hostHealth(node: Schema['Node'], agent?: Schema['AgentStatus']): Health {
+export function hostHealth(node: Schema['Node'], agent?: Schema['AgentStatus'], group?: string): Health {
+  if (group && isAbsent(node, agent)) return { tone: 'neutral', label: 'Vanished' };
   if (node.liveness === 'gone') return { tone: 'bad', label: 'Gone' };
   if (node.liveness === 'suspect') return { tone: 'warn', label: 'Suspect' };
   if (agent?.connected === false) return { tone: 'warn', label: 'Disconnected' };
   if (node.drained != null) return { tone: 'warn', label: 'Drained' };
   return { tone: 'good', label: 'Alive' };
+}
+
+/** Returns whether a host is out of contact, other than in a mass failure. */
+export function isAbsent(node: Schema['Node'], agent?: Schema['AgentStatus']): boolean {
+  return node.liveness === 'gone' || (node.liveness === 'alive' && agent?.connected === false);
 }
 
 export const ENDPOINT_HEALTH: Record<Schema['EndpointState'], Health> = {

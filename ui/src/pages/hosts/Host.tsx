@@ -1,3 +1,4 @@
+import { groupsByHost } from '../../api/groups';
 import { useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
 import { Badge } from '../../components/Badge';
@@ -8,7 +9,7 @@ import { Page } from '../../components/Page';
 import { Ago } from '../../components/Time';
 import { mesh } from '../../lib/command';
 import { dateTime } from '../../lib/format';
-import { hostHealth, isBehind } from '../../lib/health';
+import { hostHealth, isAbsent, isBehind } from '../../lib/health';
 import { href } from '../../lib/router';
 import { Expiry } from '../../widgets/Expiry';
 import { InstanceTable } from '../../widgets/InstanceTable';
@@ -20,7 +21,8 @@ type Agent = Schema['AgentStatus'];
 export function Host({ name }: { name: string }) {
   const host = useApi('/v1/nodes/{node}', { node: name }, 'state');
   const agent = useApi('/v1/agents', {}, 'always').data?.find(({ node }) => node === name);
-  const health = host.data && hostHealth(host.data.node, agent);
+  const group = groupsByHost(useApi('/v1/groups', {}, 'state').data).get(name);
+  const health = host.data && hostHealth(host.data.node, agent, group);
   return (
     <Page
       title={name}
@@ -38,7 +40,11 @@ export function Host({ name }: { name: string }) {
       <Loaded query={host}>
         {({ node, instances }) => (
           <>
-            <Warnings node={node} agent={agent} />
+            {group && isAbsent(node, agent) ? (
+              <Notice tone="info">Group {group} will forget this host unless it returns.</Notice>
+            ) : (
+              <Warnings node={node} agent={agent} />
+            )}
             <Card title="Host">
               <HostFacts node={node} agent={agent} />
             </Card>

@@ -1,3 +1,4 @@
+import { groupsByHost } from '../../api/groups';
 import { useApi } from '../../api/query';
 import { Status } from '../../components/Badge';
 import { Filter, useFilter } from '../../components/controls';
@@ -22,11 +23,13 @@ function HostList() {
   const matches = useFilter();
   const nodes = useApi('/v1/nodes', {}, 'state');
   const agents = useApi('/v1/agents', {}, 'always');
+  const groups = groupsByHost(useApi('/v1/groups', {}, 'state').data);
   const byNode = new Map(agents.data?.map((agent) => [agent.node, agent]));
   const rows = (nodes.data ?? [])
     .map((node) => {
       const agent = byNode.get(node.name);
-      return { ...node, agent, health: hostHealth(node, agent) };
+      const group = groups.get(node.name);
+      return { ...node, agent, group, health: hostHealth(node, agent, group) };
     })
     .filter((row) => matches(row.name, row.address, row.zone, row.health.label))
     .sort((a, b) => URGENCY[a.health.tone] - URGENCY[b.health.tone]);
@@ -55,6 +58,12 @@ function HostList() {
                   sort: (row) => URGENCY[row.health.tone],
                 },
                 { title: 'Address', secondary: true, cell: (row) => <code>{row.address}</code> },
+                groups.size > 0 && {
+                  title: 'Group',
+                  secondary: true,
+                  cell: (row) => row.group ?? NONE,
+                  sort: (row) => row.group ?? '',
+                },
                 rows.some((row) => row.zone) && {
                   title: 'Zone',
                   secondary: true,

@@ -1,4 +1,5 @@
 import { useState } from 'preact/hooks';
+import { groupsByHost } from '../../api/groups';
 import { live } from '../../api/live';
 import { type Query, useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
@@ -68,6 +69,9 @@ function useProblems({ services, status }: Props): Query<Problem[]> {
   const agents = useApi('/v1/agents', {}, 'traffic');
   const servers = useApi('/v1/servers', {}, 'traffic');
   const ca = useApi('/v1/ca', {}, 'traffic');
+  const groups = useApi('/v1/groups', {}, 'state');
+  // An older server has no such route.
+  const knowsGroups = Boolean(groups.data ?? groups.error);
   const queries = [services, topology, nodes, agents, servers, ca];
   const failed = queries.find((query) => query.error);
   const problems = findProblems({
@@ -75,7 +79,8 @@ function useProblems({ services, status }: Props): Query<Problem[]> {
     diagnosed: diagnosed ?? [],
     services: services.data ?? [],
     edges: topology.data?.edges ?? [],
-    nodes: nodes.data ?? [],
+    nodes: (knowsGroups ? nodes.data : undefined) ?? [],
+    groups: groupsByHost(groups.data),
     agents: agents.data ?? [],
     servers: servers.data ?? [],
     ca: ca.data,
@@ -83,7 +88,7 @@ function useProblems({ services, status }: Props): Query<Problem[]> {
     status,
   });
   // "No problems" is true only if every source has answered.
-  const isComplete = diagnosed && queries.every((query) => query.data);
+  const isComplete = diagnosed && knowsGroups && queries.every((query) => query.data);
   const data = isComplete || problems.length ? problems : undefined;
   return { data, error: failed?.error, loadedAt: failed?.loadedAt };
 }

@@ -3,7 +3,7 @@
 
 import type { Schema } from '../../api/types';
 import { percent, plural } from '../../lib/format';
-import { problemTone } from '../../lib/health';
+import { isAbsent, problemTone } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
 import { URGENCY, failedShare, isNotable } from '../../lib/traffic';
@@ -23,6 +23,8 @@ export interface Inputs {
   services: Schema['ServiceSummary'][];
   edges: Schema['TopologyEdge'][];
   nodes: Schema['Node'][];
+  /** The group of each host that has one. */
+  groups?: Map<string, string>;
   agents: Schema['AgentStatus'][];
   servers: Schema['ServerInfo'][];
   events: Schema['Event'][];
@@ -67,10 +69,11 @@ function diagnosedProblem(problem: Schema['TrafficProblem']): Problem {
   };
 }
 
-function hostProblems(node: Schema['Node'], { agents, now }: Inputs): Problem[] {
+function hostProblems(node: Schema['Node'], { agents, groups, now }: Inputs): Problem[] {
   const { name, liveness } = node;
   const url = links.host(name);
   const agent = agents.find((agent) => agent.node === name);
+  if (groups?.has(name) && isAbsent(node, agent)) return [];
   const problems: Problem[] = [];
   if (liveness !== 'alive' || agent?.connected === false) {
     problems.push({
