@@ -445,7 +445,7 @@ impl ConfigReader<'_> {
 }
 
 /// Returns the system CA bundle: Debian's path, or RHEL's if only that one exists.
-fn system_ca_bundle() -> PathBuf {
+pub fn system_ca_bundle() -> PathBuf {
     let debian = Path::new("/etc/ssl/certs/ca-certificates.crt");
     let rhel = Path::new("/etc/pki/tls/certs/ca-bundle.crt");
     if !debian.exists() && rhel.exists() { rhel.into() } else { debian.into() }

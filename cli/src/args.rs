@@ -23,6 +23,7 @@ pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
 pub use crate::commands::site::SiteCommand;
+pub use crate::commands::import::args::ImportCommand;
 pub use crate::commands::sources::SourcesArgs;
 pub use crate::commands::ui::UiArgs;
 pub use crate::commands::user::UserCommand;
@@ -284,6 +285,9 @@ Examples:
     Sites,
     /// Show the age and errors of endpoints from other registries
     Sources(SourcesArgs),
+    /// Write service files and policy from Consul's configuration
+    #[command(subcommand)]
+    Import(ImportCommand),
     /// Set, list and delete secrets, such as TLS certificates
     #[command(subcommand)]
     Secret(SecretCommand),

@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 
 use crate::args::{Cli, Command};
-use crate::commands::{group, sources, 
+use crate::commands::{import, group, sources, 
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
@@ -89,6 +89,7 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Leave(args) => leave::run(context, args).await,
         Command::Ui(args) => ui::run(context, args).await,
         Command::Sources(args) => sources::run(context, args).await,
+        Command::Import(command) => import::run(context, command).await,
         Command::Sites => site::run(context, site::SiteCommand::List).await,
         Command::Site(command) => site::run(context, command).await,
         Command::Rollout(command) => crate::commands::rollout::run(context, command).await,
