@@ -100,10 +100,21 @@ export class Cluster {
   async addHost(node: string, host: number, services: string): Promise<Daemon> {
     const token_file = this.path(`${node}.token`);
     await this.mesh('token', 'create', '--node', node, '--service', '*', '--out', token_file);
+    const more = { node, token_file, servers: this.env.MESH_ADDR.split(',') };
+    return this.spawn('mesh-agent', '--config', this.#agentConfig(node, host, services, more));
+  }
+
+  async addGroupHost(group: string, host: number): Promise<Daemon> {
+    const config = ['--config', this.#agentConfig(`${group}-${host}`, host, '')];
+    const token = await this.mesh('group', 'token', group);
+    const tokens = ['--token', token, '--token-out', this.path(`${group}-${host}.token`)];
+    await this.mesh('group', 'join', '--group', group, ...tokens, ...config);
+    return this.spawn('mesh-agent', ...config);
+  }
+
+  #agentConfig(node: string, host: number, services: string, more = {}): string {
     const settings = {
-      node,
-      token_file,
-      servers: this.env.MESH_ADDR.split(','),
+      ...more,
       data_dir: this.path(`${node}/data`),
       services_dir: dirname(this.write(`${node}/services.d/test.toml`, services)),
       address: this.ip(host),
@@ -113,7 +124,7 @@ export class Cluster {
         ['http', 'admin', 'socket', 'dns', 'intercept'].map((key) => [key, '']),
       ),
     };
-    return this.spawn('mesh-agent', '--config', this.write(`${node}.toml`, toml(settings)));
+    return this.write(`${node}.toml`, toml(settings));
   }
 
   async addApp(address: string, port: number, listener: RequestListener): Promise<void> {
