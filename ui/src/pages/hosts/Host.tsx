@@ -41,7 +41,7 @@ export function Host({ name }: { name: string }) {
         {({ node, instances }) => (
           <>
             {group && isAbsent(node, agent) ? (
-              <Notice tone="info">Group {group} will forget this host unless it returns.</Notice>
+              <Notice>Group {group} will forget this host unless it returns.</Notice>
             ) : (
               <Warnings node={node} agent={agent} />
             )}
