@@ -66,7 +66,7 @@ impl TcpRouteDecision {
     pub(super) fn for_instance(target: Arc<InstanceTarget>, snapshot: Arc<ProxySnapshot>, routes: Arc<ServiceRoutes>) -> Self {
         let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
         let (service, instance) = (target.service.clone(), Some(target));
-        Self { snapshot, routes, route: None, service, subset: None, instance, connect_timeout }
+        Self { snapshot, routes, route: None, service, subset: None, instance, connect_timeout, gate_probe: None }
     }
 
     /// Returns the resilience policy of the matched route.
