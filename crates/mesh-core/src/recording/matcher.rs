@@ -1,0 +1,158 @@
+//! Compiled rules and routes in one form: callers and conditions, without their effects.
+
+use serde::{Deserialize, Serialize};
+
+use super::RequestKind;
+use super::condition::{Condition, Predicate};
+use crate::access::source_matches;
+use crate::identity::{SpiffeId, TrustDomain};
+use crate::inspect::Inspector;
+use crate::path::Spellings;
+use crate::policy::{
+    ConditionalSource, HttpMatch, Method, PathMatch, ProxyOptions, RouteMatch, RuleKind, Source,
+};
+use crate::resource::{CompiledRoute, CompiledRule, ServiceAccess, ServiceRoutes};
+
+/// The matchers of one decision. The first matches the requests that are rejected for their
+/// spelling. One for each rule or route follows, in the order of evaluation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Matchers {
+    trust_domain: TrustDomain,
+    all: Vec<Matcher>,
+}
+
+/// The requests that one rule or route matches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Matcher {
+    /// Empty means every caller.
+    from: Vec<Source>,
+    deny: bool,
+    matches_connections: bool,
+    /// A request must meet all conditions of any one alternative.
+    alternatives: Vec<Vec<Condition>>,
+}
+
+impl Matchers {
+    /// Returns the matchers of the callee's agent.
+    pub fn for_access(
+        access: &ServiceAccess, routes: Option<&ServiceRoutes>, options: &ProxyOptions,
+    ) -> Self {
+        let inspector = Inspector::new(Some(access), routes, options);
+        let mut all = vec![Matcher::for_spelling(&inspector, access.path_allows, options)];
+        all.extend(access.rules.iter().map(Matcher::for_rule));
+        Self { trust_domain: access.id.trust_domain.clone(), all }
+    }
+
+    /// Returns the matchers of the caller's agent or of a gateway.
+    pub fn for_routes(routes: &ServiceRoutes, options: &ProxyOptions) -> Self {
+        let inspector = Inspector::new(None, Some(routes), options);
+        let mut all = vec![Matcher::for_spelling(&inspector, routes.path_allows, options)];
+        all.extend(routes.routes.iter().map(Matcher::for_route));
+        Self { trust_domain: routes.id.trust_domain.clone(), all }
+    }
+
+    /// Returns all matchers.
+    pub fn all(&self) -> &[Matcher] {
+        &self.all
+    }
+
+    /// Returns the matchers that apply to `caller`, with their positions.
+    pub fn for_caller(&self, caller: &SpiffeId) -> Vec<(usize, &Matcher)> {
+        let applies = |(_, matcher): &(usize, &Matcher)| {
+            let is_caller = |one| source_matches(&self.trust_domain, one, caller, matcher.deny);
+            matcher.from.is_empty() || matcher.from.iter().any(is_caller)
+        };
+        self.all.iter().enumerate().filter(applies).collect()
+    }
+}
+
+impl Matcher {
+    /// Returns the undecided conditions of each alternative that a request of `kind` may meet. An
+    /// empty list among them means that every such request matches.
+    pub fn undecided(&self, kind: &RequestKind) -> Vec<Vec<&Condition>> {
+        if kind.is_connection() {
+            return self.matches_connections.then(Vec::new).into_iter().collect();
+        }
+        let possible = self.alternatives.iter().filter_map(|conditions| {
+            let mut undecided = Vec::new();
+            for condition in conditions {
+                match condition.decide(kind) {
+                    Some(true) => {}
+                    Some(false) => return None,
+                    None => undecided.push(condition),
+                }
+            }
+            Some(undecided)
+        });
+        possible.collect()
+    }
+
+    /// Returns whether this matcher evidently matches everything that `other` does.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        let is_included = |theirs: &Vec<Condition>| {
+            self.alternatives.iter().any(|ours| ours.iter().all(|one| theirs.contains(one)))
+        };
+        self == other
+            || self.deny == other.deny
+                && self.from.is_empty() == other.from.is_empty()
+                && (self.matches_connections || !other.matches_connections)
+                && other.from.iter().all(|source| self.from.contains(source))
+                && other.alternatives.iter().all(is_included)
+    }
+
+    fn for_spelling(inspector: &Inspector<'_>, allows: Spellings, options: &ProxyOptions) -> Self {
+        let path = Predicate::InvalidPath(allows, options.path_escapes.clone());
+        let tests = [
+            inspector.inspects_paths().then_some(path),
+            inspector.inspects_methods().then_some(Predicate::InvalidMethod),
+        ];
+        let alternatives = tests.into_iter().flatten().map(|test| vec![Condition::new(test)]);
+        Self { alternatives: alternatives.collect(), ..Self::default() }
+    }
+
+    fn for_rule(rule: &CompiledRule) -> Self {
+        let deny = rule.id.kind == RuleKind::Deny;
+        let user = rule.conditions().map(|conditions| {
+            let conditions = Box::new(ConditionalSource { from: Vec::new(), ..conditions.clone() });
+            Predicate::User { conditions, deny }
+        });
+        let any_request = rule.http.is_empty().then(HttpMatch::default);
+        let alternatives = rule.http.iter().chain(&any_request).map(|http| {
+            let headers = http.headers.iter().cloned();
+            request_line((&http.methods, false), (&http.path, deny))
+                .chain(headers.map(|matcher| Predicate::RuleHeader { matcher, deny }))
+                .chain(user.clone())
+                .map(Condition::new)
+                .collect()
+        });
+        Self {
+            from: rule.conditions().map_or(&rule.from, |conditions| &conditions.from).clone(),
+            deny,
+            matches_connections: deny || rule.http.is_empty() && user.is_none(),
+            alternatives: alternatives.collect(),
+        }
+    }
+
+    fn for_route(route: &CompiledRoute) -> Self {
+        let RouteMatch { path, methods, headers, query, from } = &route.matches;
+        let tests = request_line((methods, route.steering.cors.is_some()), (path, false))
+            .chain(headers.iter().cloned().map(Predicate::RouteHeader))
+            .chain(query.iter().cloned().map(Predicate::Query));
+        Self {
+            from: from.clone(),
+            deny: false,
+            matches_connections: route.matches == RouteMatch::default(),
+            alternatives: vec![tests.map(Condition::new).collect()],
+        }
+    }
+}
+
+fn request_line(
+    (methods, cors): (&[Method], bool), (path, deny): (&PathMatch, bool),
+) -> impl Iterator<Item = Predicate> {
+    let method = (!methods.is_empty()).then(|| Predicate::Method { any_of: methods.to_vec(), cors });
+    let path = (*path != PathMatch::Any).then(|| Predicate::Path { matcher: path.clone(), deny });
+    method.into_iter().chain(path)
+}

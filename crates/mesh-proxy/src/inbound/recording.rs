@@ -1,0 +1,39 @@
+//! Records the kind of each request that the access rules decide, for `mesh plan`.
+
+use mesh_core::identity::SpiffeId;
+use mesh_core::recording::{DecisionStage, Matchers, ObservedRequest};
+use mesh_core::resource::ServiceAccess;
+use mesh_telemetry::kind_table::KindSample;
+
+use crate::connection::tracker::InboundRequest;
+use crate::worker::Worker;
+
+/// Records `request`, or a connection if it is `None`.
+pub(super) fn record(
+    worker: &Worker, access: &ServiceAccess, caller: &SpiffeId, request: Option<&InboundRequest>,
+    denied: bool,
+) {
+    let service = &access.service;
+    let sample = KindSample {
+        service,
+        stage: &DecisionStage::Access,
+        revision: access.revision,
+        caller,
+        method: request.map_or("", |request| request.method.as_str()),
+        path: request.map_or("", InboundRequest::path),
+        ambiguous: request.is_some_and(|request| {
+            !request.canonical.has_plain_path()
+                && ObservedRequest::is_ambiguous(&request.target.path_and_query)
+        }),
+        denied,
+    };
+    let matchers = || {
+        let config = worker.shared.config.load_active();
+        let routes = config.snapshot.routes.get(service).map(|routes| &**routes);
+        Matchers::for_access(access, routes, config.options.of(service))
+    };
+    if let Some((entry, request)) = worker.recorder.kinds().count(&sample, &matchers).zip(request) {
+        let (headers, target) = (request.headers(), &request.target.path_and_query);
+        entry.count(&ObservedRequest { http: request.request(&headers), target, context: request.context() });
+    }
+}

@@ -1,0 +1,146 @@
+//! Handlers that show the effect of an apply on recorded and live requests, without applying it.
+//!
+//! Any reader may plan, so that a pull request needs no token that can write. A watch tests the
+//! headers of live requests, so it needs the right to write and is audited.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use mesh_core::api::{
+    ApplyResponse, PlanRequest, PlanResponse, PlanVerdict, PolicyWatchRequest, PolicyWatchResponse,
+    RecordCoverage, Replay, ScopedApplyRequest,
+};
+use mesh_core::command::CommandKind;
+use mesh_core::identity::SpiffeId;
+use mesh_core::name::ServiceName;
+use mesh_core::plan::{self, PolicyComparison, ReplayOptions};
+use mesh_core::policy::{self, ObjectChange};
+use mesh_core::recording::{PolicyWatch, RecordTarget};
+use mesh_core::state::MeshState;
+use mesh_core::trust::{Principal, Role, may_write};
+use mesh_net::{clock, msgpack};
+
+use super::diff::Diff;
+use super::lint::run_queued;
+use super::{change_from_request, check_sizes, latest_state, preview_change, validate_change};
+use crate::api::HandlerResponse;
+use crate::api::error::{Failure, FailureKind};
+use crate::api::recording::{fresh_record, in_time, may_decide, period_start, sync_agents};
+use crate::api::request::ApiRequest;
+
+/// The maximum size of the candidate rules and routes that are sent to an agent.
+const WATCH_BYTES_MAX: usize = 2 << 20;
+
+/// A valid change that has not been applied.
+struct Candidate {
+    state: Arc<MeshState>,
+    dry_run: ApplyResponse,
+    changes: Vec<ObjectChange>,
+    comparison: PolicyComparison,
+}
+
+pub(in crate::api) async fn plan(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let PlanRequest { apply, remove, since_seconds, watched_since } = request.json()?;
+    let since = period_start(since_seconds)?;
+    let Candidate { state, dry_run, changes, comparison } = prepare(request, apply, remove).await?;
+    let targets: Vec<_> = comparison.targets().cloned().collect();
+    let (history, coverage) = fresh_record(request, &state, &targets, since).await?;
+    let principal = planning_principal(&request.principal);
+    let work = move || {
+        let is_visible = &|target: &RecordTarget, caller: &SpiffeId| {
+            may_write(&principal, &target.service)
+                || caller.as_service().is_some_and(|(_, caller)| may_write(&principal, caller))
+        };
+        let replay = in_time(|is_overdue| {
+            let options = ReplayOptions { since, watched_since, is_visible, is_overdue };
+            plan::replay(&comparison, &history, &options)
+        })?;
+        Ok(PlanResponse {
+            verdict: verdict(&replay, &coverage),
+            dry_run,
+            changes,
+            hosts: comparison.hosts().into_iter().collect(),
+            services: comparison.services.into_iter().collect(),
+            replay,
+            not_replayed: comparison.not_replayed,
+            coverage,
+        })
+    };
+    HandlerResponse::json(&run_queued(request, work).await?, state.revision)
+}
+
+pub(in crate::api) async fn watch(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let PolicyWatchRequest { apply, seconds } = request.json()?;
+    if !(1..=PolicyWatch::SECONDS_MAX).contains(&seconds) {
+        let text = format!("seconds is {seconds}, expected 1 to {}", PolicyWatch::SECONDS_MAX);
+        return Err(Failure::field("seconds", text));
+    }
+    let Candidate { state, comparison, .. } = prepare(request, apply, Vec::new()).await?;
+    let mut watches: Vec<_> = comparison.watches(seconds).collect();
+    watches.retain(|watch| may_write(&request.principal, &watch.target.service));
+    let bytes = msgpack::len(&watches).map_err(|error| Failure::internal(&error))?;
+    if bytes > WATCH_BYTES_MAX {
+        let text = format!("the rules to watch have {bytes} bytes, expected at most {WATCH_BYTES_MAX}: watch a smaller change");
+        return Err(Failure::new(FailureKind::TooLarge, "too_large", text));
+    }
+    let services: BTreeSet<_> = watches.iter().map(|watch| watch.target.service.clone()).collect();
+    let (services, since): (Vec<ServiceName>, _) = (services.into_iter().collect(), clock::now());
+    if !services.is_empty() {
+        let audited = CommandKind::WatchPolicy1 { services: services.clone(), seconds };
+        request.propose(audited).await?.revision()?;
+    }
+    let mut hosts: Vec<_> = state.nodes.keys().cloned().collect();
+    hosts.retain(|node| watches.iter().any(|watch| may_decide(&state, node, &watch.target)));
+    let missing = sync_agents(request, &state, hosts, &watches).await?.into_iter().collect();
+    HandlerResponse::json(&PolicyWatchResponse { since, services, missing }, state.revision)
+}
+
+/// Validates the change as an apply does, and compares the result with the active policy.
+async fn prepare(
+    request: &ApiRequest, apply: ScopedApplyRequest, remove: Vec<String>,
+) -> Result<Candidate, Failure> {
+    check_sizes(&apply.files)?;
+    let (state, principal) = (latest_state(request).await?, planning_principal(&request.principal));
+    let work = move || {
+        let mut change = change_from_request(&apply, &state, &principal, &OnceLock::new())?;
+        change.remove.extend(remove);
+        let Diff { added, changed, removed } = validate_change(&state, &mut change, &principal)?;
+        let next = preview_change(&state, &change, &principal)?;
+        let replaced = change.files.iter().map(|file| &file.name).chain(&change.remove);
+        let replaced = replaced.filter_map(|name| Some(&state.policy.files.get(name)?.file));
+        let changes = policy::diff(replaced, &change.files);
+        let (version, revision, warnings) = (state.policy.version, state.revision, change.warnings);
+        let dry_run = ApplyResponse { version, revision, added, changed, removed, warnings, confirm_until: None };
+        let comparison = PolicyComparison::new(MeshState::clone(&state), next);
+        Ok(Candidate { state, dry_run, changes, comparison })
+    };
+    run_queued(request, work).await
+}
+
+/// Returns who the planned apply is checked for. A viewer can read all policy and traffic, so it
+/// sees the plan of an admin. The result must never be used for a real command.
+fn planning_principal(principal: &Principal) -> Principal {
+    let mut principal = principal.clone();
+    if let Principal::Token { role, .. } | Principal::Operator { role, .. } = &mut principal
+        && *role == Role::Viewer
+    {
+        *role = Role::Admin;
+    }
+    principal
+}
+
+fn verdict(replay: &Replay, coverage: &RecordCoverage) -> PlanVerdict {
+    let has_silent_host = coverage.gaps.iter().any(|gap| gap.silent);
+    let verdicts = replay.targets.iter().map(|target| {
+        if target.breaks > 0 {
+            PlanVerdict::Breaks
+        } else if target.may_break > 0 {
+            PlanVerdict::MayBreak
+        } else if target.restricts && (target.requests == 0 || has_silent_host) {
+            PlanVerdict::Unknown
+        } else {
+            PlanVerdict::Passes
+        }
+    });
+    verdicts.min().unwrap_or(PlanVerdict::Passes)
+}
