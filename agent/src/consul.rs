@@ -1,0 +1,68 @@
+//! Consul's HTTP API (docs/reference/consul-api.md).
+//!
+//! `sync` copies the visible part of the catalog from the servers, and `read` answers every query
+//! from that copy. `register` turns registrations into ordinary instances of this host.
+//!
+//! - The kernel identifies each client as a service. Tokens are ignored.
+//! - A client changes only its own service, and never which processes belong to it.
+//! - Without a copy of the catalog, a query fails. It never returns an empty list instead.
+
+mod addresses;
+mod catalog;
+mod checks;
+mod connect;
+mod definition;
+mod json;
+mod local;
+mod query;
+mod read;
+mod register;
+mod registration;
+mod request;
+mod routes;
+mod server;
+mod sync;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+pub(crate) use catalog::Catalog;
+use mesh_core::snapshot::HostIdentity;
+use mesh_proxy::attest::Callers;
+use mesh_proxy::state::identities::Identities;
+pub(crate) use server::serve;
+pub(crate) use sync::{load_catalog, sync_catalog};
+use tokio::sync::{mpsc, watch};
+
+use crate::Clock;
+use crate::health::{HealthUpdate, Report};
+use crate::registry::{HostCommand, HostOptions, HostState};
+use crate::status::Status;
+
+/// The parts of the agent that the API uses.
+pub(crate) struct ConsulDeps {
+    pub(crate) identity: HostIdentity,
+    /// The port of the instances' loopback addresses.
+    pub(crate) instance_port: u16,
+    /// The agent's own ports, which no registration may point to.
+    pub(crate) agent_ports: BTreeSet<u16>,
+    /// `None` until a server has been reached once.
+    pub(crate) catalog: watch::Receiver<Option<Arc<Catalog>>>,
+    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) health: watch::Receiver<Arc<Report>>,
+    pub(crate) status: watch::Receiver<Status>,
+    pub(crate) commands: mpsc::Sender<HostCommand>,
+    pub(crate) health_updates: mpsc::Sender<HealthUpdate>,
+    pub(crate) callers: Arc<Callers>,
+    pub(crate) identities: Arc<Identities>,
+    pub(crate) clock: Clock,
+}
+
+impl ConsulDeps {
+    /// Returns whether the copy of the catalog is being kept up to date.
+    fn is_connected(&self) -> bool {
+        let is_current = self.catalog.borrow().as_ref().is_some_and(|catalog| catalog.is_current);
+        is_current && self.status.borrow().server.is_some()
+    }
+}

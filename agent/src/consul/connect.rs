@@ -1,0 +1,126 @@
+//! The Connect certificate endpoints: the mesh's roots, and a service's certificate and key.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use mesh_core::catalog::KeyHash;
+use mesh_core::hash::sha256;
+use mesh_core::hostfile::InstanceFile;
+use mesh_core::name::ServiceName;
+use mesh_net::pem;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::ConsulDeps;
+use super::read::no_catalog;
+use super::request::{ConsulError, Params, Reply};
+
+/// How often a blocking query looks for a new certificate.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+
+pub(super) struct CertificateReader {
+    deps: Arc<ConsulDeps>,
+    /// The digest and index of the last response for each service's leaf, and for the roots.
+    indexes: Mutex<BTreeMap<Option<ServiceName>, (KeyHash, u64)>>,
+    stop: CancellationToken,
+}
+
+impl CertificateReader {
+    pub(super) fn new(deps: Arc<ConsulDeps>, stop: CancellationToken) -> Self {
+        Self { deps, indexes: Mutex::default(), stop }
+    }
+
+    /// Returns the leaf of `service`, which must be the caller, or else the roots.
+    pub(super) async fn read(
+        &self, service: Option<&ServiceName>, params: &Params,
+    ) -> Result<Reply, ConsulError> {
+        let (seen, wait) = params.blocking()?;
+        let deadline = Instant::now() + wait;
+        loop {
+            let mut value = service.map_or_else(|| self.roots(), |service| self.leaf(service))?;
+            let index = self.index(service, &value);
+            if index != seen || Instant::now() >= deadline || self.stop.is_cancelled() {
+                if service.is_some() {
+                    (value["CreateIndex"], value["ModifyIndex"]) = (index.into(), index.into());
+                }
+                return Ok(Reply { index: Some(index), ..value.into() });
+            }
+            self.stop.run_until_cancelled(sleep_until(deadline.min(Instant::now() + POLL_EVERY))).await;
+        }
+    }
+
+    /// Returns the time at which `value` was first seen, which also increases across restarts.
+    fn index(&self, service: Option<&ServiceName>, value: &Value) -> u64 {
+        let (digest, now) = (KeyHash(sha256(value.to_string().as_bytes())), (self.deps.clock)().0);
+        let mut indexes = self.indexes.lock().unwrap_or_else(PoisonError::into_inner);
+        let (known, index) = indexes.entry(service.cloned()).or_insert((digest, now));
+        if *known != digest {
+            (*known, *index) = (digest, now.max(*index + 1));
+        }
+        *index
+    }
+
+    fn roots(&self) -> Result<Value, ConsulError> {
+        let active = self.deps.catalog.borrow().as_ref().ok_or_else(no_catalog)?.summary.active_root;
+        let trust = self.deps.identities.trust();
+        let bundle = trust.bundle();
+        let roots = bundle.roots.iter().map(|root| {
+            let id = KeyHash(sha256(&root.0));
+            json!({
+                "ID": with_colons(&id.to_string()),
+                "Name": "Mesh CA Root Cert",
+                "RootCert": pem::certificates([root]),
+                "IntermediateCerts": null,
+                "Active": Some(id) == active,
+            })
+        });
+        Ok(json!({
+            "ActiveRootID": active.map(|id| with_colons(&id.to_string())),
+            "TrustDomain": bundle.trust_domain.as_str(),
+            "Roots": roots.collect::<Vec<_>>(),
+        }))
+    }
+
+    fn leaf(&self, service: &ServiceName) -> Result<Value, ConsulError> {
+        self.check_export(service)?;
+        let missing = || ConsulError::Failed(format!("{service} has no certificate yet"));
+        let svid = self.deps.identities.service(service).ok_or_else(missing)?.current();
+        Ok(json!({
+            "SerialNumber": with_colons(&svid.serial),
+            "CertPEM": svid.chain.iter().map(|cert| pem::encode("CERTIFICATE", cert)).collect::<String>(),
+            "PrivateKeyPEM": pem::encode("PRIVATE KEY", svid.reveal_key()),
+            "Service": service,
+            "ServiceURI": svid.id.to_string(),
+            "ValidAfter": svid.not_before.to_string(),
+            "ValidBefore": svid.not_after.to_string(),
+        }))
+    }
+
+    /// Attestation names a service and not an instance, so every unit and user that it may have
+    /// matched must have opted in.
+    fn check_export(&self, service: &ServiceName) -> Result<(), ConsulError> {
+        let host = self.deps.host.borrow().clone();
+        let options = self.deps.options.borrow().clone();
+        let (allowed, others): (Vec<&InstanceFile>, Vec<_>) = (host.instances.values())
+            .map(|declared| &declared.file)
+            .filter(|file| file.service == *service && (file.unit.is_some() || file.user.is_some()))
+            .partition(|file| options.get(&file.id).is_some_and(|options| options.export_key));
+        let lacking = others.into_iter().find(|file| {
+            !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
+        });
+        match lacking {
+            Some(file) => Err(ConsulError::Denied(format!(
+                "the leaf includes a private key: set export_key = true in [instance.{}] to allow it",
+                file.id
+            ))),
+            None if allowed.is_empty() => Err(ConsulError::Denied(format!("{service} has left this host"))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn with_colons(hex: &str) -> String {
+    hex.as_bytes().chunks(2).map(String::from_utf8_lossy).collect::<Vec<_>>().join(":")
+}

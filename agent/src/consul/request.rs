@@ -1,0 +1,148 @@
+//! Query parameters, replies and errors. Error messages start like Consul's. Pure.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use mesh_core::time::parse_millis;
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
+
+const WAIT_DEFAULT: Duration = Duration::from_secs(300);
+const WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// A successful response.
+#[derive(Default)]
+pub(super) struct Reply {
+    pub(super) body: Bytes,
+    /// The value of `X-Consul-Index`, if the endpoint supports blocking.
+    pub(super) index: Option<u64>,
+    /// Whether the client's scope may have hidden results.
+    pub(super) is_filtered: bool,
+}
+
+impl From<Value> for Reply {
+    fn from(value: Value) -> Self {
+        Self { body: value.to_string().into(), ..Self::default() }
+    }
+}
+
+/// A failed request. Its message is the response body.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum ConsulError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("Permission denied: {0}")]
+    Denied(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("method {0} not allowed, expected {1}")]
+    Method(http::Method, &'static str),
+    #[error("Request body too large, expected at most {0} bytes")]
+    TooLarge(usize),
+    #[error("{0}")]
+    Busy(&'static str),
+    #[error("{0}")]
+    Failed(String),
+    #[error("{0} is not supported: this is a mesh agent, which serves a subset of Consul's API")]
+    Unsupported(&'static str),
+}
+
+impl ConsulError {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::Invalid(_) => StatusCode::BAD_REQUEST,
+            Self::Denied(_) => StatusCode::FORBIDDEN,
+            Self::NotFound(_) => StatusCode::NOT_FOUND,
+            Self::Method(..) => StatusCode::METHOD_NOT_ALLOWED,
+            Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
+            Self::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Unsupported(_) => StatusCode::NOT_IMPLEMENTED,
+        }
+    }
+}
+
+pub(super) fn invalid<T>(message: impl Into<String>) -> Result<T, ConsulError> {
+    Err(ConsulError::Invalid(message.into()))
+}
+
+/// The parameters of a query string. Unknown ones are ignored, as in Consul.
+pub(super) struct Params(Vec<(String, String)>);
+
+impl Params {
+    pub(super) fn parse(query: &str) -> Result<Self, ConsulError> {
+        let query = query.replace('+', " ");
+        let pairs = query.split('&').map(|pair| {
+            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            Ok((decode(key)?, decode(value)?))
+        });
+        pairs.collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(super) fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
+    }
+
+    pub(super) fn has(&self, key: &'static str) -> bool {
+        self.all(key).next().is_some()
+    }
+
+    /// Returns the first value of `key`, unless it is empty.
+    pub(super) fn get(&self, key: &'static str) -> Option<&str> {
+        self.all(key).next().filter(|value| !value.is_empty())
+    }
+
+    /// Parses a boolean as Go does. A key without a value is true.
+    pub(super) fn flag(&self, key: &'static str) -> Result<bool, ConsulError> {
+        match self.all(key).next() {
+            Some("" | "1" | "t" | "T" | "true" | "True" | "TRUE") => Ok(true),
+            None | Some("0" | "f" | "F" | "false" | "False" | "FALSE") => Ok(false),
+            Some(_) => invalid(format!("Invalid value for ?{key}, expected true or false")),
+        }
+    }
+
+    /// Returns the index that the client has seen, or 0, and how long it waits for another.
+    pub(super) fn blocking(&self) -> Result<(u64, Duration), ConsulError> {
+        let Ok(index) = self.get("index").map_or(Ok(0), str::parse) else {
+            return invalid("Invalid index, expected the X-Consul-Index of an earlier response");
+        };
+        match self.get("wait").map_or(Some(0), parse_duration) {
+            Some(0) => Ok((index, WAIT_DEFAULT)),
+            Some(ms) => Ok((index, Duration::from_millis(ms).min(WAIT_MAX))),
+            None => invalid("Invalid wait time, expected a duration such as 30s"),
+        }
+    }
+
+    /// Rejects parameters that would give a wrong answer if they were ignored.
+    pub(super) fn check_supported(&self, datacenter: &str) -> Result<(), ConsulError> {
+        if let Some(other) = self.get("dc").filter(|dc| *dc != datacenter) {
+            let message = format!("No path to datacenter {other:?}, expected {datacenter:?}");
+            return Err(ConsulError::Failed(message));
+        }
+        if self.has("stale") && self.has("consistent") {
+            return invalid("Cannot specify ?stale with ?consistent, conflicting semantics.");
+        }
+        if self.get("filter").is_some() {
+            return invalid("?filter is not supported: use ?tag, ?node-meta or ?passing");
+        }
+        let unsupported = ["ns", "partition", "peer", "sameness-group", "hash"];
+        match unsupported.into_iter().find(|key| self.get(key).is_some_and(|it| it != "default")) {
+            Some(key) => invalid(format!("?{key} is not supported: remove it")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Decodes the percent escapes in a part of a URL.
+pub(super) fn decode(text: &str) -> Result<String, ConsulError> {
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) => Ok(decoded.into_owned()),
+        Err(_) => invalid("Invalid URL, expected UTF-8"),
+    }
+}
+
+/// Parses a Go duration into milliseconds. Only 0 needs no unit.
+pub(super) fn parse_duration(text: &str) -> Option<u64> {
+    if text == "0" { Some(0) } else { parse_millis(text) }
+}

@@ -1,0 +1,92 @@
+//! The part of the catalog that an agent copies in order to serve Consul's HTTP API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{InstanceSpec, KeyHash, Liveness};
+use crate::name::{NodeName, ServiceName, ZoneName};
+use crate::revision::Revision;
+
+/// What the services on a node may see of the catalog.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CatalogSummary {
+    /// The calling node.
+    pub node: CatalogNode,
+    /// What each service on the node may see.
+    pub readers: BTreeMap<ServiceName, CatalogScope>,
+    /// The revision of the last change to each service that any of them may see.
+    pub services: BTreeMap<ServiceName, Revision>,
+    /// The Raft address of the leader.
+    pub leader: Option<String>,
+    /// The Raft addresses of all servers.
+    pub servers: Vec<String>,
+    /// The SHA-256 of the active root certificate.
+    pub active_root: Option<KeyHash>,
+}
+
+/// The services that a reader may see.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum CatalogScope {
+    /// Every service.
+    All,
+    /// The reader and its upstreams.
+    Only(BTreeSet<ServiceName>),
+}
+
+impl CatalogScope {
+    /// Returns whether `service` is visible.
+    pub fn contains(&self, service: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(services) => services.contains(service),
+        }
+    }
+}
+
+/// A node, as readers of the catalog see it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CatalogNode {
+    /// Its name.
+    pub name: NodeName,
+    /// The inbound mTLS port of its agent.
+    pub address: SocketAddr,
+    /// Its zone.
+    pub zone: Option<ZoneName>,
+    /// The state of its lease.
+    pub liveness: Liveness,
+    /// The reason, if it is drained.
+    pub drained: Option<String>,
+}
+
+/// An instance that has a port.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CatalogInstance {
+    /// Its node.
+    pub node: CatalogNode,
+    /// Its registration, without upstreams.
+    pub spec: InstanceSpec,
+}
+
+/// Asks for the instances of services.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CatalogRequest {
+    /// The services.
+    pub services: BTreeSet<ServiceName>,
+}
+
+/// The instances of the first of the requested services. Ask again for the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct CatalogPage {
+    /// The instances, sorted by node and name. A service that the node may not see has none.
+    pub services: BTreeMap<ServiceName, Vec<CatalogInstance>>,
+}

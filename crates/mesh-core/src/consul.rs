@@ -1,0 +1,3 @@
+//! Data for Consul's HTTP API, which agents serve.
+
+pub mod labels;
