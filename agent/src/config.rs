@@ -103,6 +103,10 @@ pub struct Config {
 pub struct ExtendedConfig {
     /// The port advertised to other agents. `None` uses the port of `inbound`.
     pub advertise_port: Option<u16>,
+    /// The loopback listener for Consul's HTTP API. `None` disables it.
+    pub consul_http: Option<SocketAddr>,
+    /// The port of the instance addresses that this API returns. `None` uses 7381.
+    pub consul_instance_port: Option<u16>,
     /// The registries that this agent reads, by name.
     pub(crate) sources: BTreeMap<ServiceName, SourceConfig>,
 }
@@ -207,7 +211,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESH_AGENT", keys: &KEYS };
 
-const KEYS: [Key; 32] = [
+const KEYS: [Key; 34] = [
     Key::new("node", Kind::Text, "\"web-7\"", "Name of this node [default: the host's name]"),
     Key::new("servers", Kind::List, "[\"ctl-1:7300\"]", "Control servers, as host:port"),
     Key::new("token_file", Kind::Text, "\"/etc/mesh/join.token\"", "File with the join token"),
@@ -264,6 +268,8 @@ const KEYS: [Key; 32] = [
         "[\"80\"]",
         "Ports on service virtual IPs to leave to other programs",
     ),
+    Key::new("consul_http", Kind::Text, "\"127.0.0.1:8500\"", "Loopback listener for Consul's HTTP API [default: off]"),
+    Key::new("consul_instance_port", Kind::Number, "7381", "Port of the instance addresses that Consul's HTTP API returns"),
     Key::new("zone", Kind::Text, "\"rack-1\"", "Zone of this host, for locality-aware routing"),
     Key::new(
         "ca_bundle",
@@ -378,7 +384,7 @@ impl ConfigReader<'_> {
 
     fn extended(&mut self, ca_bundle: &Path) -> ExtendedConfig {
         let expected = "a port from 1 to 65535 such as";
-        ExtendedConfig { sources: sources::read(&mut self.0, ca_bundle), advertise_port: self.0.value("advertise_port", expected, port) }
+        ExtendedConfig { sources: sources::read(&mut self.0, ca_bundle), consul_http: self.0.value("consul_http", "a loopback address and port, or \"\" for none, such as", loopback).flatten(), consul_instance_port: self.0.value("consul_instance_port", expected, port), advertise_port: self.0.value("advertise_port", expected, port) }
     }
 
     fn servers(&mut self) -> Option<Vec<String>> {

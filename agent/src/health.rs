@@ -14,7 +14,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use checker::{Checker, with_names};
+use checker::Checker;
+pub(crate) use checker::with_names;
 use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
 use mesh_core::hostfile::CheckFile;

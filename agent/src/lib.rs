@@ -11,6 +11,7 @@ mod accounts;
 mod api_clients;
 pub mod backoff;
 pub mod config;
+mod consul;
 mod reconcile;
 
 pub mod args;

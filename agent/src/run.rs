@@ -1,5 +1,6 @@
 //! Assembles an agent, runs it, and then shuts it down or hands over to another process.
 
+mod consul;
 mod running;
 mod sd_notify;
 mod start;
@@ -140,6 +141,8 @@ struct AgentParts {
 
 /// The channels through which tasks notify each other of changes.
 struct TaskChannels {
+    /// The catalog that Consul's API serves.
+    catalog: watch::Sender<Option<Arc<crate::consul::Catalog>>>,
     host: watch::Sender<Arc<HostState>>,
     options: watch::Sender<Arc<crate::registry::HostOptions>>,
     health: watch::Sender<Arc<Report>>,
@@ -267,6 +270,7 @@ impl TaskChannels {
             host: watch::Sender::new(Arc::new(host)),
             health: watch::Sender::new(Arc::new(health)),
             options: watch::Sender::default(),
+            catalog: watch::Sender::default(),
             exposed: watch::Sender::default(),
             connected: watch::Sender::new(0),
             node_record: watch::Sender::new(None),

@@ -366,7 +366,7 @@ fn same_checks(a: &DeclaredInstance, b: &DeclaredInstance) -> bool {
 }
 
 /// Gives each check a name that is unique within its instance, such as `http:/health` or `tcp#2`.
-pub(super) fn with_names(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
+pub(crate) fn with_names(checks: &[CheckFile]) -> Vec<(String, &CheckFile)> {
     let mut seen: BTreeMap<String, u32> = BTreeMap::new();
     let mut out = Vec::with_capacity(checks.len());
     for check in checks {

@@ -129,7 +129,7 @@ impl RunningAgent {
         let metrics_source = admin.clone();
         let renderer = MetricsRenderer::new(move |accept| metrics_source.render_metrics(accept));
         let deps = parts.proxy(telemetry, renderer, stop_proxy.clone(), listeners.clone());
-        let proxy = mesh_proxy::start_with_auth(deps, parts.auth.clone()).await?;
+        let mut proxy = mesh_proxy::start_with_auth(deps, parts.auth.clone()).await?;
         parts.status_registry.update(|status| status.listening = true);
 
         let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound())
@@ -137,6 +137,7 @@ impl RunningAgent {
             .with_servers(&parts.enrolled.servers);
         advertise.warn_if_unusable();
         let files = HostFileHandles::new(loader);
+        let consul = super::consul::open(&parts, &channels, &files, &mut proxy, listeners)?;
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
         let query_context = QueryContext {
@@ -156,6 +157,7 @@ impl RunningAgent {
                 aux_listeners,
                 viewer: proxy.viewer(),
                 dns_server: dns,
+                consul,
                 admin,
                 apps,
             }),

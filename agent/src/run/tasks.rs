@@ -107,6 +107,7 @@ pub(super) struct AdminState {
     pub(super) aux_listeners: AuxListeners,
     pub(super) viewer: Viewer,
     pub(super) dns_server: Dns,
+    pub(super) consul: Option<(Listening<StdTcp>, crate::consul::ConsulDeps)>,
     pub(super) admin: Arc<Admin>,
     pub(super) apps: Arc<AppMetrics>,
 }
@@ -119,7 +120,7 @@ pub(super) struct HostFileHandles {
     commands_rx: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>,
     loader: Arc<Mutex<Option<Loader>>>,
     /// Health updates for instances with a `ttl` check.
-    health_updates: mpsc::Sender<HealthUpdate>,
+    pub(super) health_updates: mpsc::Sender<HealthUpdate>,
     health_updates_rx: Arc<tokio::sync::Mutex<mpsc::Receiver<HealthUpdate>>>,
 }
 
@@ -262,6 +263,11 @@ impl AgentParts {
         group.spawn("cache", |stop| cache::run(cache, self.config_store.clone(), persisted, stop));
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn("register", |stop| register::run(registrar, stop));
+        if self.extended.consul_http.is_some() {
+            let (clients, connected) = (self.clients.clone(), channels.connected.subscribe());
+            let (data_dir, catalog) = (self.config.data_dir.clone(), channels.catalog.clone());
+            group.spawn("catalog", |stop| crate::consul::sync_catalog(clients, connected, data_dir, catalog, stop));
+        }
         let gateway = GatewayDeps {
             node: self.enrolled.host.node.clone(),
             config_store: self.config_store.clone(),
@@ -349,6 +355,7 @@ impl AgentParts {
             aux_listeners: AuxListeners { socket, admin: admin_listener },
             viewer,
             dns_server,
+            consul,
             admin,
             apps,
         } = admin_state;
@@ -384,6 +391,14 @@ impl AgentParts {
             let listener = listener.map_err(RunError::Accept)?;
             group.spawn("admin", |stop| async move {
                 admin::serve(listener, admin, stop).await;
+                drop(listening);
+            });
+        }
+        if let Some((listening, deps)) = consul {
+            let listener = listening.try_clone().and_then(TcpListener::from_std);
+            let listener = listener.map_err(RunError::Accept)?;
+            group.spawn("consul", |stop| async move {
+                crate::consul::serve(listener, deps, stop).await;
                 drop(listening);
             });
         }
