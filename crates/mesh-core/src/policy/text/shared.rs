@@ -1,0 +1,125 @@
+//! Parses and prints `[defaults]` and the rules for patterns.
+
+use super::print::{duration, line, pair, print_rule_keys};
+use super::rule::rule;
+use super::service::{CONNECT_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, protocol, timeout, trace_percent};
+use super::{PositionedObject, resilience};
+use crate::catalog::ServiceGlob;
+use crate::policy::{Defaults, Origin, PatternRule, PolicyTable, RuleKind, TableScope};
+use crate::tomltext::{Keys, Table, TomlReader, Value, string};
+
+const DEFAULTS: Keys = Keys {
+    known: &[
+        "protocol",
+        "timeout",
+        "connect_timeout",
+        "per_try_timeout",
+        "idle_timeout",
+        "stream_timeout",
+        "retry",
+        "outlier",
+        "circuit",
+        "trace",
+    ],
+    reserved: &[],
+};
+
+pub(super) fn read_defaults(
+    reader: &mut TomlReader<'_>, value: &Value<'_>,
+) -> Option<PositionedObject> {
+    let table = reader.table("defaults", value, "a table, written [defaults]")?;
+    for (key, span, _) in table.iter().filter(|(key, _, _)| !DEFAULTS.known.contains(key)) {
+        if key == "access" {
+            reader.error(span, "the default access mode is set with `mesh access`".to_owned());
+        } else if super::service::SERVICE.known.contains(&key) {
+            reader.error(span, format!("{key} cannot have a default: set it in [service.NAME]"));
+        } else {
+            reader.unknown(key, span, &DEFAULTS);
+        }
+    }
+    let defaults = Defaults {
+        protocol: table.get("protocol").and_then(|value| protocol(reader, value)),
+        timeout_ms: timeout(reader, &table, "timeout", TIMEOUT_MS_MAX),
+        connect_timeout_ms: timeout(reader, &table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX),
+        resilience: resilience::read_for_service(reader, &table),
+        trace: table.get("trace").and_then(|value| trace_percent(reader, value)),
+        origin: reader.origin(&table.span),
+    };
+    if defaults.resilience.circuit.as_ref().is_some_and(|circuit| circuit.fallback.is_some()) {
+        let message = "circuit.fallback cannot have a default: set it in [service.NAME]";
+        reader.error(table.get("circuit")?.span(), message.to_owned());
+    }
+    Some((table.span.start, defaults.into()))
+}
+
+impl PolicyTable for Defaults {
+    fn id(&self) -> String {
+        "defaults".to_owned()
+    }
+
+    fn scope(&self) -> TableScope<'_> {
+        TableScope::Mesh
+    }
+
+    fn origin(&self) -> &Origin {
+        &self.origin
+    }
+
+    fn summary(&self) -> String {
+        let mut text = String::new();
+        self.print(&mut text);
+        let keys = text.lines().filter_map(|line| Some(line.split_once(" = ")?.0));
+        keys.collect::<Vec<_>>().join(", ")
+    }
+
+    fn print(&self, out: &mut String) {
+        line(out, "[defaults]");
+        pair(out, "protocol", self.protocol.map(|protocol| string(protocol.as_str())));
+        pair(out, "timeout", self.timeout_ms.map(duration));
+        pair(out, "connect_timeout", self.connect_timeout_ms.map(duration));
+        pair(out, "trace", self.trace.map(|percent| string(&format!("{percent}%"))));
+        resilience::lines(&self.resilience).iter().for_each(|text| line(out, text));
+    }
+}
+
+pub(super) fn read_pattern_rule(
+    reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, kind: RuleKind,
+    services: ServiceGlob,
+) -> Option<PositionedObject> {
+    for (key, span, _) in table.iter() {
+        if matches!(key, "user" | "claims" | "client") {
+            let message = format!(
+                "{key} depends on the users and trusted proxies of one service: write this rule \
+                 for a service, not for {services}"
+            );
+            reader.error(span, message);
+        }
+    }
+    let template = rule(reader, table_name, table, kind, "pattern".parse().ok())?;
+    Some((table.span.start, PatternRule { services, template }.into()))
+}
+
+impl PolicyTable for PatternRule {
+    fn id(&self) -> String {
+        let id = &self.template.id;
+        format!("{}.{}/{}", id.kind.as_str(), self.services, id.name)
+    }
+
+    fn scope(&self) -> TableScope<'_> {
+        TableScope::Pattern(&self.services)
+    }
+
+    fn origin(&self) -> &Origin {
+        &self.template.origin
+    }
+
+    fn summary(&self) -> String {
+        let from: Vec<String> = self.template.from.iter().map(ToString::to_string).collect();
+        format!("{} {} to {}", self.template.id.kind.as_str(), from.join(", "), self.services)
+    }
+
+    fn print(&self, out: &mut String) {
+        line(out, &format!("[[{}.\"{}\"]]", self.template.id.kind.as_str(), self.services));
+        print_rule_keys(out, &self.template);
+    }
+}
