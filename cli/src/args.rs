@@ -15,6 +15,10 @@ use clap::builder::FalseyValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+pub use crate::commands::diff_files::DiffTargetArgs;
+pub use crate::commands::export::ExportArgs;
+pub use crate::commands::fmt::FmtArgs;
+pub use crate::commands::test::TestArgs;
 pub use crate::commands::exec::ExecArgs;
 pub use crate::commands::group::args::{GroupCommand, GroupJoinArgs, GroupSetArgs, GroupTokenArgs};
 pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
@@ -137,19 +141,16 @@ Examples:
         #[arg(value_parser = parse_version, value_name = "VERSION")]
         number: u64,
     },
-    /// Show the differences between two policy versions
+    /// `mesh diff` between two versions.
+    #[command(skip)]
     Diff(DiffArgs),
     /// The same as `RollbackPolicy` without `yes`.
     #[command(skip)]
     Rollback(RollbackArgs),
-    /// Validate policy and service files without a server
-    #[command(after_help = "\
-Examples:
-  mesh lint policy/
-  mesh lint /etc/mesh/services.d")]
+    /// The same as `LintFiles` without `github`.
+    #[command(skip)]
     Lint {
-        /// Files or directories, or - for standard input
-        #[arg(required = true, value_name = "PATH")]
+        /// The files or directories.
         paths: Vec<PathBuf>,
     },
     /// List policy objects, or print one
@@ -303,6 +304,33 @@ Examples:
     /// Explain whether a request would be allowed, and its route
     #[command(name = "why")]
     WhyRequest(WhyRequestArgs),
+    /// Validate policy and service files without a server
+    #[command(name = "lint", after_help = "\
+Examples:
+  mesh lint policy/
+  mesh lint /etc/mesh/services.d")]
+    LintFiles {
+        /// Files or directories, or - for standard input
+        #[arg(required = true, value_name = "PATH")]
+        paths: Vec<PathBuf>,
+        /// Print errors and warnings as GitHub Actions annotations
+        #[arg(long, env = "MESH_LINT_GITHUB", value_parser = FalseyValueParser::new())]
+        github: bool,
+    },
+    /// Compare files with the active policy, or two policy versions
+    #[command(name = "diff")]
+    DiffTarget(DiffTargetArgs),
+    /// Write the applied policy files to a directory
+    Export(ExportArgs),
+    /// Format policy and service files
+    Fmt(FmtArgs),
+    /// Run the tests in policy files without a server
+    Test(TestArgs),
+    /// Print the JSON Schema of policy files, for editors
+    #[command(after_help = "\
+Examples:
+  mesh schema > policy.schema.json")]
+    Schema,
 }
 
 /// Parses a command line.

@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 
 use crate::args::{Cli, Command};
-use crate::commands::{import, group, sources, 
+use crate::commands::{diff_files, export, fmt, schema, test, import, group, sources, 
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
@@ -56,7 +56,13 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Diff(args) => diff::run(context, args.from, args.to).await,
         Command::Rollback(args) => rollback::run(context, args, false).await,
         Command::RollbackPolicy { args, yes } => rollback::run(context, args, yes).await,
-        Command::Lint { paths } => lint::run(context, &paths),
+        Command::Lint { paths } => lint::run(context, &paths, false),
+        Command::LintFiles { paths, github } => lint::run(context, &paths, github),
+        Command::DiffTarget(args) => diff_files::run(context, args).await,
+        Command::Export(args) => export::run(context, args).await,
+        Command::Fmt(args) => fmt::run(context, &args),
+        Command::Test(args) => test::run(context, args),
+        Command::Schema => schema::run(),
         Command::Get(args) => get::run(context, args).await,
         Command::Delete(args) => delete::run(context, args).await,
         Command::Access(args) => access::run(context, args).await,

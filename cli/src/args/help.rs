@@ -11,7 +11,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Services and hosts", &["services", "service", "sources", "adopt", "import", "intercept", "agent", "leave"]),
     (
         "Policy",
-        &["apply", "lint", "get", "delete", "log", "show", "diff", "rollback", "confirm", "rollout", "wait"],
+        &["apply", "lint", "fmt", "test", "schema", "export", "get", "delete", "log", "show", "diff", "rollback", "confirm", "rollout", "wait"],
     ),
     ("Gateway and end users", &["site", "secret", "key", "user"]),
     ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),

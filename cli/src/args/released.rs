@@ -33,6 +33,10 @@ pub(super) fn to_released(command: Command) -> Command {
         Command::WhyRequest(args) => {
             args.to_released().map_or(Command::WhyRequest(args), Command::Why)
         }
+        Command::LintFiles { paths, github: false } => Command::Lint { paths },
+        Command::DiffTarget(args) => {
+            args.to_versions().map_or(Command::DiffTarget(args), Command::Diff)
+        }
         other => other,
     }
 }

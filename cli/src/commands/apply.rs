@@ -130,6 +130,7 @@ fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
     let message = with_local_paths(&error.message, files);
     CliError::Refused(match (error.code.as_str(), error.field.as_deref()) {
         ("policy_invalid", _) => format!("the policy has errors; nothing was changed\n{message}"),
+        ("policy_test_failed", _) => format!("a policy test fails; nothing was changed\n{message}"),
         // The message names the fix, and another token is not it.
         ("forbidden", Some("files")) => format!("{message} (forbidden)"),
         ("invalid", Some("source")) if message.contains("unknown field") => {

@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::sanitize;
 use crate::util::files::{CheckedFiles, check_any, collect_with_warnings};
+use crate::util::github;
 
 /// The output of `mesh lint -o json`.
 #[derive(Serialize)]
@@ -22,7 +23,7 @@ struct LintReport<'a> {
 }
 
 /// Checks files without a server.
-pub(crate) fn run(context: &Context, paths: &[PathBuf]) -> Result<(), CliError> {
+pub(crate) fn run(context: &Context, paths: &[PathBuf], for_github: bool) -> Result<(), CliError> {
     let (files, skipped) = collect_with_warnings(paths)?;
     let mut checked = check_any(&files);
     checked.warnings.extend(skipped);
@@ -36,8 +37,15 @@ pub(crate) fn run(context: &Context, paths: &[PathBuf]) -> Result<(), CliError> 
         warnings: &checked.warnings,
     };
     let ok = report.ok;
-    context.output.show(&report, || format_lint_result(&checked, report.objects))?;
+    context.output.show(&report, || if for_github { annotations(&checked) } else { format_lint_result(&checked, report.objects) })?;
     if ok { Ok(()) } else { Err(CliError::No) }
+}
+
+fn annotations(CheckedFiles { errors, warnings, .. }: &CheckedFiles) -> String {
+    let mut lines: Vec<String> = errors.iter().map(github::error).collect();
+    lines.extend(warnings.iter().map(|text| github::warning(text)));
+    lines.push(format!("{}, {}", count(errors.len(), "error"), count(warnings.len(), "warning")));
+    lines.join("\n")
 }
 
 fn format_lint_result(checked: &CheckedFiles, objects: usize) -> String {

@@ -164,7 +164,7 @@ impl CompiledRule {
     pub fn conditions(&self) -> Option<&ConditionalSource> {
         self.from.iter().find_map(|source| match source {
             Source::Conditional(conditions) => Some(&**conditions),
-            Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => None,
+            Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Spiffe(_) => None,
         })
     }
 }
@@ -220,7 +220,7 @@ fn rule_matches_if(
         Source::Conditional(conditions) => {
             conditions.from.iter().any(is_caller) && holds(conditions)
         }
-        Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => {
+        Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Spiffe(_) => {
             is_caller(source)
         }
     };
@@ -262,7 +262,7 @@ fn source_matches(
         Source::Spiffe(id) => return id == caller,
         // Denying `*` denies every identity, even one that another rule allows by its SPIFFE ID.
         Source::Any | Source::Conditional(_) if deny => return true,
-        Source::Any | Source::Service { .. } | Source::Node(_) | Source::Conditional(_) => {}
+        Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Conditional(_) => {}
     }
     if caller.trust_domain != *trust_domain {
         return false;
@@ -272,6 +272,9 @@ fn source_matches(
         Source::Any => caller.as_service().is_some() || caller.as_node().is_some(),
         Source::Service { service, dc } => caller.as_service().is_some_and(|(in_dc, name)| {
             name == service && dc.as_ref().is_none_or(|dc| dc == in_dc)
+        }),
+        Source::Pattern { services, dc } => caller.as_service().is_some_and(|(in_dc, name)| {
+            services.matches(name) && dc.as_ref().is_none_or(|dc| dc == in_dc)
         }),
         Source::Node(node) => caller.as_node() == Some(node),
         Source::Spiffe(id) => id == caller,

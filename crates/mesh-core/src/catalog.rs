@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::compat::catalog_aliases::*;
 use crate::limits;
 use crate::name::{InstanceId, NodeName, ServiceName, ZoneName};
-use crate::policy::Meta;
+use crate::tomltext::Meta;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
 
@@ -181,6 +181,11 @@ impl ServiceGlob {
     /// Returns whether the pattern matches every service that `other` matches.
     pub fn covers(&self, other: &Self) -> bool {
         self.0.strip_suffix('*').map_or(self == other, |prefix| other.0.starts_with(prefix))
+    }
+
+    /// Returns the pattern without its `*`.
+    pub fn prefix(&self) -> &str {
+        self.0.trim_end_matches('*')
     }
 
     /// Returns the service name, unless the pattern ends with `*`.

@@ -2,7 +2,8 @@
 //!
 //! A resource depends only on one service's policy and instances. A change is therefore compiled
 //! once for each affected service, and all subscribed agents share the encoded result. The
-//! exception is [`EdgeIndex`], for which an apply also marks the dependent services as changed.
+//! exceptions are [`EdgeIndex`] and shared policy, for which an apply also marks the dependent
+//! services as changed.
 
 mod affected;
 mod downgrade;
@@ -17,7 +18,7 @@ pub(crate) use edge::site_routes;
 
 use crate::catalog::{Health, Instance, Liveness};
 use crate::name::{ServiceName, SubsetName};
-use crate::policy::{External, Limit, Protocol, Route, RuleKind, ServicePolicy, Target};
+use crate::policy::{External, Limit, Protocol, Route, Rule, RuleKind, ServicePolicy, Target};
 use crate::resource::{
     Backend, CompiledLimit, CompiledRoute, CompiledRule, Endpoint, EndpointState, ExternalService,
     Resource, ResourceKey, ServiceAccess, ServiceEndpoints, ServiceRoutes,
@@ -66,7 +67,8 @@ pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
 /// Compiles the routes of `service`, or returns `None` before `mesh init`.
 pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes> {
     let entry = state.policy.services.get(service);
-    let policy = entry.and_then(|entry| entry.service.as_ref());
+    let effective = state.effective_policy(service);
+    let policy = effective.as_deref();
     let timeout_ms = request_timeout_ms(policy);
     let resilience = policy.map(|p| p.resilience.clone()).unwrap_or_default();
     let routes = policy.map_or(&[][..], |p| &p.routes);
@@ -102,7 +104,7 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
         fault: policy.and_then(|p| p.fault.clone()),
         trace: policy.and_then(|p| p.trace),
         path_allows: policy.map(|p| p.path_allows).unwrap_or_default(),
-        origin: policy.map(|p| p.origin.clone()),
+        origin: state.service_policy(service).map(|p| p.origin.clone()),
         version: entry.map_or(0, |entry| entry.service_version),
         routes: compiled,
         outside: external.and_then(compile_external),
@@ -197,15 +199,18 @@ fn subsets_of(policy: &ServicePolicy, instance: &Instance) -> Vec<SubsetName> {
 pub fn access(state: &MeshState, service: &ServiceName) -> Option<ServiceAccess> {
     let mesh = state.mesh.as_ref()?;
     let entry = state.policy.services.get(service);
-    let policy = entry.and_then(|entry| entry.service.as_ref());
+    let effective = state.effective_policy(service);
+    let policy = effective.as_deref();
+    let rules = state.effective_rules(service);
+    let own_version = entry.map_or(0, |entry| latest_version(entry));
     Some(ServiceAccess {
         service: service.clone(),
         id: state.service_id(service)?,
         revision: modified(state, &ResourceKey::Access(service.clone())),
         protocol: policy.and_then(|p| p.protocol),
         mode: policy.and_then(|p| p.access).unwrap_or(mesh.access),
-        version: entry.map_or(0, |entry| latest_version(entry)),
-        rules: entry.map_or_else(Vec::new, |entry| compile_rules(entry)),
+        version: rules.iter().map(|(_, version)| *version).fold(own_version, u64::max),
+        rules: compile_rules(&rules),
         limits: entry.map_or_else(Vec::new, |entry| compile_limits(entry)),
         path_allows: policy.map(|p| p.path_allows).unwrap_or_default(),
     })
@@ -219,8 +224,8 @@ fn latest_version(entry: &PolicyOfService) -> u64 {
     rules.chain(limits).chain(external).fold(entry.service_version, u64::max)
 }
 
-fn compile_rules(entry: &PolicyOfService) -> Vec<CompiledRule> {
-    let of_kind = |kind: RuleKind| entry.rules.iter().filter(move |(rule, _)| rule.id.kind == kind);
+fn compile_rules(rules: &[(Rule, u64)]) -> Vec<CompiledRule> {
+    let of_kind = |kind: RuleKind| rules.iter().filter(move |(rule, _)| rule.id.kind == kind);
     of_kind(RuleKind::Deny)
         .chain(of_kind(RuleKind::Allow))
         .map(|(rule, version)| CompiledRule {

@@ -4,9 +4,11 @@
 //! module before a command is proposed, never in `apply`, so that a parser change cannot make
 //! replicas diverge.
 
+mod assertion;
 mod balance;
 mod consul;
 mod cors;
+mod diff;
 mod extension;
 mod external;
 mod fault;
@@ -22,6 +24,7 @@ mod rollout;
 mod route_action;
 mod rule;
 mod service;
+mod shared;
 mod site;
 mod stripped_headers;
 mod unused_settings;
@@ -29,6 +32,9 @@ mod user;
 
 pub mod text;
 
+pub use assertion::PolicyTest;
+pub use diff::{ChangeAction, FieldChange, ObjectChange, diff};
+pub use shared::{Defaults, PatternRule};
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub(crate) use cors::origin;
 pub use consul::ConsulPolicy;
@@ -67,6 +73,12 @@ use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
 extension::extensions! {
+    /// `[defaults]`.
+    Defaults(Defaults),
+    /// `[[allow."PATTERN"]]` or `[[deny."PATTERN"]]`.
+    PatternRule(PatternRule),
+    /// `[[test.NAME]]`.
+    Test(PolicyTest),
     /// `[rollout.NAME]`.
     Rollout(Rollout),
     /// `[consul]`.
@@ -178,13 +190,13 @@ impl PolicyObject {
             Self::Service(policy) => {
                 policy.routes.iter().any(|route| route.secrets().next().is_some())
             }
-            Self::Rule(rule) => rule.conditions().is_some(),
+            Self::Rule(rule) => rule.needs_level_4(),
             Self::Limit(limit) => limit.key.iter().any(LimitKey::needs_context),
         }
     }
 }
 
-/// A parsed policy file, with its objects in source order.
+/// A parsed policy file, with its objects in source order, except that shared objects come last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyFile {

@@ -99,7 +99,8 @@ pub struct MeshState {
     #[serde(default, skip_serializing_if = "Addresses::is_empty")]
     pub addresses: Addresses,
     /// The latest change among the services whose entries were evicted from the catalog or the
-    /// policy index. `None` if none was evicted.
+    /// policy index. A change to shared policy counts too, because it affects services that have
+    /// no entry. `None` if neither has happened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services_forgotten: Option<Revision>,
     /// The revision of the last change to `Mesh::access`, or `None` if it is unchanged since `mesh

@@ -2,6 +2,7 @@
 //! every error with its position instead of stopping at the first.
 
 mod diagnostic;
+mod format;
 mod meta;
 mod origin;
 mod syntax;
@@ -11,6 +12,7 @@ mod walk;
 mod write;
 
 pub use diagnostic::Diagnostic;
+pub use format::format;
 pub use meta::Meta;
 pub use origin::Origin;
 pub(crate) use value::{Table, Value, format_duration};

@@ -1,7 +1,9 @@
 //! Explains how a request would be handled, using the same code that the proxy runs.
 
+mod assertion;
 mod explain;
 mod normalize;
+mod origins;
 mod route_actions;
 mod site;
 mod site_route;
@@ -10,6 +12,8 @@ mod user;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+pub use assertion::TestRunner;
+pub use origins::ORIGIN_NOTE_PREFIX;
 pub use explain::{
     ExplainError, ExplainQuery, ExplainResponse, ExplainStage, ExplainTarget, ExplainUrl,
     ExplainUser, explain,
@@ -295,6 +299,7 @@ fn evaluate(
         WhyCaller::Node(name) => SpiffeId::node(&mesh.trust_domain, &mesh.datacenter, name),
         WhyCaller::Spiffe(id) => id.clone(),
     };
+    let has_own_routes = site_routes.is_none();
     let routes = site_routes.or_else(|| compile::routes(state, &query.to));
     let routes = routes.ok_or(WhyError::NotInitialised)?;
     let is_http = routes.protocol.is_some_and(Protocol::is_http);
@@ -384,6 +389,9 @@ fn evaluate(
     );
     notes.extend(forwarding.map(str::to_owned));
     notes.extend(hook_notes(state, &backends));
+    if has_own_routes {
+        notes.extend(origins::notes(state, &query.to, &selection, &backends));
+    }
     let is_reachable = |b: &WhyBackend| b.decision.allowed && b.is_there();
     Ok(WhyResponse {
         revision: state.revision,
@@ -515,7 +523,7 @@ fn non_deciding_rules(
     decision: &Decision,
 ) -> Vec<NonDecidingRule> {
     let decided = |rule: &CompiledRule| match &decision.reason {
-        access::Reason::Rule(winner) => winner.id == rule.id,
+        access::Reason::Rule(winner) => winner.id == rule.id && winner.origin == rule.origin,
         access::Reason::NoRule | access::Reason::AuditOnly => false,
     };
     rules

@@ -1,6 +1,7 @@
 //! Handlers that apply policy. The text is parsed and validated here, and the parsed result is
 //! written to the log.
 
+mod assertions;
 mod consent;
 mod diff;
 mod empty_targets;
@@ -8,6 +9,7 @@ mod external;
 mod history;
 pub(super) mod lint;
 mod ownership;
+mod patterns;
 mod providers;
 mod quota;
 mod size_check;
@@ -289,6 +291,8 @@ fn validate_change(
     if quota::check(state, &next, principal)? == quota::Growth::Large {
         change.expected = Some(current_version);
     }
+    warnings.extend(assertions::check(state, &next, change, principal)?);
+    warnings.extend(patterns::warnings(&next, &change.files));
     let active = |name: &String| state.policy.files.get(name).map(|active_file| &active_file.file);
     let written = change.files.iter().filter(|file| active(&file.name) != Some(*file));
     let replaced = written.clone().map(|file| &file.name).chain(&change.remove);

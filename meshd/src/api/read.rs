@@ -371,8 +371,8 @@ fn instances_on(state: &MeshState, node: &NodeName) -> Vec<Instance> {
 }
 
 fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
-    let policy = state.policy.services.get(name);
-    let service_policy = policy.and_then(|entry| entry.service.as_ref());
+    let effective = state.effective_policy(name);
+    let service_policy = effective.as_deref();
     let endpoints = compile::endpoints(state, name).endpoints;
     let mesh_access = state.mesh.as_ref().map_or(AccessMode::Enforce, |mesh| mesh.access);
     let routes = compile::modified(state, &ResourceKey::Routes(name.clone()));
@@ -384,7 +384,7 @@ fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
             .unwrap_or(mesh_access),
         healthy: endpoints.iter().filter(|endpoint| endpoint.state.usable()).count() as u64,
         instances: endpoints.len() as u64,
-        rules: policy.map_or(0, |entry| entry.rules.len() as u64),
+        rules: state.effective_rules(name).len() as u64,
         modified: routes.max(compile::modified(state, &ResourceKey::Endpoints(name.clone()))),
         out: out_of_service(state, name),
     }
@@ -412,6 +412,10 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Fai
             let options = state.options(name).cloned().map(PolicyObject::Options);
             service_policy.chain(options).chain(external).chain(rules).chain(limits).collect()
         });
+    let tables = state.policy_objects().filter(|one| matches!(one, PolicyObject::Extension(_)));
+    objects.extend(tables.filter(|table| table.service() == name).cloned());
+    objects.extend(state.pattern_rules(name).into_iter().map(|(rule, _)| PolicyObject::from(rule.clone())));
+    objects.extend(state.defaults().cloned().map(PolicyObject::from));
     let sites = state.sites().filter(|site| site.gateway == *name);
     objects.extend(sites.map(|site| PolicyObject::Site(Box::new(site.clone()))));
     Ok(ServiceResponse {

@@ -53,7 +53,7 @@ fn describe(state: &MeshState, service: &ServiceName) -> ServiceRules {
         routes: Vec::new(),
         rules: Vec::new(),
     };
-    let Some(entry) = state.policy.services.get(service) else { return described };
+    let entry = state.policy.services.get(service).cloned().unwrap_or_default();
     if let Some((external, version)) = &entry.external {
         described.definition = Some(definition(state, &external.origin, *version));
     }
@@ -72,7 +72,7 @@ fn describe(state: &MeshState, service: &ServiceName) -> ServiceRules {
             });
         }
     }
-    described.rules.extend(entry.rules.iter().map(|(rule, version)| RuleInfo {
+    described.rules.extend(state.effective_rules(service).iter().map(|(rule, version)| RuleInfo {
         id: rule.id.to_string(),
         kind: rule.id.kind.as_str().to_owned(),
         from: rule.callers().iter().map(ToString::to_string).collect(),

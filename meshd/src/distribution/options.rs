@@ -45,6 +45,7 @@ pub(super) fn substitute(state: &MeshState, key: &ResourceKey, level: u32) -> Op
 fn has_newer_policy(state: &MeshState, service: &ServiceName) -> bool {
     state.options(service).is_some()
         || state.policy.services.get(service).is_some_and(|entry| entry.needs_downgrade())
+        || !state.pattern_rules(service).is_empty()
 }
 
 /// Makes a new stream resend the services whose resources depend on the agent's level. It may have

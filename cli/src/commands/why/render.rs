@@ -68,7 +68,10 @@ fn details(response: &WhyResponse) -> String {
         line(format!("applies   {}", sanitize(&text)));
     }
     for note in &response.notes {
-        line(format!("note      {}", sanitize(note)));
+        line(match note.strip_prefix(mesh_core::why::ORIGIN_NOTE_PREFIX) {
+            Some(origin) => format!("origin    {}", sanitize(origin)),
+            None => format!("note      {}", sanitize(note)),
+        });
     }
     for backend in &response.backends {
         line(format!("\n{}", backend_text(backend, response)));

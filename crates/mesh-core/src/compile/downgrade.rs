@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use crate::inspect::Inspector;
 use crate::policy::{
+    Source,
     AccessMode, DirectResponse, Discovery, ExternalHost, Field, LimitKey, ProxyOptions, Respond, RouteActions,
     RuleKind,
 };
@@ -18,7 +19,7 @@ impl PolicyOfService {
     /// cheaper than compiling them.
     pub fn needs_downgrade(&self) -> bool {
         let mut routes = self.service.iter().flat_map(|policy| &policy.routes);
-        self.rules.iter().any(|(rule, _)| rule.conditions().is_some())
+        self.rules.iter().any(|(rule, _)| rule.needs_level_4())
             || routes.any(|route| uses_secret(&route.steering))
             || self.limits.iter().flat_map(|(limit, _)| &limit.key).any(LimitKey::needs_context)
             || self.external.iter().any(|(external, _)| external.needs_level_4())
@@ -34,15 +35,31 @@ impl ServiceAccess {
             || !options.users.is_empty()
             || options.authorize.is_some()
             || Inspector::new(Some(self), None, options).restricts_by_forwarding_header();
-        if !is_unenforceable && !self.has_conditions() {
+        if !is_unenforceable && !self.needs_level_4() {
             return None;
         }
         let mut access = self.clone();
-        access.remove_conditions();
+        access.downgrade_rules();
         if is_unenforceable {
             access.deny_all();
         }
         Some(access)
+    }
+
+    fn needs_level_4(&self) -> bool {
+        self.has_conditions() || self.rules.iter().flat_map(|rule| &rule.from).any(Source::is_pattern)
+    }
+
+    /// Removes conditions and caller patterns. A pattern then allows nobody, and denies everybody.
+    fn downgrade_rules(&mut self) {
+        self.remove_conditions();
+        for rule in &mut self.rules {
+            if rule.id.kind == RuleKind::Deny && rule.from.iter().any(Source::is_pattern) {
+                rule.from = vec![Source::Any];
+            }
+            rule.from.retain(|source| !source.is_pattern());
+        }
+        self.rules.retain(|rule| !rule.from.is_empty());
     }
 
     /// Resolves all conditions as for a request that has no user and no client address.
@@ -70,7 +87,7 @@ impl ServiceRoutes {
         let has_newer_external = self.outside.as_ref().is_some_and(|external| {
             external.hosts.iter().any(ExternalHost::is_remote_only)
                 || Discovery::of(&external.hosts).is_some()
-                || external.access.has_conditions()
+                || external.access.needs_level_4()
         });
         if !has_newer_external && !self.routes.iter().any(|route| uses_secret(&route.steering)) {
             return None;
@@ -138,7 +155,7 @@ fn downgrade_external(external: &mut ExternalService) {
 }
 
 fn remove_newer_values(external: &mut ExternalService) {
-    external.access.remove_conditions();
+    external.access.downgrade_rules();
     let hosts = ExternalHost::expand(&external.hosts);
     external.hosts = hosts.iter().map(|host| host.with_remote_only(false)).collect();
 }

@@ -93,7 +93,8 @@ pub(crate) fn site_routes(state: &MeshState, site: &Site) -> Option<ServiceRoute
     let mut compiled = Vec::new();
     for (route, index) in site.routes.iter().zip(0..) {
         let first = route.to.first().and_then(|target| target.service.as_ref());
-        let policy = state.service_policy(first.unwrap_or(default));
+        let effective = state.effective_policy(first.unwrap_or(default));
+        let policy = effective.as_deref();
         let mut route = compile_route(state, default, route, index, request_timeout_ms(policy))?;
         if let Some(policy) = policy {
             route.resilience = route.resilience.over(&policy.resilience);

@@ -12,7 +12,7 @@ use access::AccessLinter;
 use overlap::OverlapFinder;
 
 use super::stripped_headers::stripped_header_warnings_except;
-use super::{HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
+use super::{Defaults, ExtensionKind, PatternRule, Protocol, HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
 
 /// Returns warnings about `objects`, each starting with its location. `context` is all known
 /// policy.
@@ -23,6 +23,7 @@ pub fn lint<'a>(
     let context: Vec<&PolicyObject> = context.collect();
     let mut overlaps = OverlapFinder::new(&context);
     let mut access = AccessLinter::new(&context);
+    let defaults = context.iter().copied().find_map(Defaults::of);
     let behind_proxies: BTreeSet<_> = context
         .into_iter()
         .filter_map(|object| match object {
@@ -38,14 +39,31 @@ pub fn lint<'a>(
         let is_behind_proxy = behind_proxies.contains(object.service());
         let is_forwarded =
             move |name: &str| is_behind_proxy && is_forwarding_header(name.as_bytes());
-        stripped_header_warnings_except(object, is_forwarded)
-            .chain(unused(object))
-            .chain(get_without_head(object))
-            .chain(case_sensitive(object))
-            .chain(matches::warnings(object))
-            .chain(overlaps.warnings(object))
-            .chain(access.warnings(object))
+        let resolved = resolve(object, defaults);
+        let plain = resolved.as_ref().unwrap_or(object);
+        let mut warnings: Vec<String> = stripped_header_warnings_except(plain, is_forwarded)
+            .chain(unused(plain))
+            .chain(get_without_head(plain))
+            .chain(case_sensitive(plain))
+            .chain(matches::warnings(plain))
+            .map(|warning| warning.replacen(&plain.id(), &object.id(), 1))
+            .collect();
+        warnings.extend(overlaps.warnings(object));
+        warnings.extend(access.warnings(object));
+        warnings
     })
+}
+
+/// Returns the service or rule that `object` amounts to, if shared policy is involved.
+fn resolve(object: &PolicyObject, defaults: Option<&Defaults>) -> Option<PolicyObject> {
+    if let PolicyObject::Service(own) = object {
+        return Some(PolicyObject::Service(defaults?.apply(&own.service, Some(own))));
+    }
+    if let Some(defaults) = Defaults::of(object) {
+        let for_http = Defaults { protocol: Some(Protocol::Http), ..defaults.clone() };
+        return Some(PolicyObject::Service(for_http.apply(object.service(), None)));
+    }
+    PatternRule::of(object).map(|rule| PolicyObject::Rule(rule.template.clone()))
 }
 
 /// Most frameworks run the GET handler for HEAD, and send its status and headers.
@@ -121,6 +139,26 @@ mod tests {
         ];
         for (kind, http, expected) in cases {
             assert_warning(&format!("[[{kind}.a]]\nfrom = ['*']\nhttp = [{{ {http} }}]"), expected);
+        }
+    }
+
+    #[test]
+    fn defaults_and_patterns_are_considered() {
+        let deny = "deny.'a*' = [{ name = 'd', from = ['b*'] }]\n";
+        let cases = [
+            ("allow.a1 = [{ from = ['b1'] }]", Some("because deny.a*/d")),
+            ("allow.'ab*' = [{ name = 'r', from = ['bc*'] }]", Some("allow.ab*/r allows nothing")),
+            ("allow.'*' = [{ from = ['b1'] }]", None),
+            ("deny.'*' = [{ from = ['c'], http = [{ methods = ['GET'] }] }]", Some("deny.*/h-")),
+            ("defaults = { timeout = '1s', per_try_timeout = '2s' }", Some("defaults has per_try")),
+            ("defaults.protocol = 'http'\nservice.a.timeout = '1s'", None),
+            (
+                "defaults.timeout = '1s'\nservice.a = { protocol = 'http', per_try_timeout = '2s' }",
+                Some("service.a has per_try"),
+            ),
+        ];
+        for (text, expected) in cases {
+            assert_warning(&format!("{deny}{text}"), expected);
         }
     }
 

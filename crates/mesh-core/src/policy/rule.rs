@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::{ConditionalSource, HttpMatch, Origin};
+use crate::catalog::ServiceGlob;
 use crate::identity::SpiffeId;
 use crate::name::{Datacenter, NodeName, RuleName, ServiceName};
 
@@ -117,6 +118,20 @@ pub enum Source {
     /// Callers with conditions on the end user or the client address. It occurs only as the single
     /// source of a rule, so that a release that does not know the conditions cannot ignore them.
     Conditional(Box<ConditionalSource>),
+    /// `shop-*` or `shop-*@dc2`. It occurs only in rules.
+    Pattern {
+        /// The calling services.
+        services: ServiceGlob,
+        /// Restricts the match to this datacenter.
+        dc: Option<Datacenter>,
+    },
+}
+
+impl Source {
+    /// Returns whether it is a pattern, which agents below feature level 4 cannot decode.
+    pub fn is_pattern(&self) -> bool {
+        matches!(self, Self::Pattern { .. })
+    }
 }
 
 impl fmt::Display for Source {
@@ -125,6 +140,8 @@ impl fmt::Display for Source {
             Self::Any => f.write_str("*"),
             Self::Service { service, dc: None } => write!(f, "{service}"),
             Self::Service { service, dc: Some(dc) } => write!(f, "{service}@{dc}"),
+            Self::Pattern { services, dc: None } => write!(f, "{services}"),
+            Self::Pattern { services, dc: Some(dc) } => write!(f, "{services}@{dc}"),
             Self::Node(node) => write!(f, "node:{node}"),
             Self::Spiffe(id) => write!(f, "{id}"),
             Self::Conditional(source) => write!(f, "{source}"),
@@ -162,11 +179,16 @@ pub struct Rule {
 }
 
 impl Rule {
+    /// Returns whether it has conditions or caller patterns, which need feature level 4.
+    pub fn needs_level_4(&self) -> bool {
+        self.conditions().is_some() || self.from.iter().any(Source::is_pattern)
+    }
+
     /// Returns the rule's `user`, `claims` and `client` conditions, if it has any.
     pub fn conditions(&self) -> Option<&ConditionalSource> {
         match self.from.first()? {
             Source::Conditional(conditions) => Some(conditions),
-            Source::Any | Source::Service { .. } | Source::Node(_) | Source::Spiffe(_) => None,
+            Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Spiffe(_) => None,
         }
     }
 

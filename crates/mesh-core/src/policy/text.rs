@@ -6,6 +6,7 @@
 //! Values have several spellings in text, but only one in the parsed objects and in `print`. Servers
 //! and agents exchange the objects, so an older release never has to decode a newer spelling.
 
+mod assertion;
 mod authorize;
 mod balance;
 mod check;
@@ -23,6 +24,7 @@ mod rollout;
 mod route_action;
 mod rule;
 mod service;
+mod shared;
 mod site;
 mod user;
 mod values;
@@ -35,12 +37,12 @@ pub use resilience::lines as resilience_lines;
 pub use rule::content_name;
 
 use super::{PolicyFile, PolicyObject};
-pub use crate::tomltext::Diagnostic;
+pub use crate::tomltext::{Diagnostic, format};
 use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
-    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "rollout", "consul", "acme"],
-    reserved: &["defaults"],
+    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "defaults", "test", "rollout", "consul", "acme"],
+    reserved: &[],
 };
 
 /// Parses the policy file `name`.
@@ -63,13 +65,15 @@ pub fn parse_bytes(name: &str, bytes: &[u8]) -> Result<PolicyFile, Vec<Diagnosti
     from_bytes(name, bytes, parse)
 }
 
-/// Parses the objects of a file, in source order.
+/// Parses the objects of a file, in source order with shared objects last.
 fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObject> {
     let mut parsed = Vec::new();
     for (key, span, value) in root.iter() {
         match key {
             "service" => service::services(reader, value, &mut parsed),
             "allow" | "deny" => rule::rules(reader, key, value, &mut parsed),
+            "defaults" => parsed.extend(shared::read_defaults(reader, value)),
+            "test" => assertion::read(reader, value, &mut parsed),
             "external" => external::externals(reader, value, &mut parsed),
             "limit" => rate_limit::limits(reader, value, &mut parsed),
             "site" => parsed.extend(named_tables(reader, key, value, site::read)),
@@ -85,7 +89,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             _ => reader.unknown(key, span, &TOP),
         }
     }
-    parsed.sort_by_key(|(offset, _)| *offset);
+    parsed.sort_by_key(|(offset, object)| (object.is_shared(), *offset));
     parsed.into_iter().map(|(_, object)| object).collect()
 }
 

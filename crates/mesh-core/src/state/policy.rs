@@ -2,6 +2,7 @@
 
 mod delta;
 mod edge;
+mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -127,7 +128,7 @@ impl MeshState {
         let objects = &self.policy.files.get(&table.origin.file)?.file.objects;
         // Objects are sorted by line, and one file can have thousands, so use a binary search.
         let line = table.origin.line;
-        let from = objects.partition_point(|object| object.origin().line < line);
+        let from = objects.partition_point(|one| !one.is_shared() && one.origin().line < line);
         let mut on_line = objects.iter().skip(from).take_while(|one| one.origin().line == line);
         on_line.find_map(|object| match object {
             PolicyObject::Options(options) if options.service == *service => Some(options),

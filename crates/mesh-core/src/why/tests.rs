@@ -70,7 +70,7 @@ fn external_service_needs_rule_but_no_endpoint() {
     let mail = "[external.mail]\nhosts = [\"a.example:25\"]\n[[allow.mail]]\nfrom = [\"web\"]\n";
     world.policy("mail.toml", mail);
     let answer = explain(&world, "web", "mail", None);
-    assert!(answer.allowed && answer.notes.is_empty(), "{answer:?}");
+    assert!(answer.allowed && other_notes(&answer).is_empty(), "{answer:?}");
     assert_eq!(answer.backends[0].outside[0].to_string(), "a.example:25");
     assert!(!explain(&world, "orders", "mail", None).allowed);
 }
@@ -114,7 +114,7 @@ fn allowed_request_names_rule_file_and_line() {
     assert_eq!(answer.route.id, "service.orders/route[0]");
     assert_eq!(answer.route.origin.as_ref().unwrap().to_string(), "orders.toml:10");
     assert_eq!(answer.caller.to_string(), "spiffe://td.mesh.internal/ns/default/dc/dc1/svc/web");
-    assert!(answer.notes.is_empty(), "{:?}", answer.notes);
+    assert!(other_notes(&answer).is_empty(), "{:?}", answer.notes);
     assert_eq!(
         other_rules(&answer),
         [
@@ -138,7 +138,7 @@ fn denied_request_lists_rules_that_would_allow_it() {
     let trial =
         ("allow.orders/trial".to_owned(), "it matches, but mode = \"audit\" grants nothing");
     assert!(other_rules(&answer).contains(&trial), "{:?}", other_rules(&answer));
-    assert_eq!(answer.notes, ["no instance of batch is registered"]);
+    assert_eq!(other_notes(&answer), ["no instance of batch is registered"]);
     let post = explain(&world, "web", "orders", Some(("POST", "/v2/x")));
     assert_eq!((post.allowed, reason(&post).as_str()), (false, "default"));
     let admin = explain(&world, "web", "orders", Some(("GET", "/admin/x")));
@@ -173,7 +173,7 @@ fn unknown_service_is_denied_with_note() {
     assert!(!answer.allowed);
     assert_eq!((reason(&answer).as_str(), answer.protocol), ("default", None));
     assert_eq!(answer.route.id, "service.nowhere/default");
-    assert_eq!(answer.notes, ["no instance of nowhere is registered"]);
+    assert_eq!(other_notes(&answer), ["no instance of nowhere is registered"]);
     let early = why(&MeshState::default(), &why_query("web", "orders", None));
     assert_eq!(early, Err(WhyError::NotInitialised));
 }
@@ -264,7 +264,7 @@ fn revoked_identity_is_denied_regardless_of_rules() {
     world.apply_ok(&admin(), revoke(Revoked::Identity(web.clone())));
     let answer = explain(&world, "web", "orders", Some(("GET", "/v2/x")));
     assert!(!answer.allowed);
-    assert_eq!(answer.notes, [format!("{web} is on the deny list: its connections are refused")]);
+    assert_eq!(other_notes(&answer), [format!("{web} is on the deny list: its connections are refused")]);
     assert!(explain(&world, "orders", "db", None).allowed);
 }
 
@@ -502,4 +502,9 @@ fn header_values_can_be_hidden_without_changing_the_verdict() {
     let query = why_query("web", "db", Some(("GET", "/")));
     assert!(format!("{:?}", why(&world.state, &query)).contains("hunter2"));
     assert!(!format!("{:?}", why_without_header_values(&world.state, &query)).contains("hunter2"));
+}
+
+/// Returns the notes that are not about origins.
+fn other_notes(response: &WhyResponse) -> Vec<String> {
+    response.notes.iter().filter(|note| !note.starts_with(ORIGIN_NOTE_PREFIX)).cloned().collect()
 }

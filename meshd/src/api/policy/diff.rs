@@ -103,6 +103,8 @@ fn related_files<'a>(state: &'a MeshState, files: &[PolicyFile]) -> Vec<&'a Poli
     }
     let entries = services.into_iter().filter_map(|service| state.policy.services.get(service));
     let mut names: BTreeSet<&str> = entries.flat_map(|entry| entry.file_names()).collect();
+    let shared = state.policy.files.values().flat_map(|active| active.file.shared_objects());
+    names.extend(shared.map(|object| object.origin().file.as_str()));
     names.extend(state.sites().map(|site| site.origin.file.as_str()));
     for file in files {
         names.remove(file.name.as_str());
@@ -173,6 +175,7 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
 fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> {
     let (service, dc, node) = match source {
         Source::Service { service, dc } => (Some(service), dc.as_ref(), None),
+        Source::Pattern { dc, .. } => (None, dc.as_ref(), None),
         Source::Node(node) => (None, None, Some(node)),
         Source::Any | Source::Spiffe(_) | Source::Conditional(_) => (None, None, None),
     };

@@ -7,7 +7,7 @@ use super::budget::{Budget, LOOKUP_COST};
 use super::coverage::covers_caller;
 use crate::name::ServiceName;
 use crate::policy::index::PolicyIndex;
-use crate::policy::{
+use crate::policy::{ExtensionKind, PatternRule, 
     AccessMode, AuthzProtocol, Mode, PolicyObject, RouteMatch, Rule, RuleKind, ServicePolicy, Site,
     SiteMode, Source,
 };
@@ -20,6 +20,8 @@ pub(super) struct AccessLinter<'a> {
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
     /// The callers in the enforced allow rules of each service.
     allowed: BTreeMap<&'a ServiceName, Vec<&'a Source>>,
+    /// The enforced allow rules for patterns.
+    patterns: Vec<&'a PatternRule>,
     /// The sites with a wildcard certificate, by gateway and parent domain.
     wildcards: BTreeMap<(&'a ServiceName, &'a str), &'a Site>,
     budget: Budget,
@@ -33,6 +35,9 @@ impl<'a> AccessLinter<'a> {
         let mut linter =
             Self { index: PolicyIndex::new(context.iter().copied()), ..Self::default() };
         for object in context.iter().copied() {
+            linter.patterns.extend(PatternRule::of(object).filter(|rule| {
+                rule.template.id.kind == RuleKind::Allow && rule.template.mode == Mode::Enforce
+            }));
             match object {
                 PolicyObject::Service(policy) => {
                     linter.services.insert(&policy.service, policy);
@@ -127,7 +132,10 @@ impl<'a> AccessLinter<'a> {
     fn call(
         &mut self, caller: &ServiceName, to: &ServiceName, forwarded: Option<&str>,
     ) -> Option<()> {
-        let allowed = self.allowed.get(to).map(Vec::as_slice).unwrap_or_default();
+        let mut allowed = self.allowed.get(to).cloned().unwrap_or_default();
+        self.budget.spend(self.patterns.len())?;
+        let patterns = self.patterns.iter().copied().filter(|rule| rule.services.matches(to));
+        allowed.extend(patterns.flat_map(|rule| &rule.template.from));
         let proxies = &self.index.options_of(to).trusted_proxies;
         self.budget.spend(LOOKUP_COST + allowed.len() + proxies.len())?;
         let is_audited =
@@ -200,12 +208,13 @@ impl<'a> AccessLinter<'a> {
 /// Returns whether `source` matches `service` in some datacenter and trust domain.
 fn may_be(source: &Source, service: &ServiceName) -> bool {
     *source == Source::Any || service_of(source) == Some(service)
+        || matches!(source, Source::Pattern { services, .. } if services.matches(service))
 }
 
 fn service_of(source: &Source) -> Option<&ServiceName> {
     match source {
         Source::Service { service, .. } => Some(service),
         Source::Spiffe(id) => id.as_service().map(|(_, service)| service),
-        Source::Any | Source::Node(_) | Source::Conditional(_) => None,
+        Source::Any | Source::Pattern { .. } | Source::Node(_) | Source::Conditional(_) => None,
     }
 }

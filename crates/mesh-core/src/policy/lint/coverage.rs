@@ -16,7 +16,7 @@ pub(super) fn covers_route(outer: &RouteMatch, inner: &RouteMatch) -> bool {
     // In a route, `*` does not match a SPIFFE ID of another trust domain.
     let is_covered = |caller: &Source| match caller {
         Source::Spiffe(_) | Source::Conditional(_) => outer.from.contains(caller),
-        Source::Any | Source::Service { .. } | Source::Node(_) => {
+        Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) => {
             covers_caller(&outer.from, caller)
         }
     };
@@ -38,6 +38,12 @@ pub(super) fn covers_request(outer: &HttpMatch, inner: &HttpMatch) -> bool {
 pub(super) fn covers_caller(outer: &[Source], inner: &Source) -> bool {
     outer.iter().any(|outer| match (outer, inner) {
         (Source::Any, _) => true,
+        (Source::Pattern { services, dc }, Source::Service { service, dc: other_dc }) => {
+            services.matches(service) && (dc.is_none() || dc == other_dc)
+        }
+        (Source::Pattern { services, dc }, Source::Pattern { services: other, dc: other_dc }) => {
+            services.covers(other) && (dc.is_none() || dc == other_dc)
+        }
         (Source::Service { service, dc: None }, Source::Service { service: other, .. }) => {
             service == other
         }

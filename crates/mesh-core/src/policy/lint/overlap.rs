@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, VecDeque};
 use super::budget::{Budget, LOOKUP_COST};
 use super::coverage::{covers_caller, covers_conditions, covers_request, covers_route};
 use crate::name::ServiceName;
-use crate::policy::{HttpMatch, Mode, PolicyObject, Route, Rule, RuleKind, ServicePolicy, Source};
+use crate::policy::{ExtensionKind, PatternRule, PolicyTable, HttpMatch, Mode, PolicyObject, Route, Rule, RuleKind, ServicePolicy, Source};
 
 /// Compares objects with the rest of the policy.
 pub(super) struct OverlapFinder<'a> {
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
     /// The enforced rules of each service, by kind.
     rules: BTreeMap<(RuleKind, &'a ServiceName), Vec<&'a Rule>>,
+    patterns: Vec<&'a PatternRule>,
     budget: Budget,
 }
 
@@ -24,7 +25,8 @@ impl<'a> OverlapFinder<'a> {
     /// Indexes `context`, which is all known policy.
     pub(super) fn new(context: &[&'a PolicyObject]) -> Self {
         let budget = Budget::default();
-        let mut finder = Self { services: BTreeMap::new(), rules: BTreeMap::new(), budget };
+        let patterns = context.iter().copied().filter_map(PatternRule::of).collect();
+        let mut finder = Self { patterns, services: BTreeMap::new(), rules: BTreeMap::new(), budget };
         for object in context.iter().copied() {
             match object {
                 PolicyObject::Service(policy) if !policy.routes.is_empty() => {
@@ -61,7 +63,11 @@ impl<'a> OverlapFinder<'a> {
                 warnings
                     .extend(self.cancelled_allow(rule).or_else(|| self.bypassed_conditions(rule)));
             }
-            _ => {}
+            other => {
+                let rule = PatternRule::of(other).map(|rule| &rule.template);
+                let allow = rule.filter(|rule| rule.id.kind == RuleKind::Allow);
+                warnings.extend(allow.and_then(|rule| self.cancelled_allow(rule)));
+            }
         }
         if self.budget.is_exhausted() {
             warnings.push(format!(
@@ -125,7 +131,7 @@ impl<'a> OverlapFinder<'a> {
         Some(format!(
             "{}: {} allows nothing, because {} ({}) overrides it: a deny wins over every \
              allow, and traffic that no rule allows is denied anyway",
-            allow.origin, allow.id, deny.id, deny.origin
+            allow.origin, self.id_of(allow), self.id_of(deny), deny.origin
         ))
     }
 
@@ -141,8 +147,31 @@ impl<'a> OverlapFinder<'a> {
         Some(format!(
             "{}: the conditions of {} restrict nothing, because {} ({}) allows the same requests \
              without them: narrow or remove that rule",
-            allow.origin, allow.id, other.id, other.origin
+            allow.origin, allow.id, self.id_of(other), other.origin
         ))
+    }
+
+    /// Returns the rule for a pattern whose template is `rule`, if there is one.
+    fn pattern_of(&self, rule: &Rule) -> Option<&'a PatternRule> {
+        self.patterns.iter().copied().find(|pattern| std::ptr::eq(&pattern.template, rule))
+    }
+
+    fn id_of(&self, rule: &Rule) -> String {
+        self.pattern_of(rule).map_or_else(|| rule.id.to_string(), PolicyTable::id)
+    }
+
+    /// Returns the enforced rules of `kind` that apply wherever `allow` does.
+    fn rules_beside(&mut self, kind: RuleKind, allow: &'a Rule) -> Option<Vec<&'a Rule>> {
+        self.budget.spend(self.patterns.len())?;
+        let pattern = self.pattern_of(allow);
+        let own = self.rules.get(&(kind, &allow.id.service)).filter(|_| pattern.is_none());
+        let wider = self.patterns.iter().copied().filter(|other| match pattern {
+            Some(pattern) => other.services.covers(&pattern.services),
+            None => other.services.matches(&allow.id.service),
+        });
+        let wider = wider.map(|other| &other.template);
+        let wider = wider.filter(|rule| rule.id.kind == kind && rule.mode == Mode::Enforce);
+        Some(own.into_iter().flatten().copied().chain(wider).collect())
     }
 
     /// Returns one of the eligible rules of `kind`, if together they match each request of each
@@ -152,7 +181,7 @@ impl<'a> OverlapFinder<'a> {
     ) -> Option<&'a Rule> {
         let mut rules = Vec::new();
         let allow_size = conditions_size(allow);
-        for rule in self.rules.get(&(kind, &allow.id.service))?.iter().copied() {
+        for rule in self.rules_beside(kind, allow)? {
             self.budget.spend(1 + conditions_size(rule) * allow_size)?;
             rules.extend(is_eligible(rule).then_some(rule));
         }

@@ -1,6 +1,7 @@
 //! Validation that involves several objects, across all policy files of an apply.
 
 mod authorize;
+mod pattern_rules;
 mod site;
 mod user;
 
@@ -15,6 +16,7 @@ use crate::limits::{
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::index::PolicyIndex;
 use crate::policy::{
+    Defaults, ExtensionKind,
     CheckContext, Extension,
     DirectResponse, External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, PathMatch,
     PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteActions,
@@ -44,10 +46,12 @@ pub(crate) fn run_checks(
 ) -> Vec<Diagnostic> {
     let in_scope = |object: &&PolicyObject| scope.is_none_or(|all| all.contains(object.service()));
     let index = PolicyIndex::new(files.iter().flat_map(|file| &file.objects));
+    let defaults = files.iter().flat_map(|file| file.shared_objects()).find_map(Defaults::of);
     let mut checker = Checker {
         findings: Vec::new(),
         services: BTreeMap::new(),
         externals: BTreeMap::new(),
+        default_protocol: defaults.and_then(|defaults| defaults.protocol),
         index,
     };
     checker.files(files);
@@ -78,6 +82,7 @@ pub(crate) fn run_checks(
         }
     }
     checker.patterns(files);
+    checker.pattern_rules(files, scope);
     checker.site_conflicts(files);
     checker.authorize_cycle(files);
     checker.findings.sort();
@@ -101,6 +106,7 @@ struct Checker<'a> {
     findings: Vec<Finding>,
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
     externals: BTreeMap<&'a ServiceName, &'a Origin>,
+    default_protocol: Option<Protocol>,
     index: PolicyIndex<'a>,
 }
 
@@ -288,7 +294,7 @@ impl<'a> Checker<'a> {
                 Some(DirectResponse::Redirect(_)) => false,
                 None => route.steering.cors.is_none(),
             };
-            if !is_grpc_compatible && policy.protocol == Some(Protocol::Grpc) {
+            if !is_grpc_compatible && policy.protocol.or(self.default_protocol) == Some(Protocol::Grpc) {
                 let message = "gRPC clients cannot use redirect, cors or a respond without grpc, expected such as respond = { grpc = 5 }";
                 self.error(file, route.origin.line, message.to_owned());
             }
@@ -411,7 +417,7 @@ impl<'a> Checker<'a> {
             }
         }
         let is_plain_http = |answer: &Respond| answer.as_grpc().is_none();
-        if policy.protocol == Some(Protocol::Grpc)
+        if policy.protocol.or(self.default_protocol) == Some(Protocol::Grpc)
             && matches!(fallback, Some(Fallback::Answer(answer)) if is_plain_http(answer))
         {
             let message = format!(
@@ -443,6 +449,7 @@ impl<'a> Checker<'a> {
                     "service.{service} ({file}:{line}) has protocol = \"{protocol}\", {expected}"
                 ))
             }
+            None if self.default_protocol.is_some_and(Protocol::is_http) => None,
             None => Some(format!(
                 "service.{service} declares no protocol and is opaque {}, {expected}",
                 Protocol::default()

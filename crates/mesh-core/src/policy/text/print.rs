@@ -99,6 +99,10 @@ fn print_target(target: &Target) -> String {
 
 pub(super) fn print_rule(out: &mut String, rule: &Rule) {
     line(out, &format!("[[{}.{}]]", rule.id.kind.as_str(), rule.id.service));
+    print_rule_keys(out, rule);
+}
+
+pub(super) fn print_rule_keys(out: &mut String, rule: &Rule) {
     pair(out, "name", rule.named.then(|| string(rule.id.name.as_str())));
     pair(out, "from", Some(print_sources(rule.callers())));
     for (key, value) in rule.conditions().into_iter().flat_map(ConditionalSource::pairs) {

@@ -3,7 +3,9 @@
 use super::PositionedObject;
 use super::matches::read_match;
 use super::print::print_rule;
+use super::shared::read_pattern_rule;
 use super::user::with_conditions;
+use crate::catalog::ServiceGlob;
 use crate::hash::fnv1a;
 use crate::limits::{HTTP_MATCHES_PER_RULE_MAX, RULES_PER_SERVICE_MAX, SOURCES_PER_RULE_MAX};
 use crate::name::{RuleName, ServiceName};
@@ -25,19 +27,27 @@ pub(super) fn rules(
     let expected = format!("rules for each service, each written [[{key}.NAME]]");
     let Some(services) = reader.table(key, value, &expected) else { return };
     for (name, span, value) in services.iter() {
-        let table_name = format!("{key}.{name}");
+        let table_name = format!("{key}.{}", crate::tomltext::key(name));
         let expected = format!("rules, each written [[{table_name}]]");
         let items = reader.array(&table_name, value, &expected, RULES_PER_SERVICE_MAX);
-        let service: Option<ServiceName> = reader.accept(span, name.parse());
+        let (pattern, service) = if name.contains('*') {
+            (reader.accept(span, name.parse::<ServiceGlob>()), None)
+        } else {
+            (None, reader.accept(span, name.parse::<ServiceName>()))
+        };
         for item in items.unwrap_or_default() {
             let Some(table) = reader.table(&table_name, item, &expected) else { continue };
+            if let Some(pattern) = pattern.clone() {
+                objects.extend(read_pattern_rule(reader, &table_name, &table, kind, pattern));
+                continue;
+            }
             let rule = rule(reader, &table_name, &table, kind, service.clone());
             objects.extend(rule.map(|rule| (table.span.start, PolicyObject::Rule(rule))));
         }
     }
 }
 
-fn rule(
+pub(super) fn rule(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, kind: RuleKind,
     service: Option<ServiceName>,
 ) -> Option<Rule> {
@@ -46,7 +56,7 @@ fn rule(
     let name =
         name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"readers\""));
     let from = match table.get("from") {
-        Some(value) => sources(reader, value),
+        Some(value) => sources_or_patterns(reader, "from", value),
         None => {
             reader
                 .missing(table.span.clone(), format!("{table_name} has no from, expected {FROM}"));
@@ -85,6 +95,17 @@ pub(super) fn sources(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<Sou
 
 /// Parses the list of callers under `key`.
 pub(super) fn sources_of(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
+    let sources = sources_or_patterns(reader, key, value);
+    if let Some(pattern) = sources.iter().find(|source| source.is_pattern()) {
+        let message = format!(
+            "{key} has the pattern \"{pattern}\", which only allow and deny rules accept: list the services"
+        );
+        reader.error(value.span(), message);
+    }
+    sources
+}
+
+fn sources_or_patterns(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Vec<Source> {
     if let Some(caller) = value.get_ref().as_str() {
         let expected = format!("a list: {key} = [{caller:?}]");
         return reader.mismatch(key, value, &expected).unwrap_or_default();
@@ -102,7 +123,7 @@ pub(super) fn sources_of(reader: &mut TomlReader<'_>, key: &str, value: &Value<'
 }
 
 /// Parses one caller of a `from` list.
-fn source(text: &str) -> Result<Source, String> {
+pub(super) fn source(text: &str) -> Result<Source, String> {
     if text == "*" {
         return Ok(Source::Any);
     }
@@ -125,6 +146,9 @@ fn source(text: &str) -> Result<Source, String> {
         Some((service, dc)) => (service, Some(dc.parse().map_err(to_text)?)),
         None => (text, None),
     };
+    if service.contains('*') {
+        return Ok(Source::Pattern { services: service.parse().map_err(to_text)?, dc });
+    }
     Ok(Source::Service { service: service.parse().map_err(to_text)?, dc })
 }
 

@@ -16,7 +16,7 @@ use crate::policy::{
 };
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
-const SERVICE: Keys = Keys {
+pub(super) const SERVICE: Keys = Keys {
     known: &[
         "protocol",
         "timeout",
@@ -83,7 +83,7 @@ const ACCESS: [(&str, AccessMode); 2] =
 pub(super) const TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// The maximum for `idle_timeout` and `stream_timeout`.
 pub(super) const STREAM_TIMEOUT_MS_MAX: u64 = 24 * TIMEOUT_MS_MAX;
-const CONNECT_TIMEOUT_MS_MAX: u64 = 60_000;
+pub(super) const CONNECT_TIMEOUT_MS_MAX: u64 = 60_000;
 const WEIGHT_MAX: u32 = 1_000_000;
 
 /// Parses the tables under `service`.
@@ -152,7 +152,7 @@ fn check_keys(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, keys: &Keys) {
     }
 }
 
-fn protocol(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Protocol> {
+pub(super) fn protocol(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Protocol> {
     let Some(text @ ("https" | "grpcs" | "tls")) = value.get_ref().as_str() else {
         return reader.choice("protocol", value, &PROTOCOLS);
     };
@@ -165,7 +165,7 @@ fn protocol(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Protocol> 
 }
 
 /// Parses `trace`, from `0%` to `100%`.
-fn trace_percent(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
+pub(super) fn trace_percent(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Percent> {
     values::percent(reader, "trace", value, "a percentage from \"0%\" to \"100%\" such as \"5%\"")
 }
 

@@ -38,7 +38,8 @@ impl<'a> PolicyDelta<'a> {
     /// Validates the changed services, and the services that send traffic to them.
     pub(super) fn check(&self, is_proposed: bool) -> Vec<Diagnostic> {
         let bytes: usize = self.after.values().map(|active| active.file.text.len()).sum();
-        if bytes > POLICY_APPLY_BYTES_MAX || self.after.len() > POLICY_FILES_MAX {
+        if bytes > POLICY_APPLY_BYTES_MAX || self.after.len() > POLICY_FILES_MAX
+            || changed_objects(&self.before.files, self.after).any(PolicyObject::is_shared) {
             return check_all(self.after, is_proposed);
         }
         let mut scope = self.services.clone();
@@ -88,6 +89,8 @@ impl<'a> PolicyDelta<'a> {
     fn files_about(&self, services: &BTreeSet<&ServiceName>) -> Vec<&'a ActiveFile> {
         let (before, after) = (self.before, self.after);
         let mut names: BTreeSet<&str> = self.written.iter().copied().collect();
+        let shared = after.values().filter(|active| active.file.shared_objects().next().is_some());
+        names.extend(shared.map(|active| active.file.name.as_str()));
         for entry in services.iter().filter_map(|service| before.services.get(*service)) {
             names.extend(entry.file_names());
         }

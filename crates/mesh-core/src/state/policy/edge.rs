@@ -40,6 +40,7 @@ impl MeshState {
     /// Raises the revision of every service whose edge resource may differ from what it was with
     /// the files `before`.
     pub(in crate::state) fn mark_edge_dependents(&mut self, before: &Files) {
+        self.mark_shared_dependents(before);
         let after = self.policy.files.clone();
         let (mut changed, mut dependents) = (BTreeSet::new(), BTreeSet::new());
         for object in changed_objects(before, &after) {

@@ -17,7 +17,7 @@ const CASES: &[(&str, &str)] = &[
     ("[[alow.a]]", "1:3: unknown key \"alow\", expected \"allow\""),
     ("[service.a]\nmirror = { attempts = 2 }", "2:1: \"mirror\" is not supported in this version"),
     ("[service.a]\nshed = {}", "2:1: \"shed\" is not supported in this version"),
-    ("[defaults]", "1:2: \"defaults\" is not supported in this version"),
+    ("[defaults]\nbalance = 'random'", "2:1: balance cannot have a default: set it in [service.NAME]"),
     (
         "[[service.a.route]]\nto = [{}]\ncircuit = {}",
         "3:1: \"circuit\" is not supported in this version",
@@ -295,8 +295,8 @@ const CASES: &[(&str, &str)] = &[
         "2:9: datacenter name \"DC\" has 'D' at byte 0, expected a-z and 0-9, with '-' only inside",
     ),
     (
-        "[[allow.a]]\nfrom = [\"we*\"]",
-        "2:9: service name \"we*\" has '*' at byte 2, expected a-z and 0-9, with '-' only inside",
+        "[[allow.a]]\nfrom = [\"w*e\"]",
+        "2:9: service pattern is \"w*e\", expected a service name, a prefix such as \"batch-*\", or \"*\"",
     ),
     ("[[allow.a]]\nfrom = [\"node:\"]", "2:9: node name has 0 bytes, expected 1 to 63"),
     (
