@@ -1,0 +1,151 @@
+//! The work of each phase of a slot. A job can be dropped and run again from its start.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::catalog::{Health, OutOfServiceReason};
+use mesh_core::hostfile::{InstanceDefinition, Pool};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::manager::ManagerDeps;
+use super::store::SlotPhase;
+use crate::health::{self, Report};
+use crate::registry::{DeclaredInstance, Exec};
+use crate::starter::{self, Action};
+
+/// The pause between probes of a starting instance. It grows with the time that the start takes.
+const PROBE_PAUSE_MIN: Duration = Duration::from_millis(20);
+const PROBE_PAUSE_MAX: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const IN_FLIGHT_POLL: Duration = Duration::from_millis(50);
+/// How long a request that arrived just as draining ended may take.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
+const STOP_RETRY: Duration = Duration::from_secs(10);
+
+pub(super) struct SlotJob {
+    pub(super) deps: ManagerDeps,
+    pub(super) pool: Arc<Pool>,
+    pub(super) slot: InstanceDefinition,
+    /// Whether the phase began before this manager did.
+    pub(super) is_resumed: bool,
+}
+
+impl SlotJob {
+    pub(super) async fn run(mut self, phase: SlotPhase) -> Result<(), String> {
+        let unit = self.pool.unit_name(self.slot.file.port).unwrap_or_default();
+        tracing::info!(%unit, ?phase, "pool slot changed");
+        let result = match phase {
+            SlotPhase::Starting => self.start().await,
+            SlotPhase::Serving => self.supervise().await,
+            SlotPhase::Draining => self.drain().await,
+            SlotPhase::Stopping => self.stop().await,
+        };
+        result.map_err(|error| format!("{unit} {error}")).inspect_err(|error| tracing::warn!("{error}"))
+    }
+
+    async fn start(&self) -> Result<(), String> {
+        let cannot_start = |error| format!("failed to start: {error}");
+        // Another program on this port would pass the checks and receive the service's requests.
+        if !self.is_resumed && self.is_listening().await {
+            self.request(Action::Stop).await.map_err(cannot_start)?;
+            if self.is_listening().await {
+                return Err(cannot_start("another program listens on its port".to_owned()));
+            }
+        }
+        let rejected = async {
+            match self.request(Action::Start).await {
+                Ok(()) => std::future::pending().await,
+                Err(error) => cannot_start(error),
+            }
+        };
+        tokio::select! {
+            error = rejected => Err(error),
+            result = self.probe_until_ready() => result,
+        }
+    }
+
+    async fn probe_until_ready(&self) -> Result<(), String> {
+        let (started_at, limit) = (Instant::now(), Duration::from_millis(self.pool.start_timeout_ms));
+        let (file, out) = (self.slot.file.clone(), OutOfServiceReason::default());
+        let declared = Arc::new(DeclaredInstance { source: file.origin.file.clone().into(), file, exec: Exec::Refused, out });
+        let cgroup_root = self.deps.pools.cgroup_root.as_ref();
+        while let Err(output) = health::probe_all(&declared, &self.slot.options, cgroup_root).await {
+            if started_at.elapsed() >= limit {
+                return Err(format!("did not pass its checks within {limit:?}: {output}"));
+            }
+            sleep((started_at.elapsed() / 50).clamp(PROBE_PAUSE_MIN, PROBE_PAUSE_MAX)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns `Ok` if the instance must be started again, and an error if it died. One that fails
+    /// its checks but still listens is left alone, because the fault may be a dependency's.
+    async fn supervise(&mut self) -> Result<(), String> {
+        if self.is_resumed && !self.is_listening().await {
+            return Ok(());
+        }
+        let (id, limit) = (self.slot.file.id.clone(), Duration::from_millis(self.pool.start_timeout_ms));
+        let is_critical = |report: &Arc<Report>| report.get(&id).is_some_and(|one| one.health == Health::Critical);
+        while self.deps.health.wait_for(is_critical).await.is_ok() {
+            let recovery = self.deps.health.wait_for(|report| !is_critical(report));
+            let has_recovered = timeout(limit, recovery).await.is_ok();
+            if !has_recovered && !self.is_listening().await {
+                return Err(format!("stopped listening and did not return within {limit:?}"));
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Waits for the servers without a deadline: until they tell the callers, it keeps serving.
+    async fn drain(&mut self) -> Result<(), String> {
+        let id = &self.slot.file.id;
+        let marked = self.deps.host.wait_for(|host| host.instances.get(id).is_none_or(|one| !one.out.is_none()));
+        let is_marked = marked.await.is_ok();
+        if is_marked {
+            // The gate redirects the requests of any caller that has not confirmed.
+            self.deps.drains.wait_for_confirmation().await;
+        }
+        let limit = Duration::from_millis(self.pool.drain_timeout_ms);
+        let drained = timeout(limit, self.wait_until_idle()).await;
+        drained.map_err(|_| format!("is stopped with requests in flight after {limit:?}"))
+    }
+
+    async fn stop(&self) -> Result<(), String> {
+        let _timed_out = timeout(STRAGGLER_TIMEOUT, self.wait_until_idle()).await;
+        while let Err(error) = self.request(Action::Stop).await {
+            if !self.is_listening().await {
+                break;
+            }
+            tracing::warn!(instance = %self.slot.file.id, "cannot stop the unit yet: {error}");
+            sleep(STOP_RETRY).await;
+        }
+        Ok(())
+    }
+
+    async fn wait_until_idle(&self) {
+        loop {
+            sleep(IN_FLIGHT_POLL).await;
+            if let Some(counts) = self.deps.pools.in_flight.get()
+                && counts.calls(&self.slot.file.service, self.slot.file.port).await == 0
+            {
+                return;
+            }
+        }
+    }
+
+    async fn request(&self, action: Action) -> Result<(), String> {
+        let (socket, port) = (starter::socket_path(), self.slot.file.port);
+        match starter::request(&socket, action, self.pool.name.as_str(), port).await {
+            // The pool's own timeout decides how long a start may take.
+            Err(starter::StarterError::Timeout) if action == Action::Start => Ok(()),
+            result => result.map_err(|error| error.to_string()),
+        }
+    }
+
+    /// A listener with a full backlog lets the attempt time out.
+    async fn is_listening(&self) -> bool {
+        let connecting = TcpStream::connect((self.slot.file.address, self.slot.file.port));
+        !matches!(timeout(CONNECT_TIMEOUT, connecting).await, Ok(Err(_)))
+    }
+}

@@ -1,0 +1,211 @@
+//! The task that keeps one job running for each slot's phase, and publishes the pools' state to
+//! the proxy, the loader and the disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use mesh_core::catalog::{DRAINED, SCALING_DOWN};
+use mesh_core::hostfile::Pool;
+use mesh_core::name::InstanceId;
+use mesh_proxy::state::config_store::ConfigStore;
+use mesh_proxy::state::pools::GateTargets;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, Id, JoinSet};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::jobs::SlotJob;
+use super::store::{self, SlotPhase, StoredPool, StoredPools};
+use super::{ManagedPool, Pools};
+use crate::drains::DrainTracker;
+use crate::health::Report;
+use crate::registry::{HostOptions, HostState, SlotView};
+
+type PoolTable = BTreeMap<InstanceId, ManagedPool>;
+
+/// The dependencies of the manager and its jobs.
+#[derive(Clone)]
+pub(crate) struct ManagerDeps {
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) config_store: Arc<ConfigStore>,
+    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) health: watch::Receiver<Arc<Report>>,
+    pub(crate) drains: DrainTracker,
+}
+
+struct PoolManager {
+    deps: ManagerDeps,
+    jobs: JoinSet<Result<(), String>>,
+    handles: BTreeMap<(InstanceId, u16, SlotPhase), AbortHandle>,
+    stored: watch::Sender<StoredPools>,
+}
+
+/// Manages the pools until `shutdown`, which leaves their instances running. The gates are open
+/// when this function returns its future.
+pub(crate) fn run(deps: ManagerDeps, shutdown: CancellationToken) -> impl Future<Output = ()> {
+    let (stored, changes) = watch::channel(to_stored(&deps.pools.lock()));
+    let saving = store::save_changes(deps.pools.path.clone(), changes);
+    let mut manager = PoolManager { deps, jobs: JoinSet::new(), handles: BTreeMap::new(), stored };
+    manager.reconcile();
+    async move {
+        tokio::join!(manager.run(shutdown), saving);
+    }
+}
+
+impl PoolManager {
+    async fn run(mut self, shutdown: CancellationToken) {
+        let pools = self.deps.pools.clone();
+        loop {
+            let deadline = self.reconcile();
+            let has_pools = !pools.lock().is_empty();
+            // All branches are cancel safe.
+            tokio::select! {
+                () = shutdown.cancelled() => break,
+                () = pools.changed.notified() => {}
+                Ok(()) = self.deps.options.changed() => {}
+                Ok(()) = self.deps.host.changed(), if has_pools => {}
+                Ok(()) = self.deps.health.changed(), if has_pools => {}
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+                Some(joined) = self.jobs.join_next_with_id() => match joined {
+                    Ok((id, result)) => self.finish(id, result),
+                    Err(error) => self.finish(error.id(), Err(error.to_string())),
+                },
+            }
+        }
+        pools.lock().values().for_each(|pool| pool.gate.stop_holding());
+        self.jobs.shutdown().await;
+    }
+
+    /// The result of a job that was aborted has no effect.
+    fn finish(&mut self, job: Id, result: Result<(), String>) {
+        let found = self.handles.iter().find(|(_, handle)| handle.id() == job);
+        let Some(key) = found.map(|(key, _)| key.clone()) else { return };
+        self.handles.remove(&key);
+        if let Some(pool) = self.deps.pools.lock().get_mut(&key.0) {
+            pool.slots.finish(key.1, result, Instant::now());
+        }
+    }
+
+    /// Brings everything up to date, and returns when to do so again.
+    fn reconcile(&mut self) -> Option<Instant> {
+        let (pools, host) = (self.deps.pools.clone(), self.deps.host.borrow_and_update().clone());
+        let health = self.deps.health.borrow_and_update().clone();
+        let mut table = pools.lock();
+        self.update_declarations(&mut table);
+        let mut taken: BTreeSet<SocketAddr> = host.instances.values().map(|one| one.address()).collect();
+        taken.extend(table.values().flat_map(occupied));
+        let (mut view, mut gates) = (SlotView::default(), BTreeMap::new());
+        for (name, pool) in table.iter_mut() {
+            let Some(spec) = pool.spec.clone() else {
+                pool.slots.add_to_view(name, false, &mut view);
+                continue;
+            };
+            let mut slots: Vec<_> = spec.ports.clone().filter_map(|port| Some((spec.slot_id(port)?, port))).collect();
+            slots.retain(|(id, _)| host.instances.get(id).is_none_or(|one| one.file.is_slot()));
+            let ports = slots.iter().map(|(_, port)| *port);
+            let usable: Vec<u16> = ports.filter(|port| !taken.contains(&address(&spec, *port))).collect();
+            let is_in_service = host.instances.get(name).is_some_and(|own| own.out.is_none());
+            let wakes = advance(pool, &spec, &usable, &health, is_in_service);
+            pool.slots.add_to_view(name, wakes, &mut view);
+            taken.extend(occupied(pool));
+            let ids = slots.into_iter().map(|(id, _)| id).chain([name.clone()]);
+            gates.extend(ids.map(|id| (id, pool.gate.clone())));
+        }
+        self.deps.config_store.pools().publish(gates);
+        self.update_jobs(&table);
+        send_if_changed(&pools.view, view);
+        send_if_changed(&self.stored, to_stored(&table));
+        table.values().filter(|pool| pool.spec.is_some()).filter_map(|pool| pool.slots.deadline()).min()
+    }
+
+    /// The starter cannot stop a slot that is no longer declared. A removed pool's slots are
+    /// remembered, so that it resumes if its file returns.
+    fn update_declarations(&mut self, table: &mut PoolTable) {
+        let options = self.deps.options.borrow_and_update().clone();
+        for spec in options.values().filter_map(|options| options.pool.as_ref()) {
+            table.entry(spec.name.clone()).or_insert_with(|| self.deps.pools.new_pool(StoredPool::default()));
+        }
+        table.retain(|name, pool| {
+            let spec = options.get(name).and_then(|options| options.pool.clone());
+            let phases = &mut pool.slots.stored.phases;
+            let is_declared = |port: &u16| spec.as_ref().is_some_and(|spec| spec.ports.contains(port));
+            if spec != pool.spec && !phases.keys().all(is_declared) {
+                let ports: Vec<_> = phases.keys().filter(|port| !is_declared(port)).collect();
+                tracing::warn!(pool = %name, ?ports, "running slots are no longer declared: stop their units by hand");
+            }
+            match spec {
+                Some(_) => phases.retain(|port, _| is_declared(port)),
+                None => pool.gate.stop_holding(),
+            }
+            pool.spec = spec;
+            pool.spec.is_some() || !phases.is_empty()
+        });
+    }
+
+    fn update_jobs(&mut self, table: &PoolTable) {
+        let mut previous = std::mem::take(&mut self.handles);
+        for (name, pool) in table {
+            for (port, phase) in &pool.slots.stored.phases {
+                let key = (name.clone(), *port, *phase);
+                let handle = pool.spec.as_ref().and_then(|spec| previous.remove(&key).or_else(|| self.spawn(spec, *port, *phase)));
+                self.handles.extend(handle.map(|handle| (key, handle)));
+            }
+        }
+        previous.values().for_each(AbortHandle::abort);
+    }
+
+    fn spawn(&mut self, pool: &Arc<Pool>, port: u16, phase: SlotPhase) -> Option<AbortHandle> {
+        let is_resumed = self.stored.borrow().get(&pool.name).and_then(|of| of.phases.get(&port)) == Some(&phase);
+        let job = SlotJob { deps: self.deps.clone(), pool: pool.clone(), slot: pool.slot(port)?, is_resumed };
+        Some(self.jobs.spawn(job.run(phase)))
+    }
+}
+
+/// Plans the slots of `pool` and updates its gate. Returns whether callers may send to the pool
+/// when the service has no instance.
+fn advance(pool: &mut ManagedPool, spec: &Pool, usable: &[u16], health: &Report, is_in_service: bool) -> bool {
+    let ManagedPool { slots, gate, .. } = pool;
+    let passing = |ports: Vec<u16>| ports.into_iter().filter(|port| passes(spec, *port, health)).collect::<Vec<_>>();
+    if gate.is_holding() {
+        slots.wake();
+    }
+    slots.plan(usable, &passing(slots.ports(SlotPhase::Serving)), Instant::now());
+    let serving = slots.ports(SlotPhase::Serving);
+    let ready = passing(serving.clone());
+    let can_serve = !ready.is_empty() || (serving.is_empty() && !slots.is_backing_off());
+    let wakes = slots.stored.wake && is_in_service && can_serve;
+    gate.set_targets(GateTargets {
+        running: serving.into_iter().chain(slots.ports(SlotPhase::Draining)).map(|port| address(spec, port)).collect(),
+        ready: ready.iter().map(|port| address(spec, *port)).collect(),
+        holds: wakes || !slots.ports(SlotPhase::Starting).is_empty(),
+    });
+    pool.ready = ready.len();
+    wakes
+}
+
+/// `health` may not have caught up with a slot that has just started or returned from draining.
+fn passes(pool: &Pool, port: u16, health: &Report) -> bool {
+    let known = pool.slot_id(port).and_then(|id| health.get(&id));
+    let mut checks = known.into_iter().flat_map(|one| &one.checks);
+    checks.all(|(name, check)| check.passing || (name == DRAINED && check.output == SCALING_DOWN))
+}
+
+fn occupied(pool: &ManagedPool) -> Vec<SocketAddr> {
+    pool.slots.stored.phases.keys().filter_map(|port| Some(address(pool.spec.as_ref()?, *port))).collect()
+}
+
+fn address(pool: &Pool, port: u16) -> SocketAddr {
+    SocketAddr::new(pool.template.file.address, port)
+}
+
+fn to_stored(table: &PoolTable) -> StoredPools {
+    table.iter().map(|(name, pool)| (name.clone(), pool.slots.stored.clone())).collect()
+}
+
+fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    if *sender.borrow() != value {
+        sender.send_replace(value);
+    }
+}

@@ -1,0 +1,46 @@
+//! Decides which slots of the host's pools are instances. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_core::catalog::{SCALING_DOWN, WAKE_KEY};
+use mesh_core::hostfile::InstanceDefinition;
+use mesh_core::name::InstanceId;
+
+use super::files::problem;
+use super::{DeclaredInstance, Exec, HostProblem};
+
+/// The state of the pools, as the loader needs it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SlotView {
+    /// The slots that have passed their checks and have not finished draining.
+    pub(crate) running: BTreeSet<String>,
+    pub(crate) draining: BTreeSet<String>,
+    /// The pools that start an instance for a request.
+    pub(crate) waking: BTreeSet<InstanceId>,
+    /// By pool, why a recent start failed.
+    pub(crate) errors: BTreeMap<InstanceId, String>,
+}
+
+impl SlotView {
+    /// Returns whether `definition` is a slot that does not run.
+    pub(super) fn is_stopped(&self, definition: &InstanceDefinition) -> bool {
+        definition.options.slot_of.is_some() && !self.running.contains(definition.file.id.as_str())
+    }
+
+    /// Adds the state of a pool or slot to `declared`, and returns the pool's problem.
+    pub(super) fn apply(&self, definition: &InstanceDefinition, declared: &mut DeclaredInstance) -> Option<HostProblem> {
+        let id = &definition.file.id;
+        if definition.options.slot_of.is_some() && self.draining.contains(id.as_str()) {
+            declared.out.drained = Some(SCALING_DOWN.to_owned());
+        }
+        definition.options.pool.as_ref()?;
+        if self.waking.contains(id) {
+            declared.file.meta.insert(WAKE_KEY.to_owned(), "true".to_owned());
+        }
+        let error = match declared.exec {
+            Exec::Allowed => self.errors.get(id)?.as_str(),
+            Exec::Refused => "units are started only from files that are owned and writable by root alone",
+        };
+        Some(problem(&declared.source, format!("pool.{id}: {error}")))
+    }
+}

@@ -1,0 +1,131 @@
+//! Scales the pools of a service that belong to the same subsets.
+
+use std::collections::VecDeque;
+
+use super::load::Load;
+use super::placement::{counted, place};
+use super::rule::{Observation, ScaleDecision, ScaleRule};
+use super::service::ScaleInputs;
+use crate::api::{PoolStatus, ScaleStatus};
+use crate::name::SubsetName;
+use crate::policy::ScalePolicy;
+
+/// The number of ticks that the load is averaged over.
+const WINDOW_TICKS: usize = 10;
+/// A rollout's weight for all traffic.
+const FULL_WEIGHT: u32 = 10_000;
+
+/// The pools of a group at one tick.
+#[derive(Debug, Default)]
+pub(super) struct GroupSample {
+    pub(super) pools: Vec<PoolStatus>,
+    pub(super) load: Load,
+    /// Why `load` may be too low, if it may be.
+    pub(super) uncertainty: Option<String>,
+}
+
+/// The state of a group between ticks.
+#[derive(Debug, Default)]
+pub(super) struct GroupScaler {
+    window: VecDeque<Load>,
+    rule: ScaleRule,
+}
+
+impl GroupScaler {
+    pub(super) fn record(&mut self, load: Load) {
+        self.window.truncate(WINDOW_TICKS - 1);
+        self.window.push_front(load);
+    }
+
+    /// Returns the mean load. Ticks before the first count as idle, so that one high sample after a
+    /// change of leader starts nothing.
+    pub(super) fn mean(&self) -> Load {
+        self.window.iter().copied().sum::<Load>().divided_by(WINDOW_TICKS as f64)
+    }
+
+    /// Decides the count of each pool. `total` is the mean load of the whole service.
+    pub(super) fn decide(
+        &mut self, inputs: &ScaleInputs<'_>, subsets: &[SubsetName], sample: GroupSample, total: Load,
+    ) -> ScaleStatus {
+        let GroupSample { mut pools, mut uncertainty, .. } = sample;
+        let current = pools.iter().map(counted).sum();
+        if current > 0 && pools.iter().all(|pool| pool.ready == 0) {
+            uncertainty.get_or_insert_with(|| "no instance is ready".to_owned());
+        } else if self.window.len() < WINDOW_TICKS {
+            uncertainty.get_or_insert_with(|| "measuring has just begun".to_owned());
+        }
+        let (min, share) = inputs.policy.map_or((0, 0.0), |policy| rollout_needs(inputs, policy, subsets));
+        let automatic = inputs.policy.map(|policy| {
+            self.rule.decide(&Observation {
+                now_ms: inputs.now_ms,
+                current,
+                demand: self.mean().demand(policy.target).max(total.demand(policy.target) * share),
+                uncertainty: uncertainty.as_deref(),
+                min,
+                max: policy.max,
+                shrink_after_ms: policy.shrink_after_ms,
+            })
+        });
+        let ScaleDecision { instances, mut reason } = match (inputs.manual, automatic) {
+            (Some(manual), _) => ScaleDecision { instances: manual.instances.unwrap_or(current), reason: manual.describe() },
+            (None, Some(decision)) => decision,
+            (None, None) => ScaleDecision { instances: current, reason: format!("not scaled: apply a [scale.{}] table", inputs.service) },
+        };
+        place(&mut pools, instances);
+        let sum = |count: fn(&PoolStatus) -> u32| pools.iter().filter(|pool| pool.available).map(count).sum::<u32>();
+        let running = sum(|pool| pool.running);
+        if share > 0.0 && inputs.manual.is_none() {
+            reason += &format!("; sized for {:.0}% of all traffic during the rollout", share * 100.0);
+        }
+        if running < instances || pools.is_empty() {
+            reason += shortage(&pools);
+        }
+        let names: Vec<&str> = subsets.iter().map(SubsetName::as_str).collect();
+        ScaleStatus {
+            service: inputs.service.clone(),
+            subset: (!names.is_empty()).then(|| names.join("+")),
+            origin: inputs.policy.map(|policy| policy.origin.to_string()),
+            min,
+            max: inputs.policy.map_or(0, |policy| policy.max),
+            paused: inputs.manual.is_some(),
+            complete: uncertainty.is_none(),
+            desired: instances,
+            running,
+            ready: sum(|pool| pool.ready.min(pool.running)),
+            slots: sum(|pool| pool.slots),
+            reason,
+            metrics: inputs.policy.map(|policy| self.mean().metrics(policy.target)).unwrap_or_default(),
+            pools,
+        }
+    }
+}
+
+/// Returns the group's minimum, and the share of the service's load that it must be ready for.
+///
+/// A canary is sized for the next step, and the stable subset for a rollback. A subset that the
+/// rollout has left without traffic may scale to zero.
+fn rollout_needs(inputs: &ScaleInputs<'_>, policy: &ScalePolicy, subsets: &[SubsetName]) -> (u32, f64) {
+    let Some(rollout) = inputs.rollout else { return (policy.min, 0.0) };
+    let (is_canary, is_stable) = (subsets.contains(&rollout.canary), subsets.contains(&rollout.stable));
+    if inputs.is_promoted {
+        (if is_stable && !is_canary { 0 } else { policy.min }, 0.0)
+    } else if rollout.next_weight == 0 {
+        (if is_canary && !is_stable { 0 } else { policy.min }, 0.0)
+    } else if is_canary {
+        (policy.min.max(1), f64::from(rollout.next_weight) / f64::from(FULL_WEIGHT))
+    } else if is_stable {
+        (policy.min.max(1), 1.0)
+    } else {
+        (policy.min, 0.0)
+    }
+}
+
+fn shortage(pools: &[PoolStatus]) -> &'static str {
+    if pools.is_empty() {
+        "; no host declares a pool for this service"
+    } else if pools.iter().any(|pool| pool.backing_off) {
+        "; backing off after a failed start"
+    } else {
+        "; no free slot: add a host or more ports"
+    }
+}

@@ -1,0 +1,1 @@
+//! Seeded simulations of a leader and its agents.

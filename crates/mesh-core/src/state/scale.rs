@@ -1,0 +1,66 @@
+//! Applies scaling commands. Only a service with a `[scale]` table can have an override.
+
+use std::collections::BTreeSet;
+
+use super::ClusterState;
+use super::audit_format::entry_body;
+use super::apply::not_found;
+use crate::command::{Command, Outcome, Rejected, ScaleChange1};
+use crate::name::ServiceName;
+use crate::policy::ScalePolicy;
+use crate::replicated::ScaleOverride;
+use crate::time::UnixMillis;
+
+impl ClusterState {
+    /// Returns the override of `service` that is in force at `now`.
+    pub fn scale_override(&self, service: &ServiceName, now: UnixMillis) -> Option<&ScaleOverride> {
+        let stored = self.extensions.scale_overrides.get(service)?;
+        stored.until.is_none_or(|until| now < until).then_some(stored)
+    }
+
+    pub(super) fn change_scale(
+        &mut self, index: u64, command: &Command, service: &ServiceName, change: &ScaleChange1,
+    ) -> Result<Outcome, Rejected> {
+        self.check_admissible(command)?;
+        let is_record = matches!(change, ScaleChange1::Record(_));
+        if !is_record && !self.tables::<ScalePolicy>().any(|table| table.service == *service) {
+            return Err(not_found("policy table", format!("scale.{service}")));
+        }
+        let overrides = &mut self.extensions.scale_overrides;
+        let entry = match change {
+            ScaleChange1::Override { instances, until } => {
+                let new = ScaleOverride { instances: *instances, until: *until };
+                let text = new.describe();
+                overrides.insert(service.clone(), new);
+                Some(entry_body("scale_override", service, String::new(), text))
+            }
+            ScaleChange1::Resume => overrides
+                .remove(service)
+                .map(|old| entry_body("scale_resume", service, old.describe(), String::new())),
+            ScaleChange1::Record(text) => {
+                Some(entry_body(ScaleChange1::RECORD_ACTION, service, String::new(), text.clone()))
+            }
+        };
+        let revision = self.revision_at(index);
+        let core = self.core_mut();
+        core.advance_to(revision, command.at);
+        if let Some(entry) = entry {
+            core.append_audit(command, entry);
+        }
+        Ok(Outcome::Done(revision))
+    }
+
+    /// Removes the overrides of services that no longer have a `[scale]` table.
+    pub(super) fn clean_up_scale_overrides(&mut self) {
+        let mut unused: BTreeSet<ServiceName> = self.extensions.scale_overrides.keys().cloned().collect();
+        if unused.is_empty() {
+            return;
+        }
+        for table in self.tables::<ScalePolicy>() {
+            unused.remove(&table.service);
+        }
+        for service in &unused {
+            self.extensions.scale_overrides.remove(service);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! The leader's autoscaler. It feeds the agents' reports to `mesh_core::scale`, replies with each
+//! pool's count, and records the changes in the audit log.
+//!
+//! State kind: *ephemeral*. It is discarded when the term changes.
+
+mod metrics;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use mesh_core::api::{ScaleDetail, ScaleList};
+use mesh_core::command::{CommandKind, ScaleChange1};
+use mesh_core::limits::INSTANCES_PER_NODE_MAX;
+use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::policy::ScalePolicy;
+use mesh_core::rollout::RolloutPhase;
+use mesh_core::scale::{ScaleInputs, ServiceScaler, TICK_MS};
+use mesh_core::stream::{LeaderReply1, LeaderReport1};
+use mesh_core::trust::Principal;
+use mesh_net::clock;
+use mesh_net::tasks::Stop;
+use mesh_raft::Node;
+use prometheus_client::registry::Registry;
+use tokio::sync::Notify;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::leader::ReportSink;
+
+/// The RPC that returns `Autoscaler::list`.
+pub(crate) const LIST: &str = "scale-list";
+/// The RPC that returns `Autoscaler::detail`.
+pub(crate) const DETAIL: &str = "scale-detail";
+
+const PROPOSE_MAX: Duration = Duration::from_secs(2);
+/// The maximum number of audit entries for one service in one tick.
+const RECORDS_MAX: usize = 8;
+
+/// Scales the pools, while this server is the leader.
+pub(crate) struct Autoscaler {
+    node: Node,
+    started_at: Instant,
+    table: Mutex<ScaleTable>,
+    reported: Notify,
+}
+
+#[derive(Default)]
+struct ScaleTable {
+    term: u64,
+    /// The epoch and policy version that `policies` is from.
+    policy_version: (u64, u64),
+    policies: BTreeMap<ServiceName, ScalePolicy>,
+    services: BTreeMap<ServiceName, ServiceScaler>,
+}
+
+impl Autoscaler {
+    pub(crate) fn new(node: Node, registry: &Mutex<Registry>) -> Arc<Self> {
+        let (table, reported) = Default::default();
+        let autoscaler = Arc::new(Self { node, started_at: Instant::now(), table, reported });
+        let collector = Box::new(metrics::ScaleCollector(Arc::downgrade(&autoscaler)));
+        registry.lock().unwrap_or_else(PoisonError::into_inner).register_collector(collector);
+        autoscaler
+    }
+
+    pub(crate) fn list(&self) -> ScaleList {
+        ScaleList { services: self.lock().services.values().flat_map(ServiceScaler::status).cloned().collect() }
+    }
+
+    /// Leaves out the events, which every server has.
+    pub(crate) fn detail(&self, service: &ServiceName) -> ScaleDetail {
+        let found = self.lock().services.get(service).map(|scaler| (scaler.status().to_vec(), scaler.history()));
+        let (subsets, history) = found.unwrap_or_default();
+        ScaleDetail { subsets, history, events: Vec::new() }
+    }
+
+    /// Returns whether the canary of `service` has yet to reach the size for its next step.
+    pub(crate) fn is_growing(&self, service: &ServiceName) -> bool {
+        self.lock().services.get(service).is_some_and(ServiceScaler::is_canary_growing)
+    }
+
+    /// Decides for every service, and returns the changes.
+    fn tick(&self) -> Vec<(ServiceName, String)> {
+        let (state, now_ms, clock) = (self.node.cluster_state(), self.now_ms(), clock::now());
+        let ScaleTable { policy_version, policies, services, .. } = &mut *self.lock();
+        let version = (state.revision.epoch, state.policy.version);
+        if std::mem::replace(policy_version, version) != version {
+            *policies = state.tables::<ScalePolicy>().map(|table| (table.service.clone(), table.clone())).collect();
+        }
+        if !self.node.is_leader() {
+            services.clear();
+            return Vec::new();
+        }
+        services.retain(|service, scaler| scaler.has_pools() || policies.contains_key(service));
+        for service in policies.keys() {
+            services.entry(service.clone()).or_default();
+        }
+        let mut changes = Vec::new();
+        for (service, scaler) in services {
+            let rollout = state.rollouts().get(service);
+            let texts = scaler.tick(&ScaleInputs {
+                state: &state,
+                service,
+                policy: policies.get(service),
+                manual: state.scale_override(service, clock),
+                rollout: rollout.map(|record| record.shares()).as_ref(),
+                is_promoted: rollout.is_some_and(|record| record.phase == RolloutPhase::Promoted),
+                now_ms,
+                clock,
+            });
+            texts.iter().for_each(|text| tracing::info!(%service, "scaling: {text}"));
+            let excess = texts.len().saturating_sub(RECORDS_MAX);
+            changes.extend(texts.into_iter().skip(excess).map(|text| (service.clone(), text)));
+        }
+        changes
+    }
+
+    async fn record(&self, (service, text): (ServiceName, String)) {
+        let kind = CommandKind::ChangeScale1(service, ScaleChange1::Record(text));
+        let by = Principal::Server(self.node.name().clone());
+        if let Err(error) = self.node.propose_as_leader(by, kind, PROPOSE_MAX).await {
+            tracing::warn!(%error, "cannot add a scaling change to the audit log");
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        let table = self.lock();
+        table.policies.is_empty() && table.services.is_empty()
+    }
+
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, ScaleTable> {
+        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let term = self.node.metrics().term;
+        if std::mem::replace(&mut table.term, term) != term {
+            table.services.clear();
+        }
+        table
+    }
+}
+
+impl ReportSink for Autoscaler {
+    fn receive(&self, from: &NodeName, report: &LeaderReport1, reply: &mut LeaderReply1) {
+        if report.pools.is_empty() {
+            return;
+        }
+        let (state, mut table) = (self.node.state(), self.lock());
+        let pools = report.pools.iter().take(INSTANCES_PER_NODE_MAX);
+        for pool in pools.filter(|pool| ServiceScaler::accepts(&state, from, pool)) {
+            let scaler = table.services.entry(pool.service.clone()).or_default();
+            reply.pools.extend(scaler.receive(from, pool, self.now_ms()));
+        }
+        self.reported.notify_one();
+    }
+}
+
+/// Runs until `stop`.
+pub(crate) async fn run(autoscaler: Arc<Autoscaler>, mut stop: Stop) -> Result<(), Infallible> {
+    let mut changed = autoscaler.node.changed();
+    let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let work = async {
+        loop {
+            ticks.tick().await;
+            join_all(autoscaler.tick().into_iter().map(|change| autoscaler.record(change))).await;
+            if autoscaler.is_unused() {
+                // Both branches are cancel safe.
+                tokio::select! {
+                    () = autoscaler.reported.notified() => {}
+                    Ok(()) = changed.changed() => {}
+                }
+            }
+        }
+    };
+    tokio::select! {
+        () = stop.requested() => Ok(()),
+        result = work => result,
+    }
+}
