@@ -20,6 +20,7 @@ use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
 use mesh_core::hostfile::CheckFile;
 use mesh_core::name::InstanceId;
+pub(crate) use probe::probe_all;
 pub use state::{CheckState, ProbeResult, combine_checks};
 pub use store::HealthStore;
 use store::TtlUpdateTimes;

@@ -12,6 +12,7 @@ mod api_clients;
 pub mod backoff;
 pub mod config;
 mod consul;
+mod pools;
 mod reconcile;
 
 pub mod args;
@@ -39,6 +40,7 @@ mod drains;
 
 mod flows;
 
+pub mod starter;
 pub mod status;
 
 pub mod metrics;

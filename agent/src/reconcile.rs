@@ -1,6 +1,8 @@
 //! Converts the host's declarations into what the proxy uses: the local part of the snapshot, and
 //! the rules that identify each service's processes.
 
+mod pools;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,7 +122,7 @@ impl LocalPublisher {
         let bridges = options.iter().filter_map(|(id, of)| Some((id.clone(), of.bridge.clone()?)));
         self.config_store.publish_bridges(bridges.collect());
         let gateways = gateways(&host, &options);
-        self.config_store.publish_local(&hosted(&host, &gateways, &health));
+        self.config_store.publish_local(&pools::with_stopped_slots(hosted(&host, &gateways, &health), &options));
         self.config_store.publish_gateways(gateways);
         self.status_registry.update(|status| {
             status.instances = lines(&host, &health);
@@ -282,6 +284,9 @@ fn rules(
         if let Some(reason) = error {
             let message = format!("instance.{}: {reason}", declared.file.id);
             problems.push(HostProblem { file: declared.source.display().to_string(), message });
+        }
+        if let Some(pool) = options.get(&declared.file.id).and_then(|of| of.pool.as_ref()) {
+            rules.extend(rule.iter().flat_map(|rule| pools::slot_rules(pool, rule)));
         }
         let calls_as_itself = options.get(&declared.file.id).is_none_or(|of| of.calls_as.is_none());
         match rule {

@@ -8,6 +8,7 @@ mod files;
 mod last_good;
 mod maintenance;
 mod ports;
+mod slots;
 mod watcher;
 
 pub mod exposed;
@@ -27,6 +28,7 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
 use serde::{Deserialize, Serialize};
+pub(crate) use slots::SlotView;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use watcher::DirWatcher;
@@ -180,6 +182,7 @@ pub(crate) async fn run_with_options(
                 Some(command) => Some(command),
                 None => return None,
             },
+            Ok(()) = loader.slots.changed() => None,
             () = watcher.changed() => {
                 // A file is often written in several steps, so wait for them to finish.
                 tokio::time::sleep(DEBOUNCE).await;

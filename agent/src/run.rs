@@ -39,6 +39,7 @@ use crate::flows::{Outbox, PlaintextFlows};
 use crate::health::Report;
 use crate::hot_restart::{Handover, Predecessor};
 use crate::identity::{Enrolled, IdentityStore, Join, load_or_enrol};
+use crate::pools::Pools;
 use crate::reconcile::LocalPublisher;
 use crate::registry::HostState;
 use crate::status::StatusRegistry;
@@ -134,6 +135,7 @@ struct AgentParts {
     /// The cache and its snapshot, until the task that writes the cache takes them.
     cache: Mutex<Option<(Cache, Arc<ProxySnapshot>)>>,
     callers: Arc<Callers>,
+    pools: Arc<Pools>,
     names: Arc<NameTracker>,
     status_registry: Arc<StatusRegistry>,
     clock: Clock,
@@ -191,6 +193,7 @@ impl AgentParts {
             plaintext_flows: Arc::default(),
             cache: Mutex::new(Some((cache, config_store.load()))),
             config_store,
+            pools: Pools::open(&config.data_dir, callers.cgroup_root(), status_registry.status().generation),
             callers: Arc::new(callers),
             names: Arc::new(NameTracker::open(&config.data_dir)),
             config,

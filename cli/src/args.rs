@@ -26,6 +26,7 @@ pub use crate::commands::leave::LeaveArgs;
 pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
+pub use crate::commands::scale::ScaleCommand;
 pub use crate::commands::site::SiteCommand;
 pub use crate::commands::import::args::ImportCommand;
 pub use crate::commands::sources::SourcesArgs;
@@ -279,6 +280,9 @@ Examples:
     /// List the gateways' sites, and renew their certificates
     #[command(subcommand)]
     Site(SiteCommand),
+    /// Show and control the autoscaling of instances and hosts
+    #[command(subcommand)]
+    Scale(ScaleCommand),
     /// List sites (same as `mesh site list`)
     #[command(after_help = "\
 Examples:

@@ -48,6 +48,8 @@ pub(crate) mod rollback;
 #[cfg(test)]
 mod samples;
 pub(crate) mod rollout;
+pub(crate) mod scale;
+pub(crate) mod scale_hosts;
 pub(crate) mod secret;
 pub(crate) mod server;
 pub(crate) mod service;

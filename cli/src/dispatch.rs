@@ -96,6 +96,7 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Ui(args) => ui::run(context, args).await,
         Command::Sources(args) => sources::run(context, args).await,
         Command::Import(command) => import::run(context, command).await,
+        Command::Scale(command) => crate::commands::scale::run(context, command).await,
         Command::Sites => site::run(context, site::SiteCommand::List).await,
         Command::Site(command) => site::run(context, command).await,
         Command::Rollout(command) => crate::commands::rollout::run(context, command).await,

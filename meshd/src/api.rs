@@ -37,6 +37,7 @@ mod rate_limit;
 mod read;
 mod request;
 mod rules;
+mod scale;
 mod schema;
 mod scrape;
 mod rollouts;

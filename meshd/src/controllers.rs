@@ -7,3 +7,4 @@ pub(crate) mod ca_rotation;
 pub(crate) mod feature_level;
 pub(crate) mod quota;
 pub(crate) mod rollouts;
+pub(crate) mod scale;

@@ -9,6 +9,7 @@ use mesh_raft::{AppHandler, Node};
 
 use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::quota::{self, QuotaAllocator};
+use crate::controllers::scale::{self, Autoscaler};
 use crate::controllers::rollouts::{self, RolloutController};
 use crate::distribution::{Distributor, acks, delivery};
 use crate::flows::{self, Flows};
@@ -20,6 +21,7 @@ use crate::rpc_codec::{decode_rpc, write};
 pub(crate) struct RpcTargets {
     pub(crate) node: Node,
     pub(crate) autopilot: Arc<Autopilot>,
+    pub(crate) autoscaler: Arc<Autoscaler>,
     pub(crate) distributor: Arc<Distributor>,
     pub(crate) flows: Arc<Flows>,
     pub(crate) liveness: Arc<LivenessTracker>,
@@ -77,6 +79,8 @@ impl AppHandler for PeerRpcHandler {
                 crate::leader::REPORT => targets.distributor.reports.serve(&body),
                 rollouts::STATUS => write(&targets.rollouts.status()),
                 rollouts::COUNTS => write(&targets.rollouts.counts(&decode_rpc(&body)?)),
+                scale::LIST => write(&targets.autoscaler.list()),
+                scale::DETAIL => write(&targets.autoscaler.detail(&decode_rpc(&body)?)),
                 quota::CALL => quota::handle_forwarded_demands(&targets.quota, &body),
                 _ => Err(format!("unknown RPC {name:?}")),
             }

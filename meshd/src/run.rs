@@ -28,6 +28,7 @@ use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::backups::{self, Backups};
 use crate::controllers::ca_rotation::{self, CaController};
 use crate::controllers::quota::{self, QuotaAllocator};
+use crate::controllers::scale::{self, Autoscaler};
 use crate::controllers::rollouts::RolloutController;
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::DataDir;
@@ -291,6 +292,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         stop: stop.clone(),
     });
     let credentials = Arc::new(credentials);
+    let autoscaler = Autoscaler::new(node.clone(), &deps.registry);
     let rollouts = Arc::new(RolloutController::new(node.clone(), Arc::clone(&liveness.agents)));
     let distributor = Arc::new(Distributor {
         node: node.clone(),
@@ -307,6 +309,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         reports: crate::leader::ReportRouter {
             node: node.clone(),
             sinks: vec![
+                autoscaler.clone(),
                 rollouts.clone(),
             ],
         },
@@ -318,6 +321,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
     Arc::new(Server {
         node,
         autopilot,
+        autoscaler,
         backups: config.backups.clone().map(Backups::new).map(Arc::new),
         clock_skew,
         credentials,
@@ -358,6 +362,7 @@ fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
     Arc::new(RpcTargets {
         node: server.node.clone(),
         autopilot: Arc::clone(&server.autopilot),
+        autoscaler: Arc::clone(&server.autoscaler),
         distributor: Arc::clone(&server.distributor),
         flows: Arc::clone(&server.flows),
         liveness: Arc::clone(&server.liveness),
@@ -394,6 +399,7 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
         .spawn("leases", liveness::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
     tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
     tasks.spawn("trials", auto_rollback::run(node(), Arc::clone(&server.rollouts), tasks.stop_signal()));
+    tasks.spawn("scale", scale::run(Arc::clone(&server.autoscaler), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
     tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));
     tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));

@@ -74,7 +74,7 @@ fn is_health_stale(desired: &Specs, acked: &Specs) -> bool {
 pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
     let spec = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
         let HealthChange { health, checks } =
-            health.get(id).cloned().unwrap_or_else(unknown_health);
+            health.get(id).cloned().unwrap_or_else(|| unknown_health(declared));
         let file = &declared.file;
         let spec = InstanceSpec {
             id: id.clone(),
@@ -91,9 +91,11 @@ pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
     host.instances.iter().map(spec).collect()
 }
 
-/// Returns the health of an instance whose checks have not run yet.
-fn unknown_health() -> HealthChange {
-    HealthChange { health: Health::Critical, checks: BTreeMap::new() }
+/// Returns the health of an instance whose checks have not run yet. A pool's slot has just
+/// passed them, and the pool itself has none.
+fn unknown_health(declared: &DeclaredInstance) -> HealthChange {
+    let is_pooled = declared.file.meta.contains_key(mesh_core::catalog::POOL_KEY);
+    HealthChange { health: if is_pooled { Health::Passing } else { Health::Critical }, checks: BTreeMap::new() }
 }
 
 /// The dependencies of the registration task.

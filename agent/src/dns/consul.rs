@@ -137,7 +137,7 @@ fn healthy<'a>(
     let in_subset =
         |endpoint: &&Endpoint| subset.is_none_or(|subset| endpoint.subsets.contains(subset));
     let is_available = |endpoint: &&Endpoint| match endpoint.state {
-        EndpointState::Healthy | EndpointState::Suspect => true,
+        EndpointState::Healthy | EndpointState::Suspect => !endpoint.is_idle_pool(),
         EndpointState::Critical | EndpointState::Draining | EndpointState::Gone => false,
     };
     let mut found: Vec<(u64, &Endpoint)> = (0..)

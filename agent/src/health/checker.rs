@@ -139,6 +139,10 @@ impl Checker {
         for (name, check) in with_names(&declared.file.checks) {
             let (state, updated_at) = match last_results.get(&name) {
                 Some((status, updated_at)) => (CheckState::Restored(status.clone()), *updated_at),
+                None if declared.file.is_slot() => {
+                    let status = CheckStatus { passing: true, output: "passed at startup".to_owned() };
+                    (CheckState::Known { status, opposite_streak: 0 }, None)
+                }
                 None => (CheckState::Unknown, None),
             };
             let start = updated_at.map_or(ScheduleStart::Now, |updated_at| {

@@ -12,11 +12,12 @@ use mesh_core::hostfile::{self, CheckKind, InstanceDefinition, InstanceFile};
 use mesh_core::limits::{INSTANCES_PER_NODE_MAX, POLICY_FILE_BYTES_MAX};
 use mesh_core::name::InstanceId;
 use mesh_net::telemetry::Chain;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
 use super::ports::PortClaims;
+use super::slots::SlotView;
 use super::{DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
 use crate::registry::Exec;
 use crate::registry::validate::{find_unread_files, precedence};
@@ -34,6 +35,8 @@ pub struct Loader {
     last_good: LastGoodFiles,
     out_of_service: OutOfServiceStore,
     loaded: BTreeMap<PathBuf, LoadedFile>,
+    /// Decides which slots of the pools are instances.
+    pub(crate) slots: watch::Receiver<SlotView>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +74,7 @@ impl Loader {
         let socket_dir = data_dir.join("services");
         let (services_dir, last_good) = (services_dir.to_owned(), LastGoodFiles::new(data_dir));
         let out_of_service = OutOfServiceStore::open(data_dir);
-        Self { services_dir, socket_dir, last_good, out_of_service, loaded: BTreeMap::new() }
+        Self { services_dir, socket_dir, last_good, out_of_service, loaded: BTreeMap::new(), slots: watch::channel(SlotView::default()).1 }
     }
 
     /// Sets the cgroup v2 mount point, which is used to detect that a drained unit has restarted.
@@ -125,6 +128,8 @@ impl Loader {
         let conflicts =
             state.identity_problems(&self.options(&state), &crate::accounts::user_ids());
         state.problems.extend(conflicts);
+        let overlaps = hostfile::pool_overlaps(self.loaded.values().flat_map(|file| &file.instances));
+        state.problems.extend(overlaps.into_iter().map(|(origin, message)| HostProblem { file: origin.file, message }));
         state.problems.truncate(PROBLEMS_MAX);
         state
     }
@@ -174,7 +179,7 @@ impl Loader {
             Ok(Some((stamp, exec, bytes))) => match parse(path, &bytes, last_valid) {
                 Ok(instances) => {
                     if in_services_dir {
-                        let has_commands = instances.iter().any(|one| runs_commands(&one.file));
+                        let has_commands = instances.iter().any(|one| runs_commands(&one.file) || one.options.pool.is_some());
                         self.last_good.put(path, &bytes, has_commands && exec == Exec::Allowed);
                     }
                     LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() }
@@ -198,9 +203,13 @@ impl Loader {
         let mut state = HostState { problems, ..HostState::default() };
         let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
         let mut ports = PortClaims::default();
+        let slots = self.slots.borrow().clone();
         for (path, loaded) in paths.iter().filter_map(|path| Some((path, self.loaded.get(path)?))) {
             state.problems.extend(loaded.problems.iter().cloned());
             for definition @ InstanceDefinition { file, .. } in &loaded.instances {
+                if slots.is_stopped(definition) {
+                    continue;
+                }
                 let port_conflict = || Some(problem(path, ports.claim(definition).err()?));
                 if let Some(conflict) = find_conflict(&state, path, file).or_else(port_conflict) {
                     state.problems.push(conflict);
@@ -214,8 +223,9 @@ impl Loader {
                     state.problems.push(problem(path, message));
                 }
                 let (source, out_of_service) = (path.clone(), self.out_of_service.of(&file));
-                let declared =
+                let mut declared =
                     DeclaredInstance { source, exec: loaded.exec, out: out_of_service, file };
+                state.problems.extend(slots.apply(definition, &mut declared));
                 state.instances.insert(declared.file.id.clone(), Arc::new(declared));
             }
         }
@@ -240,6 +250,10 @@ impl Loader {
         let files = hostfile::parse_definitions("request", text).map_err(|diagnostics| {
             diagnostics.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
         })?;
+        if let Some(pool) = files.iter().find_map(|one| one.options.pool.as_ref()) {
+            let dir = self.services_dir.display();
+            return Err(format!("pool.{} starts units, so root must declare it in a file in {dir}", pool.name));
+        }
         if files.is_empty() {
             return Err("request declares no instance, expected [instance.NAME]".to_owned());
         }

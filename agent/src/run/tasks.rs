@@ -38,6 +38,7 @@ use crate::health::{self, HealthStore, HealthUpdate, Sources};
 use crate::hot_restart::{Handover, InFlightCounts};
 use crate::identity::{self, CertManager};
 use crate::metrics::ControlMetrics;
+use crate::pools::{self, ManagerDeps};
 use crate::reconcile::{AttestationState, LocalPublisher};
 use crate::registry::{HostCommand, Loader, exposed};
 use crate::{app_metrics, flows, reconcile, registry};
@@ -175,6 +176,7 @@ impl AgentParts {
             config_store: self.config_store.clone(),
             limiter: self.limiter.clone(),
             report_sources: vec![
+                self.pools.clone(),
                 Arc::new(crate::control::leader_report::GateReporter(self.config_store.clone())),
             ],
             outbox: self.outbox.clone(),
@@ -276,12 +278,24 @@ impl AgentParts {
             clock: self.clock.clone(),
         };
         group.spawn("gateway", |stop| gateway::run(gateway, stop));
+        group.spawn("pools", |stop| pools::run(self.pool_deps(channels), stop));
         if !self.extended.sources.is_empty() {
             let (node, sources) = (self.enrolled.host.node.clone(), self.extended.sources.clone());
             let clients = self.clients.clone();
             group.spawn("sources", |stop| crate::sources::run(node, sources, clients, stop));
         }
         group
+    }
+
+    fn pool_deps(&self, channels: &TaskChannels) -> ManagerDeps {
+        ManagerDeps {
+            pools: self.pools.clone(),
+            config_store: self.config_store.clone(),
+            host: channels.host.subscribe(),
+            options: channels.options.subscribe(),
+            health: channels.health.subscribe(),
+            drains: channels.drains.clone(),
+        }
     }
 
     /// Builds the DNS server for service names.
@@ -320,7 +334,8 @@ impl AgentParts {
 
     /// Creates a loader for the host's files that remembers what is on disk.
     pub(super) fn loader(&self) -> Loader {
-        let loader = Loader::new(&self.config.services_dir, &self.config.data_dir);
+        let mut loader = Loader::new(&self.config.services_dir, &self.config.data_dir);
+        loader.slots = self.pools.view.subscribe();
         loader.with_cgroups(self.callers.cgroup_root())
     }
 
@@ -359,6 +374,7 @@ impl AgentParts {
             admin,
             apps,
         } = admin_state;
+        self.pools.in_flight.get_or_init(|| in_flight.clone());
         let (mut group, workers) = (TaskGroup::default(), viewer.clone());
         if let Some(listening) = socket {
             let listener = listening.try_clone().and_then(UnixListener::from_std);

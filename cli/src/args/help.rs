@@ -8,7 +8,7 @@ use clap::{Arg, Command};
 /// The headings of `mesh --help` and their commands. clap has no headings for subcommands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Getting started", &["dev", "setup", "init", "join"]),
-    ("Services and hosts", &["services", "service", "sources", "adopt", "import", "intercept", "agent", "leave"]),
+    ("Services and hosts", &["services", "service", "scale", "sources", "adopt", "import", "intercept", "agent", "leave"]),
     (
         "Policy",
         &["apply", "lint", "fmt", "test", "schema", "export", "get", "delete", "log", "show", "diff", "rollback", "confirm", "rollout", "wait"],

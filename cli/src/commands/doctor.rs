@@ -7,6 +7,7 @@ mod checks;
 mod collect;
 mod dns;
 mod facts;
+mod pools;
 mod render;
 mod run;
 mod virtual_ips;

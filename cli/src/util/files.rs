@@ -321,7 +321,7 @@ fn is_host_file(bytes: &[u8]) -> bool {
     let text = String::from_utf8_lossy(bytes);
     let header = strip_bom(&text).lines().map(str::trim_start).find(|line| line.starts_with('['));
     let name = header.map(|line| line.trim_start_matches('[').trim_start());
-    name.is_some_and(|name| name.starts_with("instance"))
+    name.is_some_and(|name| name.starts_with("instance") || name.starts_with("pool"))
 }
 
 fn strip_bom(text: &str) -> &str {

@@ -4,6 +4,7 @@
 //! the log.
 
 mod maintenance;
+mod pool;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,6 +12,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};
+pub use pool::{POOL_KEY, SCALING_DOWN, WAKE_KEY};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]

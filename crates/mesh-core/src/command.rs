@@ -7,6 +7,7 @@
 
 mod groups;
 mod outcome;
+mod scale;
 mod secrets;
 mod sources;
 
@@ -14,6 +15,7 @@ use std::collections::BTreeMap;
 
 pub use groups::GroupChange1;
 pub use outcome::{Outcome, Rejected};
+pub use scale::ScaleChange1;
 pub use secrets::SecretChange1;
 pub use sources::{SourceReport, SourceResult, SyncSources1};
 use serde::{Deserialize, Serialize};
@@ -138,6 +140,8 @@ pub enum CommandKind {
     ChangeRollout1(Box<RolloutChange1>),
     /// Like `Restore1`, for a backup that has state extensions.
     Restore2(Restore2),
+    /// Changes or records the scaling of a service.
+    ChangeScale1(crate::name::ServiceName, ScaleChange1),
     /// Changes a host group.
     ChangeGroup1(crate::name::GroupName, Box<GroupChange1>),
     /// Stores what a node has read from registry sources.
@@ -183,6 +187,7 @@ impl CommandKind {
             | Self::ChangeRollout1(_)
             | Self::ChangeSecrets1(_)
             | Self::ChangeGroup1(..)
+            | Self::ChangeScale1(..)
             | Self::SyncSources1(_)
             | Self::Restore2(_) => 4,
             Self::Asked1(wrapper) => wrapper.kind.level().max(2),
@@ -250,6 +255,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
             RolloutChange1::FailTrial { .. } => is_server,
         },
         CommandKind::ChangeSecrets1(change) => change.is_permitted(principal),
+        CommandKind::ChangeScale1(service, change) => change.is_permitted(principal, service),
         CommandKind::ChangeGroup1(_, change) => change.is_permitted(principal),
         CommandKind::LeaveNode1(node) => is_own_node(node),
         CommandKind::SyncSources1(sync) => is_own_node(&sync.node),

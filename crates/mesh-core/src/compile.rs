@@ -8,6 +8,7 @@
 mod affected;
 mod downgrade;
 mod edge;
+mod idle_pools;
 mod rollout;
 
 use std::net::SocketAddr;
@@ -146,8 +147,9 @@ fn compile_route(
 /// Compiles the endpoints of `service`, sorted by node and instance.
 pub fn endpoints(state: &MeshState, service: &ServiceName) -> ServiceEndpoints {
     let policy = state.policy.services.get(service).and_then(|entry| entry.service.as_ref());
-    let endpoints =
-        state.instances(service).filter_map(|instance| endpoint(state, policy, instance)).collect();
+    let listening = state.instances(service).filter(|instance| !instance.spec.is_client_only());
+    let mut endpoints: Vec<Endpoint> = listening.filter_map(|one| to_endpoint(state, policy, one)).collect();
+    idle_pools::add(state, service, &mut endpoints);
     ServiceEndpoints {
         service: service.clone(),
         revision: modified(state, &ResourceKey::Endpoints(service.clone())),
@@ -156,12 +158,9 @@ pub fn endpoints(state: &MeshState, service: &ServiceName) -> ServiceEndpoints {
     }
 }
 
-fn endpoint(
+fn to_endpoint(
     state: &MeshState, policy: Option<&ServicePolicy>, instance: &Instance,
 ) -> Option<Endpoint> {
-    if instance.spec.is_client_only() {
-        return None;
-    }
     let node = state.nodes.get(&instance.node)?;
     let endpoint_state = match (node.liveness, instance.spec.health) {
         // This holds even after the lease expires. An instance that left gracefully does not count
@@ -185,7 +184,7 @@ fn endpoint(
     })
 }
 
-fn subsets_of(policy: &ServicePolicy, instance: &Instance) -> Vec<SubsetName> {
+pub(crate) fn subsets_of(policy: &ServicePolicy, instance: &Instance) -> Vec<SubsetName> {
     let has_meta = |(key, value): (&String, &String)| instance.spec.meta.get(key) == Some(value);
     policy
         .subsets

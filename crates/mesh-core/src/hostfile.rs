@@ -11,13 +11,16 @@ mod gateway;
 mod identity;
 mod instance;
 mod options;
+mod pool;
 mod print;
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 pub use gateway::GatewayListeners;
 pub use identity::{IdentityConflict, identity_conflicts};
 pub use options::{Bridge, CheckOptions, InstanceDefinition, InstanceOptions};
+pub use pool::{Pool, pool_overlaps};
 pub use print::{print, print_definitions};
 use serde::{Deserialize, Serialize};
 
@@ -139,7 +142,7 @@ impl CheckKind {
     }
 }
 
-const TOP: Keys = Keys { known: &["instance"], reserved: &[] };
+const TOP: Keys = Keys { known: &["instance", "pool"], reserved: &[] };
 
 /// Parses the host file `name`.
 ///
@@ -163,6 +166,14 @@ pub fn parse_definitions_bytes(
     from_bytes(name, bytes, parse_definitions)
 }
 
+/// Like `parse_definitions_bytes`, but returns only the pools.
+///
+/// # Errors
+/// Fails like `parse_definitions_bytes`.
+pub fn parse_pools(name: &str, bytes: &[u8]) -> Result<Vec<Arc<Pool>>, Vec<Diagnostic>> {
+    Ok(parse_definitions_bytes(name, bytes)?.into_iter().filter_map(|one| one.options.pool).collect())
+}
+
 /// Like `parse_definitions`, but returns the instances without their `InstanceOptions`.
 ///
 /// # Errors
@@ -184,13 +195,17 @@ fn read(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<InstanceDefini
     for (key, span, value) in root.iter() {
         match key {
             "instance" => instances = instance::instances(reader, value),
-            "service" | "allow" | "deny" | "limit" | "site" | "issuer" | "acme" => {
+            "pool" => {}
+            "service" | "scale" | "allow" | "deny" | "limit" | "site" | "issuer" | "acme" => {
                 let message = format!("{key} tables belong in policy, not in a host's file");
                 let hint = "move them to a policy file and run \"mesh apply\"";
                 reader.error_with_hint(span, message, Some(hint.to_owned()));
             }
             _ => reader.unknown(key, span, &TOP),
         }
+    }
+    if let Some(pools) = root.get("pool") {
+        pool::read(reader, pools, &mut instances);
     }
     instances
 }

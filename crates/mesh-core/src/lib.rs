@@ -91,6 +91,7 @@ pub mod stream;
 pub mod api;
 
 pub mod diagnosis;
+pub mod scale;
 
 pub mod query;
 

@@ -23,6 +23,7 @@ mod resilience;
 mod rollout;
 mod route_action;
 mod rule;
+mod scale;
 mod service;
 mod shared;
 mod site;
@@ -58,6 +59,7 @@ pub use route_action::{
 };
 pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
 use serde::{Deserialize, Serialize};
+pub use scale::{ScalePolicy, ScaleTarget};
 pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
 pub use site::{AcmeChallenge, AcmeProvider, Site, SiteLogin, SiteMode};
 pub(crate) use stripped_headers::strip_reason;
@@ -73,6 +75,8 @@ use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
 extension::extensions! {
+    /// `[scale.NAME]`.
+    Scale(ScalePolicy),
     /// `[defaults]`.
     Defaults(Defaults),
     /// `[[allow."PATTERN"]]` or `[[deny."PATTERN"]]`.

@@ -3,11 +3,14 @@
 //! They are below [`crate::command`], because a restore command carries a whole state.
 //! [`crate::state`] exports them, and has the code that queries and changes them.
 
+mod scale;
+
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+pub use scale::ScaleOverride;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{AuditLog, AuditScope};
@@ -32,6 +35,8 @@ use crate::trust::{CertAuthority, Login, Revocation, Token};
 pub struct StateExtensions {
     #[serde(skip_serializing_if = "SecretStore::is_empty")]
     pub(crate) secrets: SecretStore,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) scale_overrides: OrdMap<ServiceName, ScaleOverride>,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) rollouts: OrdMap<ServiceName, Arc<crate::rollout::RolloutRecord>>,
     #[serde(skip_serializing_if = "Option::is_none")]

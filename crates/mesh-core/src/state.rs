@@ -20,6 +20,7 @@ mod policy;
 mod recover;
 mod register;
 mod rollouts;
+mod scale;
 mod secrets;
 mod sources;
 mod trust;

@@ -5,9 +5,12 @@
 //! message version never gains a field. An unknown kind or version closes the stream with an error
 //! that names it.
 
+mod pools;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+pub use pools::{PoolAssignment1, PoolReport1};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::HealthChange;
@@ -382,6 +385,9 @@ pub struct HealthReport1 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaderReport1 {
+    /// The state and load of the host's pools.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<PoolReport1>,
     /// The counts for the gates of rollouts and of an unconfirmed policy version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollouts: Option<crate::rollout::RolloutReport>,
@@ -391,6 +397,9 @@ pub struct LeaderReport1 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaderReply1 {
+    /// What the host's pools should run.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<PoolAssignment1>,
 }
 
 /// The payload of `ToServer::Demands`.

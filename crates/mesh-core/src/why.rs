@@ -512,7 +512,7 @@ fn explain_endpoint(endpoint: Endpoint, subset: Option<&SubsetName>) -> WhyEndpo
             WhyEndpoint { endpoint, usable: false, why: reason }
         }
         None => {
-            let reason = endpoint.state.reason().to_owned();
+            let reason = endpoint.state_reason().to_owned();
             WhyEndpoint { usable: endpoint.state.usable(), endpoint, why: reason }
         }
     }

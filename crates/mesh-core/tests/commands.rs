@@ -316,6 +316,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
         CommandKind::ChangeSecrets1(_) => "change_secrets_1",
         CommandKind::ChangeGroup1(..) => "change_group_1",
+        CommandKind::ChangeScale1(..) => "change_scale_1",
         CommandKind::Restore2(_) => "restore_2",
         CommandKind::SyncSources1(_) => "sync_sources_1",
     }

@@ -10,6 +10,7 @@ mod exchange;
 mod ext_authz;
 pub(crate) mod metrics_endpoint;
 pub(crate) mod native_client;
+mod pool_gate;
 mod proxy_protocol;
 mod rate_limit;
 mod recorder;
@@ -326,7 +327,10 @@ impl Worker {
             headers::declare_hop_by_hop(&mut request.fields);
         }
         let address = match destination {
-            LocalTarget::Instance(instance) => instance.address,
+            LocalTarget::Instance(instance) => match self.shared.config.pools().get(&instance.id) {
+                None => instance.address,
+                Some(gate) => Box::pin(pool_gate::pass(gate, instance, registration)).await?,
+            },
             LocalTarget::External(external, address_name) => {
                 // Boxed, so that other requests do not carry this future's state.
                 let mut future = Box::pin(self.forward_to_external(

@@ -4,4 +4,5 @@ pub mod canaries;
 pub mod config_store;
 pub mod identities;
 pub(crate) mod overload;
+pub mod pools;
 pub mod rate_limiter;

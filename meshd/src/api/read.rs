@@ -373,7 +373,9 @@ fn instances_on(state: &MeshState, node: &NodeName) -> Vec<Instance> {
 fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
     let effective = state.effective_policy(name);
     let service_policy = effective.as_deref();
-    let endpoints = compile::endpoints(state, name).endpoints;
+    let mut endpoints = compile::endpoints(state, name).endpoints;
+    let leaving = state.instances(name).filter(|one| one.spec.is_scaling_down()).count();
+    endpoints.retain(|endpoint| !endpoint.is_idle_pool());
     let mesh_access = state.mesh.as_ref().map_or(AccessMode::Enforce, |mesh| mesh.access);
     let routes = compile::modified(state, &ResourceKey::Routes(name.clone()));
     ServiceSummary {
@@ -383,7 +385,7 @@ fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
             .and_then(|service_policy| service_policy.access)
             .unwrap_or(mesh_access),
         healthy: endpoints.iter().filter(|endpoint| endpoint.state.usable()).count() as u64,
-        instances: endpoints.len() as u64,
+        instances: endpoints.len().saturating_sub(leaving) as u64,
         rules: state.effective_rules(name).len() as u64,
         modified: routes.max(compile::modified(state, &ResourceKey::Endpoints(name.clone()))),
         out: out_of_service(state, name),
@@ -396,7 +398,7 @@ fn out_of_service(state: &MeshState, name: &ServiceName) -> Vec<OutOfService> {
         let (node, instance) = (instance.node.clone(), instance.spec.id.clone());
         Some(OutOfService { node, instance, reason })
     };
-    state.instances(name).filter_map(out).collect()
+    state.instances(name).filter(|one| !one.spec.is_scaling_down()).filter_map(out).collect()
 }
 
 fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Failure> {

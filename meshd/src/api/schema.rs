@@ -70,6 +70,9 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<api::RevokeRequest>();
     generator.subschema_for::<api::RollbackRequest>();
     generator.subschema_for::<api::RotateRequest>();
+    generator.subschema_for::<api::ScaleDetail>();
+    generator.subschema_for::<api::ScaleList>();
+    generator.subschema_for::<api::ScaleOverrideRequest>();
     generator.subschema_for::<api::ScrapeGroup>();
     generator.subschema_for::<api::SeriesResponse>();
     generator.subschema_for::<api::ServerInfo>();

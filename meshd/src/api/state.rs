@@ -15,6 +15,7 @@ use super::{Budgets, CallerRateLimits};
 use crate::clock_skew::ClockSkew;
 use crate::controllers::autopilot::Autopilot;
 use crate::controllers::backups::Backups;
+use crate::controllers::scale::Autoscaler;
 use crate::credentials::Credentials;
 use crate::distribution::Distributor;
 use crate::events::Events;
@@ -28,6 +29,7 @@ pub(crate) struct Server {
     /// The Raft node, which provides state, writes and membership.
     pub(crate) node: Node,
     pub(crate) autopilot: Arc<Autopilot>,
+    pub(crate) autoscaler: Arc<Autoscaler>,
     /// The status of scheduled backups, if they are configured.
     pub(crate) backups: Option<Arc<Backups>>,
     /// This server's clock skew. Ephemeral.

@@ -104,6 +104,7 @@ pub(super) async fn agent(config: &AgentConfig) -> AgentFacts {
         upstream_agents: probe_other_agents(config).await,
         host_file_errors: host_files,
         idle_units: idle_units(config),
+        pool_faults: super::pools::faults(&config.services_dir).await,
         disk: disk(&config.data_dir, false).await,
     }
 }
@@ -187,8 +188,8 @@ fn idle_units(config: &AgentConfig) -> Vec<(String, String)> {
     let texts = files.filter_map(|path| read_bounded(&path, POLICY_FILE_BYTES_MAX as u64).ok());
     let instances =
         texts.flat_map(|bytes| mesh_core::hostfile::parse_bytes("", &bytes).unwrap_or_default());
-    // A job without a port is expected to be idle between runs.
-    let instances = instances.filter(|instance| !instance.is_client_only());
+    // A job without a port is expected to be idle between runs, and so is a pool's slot.
+    let instances = instances.filter(|instance| !instance.is_client_only() && !instance.is_slot());
     let units = instances.filter_map(|instance| Some((instance.id.to_string(), instance.unit?)));
     units.filter(|(_, unit)| !unit_has_processes(root, unit)).collect()
 }

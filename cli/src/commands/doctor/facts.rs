@@ -32,6 +32,8 @@ pub(super) struct AgentFacts {
     pub(super) probe: AgentProbe,
     /// Instances whose systemd unit has no processes, each with the unit's name.
     pub(super) idle_units: Vec<(String, String)>,
+    /// What keeps the instances of its pools from starting.
+    pub(super) pool_faults: Vec<super::pools::PoolFault>,
     /// Its open file limit.
     pub(super) open_files: Observed<u64>,
     /// Its configured connection limit.

@@ -128,7 +128,7 @@ pub(super) fn proxy_endpoints(view: &ProxyView) -> String {
             weight(endpoint.weight, *weight_now),
             in_flight.to_string(),
             latency_us.map_or("-".to_owned(), |us| format!("{:.1} ms", us as f64 / 1000.0)),
-            ejected_ms.as_ref().map_or(endpoint.state.reason().to_owned(), ejected),
+            ejected_ms.as_ref().map_or(endpoint.state_reason().to_owned(), ejected),
         ]
     });
     table(

@@ -66,7 +66,7 @@ pub(super) fn service(response: &ServiceResponse) -> String {
                 Some(checks) if endpoint.state == EndpointState::Critical => {
                     format!("critical: {checks}")
                 }
-                Some(_) | None => endpoint.state.reason().to_owned(),
+                Some(_) | None => endpoint.state_reason().to_owned(),
             };
             vec![
                 endpoint.instance.to_string(),

@@ -35,6 +35,7 @@ pub(super) fn check(files: &[HostFile<'_>], checked: &mut CheckedFiles) {
         let mut conflicts =
             find_conflicts(definitions.iter().map(|one| one.file.clone()).collect());
         conflicts.extend(find_gateway_conflicts(&definitions));
+        conflicts.extend(mesh_core::hostfile::pool_overlaps(&definitions));
         for (origin, message) in conflicts {
             if let Some(file) = by_path.get(&origin.file) {
                 report(file, origin.line, message, is_error, checked);

@@ -154,6 +154,10 @@ routes! {
     RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json("Written"), "Ask a site's gateways to order a new ACME certificate now";
     RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json("RevokeUserRequest"), Json("Written"), "End a user's login sessions at a site";
     Explain "POST" "/v1/explain" Read false Json("ExplainQuery"), Json("ExplainResponse"), "Explain a request to a site, or one with an end user";
+    ScaleList "GET" "/v1/scale" Read false Empty, Json("ScaleList"), "List the autoscaled services with their load and pools";
+    ScaleDetail "GET" "/v1/scale/{service}" Read false Empty, Json("ScaleDetail"), "Get a service's scaling with its history and latest changes";
+    OverrideScaling "PUT" "/v1/scale/{service}/override" WritePolicy false Json("ScaleOverrideRequest"), Json("Written"), "Pause a service's autoscaling, or set its number of instances";
+    ResumeScaling "DELETE" "/v1/scale/{service}/override" WritePolicy false Empty, Json("Written"), "Resume a service's autoscaling";
     Groups "GET" "/v1/groups" Read false Empty, Json("Vec<GroupInfo>"), "List host groups with their hosts";
     Group "GET" "/v1/groups/{group}" Read false Empty, Json("GroupInfo"), "Get a host group";
     SetGroup "PUT" "/v1/groups/{group}" Admin false Json("GroupSettings"), Json("Written"), "Create a host group or replace its settings";

@@ -12,7 +12,7 @@ use super::{
     CheckFile, CheckKind, InstanceDefinition, InstanceFile, InstanceOptions, MetricsFile,
     UpstreamFile, gateway,
 };
-use crate::catalog::InstanceSpec;
+use crate::catalog::{InstanceSpec, POOL_KEY};
 use crate::intercept::Plaintext;
 use crate::limits::{INSTANCE_WEIGHT_MAX, INSTANCES_PER_NODE_MAX, UPSTREAMS_MAX};
 use crate::name::{InstanceId, ServiceName};
@@ -93,6 +93,9 @@ fn instance(
     let user = table.get("user").and_then(|v| user(reader, v));
     let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
     let meta = super::consul::with_tags(reader, table, meta);
+    if let Some(value) = table.get("meta").filter(|_| port == Some(0) && meta.contains_key(POOL_KEY)) {
+        reader.error(value.span(), format!("the meta key {POOL_KEY} is reserved for pools: rename it"));
+    }
     let has_bridge = table.get("bridge").is_some();
     let upstreams = table
         .get("upstreams")
@@ -109,6 +112,8 @@ fn instance(
         bridge: table.get("bridge").and_then(|v| bridge(reader, v, &upstreams)),
         gateway: gateway::read(reader, table, listens),
         checks: check_options,
+        pool: None,
+        slot_of: None,
         export_key: super::consul::export_key(reader, table),
     };
     validate_checks(reader, table_name, table, id.as_ref(), &checks);
@@ -193,7 +198,7 @@ fn calls_as(
 }
 
 /// Parses `metrics` into an optional port and a path.
-fn metrics(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
+pub(super) fn metrics(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
     let table = reader.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
     reader.keys(&table, &METRICS);
     let port = table.get("port").and_then(|v| port(reader, v));
@@ -236,7 +241,7 @@ pub(super) fn port(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<u16
 }
 
 /// Parses a user name, or a UID with or without quotes.
-fn user(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
+pub(super) fn user(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
     if matches!(value.get_ref(), DeValue::Integer(_)) {
         // `(uid_t)-1` is not a user.
         return reader.integer("user", value, 0..=u32::MAX - 1).map(|uid| uid.to_string());
@@ -244,7 +249,7 @@ fn user(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {
     reader.string_if("user", value, USER_TEXT, is_user)
 }
 
-fn address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
+pub(super) fn address(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<IpAddr> {
     let expected = "an address of this host such as \"127.0.0.1\"";
     let text = reader.string("address", value, expected)?;
     match text.parse::<IpAddr>() {
@@ -259,7 +264,7 @@ fn is_unicast(ip: IpAddr) -> bool {
 
 /// Returns whether `text` is a unit name, or a path in which every part is a unit. Any other value
 /// would never match a caller.
-fn is_unit(text: &str) -> bool {
+pub(super) fn is_unit(text: &str) -> bool {
     let is_kind = |part: &str| [".service", ".scope", ".slice"].iter().any(|k| part.ends_with(k));
     text.parse::<UnitPath>().is_ok() && text.trim_start_matches('/').split('/').all(is_kind)
 }
@@ -281,7 +286,7 @@ impl ListenAddresses {
     }
 }
 
-fn upstreams(
+pub(super) fn upstreams(
     reader: &mut TomlReader<'_>, value: &Value<'_>, listens: &mut ListenAddresses, has_bridge: bool,
 ) -> Vec<UpstreamFile> {
     let DeValue::Array(items) = value.get_ref() else {

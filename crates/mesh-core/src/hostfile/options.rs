@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
-use super::{GatewayListeners, InstanceFile};
+use super::{Pool, GatewayListeners, InstanceFile};
 use crate::intercept::Net;
-use crate::name::ServiceName;
+use crate::name::{InstanceId, ServiceName};
 
 /// Everything that `[instance.NAME]` declares.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +34,10 @@ pub struct InstanceOptions {
     pub gateway: Option<GatewayListeners>,
     /// The options of the checks that have any, by index into `InstanceFile::checks`.
     pub checks: BTreeMap<usize, CheckOptions>,
+    /// The pool that this definition stands for.
+    pub pool: Option<Arc<Pool>>,
+    /// The pool that the instance is a slot of.
+    pub slot_of: Option<InstanceId>,
 }
 
 /// `bridge`: the connections that are identified as an instance's containers.

@@ -16,8 +16,11 @@ use crate::tomltext::{format_duration, inline, list, string};
 ///
 /// The output is deterministic, and parsing it gives the same instances apart from their origin.
 pub fn print_definitions(instances: &[InstanceDefinition]) -> String {
-    let texts: Vec<String> =
-        instances.iter().map(|one| print_instance(&one.file, &one.options)).collect();
+    let print = |one: &InstanceDefinition| match &one.options.pool {
+        Some(pool) => pool.print(&print_instance(&pool.template.file, &pool.template.options)),
+        None => print_instance(&one.file, &one.options),
+    };
+    let texts: Vec<String> = instances.iter().filter(|one| one.options.slot_of.is_none()).map(print).collect();
     texts.join("\n")
 }
 

@@ -23,6 +23,7 @@ mod resilience;
 mod rollout;
 mod route_action;
 mod rule;
+mod scale;
 mod service;
 mod shared;
 mod site;
@@ -41,7 +42,7 @@ pub use crate::tomltext::{Diagnostic, format};
 use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
-    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "defaults", "test", "rollout", "consul", "acme"],
+    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "scale", "defaults", "test", "rollout", "consul", "acme"],
     reserved: &[],
 };
 
@@ -81,6 +82,8 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "acme" => parsed.extend(named_tables(reader, key, value, provider::read_acme)),
             "consul" => parsed.extend(consul::read(reader, value)),
             "rollout" => parsed.extend(named_tables(reader, key, value, rollout::read)),
+            "scale" => parsed.extend(named_tables(reader, key, value, scale::read)),
+            "pool" => reader.error(span, "pool tables belong in a host's services.d file, not in policy".to_owned()),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";

@@ -23,6 +23,7 @@ use mesh_core::api::{
 };
 use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
 use mesh_core::api::{GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse, UnblockHostRequest};
+use mesh_core::api::{ScaleDetail, ScaleList, ScaleOverrideRequest};
 use mesh_core::group::GroupSettings;
 use mesh_core::name::GroupName;
 use mesh_core::api::{CatalogPage, CatalogRequest, CatalogSummary};
@@ -129,6 +130,15 @@ methods! {
     /// Drains a group's host, or returns it to service.
     drain_group_host(group: &GroupName, request: &GroupDrainRequest) -> WriteResponse
         = DrainGroupHost group.as_str(), (send request);
+    /// Lists the autoscaled services.
+    scale_status() -> ScaleList = ScaleList "", (ask);
+    /// Returns a service's scaling with its history.
+    scale_detail(service: &ServiceName) -> ScaleDetail = ScaleDetail service.as_str(), (ask);
+    /// Pauses a service's autoscaling, or sets its number of instances.
+    override_scaling(service: &ServiceName, request: &ScaleOverrideRequest) -> WriteResponse
+        = OverrideScaling service.as_str(), (send request);
+    /// Resumes a service's autoscaling.
+    resume_scaling(service: &ServiceName) -> WriteResponse = ResumeScaling service.as_str(), (send);
     /// Renews this node's certificate, even if it has expired.
     renew(request: &RenewRequest) -> LeafResponse = Renew "", (send request);
     /// Issues the certificate of a service that this node hosts.

@@ -2,12 +2,14 @@
 //! application port the connection reached.
 
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+
+use crate::state::pools::PoolPermit;
 
 /// How long idle local HTTP/1.1 connections stay open while the agent stops. A client that sends a
 /// request in that window is asked to reconnect, whereas a request sent just as the connection
@@ -24,6 +26,7 @@ struct CloseState {
     /// The application port that the connection reached, or 0 if there is none yet.
     port: AtomicU16,
     waiter: AtomicWaker,
+    pool_permit: OnceLock<PoolPermit>,
 }
 
 impl CloseSignal {
@@ -36,6 +39,11 @@ impl CloseSignal {
     /// Records that the connection goes to the local application on `port`.
     pub(crate) fn set_port(&self, port: u16) {
         self.0.port.store(port, Ordering::Relaxed);
+    }
+
+    /// Keeps `permit` for as long as the connection lasts.
+    pub(crate) fn keep_pool_permit(&self, permit: PoolPermit) {
+        self.0.pool_permit.get_or_init(|| permit);
     }
 
     /// Returns the application port that the connection reached, or 0 if there is none yet.

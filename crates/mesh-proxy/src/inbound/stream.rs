@@ -75,10 +75,14 @@ impl Worker {
             let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
             let app = match destination {
                 LocalTarget::Instance(instance) => {
-                    registration.close.set_port(instance.address.port());
+                    let address = match self.shared.config.pools().get(&instance.id) {
+                        None => instance.address,
+                        Some(gate) => Box::pin(super::pool_gate::pass(gate, instance, &registration)).await?,
+                    };
+                    registration.close.set_port(address.port());
                     let proxy_header_peer =
                         config.options.of(service).proxy_protocol.then_some(peer);
-                    let app = connect(instance.address, proxy_header_peer).await;
+                    let app = connect(address, proxy_header_peer).await;
                     app.map(AppConnection::Plain)
                         .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
                 }

@@ -285,7 +285,8 @@ impl<'a> OutboundRequest<'a> {
             }
             let deadline = AttemptDeadline { starts_after_upload, ..self.attempt_deadline() };
             let (endpoint, sent) = match policy.hedge {
-                Some(hedge) if self.may_repeat(head) && self.client.bound.is_none() && self.decision.instance.is_none() => {
+                // A hedge would start a second instance of a service that is scaled to zero.
+                Some(hedge) if self.may_repeat(head) && !endpoint.is_idle_pool() && self.client.bound.is_none() && self.decision.instance.is_none() => {
                     tried.push(endpoint);
                     let tried_before = tried.len();
                     let sending = self.send_hedge(head.clone(), endpoint, body, deadline);

@@ -24,6 +24,8 @@ pub use options::Options;
 use tokio::sync::watch;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use super::pools::PoolGates;
+
 use super::canaries::Canaries;
 
 /// Maximum number of services subscribed on first use.
@@ -110,6 +112,7 @@ pub struct ConfigStore {
     /// The container networks of this host's instances.
     bridges: ArcSwap<BTreeMap<InstanceId, Bridge>>,
     gateways: ArcSwap<Gateways>,
+    pools: PoolGates,
     canaries: Canaries,
 }
 
@@ -171,6 +174,7 @@ impl ConfigStore {
             original_endpoints: Mutex::default(),
             bridges: ArcSwap::default(),
             gateways: ArcSwap::default(),
+            pools: PoolGates::default(),
             canaries: Canaries::default(),
         })
     }
@@ -299,6 +303,11 @@ impl ConfigStore {
     /// Returns the host's gateway instances.
     pub fn gateways(&self) -> Arc<Gateways> {
         self.gateways.load_full()
+    }
+
+    /// Returns the gates of the host's pools.
+    pub fn pools(&self) -> &PoolGates {
+        &self.pools
     }
 
     fn update_snapshot(&self, change: impl Fn(&ProxySnapshot) -> ProxySnapshot) {

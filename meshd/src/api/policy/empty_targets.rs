@@ -90,7 +90,7 @@ impl<'a> ProposedPolicy<'a> {
         self.state.instances(service).any(|instance| {
             let node = self.state.nodes.get(&instance.node);
             node.is_some_and(|node| node.drained.is_none() && node.liveness != Liveness::Gone)
-                && !instance.spec.is_client_only()
+                && (!instance.spec.is_client_only() || instance.spec.is_pool())
                 && instance.spec.health == Health::Passing
                 && meta.iter().all(|(key, value)| instance.spec.meta.get(key) == Some(value))
         })

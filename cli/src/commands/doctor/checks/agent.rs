@@ -30,6 +30,12 @@ pub(crate) fn check_agent(agent: &AgentFacts, version: &str, now: UnixMillis) ->
     for problem in &agent.host_file_errors {
         findings.fail("host files", problem.as_str(), HOST_FILE_FIX);
     }
+    for fault in &agent.pool_faults {
+        match fault.is_fatal {
+            true => findings.fail("pools", fault.message.as_str(), fault.fix.as_str()),
+            false => findings.warn("pools", fault.message.as_str(), fault.fix.as_str()),
+        }
+    }
     for (instance, unit) in &agent.idle_units {
         findings.warn(
             "units",
