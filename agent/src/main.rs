@@ -15,6 +15,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 fn main() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|word| word == "units") {
+        return mesh_agent::starter::main(&std::env::args_os().skip(2).collect::<Vec<_>>());
+    }
     let (listeners, predecessor) = match hot_restart::role() {
         Role::Launcher => return hot_restart::spawn_successor(),
         Role::Agent => (Listeners::of_service(), None),
