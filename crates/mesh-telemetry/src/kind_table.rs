@@ -238,13 +238,13 @@ mod tests {
 
     use mesh_core::compile;
     use mesh_core::policy::ProxyOptions;
-    use mesh_core::testing::{START, TestMesh, name};
+    use mesh_core::testing::{START, World, name};
 
     use super::*;
 
     #[test]
     fn a_million_paths_stay_bounded_and_leave_rare_callers_exact() {
-        let (state, service) = (TestMesh::new().state, name("orders"));
+        let (state, service) = (World::new().state, name("orders"));
         let access = compile::access(&state, &service).unwrap();
         let [early, crawler, late] = ["early", "crawler", "late"].map(|one| state.service_id(&name(one)).unwrap());
         let mut table = KindTable::default();

@@ -153,14 +153,14 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use mesh_core::recording::{DailyCounts, RecordTarget, RequestKind};
-    use mesh_core::testing::{START, TestMesh, name};
+    use mesh_core::testing::{START, World, name};
 
     use super::*;
 
     const MINUTE_MS: u64 = 60_000;
 
     fn mesh() -> MeshState {
-        let mut mesh = TestMesh::new();
+        let mut mesh = World::new();
         mesh.node("a", &["web"], 1);
         mesh.node("b", &["orders"], 2);
         mesh.host("b", "orders-1", "orders", &[]);

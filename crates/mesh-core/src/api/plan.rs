@@ -14,11 +14,8 @@ use crate::time::UnixMillis;
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanRequest {
-    /// The apply to plan. Nothing is applied, whatever its `dry_run` is.
-    pub apply: ScopedApplyRequest,
-    /// The stored names of further files to remove.
-    #[serde(default)]
-    pub remove: Vec<String>,
+    /// The change to plan.
+    pub change: PlannedChange,
     /// How far back to replay, up to the default of 35 days.
     #[serde(default)]
     pub since_seconds: Option<u64>,
@@ -28,7 +25,18 @@ pub struct PlanRequest {
     pub watched_since: Option<UnixMillis>,
 }
 
-/// The effects that an apply would have.
+/// A change to policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub enum PlannedChange {
+    /// An apply. Nothing is applied, whatever its `dry_run` is.
+    Apply(ScopedApplyRequest),
+    /// A rollback to this version.
+    Rollback(u64),
+}
+
+/// The effects that a change would have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanResponse {

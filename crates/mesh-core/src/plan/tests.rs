@@ -14,7 +14,7 @@ use crate::recording::{
     DAY_MS, DailyCounts, DecisionStage, History, ObservedRequest, RecordTarget, RecordedRow,
     RequestKind, shape,
 };
-use crate::testing::{START, TestMesh, name};
+use crate::testing::{START, World, name};
 use crate::time::UnixMillis;
 
 const ALLOW_ALL: &str = "[[allow.orders]]\nfrom = ['*']\n";
@@ -24,7 +24,7 @@ type Request<'a> = (&'a str, &'a str, &'a str, &'a str);
 
 /// Returns the states after applying each of `policies` for the HTTP service `orders`.
 fn states<const N: usize>(policies: [&str; N]) -> [MeshState; N] {
-    let mut mesh = TestMesh::new();
+    let mut mesh = World::new();
     mesh.node("a", &["*"], 1);
     mesh.host("a", "orders-1", "orders", &[]);
     mesh.host("a", "next-1", "next", &[]);
@@ -180,7 +180,7 @@ fn periods_merge_and_leave_gaps() {
 #[ignore = "a measurement: run it in a release build, with --nocapture"]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it measures time")]
 fn measure_a_plan_of_1000_services_5000_rules_and_200000_rows() {
-    let mut mesh = TestMesh::new();
+    let mut mesh = World::new();
     let [before, after] = ["GET", "PUT"].map(|first_method| {
         let files = (0..1_000).map(|service| {
             let mut text = format!("[service.s{service}]\nprotocol = 'http'\n");

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use mesh_core::api::{
     ApplyResponse, PlanRequest, PlanResponse, PlanVerdict, PolicyWatchRequest, PolicyWatchResponse,
-    RecordCoverage, Replay, ScopedApplyRequest,
+    RecordCoverage, Replay, PlannedChange,
 };
 use mesh_core::command::CommandKind;
 use mesh_core::identity::SpiffeId;
@@ -21,6 +21,7 @@ use mesh_core::trust::{Principal, Role, may_write};
 use mesh_net::{clock, msgpack};
 
 use super::diff::Diff;
+use super::history::rollback_change;
 use super::lint::run_queued;
 use super::{change_from_request, check_sizes, latest_state, preview_change, validate_change};
 use crate::api::HandlerResponse;
@@ -40,9 +41,9 @@ struct Candidate {
 }
 
 pub(in crate::api) async fn plan(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let PlanRequest { apply, remove, since_seconds, watched_since } = request.json()?;
+    let PlanRequest { change, since_seconds, watched_since } = request.json()?;
     let since = period_start(since_seconds)?;
-    let Candidate { state, dry_run, changes, comparison } = prepare(request, apply, remove).await?;
+    let Candidate { state, dry_run, changes, comparison } = prepare(request, change).await?;
     let targets: Vec<_> = comparison.targets().cloned().collect();
     let (history, coverage) = fresh_record(request, &state, &targets, since).await?;
     let principal = planning_principal(&request.principal);
@@ -75,7 +76,7 @@ pub(in crate::api) async fn watch(request: &ApiRequest) -> Result<HandlerRespons
         let text = format!("seconds is {seconds}, expected 1 to {}", PolicyWatch::SECONDS_MAX);
         return Err(Failure::field("seconds", text));
     }
-    let Candidate { state, comparison, .. } = prepare(request, apply, Vec::new()).await?;
+    let Candidate { state, comparison, .. } = prepare(request, PlannedChange::Apply(apply)).await?;
     let mut watches: Vec<_> = comparison.watches(seconds).collect();
     watches.retain(|watch| may_write(&request.principal, &watch.target.service));
     let bytes = msgpack::len(&watches).map_err(|error| Failure::internal(&error))?;
@@ -97,13 +98,17 @@ pub(in crate::api) async fn watch(request: &ApiRequest) -> Result<HandlerRespons
 
 /// Validates the change as an apply does, and compares the result with the active policy.
 async fn prepare(
-    request: &ApiRequest, apply: ScopedApplyRequest, remove: Vec<String>,
+    request: &ApiRequest, planned: PlannedChange,
 ) -> Result<Candidate, Failure> {
-    check_sizes(&apply.files)?;
     let (state, principal) = (latest_state(request).await?, planning_principal(&request.principal));
     let work = move || {
-        let mut change = change_from_request(&apply, &state, &principal, &OnceLock::new())?;
-        change.remove.extend(remove);
+        let mut change = match planned {
+            PlannedChange::Apply(apply) => {
+                check_sizes(&apply.files)?;
+                change_from_request(&apply, &state, &principal, &OnceLock::new())?
+            }
+            PlannedChange::Rollback(version) => rollback_change(&state, version, None, String::new())?,
+        };
         let Diff { added, changed, removed } = validate_change(&state, &mut change, &principal)?;
         let next = preview_change(&state, &change, &principal)?;
         let replaced = change.files.iter().map(|file| &file.name).chain(&change.remove);
