@@ -24,6 +24,8 @@ pub use crate::commands::group::args::{GroupCommand, GroupJoinArgs, GroupSetArgs
 pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
 pub use crate::commands::leave::LeaveArgs;
 pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
+pub use crate::commands::plan::PlanArgs;
+pub use crate::commands::suggest::SuggestArgs;
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
 pub use crate::commands::scale::ScaleCommand;
@@ -308,6 +310,10 @@ Examples:
     /// Explain whether a request would be allowed, and its route
     #[command(name = "why")]
     WhyRequest(WhyRequestArgs),
+    /// Show what policy files would change, and which recorded requests they would break
+    Plan(PlanArgs),
+    /// Suggest allow rules from recorded requests, and list unused rules
+    Suggest(SuggestArgs),
     /// Validate policy and service files without a server
     #[command(name = "lint", after_help = "\
 Examples:

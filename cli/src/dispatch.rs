@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 
 use crate::args::{Cli, Command};
-use crate::commands::{diff_files, export, fmt, schema, test, import, group, sources, 
+use crate::commands::{plan, suggest, diff_files, export, fmt, schema, test, import, group, sources, 
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
@@ -50,6 +50,8 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Revoke(args) => revoke::run(context, args).await,
         Command::Apply(args) => apply::run(context, args.into()).await,
         Command::ScopedApply(args) => apply::run(context, args).await,
+        Command::Plan(args) => plan::run(context, args).await,
+        Command::Suggest(args) => suggest::run(context, args).await,
         Command::Confirm(args) => confirm::run(context, args).await,
         Command::Log(args) => log::run(context, args).await,
         Command::Show { number } => show::run(context, number).await,

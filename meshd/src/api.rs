@@ -35,6 +35,7 @@ mod policy;
 mod problems;
 mod rate_limit;
 mod read;
+mod recording;
 mod request;
 mod rules;
 mod scale;

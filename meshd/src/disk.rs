@@ -175,6 +175,11 @@ impl DataDir {
         self.0.join("flows")
     }
 
+    /// The file with the recorded request kinds.
+    pub(crate) fn recorded_requests(&self) -> PathBuf {
+        self.0.join("recorded-requests")
+    }
+
     /// Writes the key, chain and roots of a new server. Blocks the thread.
     pub(crate) fn write_identity(
         &self, key_pkcs8: &[u8], chain_pem: &str, roots_pem: &str,

@@ -38,6 +38,7 @@ mod leader;
 mod liveness;
 mod metrics;
 mod query;
+mod recording;
 mod raft_parts;
 mod rpc;
 mod rpc_codec;

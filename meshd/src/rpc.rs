@@ -24,6 +24,7 @@ pub(crate) struct RpcTargets {
     pub(crate) autoscaler: Arc<Autoscaler>,
     pub(crate) distributor: Arc<Distributor>,
     pub(crate) flows: Arc<Flows>,
+    pub(crate) recording: Arc<crate::recording::Recording>,
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<QueryRouter>,
     pub(crate) quota: Arc<QuotaAllocator>,
@@ -44,6 +45,9 @@ impl AppHandler for PeerRpcHandler {
                 return autopilot::mark(&targets.node);
             }
             if let Some(response) = query::handle_query_rpc(&targets.queries, name, &body).await {
+                return response;
+            }
+            if let Some(response) = targets.recording.serve(name, &body) {
                 return response;
             }
             if name == acks::KNOW {

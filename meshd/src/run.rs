@@ -328,6 +328,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         distributor,
         events: Arc::new(Events::new(config.name.clone())),
         flows,
+        recording: Arc::default(),
         liveness,
         queries,
         rollouts,
@@ -365,6 +366,7 @@ fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
         autoscaler: Arc::clone(&server.autoscaler),
         distributor: Arc::clone(&server.distributor),
         flows: Arc::clone(&server.flows),
+        recording: Arc::clone(&server.recording),
         liveness: Arc::clone(&server.liveness),
         queries: Arc::clone(&server.queries),
         quota: Arc::clone(&server.distributor.quota),
@@ -390,6 +392,8 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
         "flows",
         flows::run(flows, node(), metrics(), data_dir.flows(), tasks.stop_signal()),
     );
+    let (recording, file) = (Arc::clone(&server.recording), data_dir.recorded_requests());
+    tasks.spawn("recording", crate::recording::run(recording, node(), file, tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), data_dir.clone(), tasks.stop_signal()));
     tasks

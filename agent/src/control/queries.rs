@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
+use super::recording::RecordingUploader;
 use crate::admin::Admin;
 use crate::registry::{HostCommand, OutOfServiceChange};
 
@@ -35,6 +36,7 @@ const GRACE: Duration = Duration::from_secs(1);
 pub(crate) struct QueryContext {
     pub(crate) admin: Arc<Admin>,
     pub(crate) viewer: Viewer,
+    pub(crate) recording: Arc<RecordingUploader>,
     /// The agent's settings, formatted for display.
     pub(crate) settings: String,
     /// Changes the host's instances.
@@ -120,6 +122,10 @@ impl QueryContext {
             },
             AgentQuery::Report => responder.send_json(&self.report().report()).await,
             AgentQuery::Slow(filter) => responder.send_json(&self.viewer.slow(&filter)).await,
+            AgentQuery::SyncRecording(watches) => {
+                let failure = self.recording.sync(watches).await.err().map(|error| error.to_string());
+                responder.send_part(failure.map_or(ResponsePart::End, ResponsePart::Failed)).await;
+            }
             AgentQuery::Tap(filter) => self.tap(filter, limit, responder).await,
             AgentQuery::Maintenance { instance, reason } => {
                 match self.set_maintenance(instance, reason).await {

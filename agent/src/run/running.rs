@@ -27,6 +27,7 @@ use crate::admin::Admin;
 use crate::app_metrics::AppMetrics;
 use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
+use crate::control::recording::RecordingUploader;
 use crate::error::RunError;
 use crate::health::{self, HealthStore};
 use crate::hot_restart::{
@@ -141,6 +142,7 @@ impl RunningAgent {
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
         let query_context = QueryContext {
+            recording: RecordingUploader::new(proxy.viewer(), parts.clients.clone(), parts.clock.clone()),
             admin: admin.clone(),
             viewer: proxy.viewer(),
             settings,

@@ -158,6 +158,7 @@ impl AgentParts {
     ) -> TaskGroup {
         let registered = channels.registered.subscribe();
         let viewer = query_context.viewer.clone();
+        let recording = Arc::clone(&query_context.recording);
         let (health, exposed) = (channels.health.subscribe(), channels.exposed.subscribe());
         let monitor = Monitor {
             viewer: viewer.clone(),
@@ -204,6 +205,7 @@ impl AgentParts {
             all
         };
         group.spawn("flows", |stop| flows::run(collect, outbox, clock, stop));
+        group.spawn("recording", |stop| recording.run(stop));
         group.spawn("access log", |stop| access_log::run(writers, stop));
         if let Some(spans) = spans {
             let node = self.config.node.clone();

@@ -11,13 +11,13 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Services and hosts", &["services", "service", "scale", "sources", "adopt", "import", "intercept", "agent", "leave"]),
     (
         "Policy",
-        &["apply", "lint", "fmt", "test", "schema", "export", "get", "delete", "log", "show", "diff", "rollback", "confirm", "rollout", "wait"],
+        &["plan", "apply", "lint", "fmt", "test", "schema", "export", "get", "delete", "log", "show", "diff", "rollback", "confirm", "rollout", "wait"],
     ),
     ("Gateway and end users", &["site", "secret", "key", "user"]),
     ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),
     ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
     ("Cluster", &["server", "node", "group", "snapshot"]),
-    ("Security", &["access", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),
+    ("Security", &["access", "suggest", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),
     ("Other", &["net", "completions", "man"]),
 ];
 

@@ -8,6 +8,7 @@ use clap::builder::FalseyValueParser;
 use mesh_core::api::{ApplyRequest, ApplyResponse, ScopedApplyRequest};
 use mesh_net::client::{Client, ClientError};
 
+use super::plan::saved::SavedPlan;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::sanitize;
@@ -24,10 +25,11 @@ name. With --source, names are separate from those of every other source.
 
 Examples:
   mesh apply policy/ --dry-run
+  mesh apply change.plan
   mesh apply policy/ --source shop --prune
   mesh apply policy/ -m 'canary for orders' --confirm 5m")]
 pub struct ApplyArgs {
-    /// Files, directories (searched recursively for *.toml), or - for standard input
+    /// Files, directories (searched recursively for *.toml), a saved plan, or - for standard input
     #[arg(required_unless_present = "file", value_name = "PATH")]
     pub paths: Vec<PathBuf>,
     /// Same as PATH
@@ -83,7 +85,8 @@ impl From<ApplyArgs> for ScopedApplyArgs {
 pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), CliError> {
     let ScopedApplyArgs { apply: args, gate, source, force, yes } = args;
     let paths: Vec<PathBuf> = args.paths.into_iter().chain(args.file).collect();
-    let mut files = collect(&paths)?;
+    let saved_plan = SavedPlan::read(&paths)?;
+    let mut files = if saved_plan.is_some() { Vec::new() } else { collect(&paths)? };
     let checked = check_policy(&files);
     if !checked.errors.is_empty() {
         return Err(CliError::Files(checked.errors));
@@ -98,7 +101,10 @@ pub(crate) async fn run(context: &Context, args: ScopedApplyArgs) -> Result<(), 
         message: args.message,
         confirm_seconds: args.confirm.map(|time| whole_seconds("confirm", time)),
     };
-    let request = ScopedApplyRequest::new(request, source, force);
+    let mut request = ScopedApplyRequest::new(request, source, force);
+    if let Some(plan) = saved_plan {
+        plan.fill(&client, &mut request).await?;
+    }
     for file in &mut files {
         file.name = request.stored_name(&file.name);
     }
@@ -125,7 +131,7 @@ async fn send(
 }
 
 /// Converts a failed apply into an error that names the fix and uses the local paths of `files`.
-fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
+pub(super) fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
     let Some(error) = cause.api().cloned() else { return cause.into() };
     let message = with_local_paths(&error.message, files);
     CliError::Refused(match (error.code.as_str(), error.field.as_deref()) {

@@ -10,7 +10,7 @@ mod conditions;
 mod path_variants;
 
 pub use conditions::RequestContext;
-use path_variants::PathCover;
+pub(crate) use path_variants::PathCover;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{SpiffeId, TrustDomain};
@@ -255,7 +255,7 @@ pub fn is_caller(from: &[Source], trust_domain: &TrustDomain, caller: &SpiffeId)
     from.is_empty() || from.iter().any(|source| source_matches(trust_domain, source, caller, false))
 }
 
-fn source_matches(
+pub(crate) fn source_matches(
     trust_domain: &TrustDomain, source: &Source, caller: &SpiffeId, deny: bool,
 ) -> bool {
     match source {
@@ -303,7 +303,7 @@ fn request_matches(
 /// rule, any interpretation is enough: a single line, one item of a comma-separated list, all lines
 /// joined into one list (RFC 9110 §5.3 lets any hop join or split them), or a `Host` without its
 /// port.
-fn header_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
+pub(crate) fn header_matches(matcher: &HeaderMatch, request: &HttpRequest<'_>, deny: bool) -> bool {
     let lines: Vec<&[u8]> = request
         .headers
         .iter()

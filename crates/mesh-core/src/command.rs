@@ -124,6 +124,14 @@ pub enum CommandKind {
     },
     /// Like `RemoveNode1`, but proposed by the node itself.
     LeaveNode1(NodeName),
+    /// Records in the audit log that agents evaluate a candidate policy on live requests. It
+    /// changes no other state.
+    WatchPolicy1 {
+        /// The services whose requests are evaluated.
+        services: Vec<crate::name::ServiceName>,
+        /// The duration.
+        seconds: u64,
+    },
     /// Records in the audit log that an agent is asked to start or end the maintenance of an
     /// instance. It changes no other state, because the agent owns that setting.
     RequestMaintenance1 {
@@ -183,6 +191,7 @@ impl CommandKind {
             | Self::ForgetNodes1(_) => 2,
             Self::SetAccess1 { .. } => 3,
             Self::LeaveNode1(_)
+            | Self::WatchPolicy1 { .. }
             | Self::RequestMaintenance1 { .. }
             | Self::ChangeRollout1(_)
             | Self::ChangeSecrets1(_)
@@ -243,6 +252,10 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
         CommandKind::Tap1(tap) => {
             trust::permits(principal, trust::Permission::Tap)
                 && trust::may_write(principal, &tap.filter.service)
+        }
+        CommandKind::WatchPolicy1 { services, .. } => {
+            trust::permits(principal, trust::Permission::WritePolicy)
+                && services.iter().all(|service| trust::may_write(principal, service))
         }
         CommandKind::TapDenied1(_) => principal.role().is_some(),
         CommandKind::Asked1(wrapper) => match &wrapper.kind {

@@ -18,6 +18,7 @@ pub use latency::Latency;
 pub use report::{FlowReport1, FlowsTaken1, Gap};
 use serde::{Deserialize, Serialize};
 pub use template::template;
+pub(crate) use template::{TOKEN_BYTES_MIN, looks_like_id};
 pub use traffic::Traffic;
 
 use crate::limits::{FLOW_NAME_BYTES_MAX, FLOW_PATH_BYTES_MAX};

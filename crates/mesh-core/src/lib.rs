@@ -77,6 +77,10 @@ pub mod quota;
 
 pub mod flow;
 
+pub mod recording;
+
+pub mod plan;
+
 pub mod compile;
 pub mod consul;
 

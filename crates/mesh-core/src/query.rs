@@ -34,6 +34,9 @@ pub enum AgentQuery {
         /// A human-readable reason. `None` ends the maintenance.
         reason: Option<String>,
     },
+    /// Starts these watches, and uploads the requests recorded so far. The response is empty. Only
+    /// sent to agents of feature level 4 or higher.
+    SyncRecording(Vec<crate::recording::PolicyWatch>),
 }
 
 /// The payload of `ToAgent::Ask`, which starts a query.

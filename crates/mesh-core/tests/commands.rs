@@ -178,6 +178,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
             CommandKind::TapDenied1(TapDenied1 { why: "may not look at orders".to_owned() }),
         ),
         ("set_access_1", admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce }),
+        ("watch_policy_1", admin(), CommandKind::WatchPolicy1 { services: vec![name("web")], seconds: 600 }),
         ("leave_node_1", agent("n-1"), CommandKind::LeaveNode1(name("n-1"))),
         (
             "request_maintenance_1",
@@ -312,6 +313,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::Tap1(_) => "tap_1",
         CommandKind::TapDenied1(_) => "tap_denied_1",
         CommandKind::SetAccess1 { .. } => "set_access_1",
+        CommandKind::WatchPolicy1 { .. } => "watch_policy_1",
         CommandKind::LeaveNode1(_) => "leave_node_1",
         CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
         CommandKind::ChangeSecrets1(_) => "change_secrets_1",

@@ -27,6 +27,7 @@ mod duplex;
 mod error;
 mod failover;
 mod forward;
+mod plan;
 mod request;
 mod routes;
 mod shared;

@@ -14,6 +14,7 @@ mod pool_gate;
 mod proxy_protocol;
 mod rate_limit;
 mod recorder;
+mod recording;
 mod stream;
 mod target;
 mod upgrade;
@@ -395,6 +396,7 @@ impl Worker {
         let request = AccessRequest { caller: peer.id(), http };
         let context = policy_view.map(InboundRequest::context).unwrap_or_default();
         let decision = decide_with(access, &request, context);
+        recording::record(self, access, peer.id(), policy_view, !decision.allowed);
         if decision.allowed {
             credential?;
         } else if http.is_some() && needs_user(access, &request, context) {

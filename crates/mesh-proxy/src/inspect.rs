@@ -11,6 +11,8 @@ use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
 use mesh_core::query::{SlowCall, SlowFilter, slowest};
 use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
+use mesh_core::recording::PolicyWatch;
+use mesh_telemetry::kind_table::KindTable;
 use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -101,6 +103,12 @@ impl Viewer {
         let service = routes.service.clone();
         let left = self.0[0].shared.resilience.retries_left(&service).unwrap_or(SAVED_RETRIES_MAX);
         Some(RetryBudgetStatus { service, left, most: SAVED_RETRIES_MAX })
+    }
+
+    /// Returns the request kinds that each worker has counted since the last call. Until the next
+    /// call, they also record the conditions of `watches`.
+    pub fn take_request_kinds(&self, watches: &Arc<[PolicyWatch]>) -> Vec<KindTable> {
+        self.0.iter().map(|worker| worker.recorder.kinds().take(Arc::clone(watches))).collect()
     }
 
     /// Returns the flows that each worker has counted since the last call.

@@ -16,6 +16,7 @@ pub(crate) mod instance;
 mod mirror;
 mod not_http;
 mod recorder;
+mod recording;
 mod release;
 mod request_info;
 mod retry;

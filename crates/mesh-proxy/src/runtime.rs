@@ -245,6 +245,7 @@ fn start_workers(
             tracer: Arc::clone(&deps.tracer),
             taps: Arc::clone(&taps),
             cache: MetricCache::default(),
+            kinds: Default::default(),
             slow_requests: SlowRequests::new(&slow_history),
         };
         let links = WorkerLinks {

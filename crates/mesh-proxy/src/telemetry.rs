@@ -11,9 +11,10 @@ pub(crate) mod tap;
 
 pub(crate) mod exposition;
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mesh_telemetry::access_log::AccessLog;
+use mesh_telemetry::kind_table::KindTable;
 use mesh_telemetry::trace::{SlowRequests, Tracer};
 
 use self::metrics::{MetricCache, ProxyMetrics};
@@ -32,5 +33,13 @@ pub(crate) struct Recorder {
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) taps: Arc<Taps>,
     pub(crate) cache: MetricCache,
+    /// Uncontended, except briefly when the table is collected.
+    pub(crate) kinds: Mutex<KindTable>,
     pub(crate) slow_requests: SlowRequests,
+}
+
+impl Recorder {
+    pub(crate) fn kinds(&self) -> MutexGuard<'_, KindTable> {
+        self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }

@@ -5,5 +5,6 @@
 
 pub mod access_log;
 pub mod flow_table;
+pub mod kind_table;
 mod per_second_limit;
 pub mod trace;

@@ -237,4 +237,4 @@ fn query_failure(state: &MeshState, node: &NodeName, error: &QueryError) -> Fail
 }
 
 /// The error code for a caller with too many concurrent queries.
-const TOO_MANY_QUERIES: &str = "too_many_questions";
+pub(super) const TOO_MANY_QUERIES: &str = "too_many_questions";

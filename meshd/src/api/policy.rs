@@ -9,6 +9,7 @@ mod external;
 mod history;
 pub(super) mod lint;
 mod ownership;
+pub(super) mod plan;
 mod patterns;
 mod providers;
 mod quota;

@@ -345,7 +345,7 @@ fn path_parameter(pattern: &str, path: &str) -> Option<String> {
 
 /// Returns the maximum body size of a route, in bytes.
 fn body_max(id: RouteId) -> usize {
-    if matches!(id, RouteId::ApplyPolicy | RouteId::LintPolicy) {
+    if matches!(id, RouteId::ApplyPolicy | RouteId::LintPolicy | RouteId::PlanPolicy | RouteId::WatchPolicy) {
         // Leave headroom for JSON escaping of newlines and quotes. The texts themselves are
         // measured later.
         POLICY_APPLY_BYTES_MAX * 3 / 2

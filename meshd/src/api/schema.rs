@@ -98,6 +98,7 @@ pub(super) fn schemas() -> Map<String, Value> {
     generator.subschema_for::<why::WhyResponse>();
     generator.subschema_for::<why::WhyQuery>();
     add_gateway_schemas(&mut generator);
+    add_plan_schemas(&mut generator);
     add_group_schemas(&mut generator);
     generator.take_definitions(true)
 }
@@ -110,6 +111,17 @@ fn add_group_schemas(generator: &mut SchemaGenerator) {
     generator.subschema_for::<api::JoinGroupRequest>();
     generator.subschema_for::<api::JoinGroupResponse>();
     generator.subschema_for::<api::UnblockHostRequest>();
+}
+
+/// Adds the bodies of the routes for plans and recorded requests.
+fn add_plan_schemas(generator: &mut SchemaGenerator) {
+    generator.subschema_for::<api::PlanRequest>();
+    generator.subschema_for::<api::PlanResponse>();
+    generator.subschema_for::<api::PolicyWatchRequest>();
+    generator.subschema_for::<api::PolicyWatchResponse>();
+    generator.subschema_for::<api::SuggestRequest>();
+    generator.subschema_for::<api::SuggestResponse>();
+    generator.subschema_for::<mesh_core::recording::RecordingReport>();
 }
 
 /// Adds the bodies of the routes for sites, secrets and end users.

@@ -40,6 +40,8 @@ pub(crate) struct Server {
     pub(crate) events: Arc<Events>,
     /// Traffic counts reported by agents. Ephemeral.
     pub(crate) flows: Arc<Flows>,
+    /// The request kinds reported by agents. Ephemeral.
+    pub(crate) recording: Arc<crate::recording::Recording>,
     pub(crate) liveness: Arc<LivenessTracker>,
     pub(crate) queries: Arc<QueryRouter>,
     pub(crate) rollouts: Arc<crate::controllers::rollouts::RolloutController>,

@@ -54,7 +54,7 @@ const GOODBYE_MAX: Duration = Duration::from_secs(1);
 const GUARD_EVERY: Duration = Duration::from_secs(1);
 /// The feature level from which agents understand `ToAgent::NodeRecord`.
 const NODE_RECORD_LEVEL: u32 = 4;
-/// The feature level from which agents understand `AgentQuery::Maintenance`.
+/// The feature level from which agents understand `AgentQuery::Maintenance` and `SyncRecording`.
 const MAINTENANCE_LEVEL: u32 = 4;
 /// The maximum number of log lines per minute of each kind that an agent can cause.
 pub(super) const LOG_LINES_MAX: u32 = 60;
@@ -400,7 +400,7 @@ impl<'a> AgentStream<'a> {
 
     /// Sends `query`, or fails it if the agent is too old to decode it.
     async fn send_query(&self, writer: &mut MessageWriter, query: ToAgent) -> Result<(), String> {
-        if let ToAgent::Ask(QueryV1 { id, question: AgentQuery::Maintenance { .. }, .. }) = &query
+        if let ToAgent::Ask(QueryV1 { id, question: AgentQuery::Maintenance { .. } | AgentQuery::SyncRecording(_), .. }) = &query
             && self.caller.level < MAINTENANCE_LEVEL
         {
             let reason = "the agent is too old for this request: upgrade it, or run `mesh service maintenance` on its host";

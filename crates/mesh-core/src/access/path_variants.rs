@@ -8,11 +8,11 @@ use crate::policy::PathMatch;
 
 /// Matches one request path against many rules, and computes its other interpretations only once.
 #[derive(Debug, Default)]
-pub(super) struct PathCover(OnceCell<Vec<String>>);
+pub(crate) struct PathCover(OnceCell<Vec<String>>);
 
 impl PathCover {
     /// Returns whether `matcher` covers the canonical `path`. `path` must be the same in every call.
-    pub(super) fn matches(&self, matcher: &PathMatch, path: &str) -> bool {
+    pub(crate) fn matches(&self, matcher: &PathMatch, path: &str) -> bool {
         let others = || self.0.get_or_init(|| path::interpretations(path));
         covers(matcher, path) || others().iter().any(|other| covers(matcher, other))
     }

@@ -154,6 +154,10 @@ routes! {
     RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json("Written"), "Ask a site's gateways to order a new ACME certificate now";
     RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json("RevokeUserRequest"), Json("Written"), "End a user's login sessions at a site";
     Explain "POST" "/v1/explain" Read false Json("ExplainQuery"), Json("ExplainResponse"), "Explain a request to a site, or one with an end user";
+    PlanPolicy "POST" "/v1/policy/plan" Read false Json("PlanRequest"), Json("PlanResponse"), "Show what an apply would change, and replay recorded requests against it";
+    WatchPolicy "POST" "/v1/policy/watch" WritePolicy false Json("PolicyWatchRequest"), Json("PolicyWatchResponse"), "Have agents evaluate policy files on live requests without enforcing them";
+    SuggestRules "POST" "/v1/policy/suggest" Read false Json("SuggestRequest"), Json("SuggestResponse"), "Suggest allow rules from a service's recorded requests, and list its unused rules";
+    ReportRequests "POST" "/v1/node/requests" Node false Json("RecordingReport"), Json("Written"), "Upload the kinds of requests that the calling node has recorded";
     ScaleList "GET" "/v1/scale" Read false Empty, Json("ScaleList"), "List the autoscaled services with their load and pools";
     ScaleDetail "GET" "/v1/scale/{service}" Read false Empty, Json("ScaleDetail"), "Get a service's scaling with its history and latest changes";
     OverrideScaling "PUT" "/v1/scale/{service}/override" WritePolicy false Json("ScaleOverrideRequest"), Json("Written"), "Pause a service's autoscaling, or set its number of instances";
@@ -188,7 +192,7 @@ mod tests {
             assert!(!(writes && route.watch), "{} watches and writes", route.path);
             // Scalers have the viewer role, and the state machine checks their right to drain.
             let reads = matches!(route.permission, Read | Metrics) && route.id != RouteId::DrainGroupHost;
-            let asks = matches!(route.id, RouteId::Why | RouteId::Explain | RouteId::LintPolicy);
+            let asks = matches!(route.id, RouteId::Why | RouteId::PlanPolicy | RouteId::SuggestRules | RouteId::Explain | RouteId::LintPolicy);
             assert!(
                 !reads || asks || route.method == "GET",
                 "{} reads by {}",

@@ -42,7 +42,7 @@ pub fn template(path: &str, routes: Option<&ServiceRoutes>, out: &mut String) {
 }
 
 /// Returns whether a path segment is probably an identifier.
-fn looks_like_id(segment: &str) -> bool {
+pub(crate) fn looks_like_id(segment: &str) -> bool {
     let digits = segment.bytes().filter(u8::is_ascii_digit).count();
     let is_hex = || segment.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     digits > 2
@@ -71,6 +71,6 @@ fn truncate_template(out: &mut String, begin: usize) {
 }
 
 /// The minimum length at which a mixed-case segment is treated as a token.
-const TOKEN_BYTES_MIN: usize = 16;
+pub(crate) const TOKEN_BYTES_MIN: usize = 16;
 /// Longer segments are always treated as identifiers.
 const SEGMENT_BYTES_MAX: usize = 40;

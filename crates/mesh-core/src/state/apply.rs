@@ -111,6 +111,7 @@ impl MeshState {
             // These only add an audit entry.
             CommandKind::Tap1(_)
             | CommandKind::TapDenied1(_)
+            | CommandKind::WatchPolicy1 { .. }
             | CommandKind::RequestMaintenance1 { .. } => {}
             // Nested wrappers are rejected before this point, and only `ClusterState` has secrets.
             CommandKind::Asked1(_) | CommandKind::ChangeRollout1(_) | CommandKind::ChangeSecrets1(_) | CommandKind::ChangeGroup1(..) | CommandKind::ChangeScale1(..) => {

@@ -27,6 +27,7 @@ impl MeshState {
             kind,
             CommandKind::Tap1(_)
                 | CommandKind::TapDenied1(_)
+            | CommandKind::WatchPolicy1 { .. }
                 | CommandKind::RequestMaintenance1 { .. }
         );
         if changes_nothing || !self.equals_ignoring_time(before) {
@@ -261,6 +262,10 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
             let (filter, nodes) = (&tap.filter, audit_format::list(&tap.nodes));
             let text = format!("{filter}, for {} s at most, on {nodes}", tap.seconds);
             entry_body("tap", &filter.service, none(), text)
+        }
+        CommandKind::WatchPolicy1 { services, seconds } => {
+            let text = format!("for {seconds} s, on {}", audit_format::list(services));
+            entry_body("watch_policy", "requests", none(), text)
         }
         CommandKind::TapDenied1(denied) => {
             entry_body("tap_denied", "calls", none(), denied.why.clone())

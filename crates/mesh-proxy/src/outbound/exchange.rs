@@ -10,6 +10,7 @@ use mesh_core::inspect::{Forward, Inspector, path_of};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
 use mesh_core::policy::Scheme;
 use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
+use mesh_core::recording::DecisionStage;
 use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::offered_protocols;
@@ -358,6 +359,9 @@ async fn exchange(
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &worker.ids);
     let mut body = ProxyBody::from_caller(body);
+    if let Some(site) = &site {
+        site.record(worker, source, normalized);
+    }
     if let Some(site) = site.as_mut().filter(|site| site.has_routes()) {
         *recorded = Some(site.gateway().clone());
         // Boxed, so that other requests do not carry this future's state.
@@ -522,6 +526,9 @@ async fn route_request(
     (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
     normalized: &NormalizedRequest, bound: Option<&BoundConnection>,
 ) -> Result<RouteDecision, RequestError> {
+    if routes.protocol.unwrap_or_default().is_http() {
+        super::recording::record(worker, source, (&routes, &DecisionStage::Route), Some(normalized));
+    }
     // Hashing by caller does not affect traffic splits.
     let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
     let session = key.map(|_| {

@@ -10,6 +10,7 @@ use http::StatusCode;
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::{Scheme, Site};
 use mesh_core::resource::{CompiledRoute, ServiceRoutes};
+use mesh_core::recording::DecisionStage;
 use mesh_core::route::{RouteSelection, find};
 use mesh_http::message::Response;
 use mesh_traffic::balance::split_mix;
@@ -27,6 +28,7 @@ use crate::worker::Worker;
 
 /// The routing state of a request that a gateway has admitted to a site.
 pub(crate) struct SiteRequest<'a> {
+    site: &'a Site,
     routes: &'a Arc<ServiceRoutes>,
     scheme: Scheme,
     /// The request's target, until the exchange takes it.
@@ -45,6 +47,7 @@ impl<'a> SiteRequest<'a> {
         site: &'a Site, routes: &'a Arc<ServiceRoutes>, scheme: Scheme, target: ValidatedTarget,
     ) -> Self {
         Self {
+            site,
             routes,
             scheme,
             target: Some(target),
@@ -62,6 +65,12 @@ impl<'a> SiteRequest<'a> {
             Some(actions) => actions.apply_to_response(response),
             None => response,
         }
+    }
+
+    /// Records the kind of `request` for `mesh plan`.
+    pub(super) fn record(&self, worker: &Worker, source: &CallerIdentity, request: &NormalizedRequest) {
+        let stage = DecisionStage::Site(self.site.name.clone());
+        super::recording::record(worker, source, (self.routes, &stage), Some(request));
     }
 
     pub(super) fn has_routes(&self) -> bool {

@@ -65,6 +65,9 @@ pub(super) async fn serve(
             Some(_) => inject_connection_fault(worker, &source, &routes, &mut flags).await?,
             None => None,
         };
+        if instance.is_none() {
+            super::recording::record_connection(worker, &source, &routes);
+        }
         let decision = match instance {
             Some(target) => connect::TcpRouteDecision::for_instance(target, snapshot, routes),
             None => connect::route_tcp(worker, &service, (snapshot, routes)).await?,

@@ -46,6 +46,7 @@ pub(super) async fn open(
         return Err(protocol_mismatch(&service, declared, "tcp"));
     }
     let bandwidth = inject_connection_fault(worker, source, &routes, flags).await?;
+    super::recording::record_connection(worker, source, &routes);
     let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
     let connected = connect::connect(worker, source, &decision).await?;
     let EstablishedStream { stream, in_flight, permit, fallback_service, .. } = connected;

@@ -75,7 +75,14 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
     let message = if message.is_empty() { format!("back to v{version}") } else { message };
     // Pin the version, so that a concurrent change is not undone by accident.
     let expected = Some(expected.unwrap_or(state.policy.version));
-    let change = move |state: &MeshState| {
+    let change = move |state: &MeshState| rollback_change(state, version, expected, message);
+    apply_change(api_request, state, (dry_run, confirm_seconds), change).await
+}
+
+/// Returns the change that restores the files of `version`.
+pub(super) fn rollback_change(
+    state: &MeshState, version: u64, expected: Option<u64>, message: String,
+) -> Result<PolicyChange, Failure> {
         let (current, target) = (state.texts(), texts_at(state, version)?);
         let differs = target.iter().filter(|(name, text)| current.get(*name) != Some(*text));
         let owned = |(name, text): (&&str, &&str)| ((*name).to_owned(), (*text).to_owned());
@@ -84,7 +91,7 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
         let remove = gone.map(|name| (*name).to_owned()).collect();
         let files = parse(files.into_iter())?;
         let warnings = empty_targets::warnings(state, &files);
-        Ok::<_, Failure>(PolicyChange {
+        Ok(PolicyChange {
             expected,
             files,
             remove,
@@ -92,8 +99,6 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
             warnings,
             kind: ChangeKind::Rewrite,
         })
-    };
-    apply_change(api_request, state, (dry_run, confirm_seconds), change).await
 }
 
 /// If an operator's version is pending confirmation, returns the command that rolls it back and a

@@ -40,6 +40,15 @@ impl Default for LintQueue {
 }
 
 pub(in crate::api) async fn lint(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (candidate, state) = (request.json::<LintRequest>()?, request.server.node.state());
+    let revision = state.revision;
+    HandlerResponse::json(&run_queued(request, move || check(&state, candidate)).await?, revision)
+}
+
+/// Runs `work` on a blocking thread when it is the caller's turn.
+pub(in crate::api) async fn run_queued<T: Send + 'static>(
+    request: &ApiRequest, work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
     let (queue, caller) =
         (&request.server.lints, CallerKey::of(&request.principal, request.address()));
     let slot = queue.pending.acquire(caller, PENDING_EACH_MAX, PENDING_MAX).ok_or_else(|| {
@@ -50,14 +59,13 @@ pub(in crate::api) async fn lint(request: &ApiRequest) -> Result<HandlerResponse
     })?;
     let turn = Arc::clone(&queue.running).acquire_owned().await;
     let turn = turn.map_err(|error| Failure::internal(&error))?;
-    let (candidate, state) = (request.json::<LintRequest>()?, request.server.node.state());
-    let (revision, permits) = (state.revision, (slot, turn, request.body_permit.clone()));
+    let permits = (slot, turn, request.body_permit.clone());
     let response = tokio::task::spawn_blocking(move || {
         // This task runs on if the client disconnects.
         let _permits = permits;
-        check(&state, candidate)
+        work()
     });
-    HandlerResponse::json(&response.await??, revision)
+    response.await?
 }
 
 fn check(state: &MeshState, candidate: LintRequest) -> Result<LintResponse, Failure> {

@@ -188,6 +188,12 @@ async fn remote_queries(client: &Client) {
     let _ = client.lint_policy(&LintRequest { files: Vec::new(), remove: Vec::new() }).await;
     let end = MaintenanceRequest { instance: "x".parse().unwrap(), reason: None };
     let _ = client.set_maintenance(&node, &end).await;
+    let apply = json!({ "files": [], "prune": false, "dry_run": true, "message": "" });
+    let _ = client.plan_policy(&from_value(json!({ "change": { "rollback": 1 } })).unwrap()).await;
+    let _ = client.watch_policy(&from_value(json!({ "apply": apply, "seconds": 1 })).unwrap()).await;
+    let _ = client.suggest_rules(&from_value(json!({ "service": "x" })).unwrap()).await;
+    let report = json!({ "process": 1, "number": 1, "from": 0, "to": 0, "rows": [] });
+    let _ = client.report_requests(&from_value(report).unwrap()).await;
 }
 
 async fn gateway(client: &Client) {
