@@ -1,6 +1,7 @@
-// The review of a policy change: a dry run, the diff, a message and automatic rollback.
+// The review of a policy change: its plan, the diff, a message and automatic rollback.
 
 import { useState } from 'preact/hooks';
+import { post } from '../../api/client';
 import { useQuery } from '../../api/query';
 import type { Schema } from '../../api/types';
 import { Badge } from '../../components/Badge';
@@ -10,6 +11,7 @@ import { Skeleton } from '../../components/Loaded';
 import { Notice, Prose } from '../../components/Notice';
 import { toast } from '../../components/Toast';
 import { FileDiffs } from './FileDiffs';
+import { Plan } from './Plan';
 import type { Files } from './versions';
 
 type Result = Schema['ApplyAnswer'];
@@ -19,6 +21,7 @@ export interface Change {
   expected: number;
   before: Files;
   after: Files;
+  planned: Schema['PlannedChange'];
   send: (options: {
     expected: number;
     dry_run: boolean;
@@ -45,8 +48,10 @@ export function ChangeDialog({ prepare, command, rollbackMinutes, onApplied, ...
   const { data, error } = useQuery('review', 'never', async () => {
     const change = await prepare();
     const { expected, send } = change;
-    const plan = await send({ expected, dry_run: true, message: '', confirm_seconds: null });
-    return { ...change, plan };
+    const dryRun = await send({ expected, dry_run: true, message: '', confirm_seconds: null });
+    // A plan that fails must not stand in the way of an urgent change.
+    const plan = await post('/v1/policy/plan', { change: change.planned }).catch(String);
+    return { ...change, dryRun, plan };
   });
   const apply = async () => {
     if (!data) return;
@@ -87,8 +92,15 @@ export function ChangeDialog({ prepare, command, rollbackMinutes, onApplied, ...
       </div>
       {data && (
         <>
-          <ChangedObjects {...data.plan} />
-          {data.plan.warnings.map((text) => (
+          {typeof data.plan === 'string' ? (
+            <>
+              <Notice tone="warn">The effect on requests is unknown. {data.plan}</Notice>
+              <ChangedObjects {...data.dryRun} />
+            </>
+          ) : (
+            <Plan plan={data.plan} />
+          )}
+          {data.dryRun.warnings.map((text) => (
             <Notice key={text} tone="warn">
               <Prose text={text} />
             </Notice>

@@ -125,12 +125,13 @@ function Workspace({ file, policy }: { file: string; policy: ActivePolicy }) {
 
 function change(policy: ActivePolicy, name: string, text: string): Change {
   const { source, path } = splitSource(name);
+  const apply = { files: [[path, text] as [string, string]], source, prune: false };
   return {
     expected: policy.version,
     before: policy.files,
     after: new Map(policy.files).set(name, text),
-    send: (options) =>
-      post('/v1/policy/apply', { files: [[path, text]], source, prune: false, ...options }),
+    planned: { apply: { ...apply, expected: policy.version, dry_run: true, message: '' } },
+    send: (options) => post('/v1/policy/apply', { ...apply, ...options }),
   };
 }
 

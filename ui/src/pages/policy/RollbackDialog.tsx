@@ -13,6 +13,7 @@ export function RollbackDialog({ version, onClose }: { version: number; onClose:
       expected,
       before,
       after,
+      planned: { rollback: version },
       send: (options) => post('/v1/policy/rollback', { version, ...options }),
     };
   };
