@@ -4,8 +4,11 @@ use toml_parser::Source;
 use toml_parser::lexer::TokenKind;
 
 use super::{Diagnostic, TomlReader, from_bytes, strip_bom};
+use crate::limits::POLICY_FILE_BYTES_MAX;
 
 const INDENT: &str = "  ";
+/// A longer key would push the values of its neighbors too far to the right.
+const ALIGNED_KEY_BYTES_MAX: usize = 40;
 
 /// Returns the file `name` with uniform spacing, indentation and blank lines.
 ///
@@ -18,6 +21,10 @@ pub fn format(name: &str, bytes: &[u8]) -> Result<String, Vec<Diagnostic>> {
         let (lines, newline) = format_lines(body);
         let mut out = text.strip_suffix(body).unwrap_or_default().to_owned();
         out.extend(lines.iter().flat_map(|line| [line.as_str(), newline]));
+        if out.len() > POLICY_FILE_BYTES_MAX {
+            let message = format!("formatting would exceed {POLICY_FILE_BYTES_MAX} bytes: split the file");
+            return Err(vec![Diagnostic::about_line(name, body, 1, message)]);
+        }
         Ok(out)
     })
 }
@@ -29,7 +36,7 @@ fn format_lines(text: &str) -> (Vec<String>, &str) {
         is_kept.then_some((token.kind(), text.get(token.span().start()..token.span().end())?))
     });
     let tokens: Vec<(TokenKind, &str)> = tokens.collect();
-    let (mut lines, mut open) = (Vec::<String>::new(), Vec::new());
+    let (mut lines, mut open, mut keys) = (Vec::<String>::new(), Vec::new(), Vec::new());
     for line in tokens.split(|(kind, _)| *kind == TokenKind::Newline) {
         if open.is_empty() && matches!(line.first(), Some((TokenKind::LeftSquareBracket, _))) {
             // A blank line precedes a table's header and the comments directly above it.
@@ -38,13 +45,29 @@ fn format_lines(text: &str) -> (Vec<String>, &str) {
                 lines.insert(last + 1, String::new());
             }
         }
+        let equals = line.iter().position(|(kind, _)| *kind == TokenKind::Equals);
+        if let Some(end) = equals.filter(|_| open.is_empty()) {
+            keys.push((lines.len(), format_line(&line[..end], &mut open)));
+        }
         if !line.is_empty() || lines.last().is_some_and(|last| !last.is_empty()) {
             lines.push(format_line(line, &mut open));
         }
     }
+    align(&mut lines, keys);
     lines.pop_if(|last| last.is_empty());
     let newline = tokens.iter().find(|(kind, _)| *kind == TokenKind::Newline);
     (lines, newline.map_or("\n", |(_, text)| *text))
+}
+
+/// Aligns the equals signs of adjacent lines. `keys` has the index and the key of each such line.
+fn align(lines: &mut [String], mut keys: Vec<(usize, String)>) {
+    keys.retain(|(_, key)| key.len() <= ALIGNED_KEY_BYTES_MAX);
+    for group in keys.chunk_by(|(one, _), (next, _)| one + 1 == *next) {
+        let width = group.iter().map(|(_, key)| key.chars().count()).max().unwrap_or_default();
+        for (index, key) in group {
+            lines[*index].insert_str(key.len(), &" ".repeat(width - key.chars().count()));
+        }
+    }
 }
 
 /// Formats one line. For each open bracket, `open` has the indentation level of its line.
@@ -90,6 +113,7 @@ mod tests {
     fn whitespace_is_normalized() {
         let cases = [
             ("", ""),
+            ("a=1\nb.c=2\n\nd   =3", "a   = 1\nb.c = 2\n\nd = 3\n"),
             ("\n\n  a=1.5#x  \n\n\n\nb={c=[ 1,2 ],d={ }}", "a = 1.5 #x\n\nb = { c = [1, 2], d = {} }\n"),
             ("a=1\n# about b\n[[ b . c ]]\n\n", "a = 1\n\n# about b\n[[b.c]]\n"),
             ("a=[{b=[\n[1], # one\n    ]}]", "a = [{ b = [\n  [1], # one\n] }]\n"),
