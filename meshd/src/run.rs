@@ -293,7 +293,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
     });
     let credentials = Arc::new(credentials);
     let autoscaler = Autoscaler::new(node.clone(), &deps.registry);
-    let rollouts = Arc::new(RolloutController::new(node.clone(), Arc::clone(&liveness.agents)));
+    let rollouts = Arc::new(RolloutController::new(node.clone(), Arc::clone(&liveness.agents), Arc::clone(&autoscaler)));
     let distributor = Arc::new(Distributor {
         node: node.clone(),
         cache: ResourceCache::default(),

@@ -280,7 +280,7 @@ impl Agent {
                 event = self.next(&mut session, &mut receiver) => match event? {
                     SessionEvent::Batch(batch) => self.apply(&sender, &batch).await?,
                     SessionEvent::Servers(_)
-                    | SessionEvent::Shares(_)
+                    | SessionEvent::Shares(_) | SessionEvent::Reply(_)
                     | SessionEvent::Left(_)
                     | SessionEvent::FlowsTaken(_)
                     | SessionEvent::NodeRecord(_)
