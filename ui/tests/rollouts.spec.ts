@@ -1,7 +1,16 @@
 // The bad canary of `mesh dev --demo`.
 
 import { rmSync } from 'node:fs';
-import { button, card, expect, expectAccessible, open, row, signIn, test } from './support/fixtures.ts';
+import {
+  button,
+  card,
+  expect,
+  expectAccessible,
+  open,
+  row,
+  signIn,
+  test,
+} from './support/fixtures.ts';
 import { Daemon, temporaryDirectory } from './support/process.ts';
 
 let dir: string;

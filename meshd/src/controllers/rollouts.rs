@@ -12,6 +12,7 @@ use std::time::Duration;
 use callers::CallerCache;
 use mesh_core::api::RolloutList;
 use mesh_core::command::CommandKind;
+use mesh_core::compile;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::rollout::{
     Capacity, Comparison, GateVerdict, NextMove, Progress, ROLLBACK_EVIDENCE, RolloutAction,
@@ -22,6 +23,7 @@ use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::trust::Principal;
 use mesh_raft::Node;
 
+use super::scale::Autoscaler;
 use crate::leader::ReportSink;
 use crate::liveness::Agents;
 
@@ -37,6 +39,7 @@ pub(crate) struct RolloutController {
     node: Node,
     /// Provides the monotonic clock.
     agents: Arc<Agents>,
+    autoscaler: Arc<Autoscaler>,
     table: Mutex<RolloutTable>,
 }
 
@@ -58,8 +61,8 @@ struct TrialCounts {
 }
 
 impl RolloutController {
-    pub(crate) fn new(node: Node, agents: Arc<Agents>) -> Self {
-        Self { node, agents, table: Mutex::default() }
+    pub(crate) fn new(node: Node, agents: Arc<Agents>, autoscaler: Arc<Autoscaler>) -> Self {
+        Self { node, agents, autoscaler, table: Mutex::default() }
     }
 
     /// Proposes the changes that are due, if this server is the leader.
@@ -126,10 +129,13 @@ impl RolloutController {
 
     fn capacity(&self, state: &MeshState, record: &RolloutRecord) -> Capacity {
         let spec = &record.spec;
+        let endpoints = compile::endpoints(state, &spec.service).endpoints;
+        let usable = |subset| endpoints.iter().filter(move |one| one.state.usable() && one.subsets.contains(subset));
         Capacity {
-            stable: state.usable_instances(&spec.service, &spec.from),
-            canary: state.usable_instances(&spec.service, &spec.to),
-            is_growing: false,
+            stable: usable(&spec.from).count(),
+            // A pool at zero has not shown that the new version starts.
+            canary: usable(&spec.to).filter(|one| !one.is_idle_pool()).count(),
+            is_growing: self.autoscaler.is_growing(&spec.service),
         }
     }
 

@@ -218,10 +218,18 @@ def test_killing_the_leader_at_each_step_skips_none(release):
     assert set(load.statuses) == {200}
     entries = sorted(cluster.query("audit")["entries"], key=lambda entry: entry["at"])
     steps = [entry for entry in entries if entry["what"] == "promote_rollout"][-6:]
-    assert [step["after"].split()[1] for step in steps] == "1% 5% 25% 50% 100% 100%".split()
+    assert [step["after"].split()[1] for step in steps] == [
+        "1%",
+        "5%",
+        "25%",
+        "50%",
+        "100%",
+        "100%",
+    ]
     assert all(later["at"] - earlier["at"] >= 8000 for earlier, later in pairwise(steps))
 
 
+@pytest.mark.skipif("MESH_OLD_BIN" not in os.environ, reason="needs released binaries")
 def test_released_agent_follows_the_weights(release, monkeypatch):
     caller = Caller("web", "orders")
     with monkeypatch.context() as patch:

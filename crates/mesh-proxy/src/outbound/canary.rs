@@ -24,6 +24,9 @@ pub(super) fn split(
     worker: &Worker, source: &CallerIdentity, decision: &mut RouteDecision, fields: &Fields,
     bound: Option<&BoundConnection>,
 ) {
+    if decision.instance.is_some() {
+        return;
+    }
     let balance = balance_of(decision.backend_routes());
     let mut key = decision.session.as_ref().and_then(|session| session.key);
     if key.is_none() && balance.by.key().is_some_and(|key| *key != HashKey::Caller) {

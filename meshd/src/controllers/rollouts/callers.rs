@@ -37,7 +37,7 @@ fn admits(access: &ServiceAccess, id: &SpiffeId) -> bool {
         rule.mode == Mode::Enforce && is_caller(from, &access.id.trust_domain, id)
     };
     let rules = |kind| access.rules.iter().filter(names_caller).filter(move |r| r.id.kind == kind);
-    let denies_all = |rule: &CompiledRule| rule.http.is_empty() && !rule.has_conditions();
+    let denies_all = |rule: &CompiledRule| rule.http.is_empty() && rule.conditions().is_none();
     access.mode == AccessMode::Audit
         || (rules(RuleKind::Allow).next().is_some() && !rules(RuleKind::Deny).any(denies_all))
 }

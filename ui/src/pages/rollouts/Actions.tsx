@@ -23,7 +23,12 @@ export function Actions(rollout: Rollout) {
   return (
     <>
       {OFFERED[rollout.phase].map((action) => (
-        <button key={action} type="button" class="button" onClick={() => setAsked({ ...rollout, action })}>
+        <button
+          key={action}
+          type="button"
+          class="button"
+          onClick={() => setAsked({ ...rollout, action })}
+        >
           {words(action)}
         </button>
       ))}

@@ -32,6 +32,7 @@ function gateMeasure(gate: string, index: number): Measure {
   const outcome = gate.startsWith('errors') ? 'failed' : 'slower';
   return [
     `Gate: ${gate}`,
-    ({ bad, requests }) => (requests ? `${percent((bad[index] ?? 0) / requests)} ${outcome}` : NONE),
+    ({ bad, requests }) =>
+      requests ? `${percent((bad[index] ?? 0) / requests)} ${outcome}` : NONE,
   ];
 }
