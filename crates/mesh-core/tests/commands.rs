@@ -193,6 +193,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     samples.extend(ca_samples());
     samples.extend(secret_samples());
     samples.extend(group_samples());
+    samples.extend(rollout_samples());
     samples.push(("sync_sources_1", agent("n-1"), source_sample()));
     samples
 }
@@ -247,6 +248,25 @@ fn source_sample() -> CommandKind {
     let results = [SourceResult::Listed(listed), SourceResult::Unchanged, SourceResult::Failed("timeout".into())];
     let report = |result| SourceReport { service: name("db"), query: query.clone(), kind: "consul".into(), result };
     CommandKind::SyncSources1(SyncSources1 { node: name("n-1"), reports: results.map(report).into() })
+}
+
+fn rollout_samples() -> [(&'static str, Principal, CommandKind); 3] {
+    use mesh_core::rollout::{GateSet, RolloutAction, RolloutChange1};
+    let act = RolloutChange1::Act {
+        service: name("web"),
+        action: Some(RolloutAction::Promote),
+        expected: Some(name("1.9")),
+        reason: "the gates passed".to_owned(),
+        counts: Some(Box::default()),
+    };
+    let gate = RolloutChange1::GateTrial(GateSet { id: 2, gates: vec![name("p99 < 300ms")] });
+    let fail = RolloutChange1::FailTrial { version: 2, reason: "too slow".to_owned() };
+    [
+        ("change_rollout_1-act", server(), act),
+        ("change_rollout_1-gate-trial", admin(), gate),
+        ("change_rollout_1-fail-trial", server(), fail),
+    ]
+    .map(|(name, by, change)| (name, by, CommandKind::ChangeRollout1(Box::new(change))))
 }
 
 fn group_samples() -> [(&'static str, Principal, CommandKind); 3] {
@@ -317,6 +337,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::LeaveNode1(_) => "leave_node_1",
         CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
         CommandKind::ChangeSecrets1(_) => "change_secrets_1",
+        CommandKind::ChangeRollout1(_) => "change_rollout_1",
         CommandKind::ChangeGroup1(..) => "change_group_1",
         CommandKind::ChangeScale1(..) => "change_scale_1",
         CommandKind::Restore2(_) => "restore_2",
