@@ -1,0 +1,117 @@
+//! Applies changes to the usage ledger.
+
+use imbl::OrdMap;
+
+use super::apply::{at_most, not_found};
+use super::audit_format::entry_body;
+use super::diff::{diff_map, sides};
+use super::{ChangeVisitor, ClusterState, MeshState};
+use crate::audit::EntryBody;
+use crate::command::{Command, Outcome, Rejected, UsageChange1};
+use crate::name::{NodeName, ServiceName};
+use crate::policy::LimitKey;
+use crate::time::UnixMillis;
+use crate::usage::{Account, Ledger, ROWS_MAX, SEPARATOR};
+
+impl ClusterState {
+    /// Returns the usage ledger.
+    pub fn ledger(&self) -> &Ledger {
+        &self.extensions.usage
+    }
+
+    /// Applies `change`, which is the payload of `command`. An error changes nothing.
+    pub(super) fn change_usage(&mut self, index: u64, command: &Command, change: &UsageChange1) -> Result<Outcome, Rejected> {
+        self.check_admissible(command)?;
+        let (core, ledger) = (&self.core, &mut self.extensions.usage);
+        let audit_entry = match change {
+            UsageChange1::Add(batch) => {
+                core.nodes.get(&batch.node).ok_or_else(|| not_found("node", &batch.node))?;
+                if batch.epoch != core.revision.epoch {
+                    return Err(not_found("epoch", batch.epoch));
+                }
+                ledger.add(batch, command.at, |account, row| core.may_report(&batch.node, account, row));
+                None
+            }
+            UsageChange1::Grant { account, row, amount, replace } => {
+                let kept = if *replace { 0 } else { ledger.granted(account, row) };
+                Some(set_grant(ledger, account, row, kept.saturating_add(*amount))?)
+            }
+        };
+        let revision = self.revision_at(index);
+        self.core_mut().advance_to(revision, command.at);
+        if let Some(body) = audit_entry {
+            self.core_mut().append_audit(command, body);
+        }
+        Ok(Outcome::Done(revision))
+    }
+
+    /// Drops the grants of expired periods, and the positions of removed nodes.
+    pub(super) fn clean_up_usage(&mut self, at: UnixMillis) {
+        let (core, ledger) = (&self.core, &mut self.extensions.usage);
+        ledger.forget_nodes(at, |node| core.nodes.contains_key(node));
+        for key in ledger.grants.clone().keys() {
+            let period = key.0.period;
+            if ledger.kept_from.get(&period.unit()).is_some_and(|from| period.end() <= *from) {
+                ledger.grants.remove(key);
+            }
+        }
+    }
+
+    /// Usage cannot be undone, so an older backup of the same mesh leaves the ledger as it is.
+    /// Otherwise agents resend their records from the backup's positions.
+    pub(super) fn restore_usage(&mut self, backup: &Ledger, is_same_mesh: bool) {
+        if !is_same_mesh || backup.records > self.ledger().records {
+            self.extensions.usage = backup.clone();
+        }
+    }
+}
+
+impl MeshState {
+    /// Returns whether `node` can count usage of `service`: it may host it, or it is external.
+    pub fn may_meter(&self, node: &NodeName, service: &ServiceName) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.policy.allows(service))
+            || self.policy.services.get(service).is_some_and(|entry| entry.external.is_some())
+    }
+
+    /// Returns whether `node` may report `row`. For an external service, it must be allowed to host
+    /// the caller.
+    pub fn may_report(&self, node: &NodeName, account: &Account, row: &str) -> bool {
+        let Some(policy) = self.nodes.get(node).map(|node| &node.policy) else { return false };
+        let caller = row.split(SEPARATOR).next().filter(|_| account.key.first() == Some(&LimitKey::Identity));
+        policy.allows(&account.service)
+            || self.may_meter(node, &account.service)
+                && caller.and_then(|name| name.parse().ok()).is_none_or(|name| policy.allows(&name))
+    }
+}
+
+fn set_grant(ledger: &mut Ledger, account: &Account, row: &str, total: u64) -> Result<EntryBody, Rejected> {
+    let key = (account.clone(), row.to_owned());
+    let others = ledger.grants.keys().filter(|other| other.0.service == account.service && **other != key);
+    at_most("number of the service's grants", others.count() + 1, ROWS_MAX)?;
+    let before = if total == 0 { ledger.grants.remove(&key) } else { ledger.grants.insert(key, total) };
+    let labels: String = account.labels(row).map(|(name, value)| format!(" {name}={value}")).collect();
+    let target = format!("quota.{}/{}{labels}", account.service, account.name);
+    let describe = |amount: u64| format!("{amount} more in {}", account.period);
+    Ok(entry_body("grant_quota", target, before.map(describe).unwrap_or_default(), describe(total)))
+}
+
+/// Reports every part of the ledger that differs to `visitor`.
+pub(super) fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeVisitor) {
+    let Ledger { totals, grants, chains, forgotten, gaps, faults, kept_from, records: _, added: _, expired: _ } = new;
+    let empty = OrdMap::new();
+    for (account, before, after) in old.totals.accounts().diff(totals.accounts()).map(sides) {
+        for (row, before, after) in before.unwrap_or(&empty).diff(after.unwrap_or(&empty)).map(sides) {
+            visitor.object("usage_totals", (account, row), before, after);
+        }
+    }
+    diff_map("usage_grants", &old.grants, grants, visitor);
+    diff_map("usage_chains", &old.chains, chains, visitor);
+    diff_map("usage_forgotten", &old.forgotten, forgotten, visitor);
+    diff_map("usage_gaps", &old.gaps, gaps, visitor);
+    diff_map("usage_faults", &old.faults, faults, visitor);
+    diff_map("usage_kept_from", &old.kept_from, kept_from, visitor);
+    let [before, after] = [old, new].map(|of| (of.records > 0).then_some((of.records, of.added, of.expired)));
+    if before != after {
+        visitor.object("usage_sums", (), before.as_ref(), after.as_ref());
+    }
+}

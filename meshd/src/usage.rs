@@ -1,0 +1,5 @@
+//! Reports, exports and events from the usage ledger, and the leader's part in quotas.
+
+pub(crate) mod export;
+pub(crate) mod quotas;
+pub(crate) mod report;

@@ -1,0 +1,133 @@
+//! Writes a usage report as a file. Pure.
+
+use mesh_core::api::{UsageExport, UsageFormat, UsageReport, UsageRow};
+use mesh_core::policy::CalendarUnit;
+use mesh_core::time::UnixMillis;
+use mesh_core::usage::Period;
+use mesh_net::{escape, hash};
+use serde_json::{Value, json};
+
+use super::report::ReportError;
+
+/// How long after its end a period's events are final, in milliseconds.
+const FINAL_AFTER_MS: u64 = 3_600_000;
+const COUNT_COLUMNS: [&str; 6] = ["requests", "retries", "connections", "request_bytes", "response_bytes", "duration_ms"];
+
+/// A report, and what else its file depends on.
+pub(crate) struct Exporter<'a> {
+    pub(crate) report: &'a UsageReport,
+    /// The query's filter, which is part of an event's identity.
+    pub(crate) filter: &'a std::collections::BTreeMap<String, String>,
+    pub(crate) trust_domain: &'a str,
+    pub(crate) now: UnixMillis,
+}
+
+impl Exporter<'_> {
+    pub(crate) fn export(&self, format: UsageFormat) -> Result<UsageExport, ReportError> {
+        let (suffix, content_type, text) = match format {
+            UsageFormat::Csv => ("csv", "text/csv", self.csv()),
+            UsageFormat::Focus => ("focus.csv", "text/csv", self.focus()?),
+            UsageFormat::CloudEvents => ("json", "application/cloudevents-batch+json", self.events()),
+        };
+        let file_name = format!("usage-{}.{suffix}", Period::containing(CalendarUnit::Day, self.report.from));
+        Ok(UsageExport { file_name, content_type: content_type.to_owned(), text, gaps: self.report.gaps.clone() })
+    }
+
+    /// Returns the start and the exclusive end of the time that `row` covers.
+    fn time_of(&self, row: &UsageRow) -> (UnixMillis, UnixMillis) {
+        let UsageReport { from, to, .. } = *self.report;
+        row.period.map_or((from, to), |period| (period.start().max(from), period.end().min(to)))
+    }
+
+    fn csv(&self) -> String {
+        let by = self.report.by.iter().map(String::as_str);
+        let names = ["start", "end", "service", "meter"].into_iter().chain(by.clone());
+        let mut text = csv_line(names.chain(COUNT_COLUMNS).chain(["cost", "currency"]));
+        for row in &self.report.rows {
+            let (start, end) = self.time_of(row);
+            let mut cells = vec![start.to_string(), end.to_string(), row.service.to_string(), row.meter.to_string()];
+            cells.extend(by.clone().map(|key| row.key.get(key).cloned().unwrap_or_default()));
+            let counts = [row.requests, row.retries, row.connections, row.request_bytes, row.response_bytes, row.duration_ms];
+            cells.extend(counts.map(|count| count.to_string()));
+            cells.extend([&row.cost, &row.currency].map(|cell| cell.clone().unwrap_or_default()));
+            text.push_str(&csv_line(cells));
+        }
+        text
+    }
+
+    fn focus(&self) -> Result<String, ReportError> {
+        type Cell<'a> = &'a dyn Fn(&UsageRow) -> String;
+        let month = |row: &UsageRow| Period::containing(CalendarUnit::Month, self.time_of(row).0);
+        let columns: &[(&[&str], Cell<'_>)] = &[
+            (&["BillingPeriodStart"], &|row| month(row).start().to_string()),
+            (&["BillingPeriodEnd"], &|row| month(row).end().to_string()),
+            (&["ChargePeriodStart"], &|row| self.time_of(row).0.to_string()),
+            (&["ChargePeriodEnd"], &|row| self.time_of(row).1.to_string()),
+            (&["BillingAccountId", "BillingAccountName"], &|_| self.trust_domain.to_owned()),
+            (&["InvoiceIssuerName", "ProviderName", "PublisherName"], &|_| self.trust_domain.to_owned()),
+            (&["SubAccountId", "SubAccountName"], &|row| row.key.get("identity").cloned().unwrap_or_default()),
+            (&["ServiceName"], &|row| row.service.to_string()),
+            (&["ServiceCategory"], &|_| "Other".to_owned()),
+            (&["ChargeCategory"], &|_| "Usage".to_owned()),
+            (&["ChargeClass"], &|_| String::new()),
+            (&["ChargeFrequency"], &|_| "Usage-Based".to_owned()),
+            (&["ChargeDescription"], &|row| format!("meter.{}/{}", row.service, row.meter)),
+            (&["ConsumedQuantity", "PricingQuantity"], &|row| format!("{}.0", row.requests.saturating_add(row.connections))),
+            (&["ConsumedUnit", "PricingUnit"], &|row| if row.connections > 0 { "Connections" } else { "Requests" }.to_owned()),
+            (&["BilledCost", "ContractedCost", "EffectiveCost", "ListCost"], &|row| row.cost.clone().unwrap_or_default()),
+            (&["BillingCurrency"], &|row| row.currency.clone().unwrap_or_default()),
+            (&["Tags"], &|row| escape::json(&json!(row.key).to_string()).replace(';', "\\u003b")),
+            (&["x_RequestBytes"], &|row| row.request_bytes.to_string()),
+            (&["x_ResponseBytes"], &|row| row.response_bytes.to_string()),
+        ];
+        let mut text = csv_line(columns.iter().flat_map(|(names, _)| *names));
+        for row in &self.report.rows {
+            if row.cost.is_none() {
+                return Err(ReportError::Unpriced(format!("{}/{}", row.service, row.meter)));
+            }
+            text.push_str(&csv_line(columns.iter().flat_map(|(names, cell)| vec![cell(row); names.len()])));
+        }
+        Ok(text)
+    }
+
+    fn events(&self) -> String {
+        let events = Vec::from_iter(self.report.rows.iter().map(|row| self.event(row).to_string()));
+        escape::json(&format!("[{}]", events.join(","))) + "\n"
+    }
+
+    /// Receivers drop an event whose ID they know. A final event's ID therefore depends only on
+    /// what it is about, and a total that can still grow has another type.
+    fn event(&self, row: &UsageRow) -> Value {
+        let (start, end) = self.time_of(row);
+        let is_final = self.now >= end.plus(FINAL_AFTER_MS);
+        let about = json!([start, end, row.service, row.meter, row.key, self.filter, row.currency, (!is_final).then_some(row)]);
+        let values = self.report.by.iter().filter_map(|key| row.key.get(key).map(String::as_str));
+        let subject = Vec::from_iter(values).join("/");
+        json!({
+            "specversion": "1.0",
+            "id": hex::encode(&hash::sha256(about.to_string().as_bytes())[..16]),
+            "source": format!("//{}/meter/{}/{}", self.trust_domain, row.service, row.meter),
+            "type": if is_final { "mesh.usage" } else { "mesh.usage.provisional" },
+            "subject": if subject.is_empty() { row.service.as_str() } else { subject.as_str() },
+            "time": start.to_string(),
+            "datacontenttype": "application/json",
+            "data": row,
+        })
+    }
+}
+
+fn csv_line(cells: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    Vec::from_iter(cells.into_iter().map(|cell| csv_cell(cell.as_ref()))).join(",") + "\r\n"
+}
+
+/// Quotes a cell as in RFC 4180. An apostrophe goes before anything that could start a formula,
+/// also after a semicolon, at which spreadsheets in some locales split a line.
+fn csv_cell(text: &str) -> String {
+    let defuse = |part: &str| {
+        let start = part.trim_start_matches(|letter: char| letter.is_whitespace() || letter == '"');
+        let is_formula = start.starts_with(['=', '+', '-', '@', '\'', '＝', '＋', '－', '＠']);
+        if is_formula { format!("'{part}") } else { part.to_owned() }
+    };
+    let text = Vec::from_iter(escape::one_line(text).split(';').map(defuse)).join(";");
+    if text.contains([',', ';', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+}

@@ -1,0 +1,128 @@
+//! The balances of quotas: for agents, for operators, and as events.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use mesh_core::api::{Event, QuotaKeyStatus, QuotaStatus};
+use mesh_core::name::NodeName;
+use mesh_core::policy::{Mode, PolicyTable, UsageQuota};
+use mesh_core::state::ClusterState;
+use mesh_core::stream::{LeaderReply1, LeaderReport1};
+use mesh_core::time::UnixMillis;
+use mesh_core::usage::{Account, Ledger, UnsealedUsage};
+use mesh_raft::Node;
+
+use crate::leader::ReportSink;
+
+/// The events of a quota, by the percentage used.
+const THRESHOLDS: [(u128, &str); 2] = [(80, "quota_warning"), (100, "quota_exhausted")];
+/// The maximum number of events for one quota and one change of the ledger.
+const EVENTS_AT_ONCE_MAX: usize = 100;
+
+/// Replies to agents' reports on the leader.
+pub(crate) struct QuotaBalancer {
+    node: Node,
+    /// With the epoch that it belongs to.
+    unsealed: Mutex<(u64, UnsealedUsage)>,
+}
+
+impl QuotaBalancer {
+    pub(crate) fn new(node: Node) -> Self {
+        Self { node, unsealed: Mutex::default() }
+    }
+}
+
+impl ReportSink for QuotaBalancer {
+    fn receive(&self, from: &NodeName, report: &LeaderReport1, reply: &mut LeaderReply1) {
+        let Some(report) = &report.quotas else { return };
+        let mut unsealed = self.unsealed.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.node.cluster_state();
+        if unsealed.0 != state.revision.epoch {
+            *unsealed = (state.revision.epoch, UnsealedUsage::default());
+        }
+        let may_report = |account: &Account, row: &str| state.may_report(from, account, row);
+        reply.quotas = Some(unsealed.1.receive(state.ledger(), from, report, may_report));
+    }
+}
+
+/// Returns the state of `quota` in the period of `now`.
+pub(crate) fn status(ledger: &Ledger, quota: &UsageQuota, now: UnixMillis) -> QuotaStatus {
+    let (account, unit) = (Account::of_quota(quota, now), quota.limit.unit);
+    let mut rows = BTreeSet::from_iter(ledger.totals.accounts().get(&account).into_iter().flat_map(OrdMap::keys));
+    let grants = ledger.grants.range((account.clone(), String::new())..).map(|(key, _)| key);
+    rows.extend(grants.take_while(|(of, _)| *of == account).map(|(_, row)| row));
+    let mut keys = Vec::from_iter(rows.into_iter().map(|row| QuotaKeyStatus {
+        key: account.labels(row).collect(),
+        used: ledger.totals.get(&account, row).unwrap_or_default().amount(unit),
+        granted: ledger.granted(&account, row),
+    }));
+    keys.sort_by_key(|key| Reverse(key.used));
+    QuotaStatus {
+        service: quota.service.clone(),
+        name: quota.name.clone(),
+        unit,
+        limit: quota.limit.count,
+        per: quota.per,
+        enforced: quota.mode == Mode::Enforce,
+        resets_at: account.period.end(),
+        keys,
+    }
+}
+
+/// Returns the events for what the ledger has gained since `before`: thresholds, gaps and faults.
+pub(crate) fn events(before: &Ledger, state: &ClusterState, now: UnixMillis) -> Vec<Event> {
+    let (ledger, mut events) = (state.ledger(), Vec::new());
+    let mut push = |what: &str, subject: String, text: String| {
+        let (what, by) = (what.to_owned(), "mesh".to_owned());
+        events.push(Event { at: state.clock, revision: Some(state.revision), what, subject, by, text });
+    };
+    for (node, _, fault) in changed(&before.faults, &ledger.faults) {
+        push("usage_journal_failed", node.to_string(), fault.message.clone());
+    }
+    for (node, old, new) in changed(&before.gaps, &ledger.gaps) {
+        for gap in new.iter().filter(|gap| old.is_none_or(|old| old.iter().all(|known| known.from != gap.from))) {
+            push("usage_gap", node.to_string(), gap.to_string());
+        }
+    }
+    if changed(before.totals.accounts(), ledger.totals.accounts()).any(|(account, ..)| !account.is_meter()) {
+        for quota in state.tables::<UsageQuota>() {
+            for (what, text) in crossings(before, ledger, quota, now) {
+                push(what, quota.id(), text);
+            }
+        }
+    }
+    events
+}
+
+fn crossings(before: &Ledger, ledger: &Ledger, quota: &UsageQuota, now: UnixMillis) -> Vec<(&'static str, String)> {
+    let (account, unit, empty) = (Account::of_quota(quota, now), quota.limit.unit, OrdMap::new());
+    let [old, new] = [before, ledger].map(|of| of.totals.accounts().get(&account).unwrap_or(&empty));
+    let mut found = Vec::new();
+    for (row, old, new) in changed(old, new) {
+        let limit = quota.limit.count.saturating_add(ledger.granted(&account, row));
+        for (percent, what) in THRESHOLDS {
+            let reaches = |used: u64| u128::from(used) * 100 >= u128::from(limit) * percent;
+            if reaches(new.amount(unit)) && !old.is_some_and(|old| reaches(old.amount(unit))) {
+                let by: String = account.labels(row).map(|(name, value)| format!(", {name}={value}")).collect();
+                found.push((what, format!("{percent}% of {limit} {} used in {}{by}", unit.as_str(), account.period)));
+            }
+        }
+    }
+    if found.len() > EVENTS_AT_ONCE_MAX {
+        let more = found.split_off(EVENTS_AT_ONCE_MAX).len();
+        found.push(("quota_warning", format!("{more} more thresholds reached: see `mesh quota list`")));
+    }
+    found
+}
+
+/// Returns the key, the old value and the new value of each entry that was added or updated.
+fn changed<'a, K: Ord, V: PartialEq>(old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>) -> impl Iterator<Item = (&'a K, Option<&'a V>, &'a V)> {
+    old.diff(new).filter_map(|item| match item {
+        DiffItem::Add(key, new) => Some((key, None, new)),
+        DiffItem::Update { old: (key, old), new: (_, new) } => Some((key, Some(old), new)),
+        DiffItem::Remove(..) => None,
+    })
+}
