@@ -12,6 +12,7 @@ pub mod cache;
 pub(crate) mod leader_report;
 pub(crate) mod monitor;
 mod queries;
+mod quota_report;
 pub(crate) mod recording;
 pub mod register;
 pub mod session;

@@ -14,6 +14,7 @@ pub mod config;
 mod consul;
 mod pools;
 mod reconcile;
+mod usage;
 
 pub mod args;
 

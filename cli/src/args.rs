@@ -21,6 +21,8 @@ pub use crate::commands::fmt::FmtArgs;
 pub use crate::commands::test::TestArgs;
 pub use crate::commands::exec::ExecArgs;
 pub use crate::commands::group::args::{GroupCommand, GroupJoinArgs, GroupSetArgs, GroupTokenArgs};
+pub use crate::commands::quota::{QuotaCommand, QuotaGrantArgs};
+pub use crate::commands::usage::UsageArgs;
 pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
 pub use crate::commands::leave::LeaveArgs;
 pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
@@ -304,6 +306,11 @@ Examples:
     /// Create, list and revoke the API keys of end users
     #[command(subcommand)]
     Key(KeyCommand),
+    /// Report and export metered usage and its cost
+    Usage(UsageArgs),
+    /// Show quotas, and grant more
+    #[command(subcommand)]
+    Quota(QuotaCommand),
     /// Revoke the login sessions of end users
     #[command(subcommand)]
     User(UserCommand),

@@ -69,6 +69,8 @@ pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod ui;
 pub(crate) mod user;
+pub(crate) mod quota;
+pub(crate) mod usage;
 pub(crate) mod version;
 pub(crate) mod wait;
 pub(crate) mod why;

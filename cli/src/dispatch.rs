@@ -3,7 +3,7 @@
 use clap::CommandFactory;
 
 use crate::args::{Cli, Command};
-use crate::commands::{plan, suggest, diff_files, export, fmt, schema, test, import, group, sources, 
+use crate::commands::{quota, usage, plan, suggest, diff_files, export, fmt, schema, test, import, group, sources, 
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
     logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
@@ -103,6 +103,8 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Site(command) => site::run(context, command).await,
         Command::Rollout(command) => crate::commands::rollout::run(context, command).await,
         Command::Secret(command) => secret::run(context, command).await,
+        Command::Usage(args) => usage::run(context, args).await,
+        Command::Quota(command) => quota::run(context, command).await,
         Command::Key(command) => key::run(context, command).await,
         Command::User(command) => user::run(context, command).await,
     }

@@ -12,3 +12,4 @@ pub(crate) mod prompt;
 pub(crate) mod subprocess;
 pub(crate) mod time;
 pub(crate) mod traffic;
+pub(crate) mod usage;

@@ -52,6 +52,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod usage;
 mod whoami;
 
 use std::net::SocketAddr;

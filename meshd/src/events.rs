@@ -207,16 +207,22 @@ impl EventBuffer {
 /// Records events until `stop`.
 pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<(), Infallible> {
     let mut changed = node.changed();
+    let mut ledger = node.cluster_state().ledger().clone();
     let (mut previous, mut last_leader) = (Arc::new(MeshState::default()), None);
     loop {
         changed.borrow_and_update();
         let state = node.state();
         let events = state.events_since(&previous);
         previous = state;
+        let current = node.cluster_state();
+        let of_usage = crate::usage::quotas::events(&ledger, &current, clock::now());
+        ledger.clone_from(current.ledger());
+        drop(current);
         let leader = node.leader();
         {
             let mut buffer = log.lock();
             events.into_iter().for_each(|event| buffer.push(event));
+            of_usage.into_iter().for_each(|event| buffer.push(event));
         }
         if last_leader.as_ref() != Some(&leader) {
             log.record_leader(leader.as_ref(), node.metrics().term);

@@ -44,6 +44,7 @@ mod rpc;
 mod rpc_codec;
 mod secrets;
 mod state_changes;
+mod usage;
 
 #[doc(hidden)]
 pub use compat::*;

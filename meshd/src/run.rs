@@ -309,6 +309,7 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
         reports: crate::leader::ReportRouter {
             node: node.clone(),
             sinks: vec![
+                Arc::new(crate::usage::quotas::QuotaBalancer::new(node.clone())),
                 autoscaler.clone(),
                 rollouts.clone(),
             ],

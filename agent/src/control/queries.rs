@@ -34,6 +34,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// The state from which queries are served.
 pub(crate) struct QueryContext {
+    pub(crate) usage: Arc<crate::usage::HostUsage>,
     pub(crate) admin: Arc<Admin>,
     pub(crate) viewer: Viewer,
     pub(crate) recording: Arc<RecordingUploader>,
@@ -126,6 +127,10 @@ impl QueryContext {
                 let failure = self.recording.sync(watches).await.err().map(|error| error.to_string());
                 responder.send_part(failure.map_or(ResponsePart::End, ResponsePart::Failed)).await;
             }
+            AgentQuery::UsageChain(chain) => match self.usage.read_chain(chain).await {
+                Ok(stored) => responder.send_json(&stored).await,
+                Err(error) => responder.send_part(ResponsePart::Failed(error.to_string())).await,
+            },
             AgentQuery::Tap(filter) => self.tap(filter, limit, responder).await,
             AgentQuery::Maintenance { instance, reason } => {
                 match self.set_maintenance(instance, reason).await {

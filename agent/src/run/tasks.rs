@@ -158,6 +158,7 @@ impl AgentParts {
     ) -> TaskGroup {
         let registered = channels.registered.subscribe();
         let viewer = query_context.viewer.clone();
+        let usage = Arc::clone(&query_context.usage);
         let recording = Arc::clone(&query_context.recording);
         let (health, exposed) = (channels.health.subscribe(), channels.exposed.subscribe());
         let monitor = Monitor {
@@ -177,6 +178,7 @@ impl AgentParts {
             config_store: self.config_store.clone(),
             limiter: self.limiter.clone(),
             report_sources: vec![
+                usage.clone(),
                 self.pools.clone(),
                 Arc::new(crate::control::leader_report::GateReporter(self.config_store.clone())),
             ],
@@ -206,6 +208,7 @@ impl AgentParts {
         };
         group.spawn("flows", |stop| flows::run(collect, outbox, clock, stop));
         group.spawn("recording", |stop| recording.run(stop));
+        group.spawn("usage", |stop| usage.run(self.store.clone(), self.clients.clone(), stop));
         group.spawn("access log", |stop| access_log::run(writers, stop));
         if let Some(spans) = spans {
             let node = self.config.node.clone();

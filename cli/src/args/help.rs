@@ -15,6 +15,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Gateway and end users", &["site", "secret", "key", "user"]),
     ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),
+    ("Billing", &["usage", "quota"]),
     ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
     ("Cluster", &["server", "node", "group", "snapshot"]),
     ("Security", &["access", "suggest", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),

@@ -23,6 +23,7 @@ mod series;
 mod server;
 mod services;
 mod sites;
+mod usage;
 mod sources;
 
 pub use auth::*;
@@ -49,6 +50,7 @@ pub use series::*;
 pub use server::*;
 pub use services::*;
 pub use sites::*;
+pub use usage::*;
 pub use sources::*;
 
 #[doc(hidden)]

@@ -9,6 +9,7 @@ mod groups;
 mod outcome;
 mod scale;
 mod secrets;
+mod usage;
 mod sources;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ pub use groups::GroupChange1;
 pub use outcome::{Outcome, Rejected};
 pub use scale::ScaleChange1;
 pub use secrets::SecretChange1;
+pub use usage::UsageChange1;
 pub use sources::{SourceReport, SourceResult, SyncSources1};
 use serde::{Deserialize, Serialize};
 
@@ -148,6 +150,8 @@ pub enum CommandKind {
     ChangeRollout1(Box<RolloutChange1>),
     /// Like `Restore1`, for a backup that has state extensions.
     Restore2(Restore2),
+    /// Adds usage records to the ledger, or grants more of a quota.
+    ChangeUsage1(Box<UsageChange1>),
     /// Changes or records the scaling of a service.
     ChangeScale1(crate::name::ServiceName, ScaleChange1),
     /// Changes a host group.
@@ -194,7 +198,7 @@ impl CommandKind {
             | Self::WatchPolicy1 { .. }
             | Self::RequestMaintenance1 { .. }
             | Self::ChangeRollout1(_)
-            | Self::ChangeSecrets1(_)
+            | Self::ChangeSecrets1(_) | Self::ChangeUsage1(_)
             | Self::ChangeGroup1(..)
             | Self::ChangeScale1(..)
             | Self::SyncSources1(_)
@@ -267,6 +271,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
             RolloutChange1::GateTrial(_) => trust::permits(principal, WritePolicy),
             RolloutChange1::FailTrial { .. } => is_server,
         },
+        CommandKind::ChangeUsage1(change) => change.is_permitted(principal),
         CommandKind::ChangeSecrets1(change) => change.is_permitted(principal),
         CommandKind::ChangeScale1(service, change) => change.is_permitted(principal, service),
         CommandKind::ChangeGroup1(_, change) => change.is_permitted(principal),

@@ -8,12 +8,14 @@
 mod affected;
 mod downgrade;
 mod edge;
+mod metering;
 mod idle_pools;
 mod rollout;
 
 use std::net::SocketAddr;
 
 pub use affected::{Touched, touched};
+pub use metering::MeteringIndex;
 pub use edge::EdgeIndex;
 pub(crate) use edge::site_routes;
 

@@ -116,7 +116,8 @@ impl<'a> Inspector<'a> {
             hook.send_headers.iter().map(String::as_str).chain(set)
         });
         let matched = matched.map(|header| header.name.as_str());
-        matched.chain(counted).chain(balanced).chain(changed).chain(of_hook)
+        let metered = self.options.metering.iter().flat_map(|metering| metering.header_names());
+        matched.chain(counted).chain(metered).chain(balanced).chain(changed).chain(of_hook)
     }
 
     /// Returns whether `header_names` contains `name`.

@@ -48,6 +48,8 @@ pub mod intercept;
 pub mod trust;
 
 pub mod secret;
+// Usage records and their ledger.
+pub mod usage;
 
 pub mod rotation;
 

@@ -16,6 +16,7 @@ mod headers;
 mod index;
 mod lint;
 mod matcher;
+mod metering;
 mod options;
 mod pattern;
 mod rate_limit;
@@ -43,6 +44,7 @@ pub use cors::{Cors, InvalidOrigin, preflight};
 pub use external::{DiscoveredEndpoint, Discovery, SourceQuery, SyncStatus, External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
 pub use extension::{CheckContext, ExtensionKind, PolicyTable, TableScope};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
+pub use metering::{CalendarUnit, Meter, Metering, Price, QuotaAmount, QuotaUnit, UsageQuota};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
 pub use matcher::{
@@ -75,6 +77,10 @@ use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
 extension::extensions! {
+    /// `[[meter.NAME]]`.
+    Meter(Meter),
+    /// `[[quota.NAME]]`.
+    Quota(UsageQuota),
     /// `[scale.NAME]`.
     Scale(ScalePolicy),
     /// `[defaults]`.

@@ -26,6 +26,9 @@ pub enum AgentQuery {
     /// The host's slowest recent outbound requests, up to `SLOW_CALLS_MAX`. The response is a list
     /// of `SlowCall` in JSON.
     Slow(SlowFilter),
+    /// The file of a chain of usage records. The response is a `StoredChain` in JSON. Only sent to
+    /// agents of feature level 4 or higher.
+    UsageChain(crate::usage::ChainId),
     /// Starts or ends the maintenance of an instance. The response is a list of the affected
     /// instances in JSON. Only sent to agents of feature level 4 or higher.
     Maintenance {

@@ -35,6 +35,8 @@ use crate::trust::{CertAuthority, Login, Revocation, Token};
 pub struct StateExtensions {
     #[serde(skip_serializing_if = "SecretStore::is_empty")]
     pub(crate) secrets: SecretStore,
+    #[serde(skip_serializing_if = "crate::usage::Ledger::is_empty")]
+    pub(crate) usage: crate::usage::Ledger,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) scale_overrides: OrdMap<ServiceName, ScaleOverride>,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]

@@ -24,6 +24,7 @@ mod scale;
 mod secrets;
 mod sources;
 mod trust;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

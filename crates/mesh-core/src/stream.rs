@@ -385,6 +385,9 @@ pub struct HealthReport1 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaderReport1 {
+    /// Unsealed quota usage, and the balances that the agent needs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<crate::usage::QuotaReport>,
     /// The state and load of the host's pools.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolReport1>,
@@ -397,6 +400,9 @@ pub struct LeaderReport1 {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaderReply1 {
+    /// The balances of quotas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quotas: Option<crate::usage::QuotaReply>,
     /// What the host's pools should run.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolAssignment1>,

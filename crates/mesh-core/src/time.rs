@@ -107,7 +107,7 @@ fn up_to_fraction(seconds: u64) -> String {
 
 /// Converts days since 1970-01-01 to a proleptic Gregorian date, using 400-year eras that start in
 /// March.
-fn civil(days: u64) -> (u64, u64, u64) {
+pub(crate) fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
     let (era, day_of_era) = (shifted / 146_097, shifted % 146_097);
     let year_of_era =

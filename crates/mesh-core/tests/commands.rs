@@ -338,6 +338,7 @@ fn file_of(kind: &CommandKind) -> &'static str {
         CommandKind::RequestMaintenance1 { .. } => "request_maintenance_1",
         CommandKind::ChangeSecrets1(_) => "change_secrets_1",
         CommandKind::ChangeRollout1(_) => "change_rollout_1",
+        CommandKind::ChangeUsage1(_) => "change_usage_1",
         CommandKind::ChangeGroup1(..) => "change_group_1",
         CommandKind::ChangeScale1(..) => "change_scale_1",
         CommandKind::Restore2(_) => "restore_2",

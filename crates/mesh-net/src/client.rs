@@ -32,6 +32,7 @@ mod request;
 mod routes;
 mod shared;
 mod tap;
+mod usage;
 mod watch;
 
 pub use builder::{ClientBuilder, Trust};

@@ -15,6 +15,7 @@ pub mod csr;
 pub mod client;
 
 pub mod token;
+pub mod usage;
 
 pub mod msgpack;
 

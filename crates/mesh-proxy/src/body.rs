@@ -26,6 +26,7 @@ use tee::MirrorTee;
 
 use crate::connection::tracker::Registration;
 use crate::http::headers;
+use crate::state::meters::MeteredRequest;
 use crate::tcp::throttle::BandwidthThrottle;
 use crate::tcp::tunnel::UpgradedStream;
 use crate::tcp::{ActivityCounter, StreamEnd, StreamTimeouts};
@@ -59,6 +60,9 @@ struct BodyState {
     grpc_status: Option<GrpcStatusTracker>,
 }
 
+/// Counts bytes in one direction of a metered request.
+type AddBytes = fn(&MeteredRequest, u64);
+
 /// The filters that policy applies to a body.
 #[derive(Debug, Default)]
 struct BodyFilters {
@@ -73,6 +77,7 @@ struct BodyFilters {
     /// The concurrency permit of a request that has no endpoint to hold it.
     _permit: Option<Permit>,
     failure: Option<BodyFailure>,
+    meter: Option<(Arc<MeteredRequest>, AddBytes)>,
 }
 
 /// Whether a body of one attempt has failed. Once the request's has, whatever else fails is the
@@ -246,6 +251,11 @@ impl ProxyBody {
         self
     }
 
+    /// Adds the body's bytes to the usage of `request`, which lasts as long as the body.
+    pub(crate) fn meter(&mut self, request: Arc<MeteredRequest>, add: AddBytes) {
+        self.filters_mut().meter = Some((request, add));
+    }
+
     /// Copies the body to a mirror as it passes.
     pub(crate) fn with_mirror(mut self, mirror: MirrorTee) -> Self {
         self.filters_mut().mirror = Some(mirror);
@@ -393,6 +403,9 @@ impl BodyFilters {
     ) -> Poll<Option<Result<Part, BodyError>>> {
         if self.throttled.is_none() {
             let mut part = ready!(source.poll_part(cx));
+            if let (Some((request, add)), Some(Ok(Part::Data(data)))) = (&self.meter, &part) {
+                add(request, data.len() as u64);
+            }
             if let Some(Ok(Part::Trailers(trailers))) = &mut part {
                 trailers.retain(|name, _| !headers::is_any_of(&self.dropped_trailers, name));
             }

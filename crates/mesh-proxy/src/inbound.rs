@@ -8,6 +8,7 @@
 pub(crate) mod end_user;
 mod exchange;
 mod ext_authz;
+mod metering;
 pub(crate) mod metrics_endpoint;
 pub(crate) mod native_client;
 mod pool_gate;
@@ -47,6 +48,7 @@ use mesh_http::{
 };
 use mesh_link::{Open, Responder, Target};
 use mesh_telemetry::flow_table::FlowCounters;
+use metering::UsageSubject;
 use recorder::{InboundRecorder, InboundTrace, ResponseTelemetry};
 use stream::INBOUND_IDLE_TIMEOUT;
 pub(crate) use target::{LocalTarget, resolve_target};
@@ -60,6 +62,7 @@ use crate::error::{AuthFailure, RequestError};
 use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
 use crate::http::{grpc, headers};
 use crate::state::config_store::ActiveConfig;
+use crate::state::meters::MeteredRequest;
 use crate::tcp::tunnel::AppStream;
 use crate::telemetry::flow::ByteCounter;
 use crate::upstream::binding::authenticates_connection;
@@ -93,10 +96,13 @@ pub(crate) struct AppSendParams<'a> {
     /// The id of the client connection that the request is bound to.
     connection_id: Option<u128>,
     single_use: bool,
+    usage: Option<&'a MeteredRequest>,
 }
 
 impl AppSendParams<'_> {
     pub(crate) fn upstream_for(&self, address: SocketAddr) -> Upstream<'_> {
+        // Until now, the request may have been waiting for an instance to start.
+        self.usage.iter().for_each(|usage| usage.set_sent(true));
         Upstream {
             key: PoolKey {
                 address,
@@ -206,6 +212,14 @@ impl Worker {
             admission = while_allowed(&registration, service, check.as_mut()).await.and(admission);
             recorder.sent_at = Instant::now();
         }
+        let mut usage = None;
+        if let Some(metering) = &options.metering && admission.is_ok() && !annotations.is_mirror {
+            let (http, is_retry) = (Some(&*policy_view), annotations.is_retry);
+            match (UsageSubject { metering, snapshot, service, peer, http, is_retry }).admit(self) {
+                Ok(admitted) => usage.insert(admitted).count_request(&mut request.body),
+                Err(error) => admission = Err(error),
+            }
+        }
         let (outcome, rate_limit) = match admission {
             Err(error) => (Err(error), None),
             Ok((destination, rate_limit)) => {
@@ -216,7 +230,8 @@ impl Worker {
                     annotations.connection.is_none() && authenticates_connection(&request.fields);
                 let connection_id =
                     annotations.connection.or_else(|| single_use.then(|| self.ids.unique()));
-                let params = AppSendParams { context, options, connection_id, single_use };
+                let usage = usage.as_ref().map(|usage| &*usage.request);
+                let params = AppSendParams { usage, context, options, connection_id, single_use };
                 (
                     self.forward_to_app(destination, &params, declared, request, &registration)
                         .await,
@@ -242,6 +257,9 @@ impl Worker {
                 rate_limit
                     .iter()
                     .for_each(|rate_limit| rate_limit.add_rate_limit_headers(&mut response.fields));
+                if let Some(usage) = usage {
+                    usage.count_response(&mut response);
+                }
                 Ok(InboundResponse::Http(response))
             }
             Ok(Sent::Switched(response)) => {
@@ -256,6 +274,7 @@ impl Worker {
                     )
                 };
                 let mut response = response.map(into_stream);
+                response.body.usage = usage.map(|usage| usage.into_stream("1xx"));
                 headers::switching_from_app(&mut response.fields);
                 Ok(InboundResponse::Upgraded(response))
             }
@@ -264,6 +283,7 @@ impl Worker {
                 | RequestError::NoEndpoint(_)
                 | RequestError::Connect(_)),
             ) => {
+                usage.iter().for_each(|usage| usage.request.set_sent(false));
                 if rate_limit.is_some() {
                     self.refund_rate_limits((snapshot, access), peer, Some(&policy_view));
                 }
@@ -451,7 +471,7 @@ fn align_with_policy_view(
         return Err(AuthFailure::AuthzUnavailable { service: hook.service.clone(), reason }.into());
     }
     let inspects_headers =
-        access.looks_at_headers() || !access.limits.is_empty() || options.authorize.is_some();
+        access.looks_at_headers() || !access.limits.is_empty() || options.authorize.is_some() || options.metering.as_ref().is_some_and(|it| it.header_names().next().is_some());
     if !inspects_headers && context.upgrade.is_empty() && !policy_view.needs_spelling_check() {
         return Ok(());
     }

@@ -24,6 +24,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connection::close_signal::CloseSignal;
+use crate::state::meters::MeteredRequest;
 
 /// How long data that arrived on a connection before its peer aborted may take to be delivered.
 const ABORT_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,8 +100,15 @@ impl StreamEnd {
 
 /// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
 /// Bytes are added to `flow_counters` as they pass.
-pub(crate) fn copy<A, B>(
-    mut caller: A, mut callee: B,
+pub(crate) fn copy<A: RelayEnd, B: RelayEnd>(
+    caller: A, callee: B, settings: (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
+) -> impl Future<Output = (RelayedBytes, StreamEnd)> {
+    copy_metered(caller, callee, None, settings, close)
+}
+
+/// Like `copy`, and also adds the bytes to `usage`.
+pub(crate) fn copy_metered<A, B>(
+    mut caller: A, mut callee: B, usage: Option<Arc<MeteredRequest>>,
     (timeouts, flow_counters): (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
 ) -> impl Future<Output = (RelayedBytes, StreamEnd)>
 where
@@ -117,6 +125,10 @@ where
             let (before, now) = (reported, (sent.get(), received.get()));
             if let Some(flow_counters) = &flow_counters {
                 flow_counters.add(now.0 - before.0, now.1 - before.1);
+            }
+            if let Some(usage) = &usage {
+                usage.add_request_bytes(now.0 - before.0);
+                usage.add_response_bytes(now.1 - before.1);
             }
             reported = now;
         };

@@ -10,6 +10,7 @@ use mesh_net::metrics::MetricsResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
+    usage,
     BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, keys,
     live, logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules,
     scrape, secrets, series, servers, sites, sources, tokens,
@@ -117,6 +118,13 @@ pub(super) async fn dispatch(
         RouteId::ScaleDetail => super::scale::detail(&request).await,
         RouteId::OverrideScaling => super::scale::set_override(&request).await,
         RouteId::ResumeScaling => super::scale::resume(&request).await,
+        RouteId::Usage => usage::query(&request).await,
+        RouteId::ExportUsage => usage::export(&request).await,
+        RouteId::UsageChains => usage::chains(&request).await,
+        RouteId::VerifyUsage => usage::verify(&request).await,
+        RouteId::UploadUsage => usage::upload(&request).await,
+        RouteId::Quotas => usage::list_quotas(&request).await,
+        RouteId::GrantQuota => usage::grant(&request).await,
         RouteId::Sites => sites::list(&request),
         RouteId::RenewSite => sites::renew(&request).await,
         RouteId::RevokeUser => sites::revoke_user(&request).await,

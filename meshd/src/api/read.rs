@@ -287,7 +287,8 @@ fn autopilot_info(rules: &autopilot::Rules) -> AutopilotInfo {
 pub(super) fn events(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let max = request.query.limit.and_then(|limit| usize::try_from(limit).ok());
     let max = max.map_or(PAGE_MAX, |max| max.min(PAGE_MAX));
-    let events = request.server.events.after(request.query.after.unwrap_or(0), max);
+    let mut events = request.server.events.after(request.query.after.unwrap_or(0), max);
+    events.events.retain(|event| super::usage::is_event_visible(&request.principal, event));
     HandlerResponse::json(&events, request.server.node.state().revision)
 }
 

@@ -299,7 +299,7 @@ pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
     allowed.extend((spec.id == RouteId::Edges).then_some("series"));
     allowed.extend((spec.id == RouteId::Series).then_some("by"));
     allowed.extend((spec.id == RouteId::Live).then_some("wait"));
-    allowed.extend(matches!(spec.id, RouteId::Secrets | RouteId::Keys).then_some("service"));
+    allowed.extend(matches!(spec.id, RouteId::Secrets | RouteId::Keys | RouteId::Quotas).then_some("service"));
     allowed
 }
 

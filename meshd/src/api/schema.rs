@@ -141,6 +141,15 @@ fn add_gateway_schemas(generator: &mut SchemaGenerator) {
     generator.subschema_for::<api::SecretInfo>();
     generator.subschema_for::<api::SetSecretRequest>();
     generator.subschema_for::<api::SiteStatus>();
+    generator.subschema_for::<api::UsageReport>();
+    generator.subschema_for::<api::UsageExportRequest>();
+    generator.subschema_for::<api::UsageExport>();
+    generator.subschema_for::<api::UsageChains>();
+    generator.subschema_for::<api::ChainAudit>();
+    generator.subschema_for::<api::UsageUpload>();
+    generator.subschema_for::<api::UsagePositions>();
+    generator.subschema_for::<api::QuotaStatus>();
+    generator.subschema_for::<api::GrantQuotaRequest>();
     generator.subschema_for::<api::CatalogPage>();
     generator.subschema_for::<api::CatalogRequest>();
     generator.subschema_for::<api::CatalogSummary>();

@@ -69,6 +69,9 @@ impl EdgeCache {
     pub(super) fn resend(&self, state: &ClusterState, held: &mut HeldRevisions) {
         let index = self.index(state);
         for (key, revision) in held {
+            if index.metering.of(key).is_some() {
+                *revision = Revision::ZERO;
+            }
             if let ResourceKey::Access(service) = key
                 && (state.secrets().of(service).is_some()
                     || index.sites().any(|site| site.gateway == *service))

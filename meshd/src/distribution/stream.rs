@@ -400,7 +400,7 @@ impl<'a> AgentStream<'a> {
 
     /// Sends `query`, or fails it if the agent is too old to decode it.
     async fn send_query(&self, writer: &mut MessageWriter, query: ToAgent) -> Result<(), String> {
-        if let ToAgent::Ask(QueryV1 { id, question: AgentQuery::Maintenance { .. } | AgentQuery::SyncRecording(_), .. }) = &query
+        if let ToAgent::Ask(QueryV1 { id, question: AgentQuery::Maintenance { .. } | AgentQuery::UsageChain(_) | AgentQuery::SyncRecording(_), .. }) = &query
             && self.caller.level < MAINTENANCE_LEVEL
         {
             let reason = "the agent is too old for this request: upgrade it, or run `mesh service maintenance` on its host";
@@ -461,6 +461,7 @@ impl<'a> AgentStream<'a> {
             .filter_map(|update| {
                 let mut options = options::to_send(state, &update.key, level).cloned();
                 super::rollouts::add_options(state, &update.key, level, &mut options);
+                options = self.distributor.edges.index(state).metering.extend(&update.key, level, options);
                 options
             })
             .collect();
@@ -501,7 +502,8 @@ impl<'a> AgentStream<'a> {
 
     fn frame(&self, state: &ClusterState, update: &Piece) -> Option<Bytes> {
         let weighted = super::rollouts::substitute(state, &update.key, self.caller.level);
-        match weighted.or_else(|| options::substitute(state, &update.key, self.caller.level)) {
+        let denying = self.distributor.edges.index(state).metering.substitute(state, &update.key, self.caller.level);
+        match denying.or(weighted).or_else(|| options::substitute(state, &update.key, self.caller.level)) {
             Some(resource) => mesh_net::stream::encode(&ToAgent::Resource(resource)).ok(),
             None => {
                 self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)

@@ -170,6 +170,13 @@ routes! {
     JoinGroup "POST" "/v1/groups/{group}/join" Public false Json("JoinGroupRequest"), Json("JoinGroupResponse"), "Exchange a group's token or a JWT for a node name and a single-use join token";
     UnblockHost "POST" "/v1/groups/{group}/unblock" Admin false Json("UnblockHostRequest"), Json("Written"), "Let a removed or revoked host join its group again";
     DrainGroupHost "PUT" "/v1/groups/{group}/drain" Read false Json("GroupDrainRequest"), Json("Written"), "Drain a group's host or return it to service; only for admins and the group's scaler tokens";
+    Usage "POST" "/v1/usage" Read false Json("UsageQuery"), Json("UsageReport"), "Get metered usage and its cost by key and period, with the gaps in it";
+    ExportUsage "POST" "/v1/usage/export" Read false Json("UsageExportRequest"), Json("UsageExport"), "Get metered usage as CSV, FOCUS or CloudEvents";
+    UsageChains "GET" "/v1/usage/chains" Admin false Empty, Json("UsageChains"), "List the chains of usage records, and check the totals against their sum";
+    VerifyUsage "POST" "/v1/usage/verify" Admin false Json("UsageChain"), Json("ChainAudit"), "Compare a chain of usage records on its host with the ledger";
+    UploadUsage "POST" "/v1/node/usage" Node false Json("UsageUpload"), Json("UsagePositions"), "Add the calling node's signed usage records to the ledger";
+    Quotas "GET" "/v1/quotas" Read false Empty, Json("Vec<QuotaStatus>"), "List quotas with the amount that each key has used; filter by `service`";
+    GrantQuota "POST" "/v1/quotas/grant" WritePolicy false Json("GrantQuotaRequest"), Json("Written"), "Allow one key of a quota more until its period ends";
     Sources "GET" "/v1/sources" Read false Empty, Json("Vec<SourceInfo>"), "List the external services that have a registry source, with their endpoints, age and errors";
     CatalogSummary "GET" "/v1/node/catalog" Node true Empty, Json("CatalogSummary"), "List the services that the calling node may show in Consul's API, with their revisions";
     CatalogPage "POST" "/v1/node/catalog" Node false Json("CatalogRequest"), Json("CatalogPage"), "Get the instances of services that the calling node may show in Consul's API";

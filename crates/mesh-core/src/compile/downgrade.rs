@@ -75,7 +75,7 @@ impl ServiceAccess {
         }
     }
 
-    fn deny_all(&mut self) {
+    pub(super) fn deny_all(&mut self) {
         self.mode = AccessMode::Enforce;
         self.rules.clear();
     }

@@ -14,6 +14,8 @@ use crate::state::MeshState;
 /// State kind: *derived*. Building it scans the whole policy.
 #[derive(Clone, Debug, Default)]
 pub struct EdgeIndex {
+    /// The meters and quotas.
+    pub metering: super::MeteringIndex,
     sites: BTreeMap<SiteName, Site>,
     issuers: BTreeMap<ServiceName, Issuer>,
     acme: BTreeMap<ServiceName, AcmeProvider>,
@@ -22,7 +24,7 @@ pub struct EdgeIndex {
 impl EdgeIndex {
     /// Indexes the active policy of `state`.
     pub fn new(state: &MeshState) -> Self {
-        let mut index = Self::default();
+        let mut index = Self { metering: super::MeteringIndex::new(state), ..Self::default() };
         for object in state.policy_objects() {
             match object {
                 PolicyObject::Site(site) => {

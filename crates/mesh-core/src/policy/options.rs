@@ -41,6 +41,9 @@ pub struct ProxyOptions {
     /// The external authorization service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub authorize: Option<ExternalAuthz>,
+    /// The meters and quotas. Servers add them for agents, so stored policy never has them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub metering: Option<std::sync::Arc<super::Metering>>,
     /// The current step of the service's rollout. Servers add it when they send the options.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<Box<super::CanarySplit>>,
@@ -78,6 +81,7 @@ impl ProxyOptions {
         accept_routes_from: Vec::new(),
         users: BTreeMap::new(),
         authorize: None,
+        metering: None,
         rollout: None,
         trial_gates: None,
     };

@@ -15,6 +15,7 @@ mod direct_response;
 mod external;
 mod external_source;
 mod matches;
+mod metering;
 mod options;
 mod print;
 mod provider;
@@ -42,7 +43,7 @@ pub use crate::tomltext::{Diagnostic, format};
 use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
-    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "scale", "defaults", "test", "rollout", "consul", "acme"],
+    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "meter", "quota", "scale", "defaults", "test", "rollout", "consul", "acme"],
     reserved: &[],
 };
 
@@ -84,6 +85,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "rollout" => parsed.extend(named_tables(reader, key, value, rollout::read)),
             "scale" => parsed.extend(named_tables(reader, key, value, scale::read)),
             "pool" => reader.error(span, "pool tables belong in a host's services.d file, not in policy".to_owned()),
+            "meter" | "quota" => metering::tables(reader, key, value, &mut parsed),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";
                 let hint = "move them to a file in /etc/mesh/services.d on the host";

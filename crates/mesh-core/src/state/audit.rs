@@ -229,7 +229,7 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         CommandKind::Restore1(restore) => describe_restore(before, after, restore),
         CommandKind::Restore2(restore) => describe_restore(before, after, &restore.core),
         // The secret store writes its own entries.
-        CommandKind::ChangeRollout1(_) | CommandKind::ChangeSecrets1(_) | CommandKind::ChangeGroup1(..) | CommandKind::ChangeScale1(..) => return None,
+        CommandKind::ChangeRollout1(_) | CommandKind::ChangeSecrets1(_) | CommandKind::ChangeUsage1(_) | CommandKind::ChangeGroup1(..) | CommandKind::ChangeScale1(..) => return None,
         // Like health, discovered endpoints change too often to be audited.
         CommandKind::SyncSources1(_) => return None,
         CommandKind::SetFeatureLevel1(level) => entry_body(

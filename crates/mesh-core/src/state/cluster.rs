@@ -44,6 +44,9 @@ impl ClusterState {
             CommandKind::ChangeScale1(service, change) => {
                 self.change_scale(index, command, service, change).unwrap_or_else(Outcome::Rejected)
             }
+            CommandKind::ChangeUsage1(change) => {
+                self.change_usage(index, command, change).unwrap_or_else(Outcome::Rejected)
+            }
             CommandKind::Restore1(_) => self.restore(index, command, &StateExtensions::default()),
             CommandKind::Restore2(restore) => self.restore(index, command, &restore.extensions),
             _ => self.core_mut().apply(index, command),
@@ -52,6 +55,7 @@ impl ClusterState {
         self.sync_rollouts(before.0);
         if clean_up_trigger(self) != before {
             self.clean_up_secrets(command.at);
+            self.clean_up_usage(command.at);
             self.clean_up_scale_overrides();
         }
         outcome
@@ -60,13 +64,14 @@ impl ClusterState {
     /// Reports every object of either part that differs from `before` to `visitor`.
     pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
         self.core.changes(&before.core, visitor);
-        let StateExtensions { scale_overrides, rollouts, trial_gates, groups, secrets } = &self.extensions;
+        let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } = &self.extensions;
         diff_map("groups", &before.groups().0, &groups.0, visitor);
         diff_map("rollouts", before.rollouts(), rollouts, visitor);
         if before.trial_gates() != trial_gates.as_deref() {
             visitor.object("trial_gates", (), before.trial_gates(), trial_gates.as_deref());
         }
         diff_map("scale_overrides", &before.extensions.scale_overrides, scale_overrides, visitor);
+        super::usage::diff_ledger(before.ledger(), usage, visitor);
         diff_map("secrets", &before.secrets().0, &secrets.0, visitor);
     }
 
@@ -79,11 +84,12 @@ impl ClusterState {
         let before = Arc::clone(&self.core);
         let outcome = self.core_mut().apply(index, command);
         if !matches!(outcome, Outcome::Rejected(_)) {
-            let StateExtensions { scale_overrides, rollouts, trial_gates, groups, secrets } = backup;
+            let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } = backup;
             self.restore_groups(groups, before.is_same_mesh(self));
             self.extensions.rollouts = rollouts.clone();
             self.extensions.trial_gates = trial_gates.clone();
             self.extensions.scale_overrides = scale_overrides.clone();
+            self.restore_usage(usage, before.is_same_mesh(self));
             self.restore_secrets(secrets, before.is_same_mesh(self));
         }
         outcome

@@ -29,6 +29,10 @@ const USER_SOURCE: &str = "x-mesh-user-source";
 /// Marks a mirrored request, for logs and applications. Only the proxy sets it.
 pub(crate) const MIRROR: &str = "x-mesh-mirror";
 
+/// Marks an attempt whose request an application may have seen before, so that meters count it
+/// apart. The callee's agent removes it.
+pub(crate) const RETRY: &str = "x-mesh-retry";
+
 /// Reports the application's processing time in microseconds to the caller's agent, which removes
 /// it.
 const APP_TIME: &str = "x-mesh-app-us";
@@ -54,6 +58,8 @@ const RESERVED: &[u8] = b"x-mesh-";
 pub(crate) struct Annotations {
     /// Whether this is a mirrored request.
     pub(crate) is_mirror: bool,
+    /// Whether it has the `RETRY` header.
+    pub(crate) is_retry: bool,
     /// The value of the `CONNECTION_ID` header.
     pub(crate) connection: Option<u128>,
     /// The value of the `TRACE_ID` header.
@@ -125,6 +131,7 @@ pub(crate) fn to_app(
         } else if name == CONNECTION_ID.as_bytes() {
             annotations.connection = connection_id(value);
         }
+        annotations.is_retry |= name == RETRY.as_bytes();
         annotations.is_mirror |= name == MIRROR.as_bytes();
         name == MIRROR.as_bytes()
     });

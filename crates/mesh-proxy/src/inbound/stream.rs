@@ -15,6 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
+use super::metering::UsageSubject;
 use super::target::{LocalTarget, resolve_target};
 use super::{APPLICATION, proxy_protocol};
 use crate::connection::peer::Peer;
@@ -73,6 +74,10 @@ impl Worker {
             let decision = self.authorize(access, peer, service, None, Ok(()))?;
             let destination = resolve_target(snapshot, service, target)?;
             let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
+            let usage = config.options.of(service).metering.as_ref().map(|metering| {
+                UsageSubject { metering, snapshot, service, peer, http: None, is_retry: false }.admit(self)
+            });
+            let usage = usage.transpose()?;
             let app = match destination {
                 LocalTarget::Instance(instance) => {
                     let address = match self.shared.config.pools().get(&instance.id) {
@@ -93,10 +98,10 @@ impl Worker {
             if app.is_err() && rate_limit.is_some() {
                 self.refund_rate_limits((snapshot, access), peer, None);
             }
-            Ok((app?, decision.reason))
+            Ok((app?, decision.reason, usage))
         };
         match app_stream.await {
-            Ok((app, reason)) => {
+            Ok((app, reason, usage)) => {
                 let is_external = snapshot.outside(service).is_some();
                 let reason = Some(&reason);
                 let outcome = InboundOutcome { status: None, error: None, reason, is_external };
@@ -109,6 +114,7 @@ impl Worker {
                     (peer, service),
                     accounting,
                 );
+                app_stream.usage = usage.map(|usage| usage.into_stream("tcp"));
                 app_stream.verdict_and_wire = Some(flow.verdict_and_wire());
                 Ok(app_stream)
             }
@@ -151,6 +157,7 @@ impl Worker {
             dst,
             flow_counters,
             verdict_and_wire: None,
+            usage: None,
             _open: open,
         }
     }
@@ -199,9 +206,10 @@ impl Worker {
             // not close the stream.
             let app_stream = &mut app_stream;
             let flow_counters = app_stream.flow_counters.take();
-            let (copied, ended) = tcp::copy(
+            let (copied, ended) = tcp::copy_metered(
                 caller,
                 &mut app_stream.app,
+                app_stream.usage.take(),
                 (INBOUND_IDLE_TIMEOUT.into(), flow_counters),
                 &close,
             )

@@ -355,10 +355,13 @@ impl<'a> OutboundRequest<'a> {
             let Some((outcome, pause)) = outcome.and_then(plan_retry) else { break };
             self.worker.shared.resilience.metrics.retried(service, outcome);
             attempts.record_retry(outcome);
+            mark_retry(head, outcome, retryable_response.as_ref());
             if !pause.is_zero() {
                 sleep(pause).await;
             }
         }
+        // A fallback service has not seen the request.
+        head.fields.remove(headers::RETRY);
         match retryable_response {
             Some(response) => Ok(self.apply_body_timeouts(response, activity)),
             None => Err(last_error.unwrap_or_else(no_endpoint)),
@@ -561,6 +564,7 @@ impl<'a> OutboundRequest<'a> {
                         self.worker.shared.resilience.metrics.hedged(&self.decision.service);
                         tried.push(other);
                         let mut head = head.clone();
+                        head.fields.set(headers::RETRY, b"1");
                         if grpc::is_grpc_content_type(&head.fields) {
                             self.update_grpc_headers(&mut head, permits.len() as u64);
                         }
@@ -579,6 +583,18 @@ impl<'a> OutboundRequest<'a> {
     ) -> AttemptResult<'e> {
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
         (endpoint, self.send_to(endpoint, &head, body, deadline).await)
+    }
+}
+
+/// Marks later attempts as retries if the one with this result reached an application.
+fn mark_retry(head: &mut RequestHead, outcome: Outcome, response: Option<&Response<ProxyBody>>) {
+    let was_seen = match outcome {
+        Outcome::Unseen | Outcome::Crowded => false,
+        Outcome::Broken | Outcome::TooSlow => true,
+        Outcome::Answered(..) => response.is_some_and(|it| !it.fields.contains(crate::error::ERROR_HEADER)),
+    };
+    if was_seen {
+        head.fields.set(headers::RETRY, b"1");
     }
 }
 

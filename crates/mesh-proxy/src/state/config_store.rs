@@ -112,6 +112,7 @@ pub struct ConfigStore {
     /// The container networks of this host's instances.
     bridges: ArcSwap<BTreeMap<InstanceId, Bridge>>,
     gateways: ArcSwap<Gateways>,
+    meters: Arc<super::meters::Meters>,
     pools: PoolGates,
     canaries: Canaries,
 }
@@ -160,6 +161,11 @@ impl ConfigStore {
         self.original_endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the counters of the meters and quotas that the config defines.
+    pub fn meters(&self) -> &Arc<super::meters::Meters> {
+        &self.meters
+    }
+
     /// Creates a store that holds `first`.
     pub fn new(first: ProxySnapshot) -> Arc<Self> {
         Arc::new(Self {
@@ -174,6 +180,7 @@ impl ConfigStore {
             original_endpoints: Mutex::default(),
             bridges: ArcSwap::default(),
             gateways: ArcSwap::default(),
+            meters: Arc::default(),
             pools: PoolGates::default(),
             canaries: Canaries::default(),
         })

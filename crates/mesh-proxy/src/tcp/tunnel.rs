@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::StreamTimeouts;
 use crate::connection::peer::Peer;
 use crate::connection::tracker::Registration;
+use crate::state::meters::MeteredRequest;
 use crate::telemetry::metrics::OpenGuard;
 use crate::upstream::external::AppConnection;
 use crate::upstream::resilience::Permit;
@@ -30,6 +31,7 @@ pub(crate) struct AppStream {
     pub(crate) flow_counters: Option<Arc<FlowCounters>>,
     /// The flow's verdict and transport, unless the upgrade request already reported them.
     pub(crate) verdict_and_wire: Option<(Verdict, flow::Wire)>,
+    pub(crate) usage: Option<Arc<MeteredRequest>>,
     pub(crate) _open: OpenGuard,
 }
 

@@ -105,6 +105,7 @@ fn path_allows(
 /// Returns the TOML keys and values for `spellings` and `options`.
 pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'static str, String)> {
     let ProxyOptions {
+        metering: _,
         trusted_proxies,
         upgrades,
         preserve_header_case,
