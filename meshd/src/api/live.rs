@@ -128,10 +128,11 @@ impl LiveStream {
 
     fn events(&mut self) -> Option<LiveLine> {
         let log = &self.request.server.events;
-        let page = match self.last_event {
+        let mut page = match self.last_event {
             None => log.after(0, FIRST_EVENTS),
             Some(last) => log.after(last, EVENTS_PER_LINE_MAX),
         };
+        page.events.retain(|event| super::usage::is_event_visible(&self.request.principal, event));
         let is_first = self.last_event.replace(page.last).is_none();
         (is_first || !page.events.is_empty()).then_some(LiveLine::Events { events: page.events })
     }
