@@ -14,6 +14,7 @@ import { Services } from '../pages/services/Services';
 import { Sites } from '../pages/Sites';
 import { Tap } from '../pages/tap/Tap';
 import { Topology } from '../pages/topology/Topology';
+import { Usage } from '../pages/usage/Usage';
 import { Why } from '../pages/why/Why';
 
 export interface PageEntry {
@@ -32,6 +33,7 @@ export const SECTIONS: Record<string, PageEntry[]> = {
     { path: 'services', title: 'Services', icon: 'service', component: Services },
     { path: 'sites', title: 'Sites', icon: 'site', component: Sites },
     { path: 'tap', title: 'Live tap', icon: 'tap', component: Tap },
+    { path: 'usage', title: 'Usage', icon: 'usage', component: Usage },
     { path: 'events', title: 'Events', icon: 'events', component: Events },
   ],
   Configure: [

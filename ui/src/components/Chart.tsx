@@ -3,7 +3,7 @@
 import { useEffect, useRef, useState } from 'preact/hooks';
 import uPlot from 'uplot';
 import 'uplot/dist/uPlot.min.css';
-import { time } from '../lib/format';
+import { time, utcDate } from '../lib/format';
 import { useStore } from '../lib/store';
 import { theme } from '../lib/theme';
 
@@ -30,11 +30,14 @@ interface Props {
   format: (value: number) => string;
   /** The smallest maximum of the y axis, so that noise does not look like a trend. */
   floor: number;
+  /** Whether the points are days in UTC. */
+  daily?: boolean;
 }
 
 const HEIGHT = 148;
 /** The seconds between labels that the time axis chooses from. */
 const TIME_STEPS = [10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200];
+const DAY_STEPS = [1, 2, 5, 10, 15].map((days) => days * 86_400);
 
 export function Chart(props: Props) {
   const { title, times, lines, format } = props;
@@ -76,7 +79,7 @@ export function Chart(props: Props) {
             </span>
           );
         })}
-        {hoveredAt !== undefined && <span class="push">{time(hoveredAt)}</span>}
+        {hoveredAt !== undefined && <span class="push">{(props.daily ? utcDate : time)(hoveredAt)}</span>}
       </figcaption>
     </figure>
   );
@@ -91,7 +94,7 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
   const token = (name: string) => style.getPropertyValue(`--${name}`);
   const axis = { stroke: token('muted'), font: `11px ${token('font')}`, ticks: { show: false } };
   const timeLabel = (seconds: number, step: number) =>
-    time(seconds * 1000).slice(0, step < 60 ? 8 : 5);
+    props().daily ? utcDate(seconds * 1000).slice(5) : time(seconds * 1000).slice(0, step < 60 ? 8 : 5);
   return {
     padding: [16, 28, 0, 0],
     legend: { show: false },
@@ -106,7 +109,7 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
         size: 26,
         gap: 8,
         space: 72,
-        incrs: TIME_STEPS,
+        incrs: props().daily ? DAY_STEPS : TIME_STEPS,
         grid: { show: false },
         values: (_, ticks, __, ___, step) => ticks.map((tick) => timeLabel(tick, step)),
       },

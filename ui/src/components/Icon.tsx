@@ -16,6 +16,7 @@ const PATHS = {
   certificate: 'M12 3l8 3v6c0 4.5-3.5 7.5-8 9-4.5-1.5-8-4.5-8-9V6zM9 12l2 2 4-4',
   cluster: 'M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 16.5l9 5 9-5',
   audit: 'M9 6h11M9 12h11M9 18h11M4.5 6h.01M4.5 12h.01M4.5 18h.01',
+  usage: 'M5 20v-7M12 20V4M19 20V9',
   search: `${circle(11, 11, 7)}M16 16l5 5`,
   good: `${circle(12, 12, 9)}M8.5 12.5l2.5 2.5 4.5-5`,
   warn: 'M12 3.5L22 20H2zM12 10v4M12 17h.01',

@@ -23,6 +23,11 @@ export function rate(perSecond: number): string {
   return perSecond >= 10_000 ? `${short(perSecond / 1000)}k/s` : `${short(perSecond)}/s`;
 }
 
+export function bytes(value: number): string {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, value)) / 10));
+  return [short(value / 1024 ** power), ['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]].join(' ');
+}
+
 /** Formats a fraction. Only exactly 1 is shown as 100%. */
 export function percent(fraction: number | null | undefined): string {
   if (fraction == null) return NONE;
@@ -56,6 +61,10 @@ export function time(at: number): string {
 export function dateTime(at: number): string {
   const date = new Date(at);
   return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())} ${time(at)}`;
+}
+
+export function utcDate(at: number): string {
+  return new Date(at).toISOString().slice(0, 10);
 }
 
 /** Turns an identifier such as `node_gone` into `Node gone`. */

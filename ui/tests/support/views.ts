@@ -11,6 +11,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   'services/orders/rules': '20%',
   sites: 'shop.localhost',
   'tap?service=orders': 'Start a tap',
+  usage: 'EUR',
   events: 'Instance passing',
   'policy?file=orders.toml': 'no-batch',
   'policy/history': 'orders: send 20% to v2',

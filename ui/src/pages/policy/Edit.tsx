@@ -7,6 +7,7 @@ import { Notice } from '../../components/Notice';
 import { Page } from '../../components/Page';
 import { mesh } from '../../lib/command';
 import { links } from '../../lib/links';
+import { download } from '../../lib/download';
 import { navigate, useParam } from '../../lib/router';
 import { useStore } from '../../lib/store';
 import { type Change, ChangeDialog } from './ChangeDialog';
@@ -79,7 +80,7 @@ function Workspace({ file, policy }: { file: string; policy: ActivePolicy }) {
               >
                 Discard
               </button>
-              <button type="button" class="button" onClick={() => download(name, text)}>
+              <button type="button" class="button" onClick={() => download(name, text, 'application/toml')}>
                 Download
               </button>
               {canWrite && (
@@ -149,12 +150,4 @@ function Conflict(props: { name: string; isNew: boolean; onOverwrite: () => void
       Discard your draft to start from their version, or keep your text and replace theirs.
     </Notice>
   );
-}
-
-function download(name: string, text: string): void {
-  const link = document.createElement('a');
-  link.href = URL.createObjectURL(new Blob([text], { type: 'application/toml' }));
-  link.download = name.split('/').at(-1) ?? name;
-  link.click();
-  URL.revokeObjectURL(link.href);
 }
