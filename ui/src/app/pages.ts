@@ -12,6 +12,7 @@ import { Policy } from '../pages/policy/Policy';
 import { Rollouts } from '../pages/rollouts/Rollouts';
 import { Services } from '../pages/services/Services';
 import { Sites } from '../pages/Sites';
+import { Sources } from '../pages/Sources';
 import { Tap } from '../pages/tap/Tap';
 import { Topology } from '../pages/topology/Topology';
 import { Usage } from '../pages/usage/Usage';
@@ -32,6 +33,7 @@ export const SECTIONS: Record<string, PageEntry[]> = {
     { path: 'topology', title: 'Topology', icon: 'topology', component: Topology },
     { path: 'services', title: 'Services', icon: 'service', component: Services },
     { path: 'sites', title: 'Sites', icon: 'site', component: Sites },
+    { path: 'sources', title: 'Sources', icon: 'registry', component: Sources },
     { path: 'tap', title: 'Live tap', icon: 'tap', component: Tap },
     { path: 'usage', title: 'Usage', icon: 'usage', component: Usage },
     { path: 'events', title: 'Events', icon: 'events', component: Events },

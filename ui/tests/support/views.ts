@@ -10,6 +10,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   'services/catalog/instances': '503',
   'services/orders/rules': '20%',
   sites: 'shop.localhost',
+  sources: 'No registry sources',
   'tap?service=orders': 'Start a tap',
   usage: 'EUR',
   events: 'Instance passing',
