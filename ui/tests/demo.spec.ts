@@ -1,6 +1,6 @@
 // Reads every page of `mesh dev --demo`. These tests change nothing.
 
-import { rmSync } from 'node:fs';
+import { readFileSync, rmSync } from 'node:fs';
 import type { Locator, Page } from '@playwright/test';
 import {
   button,
@@ -39,6 +39,21 @@ test('pages show a loading state until the server responds', async ({ page }) =>
   await expectAccessible(page);
   respond();
   await expect(row(authority, /^Root/)).toBeVisible();
+});
+
+test('usage is charted, grouped and downloaded', async ({ page }) => {
+  await open(page, 'usage');
+  const totals = card(page, 'Totals');
+  await expect(totals).toContainText(/catalog.*api.*web.*EUR/, { timeout: 60_000 });
+  await expect(card(page, 'Bytes per day')).toContainText('catalog/api');
+  await expect(card(page, 'Quotas')).toContainText(/identity=web.*of 100,000/);
+  await page.getByLabel('Group by').selectOption('status');
+  await expect(totals).toContainText('2xx');
+  const download = page.waitForEvent('download');
+  await button(page, 'Download CSV').click();
+  expect(readFileSync(await (await download).path(), 'utf8')).toMatch(/catalog,api,2xx/);
+  await page.getByLabel('Month').selectOption({ index: 3 });
+  await expect(totals).toContainText('No usage in this period');
 });
 
 test('a denied connection leads to the rule, its line and its author by keyboard', async ({

@@ -91,6 +91,17 @@ name = "readers"
 from = ["web", "search"]
 http = [{ methods = ["GET"], path_prefix = "/v1/products" }]
 
+[[meter.catalog]]
+name  = "api"
+key   = ["identity"]
+price = { currency = "EUR", million_requests = "0.40", gib = "0.02" }
+
+[[quota.catalog]]
+name     = "daily"
+key      = ["identity"]
+requests = "100000/day"
+mode     = "audit"
+
 [service.search]
 protocol = "http"
 timeout  = "3s"
