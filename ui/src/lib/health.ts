@@ -43,6 +43,11 @@ export const ENDPOINT_HEALTH: Record<Schema['EndpointState'], Health> = {
   gone: { tone: 'bad', label: 'Host gone' },
 };
 
+/** An endpoint without a port is a pool that starts an instance for the next request. */
+export function endpointHealth({ state, port }: Pick<Schema['Endpoint'], 'state' | 'port'>): Health {
+  return port === 0 ? { tone: 'neutral', label: 'Scaled to zero' } : ENDPOINT_HEALTH[state];
+}
+
 /** Returns whether an agent lacks configuration that concerns it. Revisions are `EPOCH.INDEX`. */
 export function isBehind(agent: Schema['AgentStatus']): boolean {
   return agent.report.applied.localeCompare(agent.wanted, 'en', { numeric: true }) < 0;

@@ -27,6 +27,9 @@ function health(row: Row): Health {
   const { endpoint, spec } = row;
   if (endpoint?.state !== 'gone' && inMaintenance(row))
     return { tone: 'warn', label: 'Maintenance' };
+  if ('mesh-pool' in spec.meta && !spec.port && spec.health === 'passing')
+    return { tone: 'neutral', label: 'Pool' };
+  if (spec.checks.drained?.output === 'scaling down') return { tone: 'neutral', label: 'Scaling down' };
   return ENDPOINT_HEALTH[endpoint?.state ?? (spec.health === 'passing' ? 'healthy' : spec.health)];
 }
 

@@ -16,6 +16,7 @@ export class Cluster {
   /** The name in the certificate of the `[ui]` listener, and that listener's URL. */
   readonly sharedHost = this.ip(1);
   readonly sharedUrl = `https://${this.sharedHost}:7310/`;
+  readonly daemonEnv: Record<string, string> = {};
   readonly env = {
     MESH_ADDR: `${this.ip(1)}:7300`,
     MESH_TOKEN_FILE: this.path('admin.token'),
@@ -41,7 +42,7 @@ export class Cluster {
   }
 
   spawn(binary: string, ...args: string[]): Daemon {
-    const daemon = new Daemon(binary, args, binary === 'mesh' ? this.env : {});
+    const daemon = new Daemon(binary, args, binary === 'mesh' ? this.env : this.daemonEnv);
     this.#daemons.push(daemon);
     return daemon;
   }

@@ -8,6 +8,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   'services/orders?by=subset': 'orders-3',
   'services/search/requests': 'Application',
   'services/catalog/instances': '503',
+  'services/orders/scaling': 'not autoscaled',
   'services/orders/rules': '20%',
   sites: 'shop.localhost',
   sources: 'No registry sources',

@@ -8,13 +8,13 @@ import { Empty } from '../../components/Notice';
 import { Table } from '../../components/Table';
 import { mesh } from '../../lib/command';
 import { duration, latency } from '../../lib/format';
-import { ENDPOINT_HEALTH, type Health } from '../../lib/health';
+import { endpointHealth, type Health } from '../../lib/health';
 import { HostLink, ServiceLink } from '../../widgets/names';
 
 type Endpoint = Schema['ProxyView']['endpoints'][number];
 
 function health({ endpoint, ejected_ms, ejected_for }: Endpoint): Health {
-  if (ejected_ms == null) return ENDPOINT_HEALTH[endpoint.state];
+  if (ejected_ms == null) return endpointHealth(endpoint);
   return {
     tone: 'warn',
     label: `Ejected for ${duration(ejected_ms)}: ${ejected_for ?? 'outlier'}`,

@@ -9,13 +9,14 @@ import { Page, Tabs } from '../../components/Page';
 import { type Range, TimeRange, useRange } from '../../components/TimeRange';
 import { mesh } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { serviceHealth } from '../../lib/health';
+import { endpointHealth, serviceHealth } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
 import { NO_TRAFFIC } from '../../lib/traffic';
 import { Instances } from './Instances';
 import { Requests } from './Requests';
 import { Rules } from './Rules';
+import { Scaling } from './Scaling';
 import type { TabProps } from './tab';
 import { Traffic, useGrouping } from './Traffic';
 
@@ -50,6 +51,13 @@ const TABS: Tab[] = [
     command: (name) => mesh('service show', [name]),
   },
   {
+    path: 'scaling',
+    label: 'Scaling',
+    component: Scaling,
+    command: (name) => mesh('scale why', [name]),
+    timed: true,
+  },
+  {
     path: 'rules',
     label: 'Routes and rules',
     component: Rules,
@@ -66,7 +74,9 @@ export function Service({ name, tab: path }: { name: string; tab: string }) {
   if (!tab) return <NotFound />;
 
   const stats = topology.data?.services.find((one) => one.name === name)?.stats ?? NO_TRAFFIC;
-  const health = service.data && serviceHealth(service.data.summary, stats);
+  const overall = service.data && serviceHealth(service.data.summary, stats);
+  const idlePool = service.data?.endpoints.find(({ port }) => port === 0);
+  const health = idlePool && overall?.tone === 'neutral' ? endpointHealth(idlePool) : overall;
   const tabs = TABS.map(({ label, path }) => ({
     label,
     href: links.service(name, path),

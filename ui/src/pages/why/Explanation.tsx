@@ -5,7 +5,7 @@ import { Card, Facts } from '../../components/Card';
 import { Code } from '../../components/Code';
 import { Notice, Prose } from '../../components/Notice';
 import { latency, percent } from '../../lib/format';
-import { ENDPOINT_HEALTH } from '../../lib/health';
+import { endpointHealth } from '../../lib/health';
 import { HostLink } from '../../widgets/names';
 import { FileLine, Rule } from '../../widgets/Source';
 import type { Question } from './question';
@@ -148,9 +148,9 @@ function Destination({ backend, all }: { backend: Backend; all: Backend[] }) {
         {subset && <Badge>subset {subset}</Badge>}
         <span class="push muted">{percent(total ? weight / total : 0)} of requests</span>
       </div>
-      {members.map(({ endpoint: { instance, node, state } }) => (
+      {members.map(({ endpoint: { instance, node, state, port } }) => (
         <div key={`${node}/${instance}`} class="row">
-          <Status {...ENDPOINT_HEALTH[state]} />
+          <Status {...endpointHealth({ state, port })} />
           <span>
             {instance} on <HostLink name={node} />
           </span>
