@@ -224,6 +224,7 @@ type ExportIdentityFn = dyn Fn(&ServiceName) -> Result<ExportedIdentity, String>
 
 /// The state from which socket requests are served.
 pub(crate) struct SocketService {
+    pub(crate) usage: Arc<crate::usage::HostUsage>,
     pub(crate) commands: mpsc::Sender<HostCommand>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
     pub(crate) status_registry: Arc<StatusRegistry>,

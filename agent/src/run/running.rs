@@ -143,7 +143,7 @@ impl RunningAgent {
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
         let query_context = QueryContext {
-            usage,
+            usage: usage.clone(),
             recording: RecordingUploader::new(proxy.viewer(), parts.clients.clone(), parts.clock.clone()),
             admin: admin.clone(),
             viewer: proxy.viewer(),
@@ -158,6 +158,7 @@ impl RunningAgent {
                 (writers, spans),
             ),
             admin_state: Some(AdminState {
+                usage,
                 aux_listeners,
                 viewer: proxy.viewer(),
                 dns_server: dns,

@@ -105,6 +105,7 @@ impl AuxListeners {
 
 /// The state that admin requests are served from.
 pub(super) struct AdminState {
+    pub(super) usage: Arc<crate::usage::HostUsage>,
     pub(super) aux_listeners: AuxListeners,
     pub(super) viewer: Viewer,
     pub(super) dns_server: Dns,
@@ -372,6 +373,7 @@ impl AgentParts {
         (handover, in_flight): (&Handover, InFlightCounts),
     ) -> Result<TaskGroup, RunError> {
         let AdminState {
+            usage,
             aux_listeners: AuxListeners { socket, admin: admin_listener },
             viewer,
             dns_server,
@@ -386,6 +388,7 @@ impl AgentParts {
             let listener = listener.map_err(RunError::Accept)?;
             let (store, identities) = (self.store.clone(), self.identities.clone());
             let service = admin::socket::SocketService {
+                usage,
                 commands: files.commands.clone(),
                 host: channels.host.subscribe(),
                 status_registry: self.status_registry.clone(),

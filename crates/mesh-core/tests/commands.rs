@@ -193,6 +193,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     samples.extend(ca_samples());
     samples.extend(secret_samples());
     samples.extend(group_samples());
+    samples.extend(usage_samples());
     samples.extend(rollout_samples());
     samples.push(("sync_sources_1", agent("n-1"), source_sample()));
     samples
@@ -248,6 +249,25 @@ fn source_sample() -> CommandKind {
     let results = [SourceResult::Listed(listed), SourceResult::Unchanged, SourceResult::Failed("timeout".into())];
     let report = |result| SourceReport { service: name("db"), query: query.clone(), kind: "consul".into(), result };
     CommandKind::SyncSources1(SyncSources1 { node: name("n-1"), reports: results.map(report).into() })
+}
+
+fn usage_samples() -> [(&'static str, Principal, CommandKind); 2] {
+    let account = |kind| json!({ "period": "2027-01-31", "service": "web", "name": "api", "key": ["identity"], "kind": kind });
+    let price = json!({ "meter": { "currency": "EUR", "million_requests": 4, "gib": 2 } });
+    let record = json!({
+        "node": "n-1", "chain": 5, "number": 2, "previous": key(1), "follows": 4, "from": 6,
+        "to": 7, "is_last": true, "recovered_at": 8,
+        "usage": [[account(price), { "db\t2xx": [1, 2, 3, 4, 5, 6] }]],
+    });
+    let add = json!({ "Add": {
+        "epoch": 1, "node": "n-1", "started_at": 5, "fault": { "since": 6, "message": "full" },
+        "lost": [3], "chain": 5,
+        "records": [null, { "record": record, "hash": key(2), "key": key(3) }],
+    } });
+    let quota = account(json!({ "quota": "bytes" }));
+    let grant = json!({ "Grant": { "account": quota, "row": "db\t", "amount": 9, "replace": true } });
+    let kind = |change: Value| CommandKind::ChangeUsage1(serde_json::from_value(change).unwrap());
+    [("change_usage_1-add", Principal::Node(name("n-1")), kind(add)), ("change_usage_1-grant", admin(), kind(grant))]
 }
 
 fn rollout_samples() -> [(&'static str, Principal, CommandKind); 3] {

@@ -53,6 +53,7 @@ pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Fai
         // The mesh keeps its own history, and one log entry cannot hold both the state and the
         // history.
         backup.core_mut().strip_history();
+        backup.strip_usage(&request.server.node.cluster_state());
     }
     let ClusterState { core, extensions } = backup;
     let core = Restore1 { epoch, state: Box::new(Arc::unwrap_or_clone(core)) };

@@ -106,6 +106,9 @@ feature() { # SERVICE: more lines for its table, then more tables
     ours-circuit) echo 'circuit = { max_requests = 512, open_at = "50%", fallback = { status = 503 } }' ;;
     ours-adaptive) echo 'concurrency = "adaptive"' ;;
     ours-hedge) echo 'hedge = { after = "500ms" }' ;;
+    ours-meter) printf '[[meter.%s]]\nname = "all"\n' "$1" ;;
+    ours-meter-keys) printf '[[meter.%s]]\nname = "all"\nkey = ["route", "header:user-agent"]\n' "$1" ;;
+    ours-quota) printf '[[quota.%s]]\nname = "all"\nrequests = "1000000000000/day"\nkey = ["identity"]\n' "$1" ;;
     ours-limit) printf '[[limit.%s]]\nname = "all"\nrate = "1000000/s"\nkey = ["identity"]\n' "$1" ;;
     ours-steer) printf '[[service.%s.route]]\nto = [{}]\nrewrite = { path_prefix = "/api" }\n[service.%s.route.headers]\nrequest = { set = { x-tier = "gold" }, remove = ["x-debug"] }\nresponse = { remove = ["server"] }\n' "$1" "$1" ;;
     ours-streams | ours-streams-split | ours-streams-limit | ours-streams-places) ;; # of TCP alone

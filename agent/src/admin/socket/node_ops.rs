@@ -69,6 +69,7 @@ impl SocketService {
     /// Asks the servers to remove this node.
     pub(super) async fn leave(&self) -> Result<serde_json::Value, String> {
         let node = self.status_registry.status().node;
+        self.usage.prepare_to_leave().await;
         let response = self.client().leave_node(&node).await.map_err(|error| describe(&error))?;
         tracing::warn!("this node has left the mesh, because root ran mesh leave");
         json(&response)

@@ -166,6 +166,21 @@ async fn fleet(client: &Client) {
     let _ = client.remove_node(&node).await;
 }
 
+async fn usage(client: &Client) {
+    fn body<T: serde::de::DeserializeOwned>(json: &str) -> T {
+        serde_json::from_str(json).unwrap()
+    }
+    let upload = r#"{"epoch":1,"started_at":1,"lost":[],"chain":1,"lines":[]}"#;
+    let grant = r#"{"service":"x","name":"x","key":{},"amount":{"count":1,"unit":"bytes"}}"#;
+    let _ = client.usage(&body("{}")).await;
+    let _ = client.export_usage(&body(r#"{"query":{},"format":"csv"}"#)).await;
+    let _ = client.usage_chains().await;
+    let _ = client.verify_usage(&body(r#"{"node":"x","chain":1}"#)).await;
+    let _ = client.upload_usage(&body(upload)).await;
+    let _ = client.quotas(None).await;
+    let _ = client.grant_quota(&body(grant)).await;
+}
+
 async fn remote_queries(client: &Client) {
     let (node, service) = ("x".parse().unwrap(), "x".parse().unwrap());
     let filter = TapFilter::of(service);
@@ -182,6 +197,7 @@ async fn remote_queries(client: &Client) {
     let _ = client.edges(minute, None, true).await;
     let _ = client.slow(minute, None).await;
     let _ = client.live().await;
+    usage(client).await;
     let _ = client.series(minute, None, None).await;
     let _ = client.topology(minute, None).await;
     let _ = client.service_rules(&"x".parse().unwrap()).await;
