@@ -12,9 +12,8 @@ use super::args::ImportCommand;
 use super::inventory::Inventory;
 use super::translate::{Translation, translate};
 use crate::context::Context;
-use crate::error::CliError;
+use crate::error::{CliError, count};
 use crate::output::sanitize;
-use crate::util::numbers::count;
 
 const NOTES_FILE: &str = "untranslated.txt";
 /// The maximum number of notes on the terminal.

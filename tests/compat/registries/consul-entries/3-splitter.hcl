@@ -1,0 +1,3 @@
+Kind   = "service-splitter"
+Name   = "orders"
+Splits = [{ Weight = 90 }, { Weight = 10, ServiceSubset = "canary" }]
