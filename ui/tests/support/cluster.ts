@@ -3,7 +3,7 @@
 import { execFileSync } from 'node:child_process';
 import { randomInt } from 'node:crypto';
 import { once } from 'node:events';
-import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
+import { appendFileSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { type RequestListener, type Server, createServer } from 'node:http';
 import { dirname, join } from 'node:path';
 import { Daemon, eventually, mesh, temporaryDirectory } from './process.ts';
@@ -98,11 +98,13 @@ export class Cluster {
   }
 
   /** Starts an agent on the address `ip(host)` with this service file. */
-  async addHost(node: string, host: number, services: string): Promise<Daemon> {
+  async addHost(node: string, host: number, services: string, tables = ''): Promise<Daemon> {
     const token_file = this.path(`${node}.token`);
     await this.mesh('token', 'create', '--node', node, '--service', '*', '--out', token_file);
     const more = { node, token_file, servers: this.env.MESH_ADDR.split(',') };
-    return this.spawn('mesh-agent', '--config', this.#agentConfig(node, host, services, more));
+    const config = this.#agentConfig(node, host, services, more);
+    appendFileSync(config, tables);
+    return this.spawn('mesh-agent', '--config', config);
   }
 
   async addGroupHost(group: string, host: number): Promise<Daemon> {
