@@ -316,7 +316,7 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 
 pub(super) fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (query, state) = (request.json::<ExplainQuery>()?, request.server.node.cluster_state());
-    let weighted = state.with_rollout_weights(state.policy.services.keys());
+    let weighted = state.with_all_rollout_weights();
     let mut response = why::explain(&weighted, state.secrets(), &query, clock::now()).map_err(
         |error| match error {
             ExplainError::Call(WhyError::NotInitialised) => Failure::not_initialised(),
