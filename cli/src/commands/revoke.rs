@@ -1,10 +1,13 @@
 //! `mesh revoke`.
 
+use std::collections::BTreeSet;
+
 use clap::{ArgGroup, Args};
+use mesh_net::client::Client;
 use mesh_core::api::RevokeRequest;
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::SpiffeId;
-use mesh_core::name::{NodeName, OperatorName};
+use mesh_core::name::{GroupName, TokenId, NodeName, OperatorName};
 use mesh_core::trust::{Revoked, serials_of};
 
 use super::print_committed;
@@ -52,6 +55,7 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
         }
         None => identity,
     };
+    let revoked_before = revoked_group_tokens(&client).await;
     let (what, name) = match (identity, node, key, serial) {
         (Some(id), ..) => (Revoked::Identity(id.clone()), id.to_string()),
         (_, Some(node), ..) => {
@@ -77,7 +81,22 @@ pub(crate) async fn run(context: &Context, args: RevokeArgs) -> Result<(), CliEr
         Revoked::Identity(_) | Revoked::Key(_) => "",
     };
     let response = client.revoke(&RevokeRequest { what, reason }).await?;
+    for (group, id) in revoked_group_tokens(&client).await.difference(&revoked_before) {
+        crate::output::note(&format!(
+            "warning: the host knew token {id}, which now admits no more hosts; replace it with `mesh group token {group}`"
+        ));
+    }
     print_committed(context, response, &format!("{name} is revoked{caveat}"))
+}
+
+/// Returns the join tokens of groups that ended with a revoked host. Older servers have none.
+async fn revoked_group_tokens(client: &Client) -> BTreeSet<(GroupName, TokenId)> {
+    let mut revoked = BTreeSet::new();
+    for group in client.groups().await.unwrap_or_default() {
+        let tokens = group.tokens.into_iter().filter(|token| token.revoked_with.is_some());
+        revoked.extend(tokens.map(|token| (group.name.clone(), token.id)));
+    }
+    revoked
 }
 
 /// Normalizes a serial number to lower-case hex without separators or leading zero bytes.
