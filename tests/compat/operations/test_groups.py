@@ -183,7 +183,7 @@ def test_revoking_a_host_ends_its_token(cluster, group):
     assert host.join(*token) == ""
     host.start()
     host.kill()
-    cluster.mesh("revoke", "--node", host.node, "--yes")
+    assert "admits no more hosts" in cluster.mesh("revoke", "--node", host.node).stderr
     assert "revoked together with" in Host(cluster, group).join(*token)
     assert "mesh group unblock" in host.join(*create_token(cluster, group))
 

@@ -57,7 +57,9 @@ impl Capacity {
                 if let Some(total) = running.get_mut(&pool.node) {
                     *total += pool.running;
                     slots += pool.slots;
-                    nodes.insert(&pool.node);
+                    // A pool has no slots until its first report, and must not lower the mean.
+                    nodes.extend((pool.slots > 0).then_some(&pool.node));
+                    is_settled &= pool.reporting;
                 } else if pool.available {
                     elsewhere += pool.slots;
                 }
@@ -104,6 +106,7 @@ impl Planner {
 
     /// Records that `step` has succeeded.
     pub(super) fn done(&mut self, step: Step, capacity: &Capacity, now: Duration) {
+        self.pending = None;
         match step {
             Step::Grow => self.grown = Some((capacity.wanted, now)),
             Step::Remove(node) => self.removed = Some((node, now)),
@@ -142,6 +145,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use clap::{Args, FromArgMatches};
+    use serde_json::{from_value, json};
 
     use super::*;
 
@@ -153,12 +157,16 @@ mod tests {
         Capacity { present, wanted, is_settled: true, idlest: Some(node()), ..Capacity::default() }
     }
 
-    /// Returns the steps of the first `seconds`, with their times.
-    fn steps(flags: &str, seconds: u64, at: impl Fn(u64) -> Capacity) -> Vec<(u64, Step)> {
+    fn args(flags: &str) -> HostsArgs {
         let command = HostsArgs::augment_args(clap::Command::new("hosts"));
         let line = format!("hosts web --exec true {flags}");
         let matches = command.try_get_matches_from(line.split_whitespace()).unwrap();
-        let (args, mut planner) = (HostsArgs::from_arg_matches(&matches).unwrap(), Planner::default());
+        HostsArgs::from_arg_matches(&matches).unwrap()
+    }
+
+    /// Returns the steps of the first `seconds`, with their times.
+    fn steps(flags: &str, seconds: u64, at: impl Fn(u64) -> Capacity) -> Vec<(u64, Step)> {
+        let (args, mut planner) = (args(flags), Planner::default());
         let run = |second| {
             let step = planner.next(&args, &at(second), Duration::from_secs(second))?;
             planner.done(step.clone(), &at(second), Duration::from_secs(second));
@@ -174,11 +182,31 @@ mod tests {
     }
 
     #[test]
+    fn a_host_that_has_not_reported_does_not_raise_the_need() {
+        let host = |node| {
+            json!({"node": node, "state": "alive", "proof": {"machine": node}, "joined_at": 0})
+        };
+        let pool = |node, slots: u32| {
+            json!({"node": node, "pool": "web", "slots": slots, "running": slots, "ready": slots,
+                "available": true, "reporting": slots > 0, "backing_off": false})
+        };
+        let group = json!({"name": "web", "ca_pin": "0".repeat(64), "tokens": [],
+            "settings": {"policy": {"services": []}, "max_nodes": 9, "forget_after_seconds": 1},
+            "hosts": [host("a"), host("b")]});
+        let scale = json!({"services": [{"service": "web", "min": 4, "max": 9, "paused": false,
+            "complete": true, "desired": 4, "running": 3, "ready": 3, "slots": 3, "reason": "",
+            "metrics": [], "pools": [pool("a", 3), pool("b", 0)]}]});
+        let (group, scale) = (from_value(group).unwrap(), from_value(scale).unwrap());
+        let found = Capacity::measure(&args(""), &group, &scale);
+        assert_eq!((found.wanted, found.is_settled), (2, false));
+    }
+
+    #[test]
     fn growth_ignores_spikes_and_waits_for_hosts_to_join() {
         assert_eq!(steps("", 900, |at| capacity(2, if at % 60 < 50 { 3 } else { 2 })), []);
         assert_eq!(steps("", 900, |_| capacity(2, 3)), [(60, Step::Grow), (720, Step::Grow)]);
-        let rising = |at| capacity(2, if at < 100 { 3 } else { 4 });
-        assert_eq!(steps("", 300, rising), [(60, Step::Grow), (160, Step::Grow)]);
+        let rising = |at| capacity(2, if at <= 60 { 3 } else { 4 });
+        assert_eq!(steps("", 300, rising), [(60, Step::Grow), (121, Step::Grow)]);
     }
 
     #[test]
