@@ -135,8 +135,7 @@ async fn drain_and_remove(
     for name in host.services.iter().map(|instance| &instance.instance) {
         note(&format!("draining {name}"));
         let request = AgentRequest::ServiceDrained { name: name.clone() };
-        loop {
-            let status: DrainStatus = query_agent(socket, &request).await?;
+        while let Some(status) = query_instance::<DrainStatus>(socket, name, &request).await? {
             if status.known && status.open == 0 {
                 break;
             }
@@ -155,10 +154,23 @@ async fn set_drain(
     socket: &Path, instances: &[&str], reason: Option<&str>,
 ) -> Result<(), CliError> {
     for name in instances {
-        let (name, reason) = ((*name).to_owned(), reason.map(str::to_owned));
-        query_agent::<Value>(socket, &AgentRequest::ServiceDrain { name, reason }).await?;
+        let reason = reason.map(str::to_owned);
+        let request = AgentRequest::ServiceDrain { name: (*name).to_owned(), reason };
+        query_instance::<Value>(socket, name, &request).await?;
     }
     Ok(())
+}
+
+/// Returns `None` if the instance `name` no longer exists, as when a pool's slot has stopped.
+async fn query_instance<T: serde::de::DeserializeOwned>(
+    socket: &Path, name: &str, request: &AgentRequest,
+) -> Result<Option<T>, CliError> {
+    let error = match query_agent(socket, request).await {
+        Ok(response) => return Ok(Some(response)),
+        Err(error) => error,
+    };
+    let host: HostServices = query_agent(socket, &AgentRequest::Services).await?;
+    if host.services.iter().any(|one| one.instance == name) { Err(error) } else { Ok(None) }
 }
 
 /// Stops and disables the packaged agent, and deletes its state so that the host can join again.
