@@ -122,6 +122,19 @@ impl Diag {
     ) -> Result<Option<SocketInfo>, DiagError> {
         let query =
             wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
+        self.query(query)
+    }
+
+    /// Like `lookup`, but also finds a socket that is bound to the loopback interface.
+    ///
+    /// # Errors
+    /// The same as `lookup`.
+    pub fn lookup_on_loopback(&mut self, local: SocketAddr, remote: SocketAddr) -> Result<Option<SocketInfo>, DiagError> {
+        let query = wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
+        self.query(query.on_loopback())
+    }
+
+    fn query(&mut self, query: wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
         self.sequence = self.sequence.wrapping_add(1);
         self.send_request(&request(&query, self.sequence))?;
         self.read_response(&query)

@@ -114,7 +114,12 @@ impl AcceptedConnection {
         let Some(first) = live(diag.lookup(self.client, self.original_dst)?) else {
             return Ok(Err(UnknownReason::Gone));
         };
-        match diag.lookup(self.local, self.client)? {
+        let own = match diag.lookup(self.local, self.client)? {
+            // The listener of the instance addresses is bound to that interface.
+            None => diag.lookup_on_loopback(self.local, self.client)?,
+            found => found,
+        };
+        match own {
             Some(own) if own.cookie == self.cookie && CAN_SEND.contains(&own.state) => {}
             Some(_) | None => return Ok(Err(UnknownReason::Ended)),
         }

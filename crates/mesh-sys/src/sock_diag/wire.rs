@@ -14,7 +14,7 @@ pub(super) const RESPONSE_LEN_MAX: usize = 4096;
 pub(super) struct SocketQuery {
     local: (IpAddr, u16),
     remote: (IpAddr, u16),
-    /// The interface of a link-local IPv6 address, or 0.
+    /// The interface that the socket or its link-local IPv6 address is bound to, or 0.
     scope: u32,
 }
 
@@ -36,6 +36,11 @@ impl SocketQuery {
         let local = (local.ip().to_canonical(), local.port());
         let remote = (remote.ip().to_canonical(), remote.port());
         (local.0.is_ipv4() == remote.0.is_ipv4()).then_some(Self { local, remote, scope })
+    }
+
+    /// Also matches a socket that is bound to `lo`, which is interface 1 in every namespace.
+    pub(super) fn on_loopback(self) -> Self {
+        Self { scope: 1, ..self }
     }
 }
 
