@@ -12,7 +12,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.load import Load
-from harness.processes import LOOPBACK
+from harness.processes import LOOPBACK, free_port
 from harness.servers import start_python
 from harness.upstreams import Caller
 
@@ -68,7 +68,7 @@ class Release:
         return Load(self.caller.ports["orders"], rate)
 
     def version(self, headers=None, caller=None):
-        body = (caller or self.caller).call("orders", headers=headers).body
+        body = (caller or self.caller).call("orders", headers=headers).text
         return {str(port): name for name, port in self.ports.items()}[body]
 
     def versions(self, headers=None, caller=None):
@@ -140,7 +140,6 @@ def test_without_traffic_it_says_what_it_lacks(release):
     assert release.wait_for(message=message)["step"] == 1
     assert "has not ended" in release.command("watch", "--for", "1ms", check=False).stderr
     why = release.cluster.mesh("why", "web", "orders", "GET", "/").stdout
-    print(why)
     assert "subset v2" in why
     assert "progressing, 50% to v2" in why
 
@@ -216,7 +215,7 @@ def test_killing_the_leader_at_each_step_skips_none(release):
             cluster.start_server(leader)
         release.command("watch")
     assert set(load.statuses) == {200}
-    entries = sorted(cluster.query("audit")["entries"], key=lambda entry: entry["at"])
+    entries = sorted(cluster.query("audit", "list")["entries"], key=lambda entry: entry["at"])
     steps = [entry for entry in entries if entry["what"] == "promote_rollout"][-6:]
     assert [step["after"].split()[1] for step in steps] == [
         "1%",
@@ -234,7 +233,8 @@ def test_released_agent_follows_the_weights(release, monkeypatch):
     caller = Caller("web", "orders")
     with monkeypatch.context() as patch:
         patch.setattr(release.cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
-        release.cluster.add_host("old", caller.instance)
+        # A released agent requires a port.
+        release.cluster.add_host("old", f"{caller.instance}port = {free_port()}")
     caller.wait_for(release.processes, 200, "orders")
     release.start(HALF)
     assert release.versions(caller=caller) == {"v1", "v2"}

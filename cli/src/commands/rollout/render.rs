@@ -55,6 +55,7 @@ pub(super) fn detail(status: &RolloutStatus) -> String {
     for (index, gate) in status.gates.iter().enumerate() {
         let outcome = if gate.starts_with("errors") { "failed" } else { "slower" };
         rows.push(row(&sanitize(gate), &|of| match of.bad.get(index) {
+            Some(0) if of.requests > 0 => format!("0 {outcome}"),
             Some(bad) if of.requests > 0 => format!("{bad} {outcome} ({})", percent(*bad, of.requests)),
             Some(_) | None => "-".to_owned(),
         }));

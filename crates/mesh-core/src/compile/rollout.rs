@@ -3,11 +3,12 @@
 //! Current agents receive the split as a proxy option. Older agents and `why` see it as weights in
 //! the routes instead.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{
-    Origin, Percent, ProxyOptions, Resilience, Route, RouteActions, RouteMatch, ServiceOptions,
+    Origin, Percent, PolicyObject, ProxyOptions, Resilience, Route, RouteActions, RouteMatch, ServiceOptions,
     Target,
 };
 use crate::rollout::{RolloutRecord, WEIGHT_MAX};
@@ -50,17 +51,36 @@ impl ClusterState {
             {
                 policy.routes.extend(self.rollouts().get(service).map(|of| default_route(of)));
                 for route in &mut policy.routes {
-                    self.split_targets(service, &mut route.to);
+                    self.split_targets(Some(service), &mut route.to);
                 }
             }
         }
         state
     }
 
-    /// Replaces each target that a rollout covers by its two sides.
-    fn split_targets(&self, service: &ServiceName, targets: &mut Vec<Target>) {
+    /// Like `with_rollout_weights`, for the routes of every service and site.
+    pub fn with_all_rollout_weights(&self) -> Arc<MeshState> {
+        let mut state = self.with_rollout_weights(self.policy.services.keys());
+        let sites = self.sites().filter(|site| site.destinations().any(|to| self.rollouts().contains_key(to)));
+        for name in sites.map(|site| &site.origin.file).collect::<BTreeSet<_>>() {
+            let Some(active) = Arc::make_mut(&mut state).policy.files.get_mut(name) else { continue };
+            for object in &mut Arc::make_mut(active).file.objects {
+                if let PolicyObject::Site(site) = object {
+                    site.routes.iter_mut().for_each(|route| self.split_targets(None, &mut route.to));
+                }
+            }
+        }
+        state
+    }
+
+    /// Replaces each target that a rollout covers by its two sides. `service` is `None` for a site,
+    /// whose targets without a subset are split later, by the routes of their service.
+    fn split_targets(&self, service: Option<&ServiceName>, targets: &mut Vec<Target>) {
         let record_of = |target: &Target| {
-            let record = self.rollouts().get(target.service.as_ref().unwrap_or(service))?;
+            if service.is_none() && target.subset.is_none() {
+                return None;
+            }
+            let record = self.rollouts().get(target.service.as_ref().or(service)?)?;
             record.split().covers(target.subset.as_ref()).then_some(record)
         };
         if targets.iter().all(|target| record_of(target).is_none()) {
@@ -86,6 +106,10 @@ impl ClusterState {
                 let subset = split.destination(requested, is_canary, has_instance);
                 targets.extend((share > 0).then(|| part(&target, subset, share)));
             }
+        }
+        // Percentages are easier to read than millionths.
+        if targets.iter().all(|target| target.weight.is_multiple_of(WEIGHT_MAX)) {
+            targets.iter_mut().for_each(|target| target.weight /= WEIGHT_MAX);
         }
     }
 }

@@ -138,12 +138,24 @@ fn weights_reach_the_routes_of_other_services() {
          to = [{ weight = 1 }, { service = 'orders', subset = 'v1', weight = 1 }]",
     );
     act(&mut state, Promote);
-    for (service, expected) in [("orders", &[750_000, 250_000][..]), ("shop", &[500_000, 375_000, 125_000])] {
+    for (service, expected) in [("orders", &[75, 25][..]), ("shop", &[500_000, 375_000, 125_000])] {
         let service = name(service);
         let routes = compile::routes(&state.with_rollout_weights([&service]), &service).unwrap();
         let weights: Vec<u32> = routes.routes[0].backends.iter().map(|one| one.weight).collect();
         assert_eq!((&weights[..], routes.revision), (expected, state.revision));
     }
+}
+
+#[test]
+fn weights_reach_site_routes_that_name_the_stable_subset() {
+    let mut state = cluster(
+        "[site.shop]\ngateway = 'edge'\nhosts = ['a.example']\ntls.secret = 'cert'\n\
+         [[site.shop.route]]\nto = [{ service = 'orders', subset = 'v1' }]",
+    );
+    act(&mut state, Promote);
+    let weighted = state.with_all_rollout_weights();
+    let targets = &weighted.sites().next().unwrap().routes[0].to;
+    assert_eq!(targets.iter().map(|target| target.weight).collect::<Vec<_>>(), [99, 1]);
 }
 
 #[test]
@@ -225,14 +237,14 @@ fn binomial(rng: &mut TestRng, trials: u64, chance: f64) -> u64 {
     }
 }
 
-/// Runs the default rollout with a report every second, for up to an hour. `errors` returns the
+/// Runs the default rollout with a report every second, for up to three hours. `errors` returns the
 /// error rates of stable and canary at a second.
 fn simulate(runs: u64, rate: u64, errors: impl Fn(u64) -> (f64, f64)) -> Vec<SimulatedRun> {
     let (start, node, rng) = (record(&cluster("")), name("a"), &mut TestRng(rate + 1));
     let run = |_| {
         let (mut record, mut progress) = (start.clone(), Progress::new(&start, 0));
         let (mut seconds, mut failures) = (0, 0);
-        while !record.phase.is_final() && seconds < 3_600 {
+        while !record.phase.is_final() && seconds < 3 * 3_600 {
             let share = u64::from(u32::from(record.share()));
             let to_canary = (rate * share + rng.below(1_000_000)) / 1_000_000;
             let mut side = |requests, chance| counts(requests, binomial(rng, requests, chance));
@@ -261,7 +273,7 @@ fn check_good_canaries(count: u64) {
         let runs = simulate(count, rate, |_| (0.005, 0.005));
         let (promoted, rolled_back) = (ended(&runs, Promoted), ended(&runs, RolledBack));
         println!("{rate}/s: {promoted} of {count} promoted, {rolled_back} rolled back");
-        assert!(rolled_back * 1000 < count && promoted * 10 > count * 8);
+        assert!(rolled_back * 1000 < count && promoted * 100 > count * 95);
     }
 }
 
