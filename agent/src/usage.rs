@@ -20,7 +20,7 @@ use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::time::UnixMillis;
 use mesh_core::usage::{ChainId, JournalFault, QuotaReport, StoredChain};
 use mesh_proxy::state::config_store::ConfigStore;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -38,7 +38,9 @@ const TICK_MS: u64 = 500;
 const SCAN_EVERY: Duration = Duration::from_secs(5);
 const UPLOAD_RETRY: Duration = Duration::from_secs(1);
 /// How long a stopping agent tries to upload its last record. The next start does it otherwise.
-const LAST_UPLOAD_WITHIN: Duration = Duration::from_secs(2);
+const LAST_UPLOAD_WITHIN: Duration = Duration::from_secs(3);
+/// How long no chain is left open after a request to leave the mesh, which may fail.
+const LEAVE_WITHIN: Duration = Duration::from_secs(15);
 
 /// The metering of one agent process.
 pub(crate) struct HostUsage {
@@ -49,6 +51,8 @@ pub(crate) struct HostUsage {
     progress: Mutex<WriterProgress>,
     /// Wakes the uploader.
     changed: Notify,
+    /// Whether the servers may lack usage of this process.
+    has_unsent: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -56,6 +60,8 @@ struct WriterProgress {
     /// `None` while the host has no quota.
     report: Option<QuotaReport>,
     fault: Option<JournalFault>,
+    has_open_chain: bool,
+    leave_requested_at: Option<Instant>,
 }
 
 impl HostUsage {
@@ -65,8 +71,8 @@ impl HostUsage {
         if let Some(balances) = directory.load_balances() {
             config_store.meters().allowances().update(&balances);
         }
-        let (progress, changed) = Default::default();
-        Arc::new(Self { directory, config_store, started_at: clock(), clock, progress, changed })
+        let (progress, changed, has_unsent) = Default::default();
+        Arc::new(Self { directory, config_store, started_at: clock(), clock, progress, changed, has_unsent })
     }
 
     /// Runs until `stop`, which must come after the proxy's last request.
@@ -88,7 +94,10 @@ impl HostUsage {
         let mut uploader = Uploader::new(Arc::clone(&self), Arc::clone(&signer), clients);
         let uploading = async {
             loop {
-                let pause = if uploader.upload().await { SCAN_EVERY } else { UPLOAD_RETRY };
+                let was_open = self.progress().has_open_chain;
+                let is_uploaded = uploader.upload().await;
+                self.has_unsent.send_replace(was_open || !is_uploaded || self.progress().has_open_chain);
+                let pause = if is_uploaded { SCAN_EVERY } else { UPLOAD_RETRY };
                 let _timed_out = timeout(pause, self.changed.notified()).await;
             }
         };
@@ -97,6 +106,14 @@ impl HostUsage {
             () = uploading => {}
         }
         let _timed_out = timeout(LAST_UPLOAD_WITHIN, uploader.upload()).await;
+    }
+
+    /// Ends the chain and uploads it, because a node that has left the mesh no longer can.
+    pub(crate) async fn prepare_to_leave(&self) {
+        self.progress().leave_requested_at = Some(Instant::now());
+        let mut has_unsent = self.has_unsent.subscribe();
+        // The servers declare a gap if this times out.
+        drop(timeout(LAST_UPLOAD_WITHIN, has_unsent.wait_for(|unsent| !unsent)).await);
     }
 
     /// Returns a chain's file for `mesh usage verify`.
@@ -142,10 +159,13 @@ impl HostUsage {
         let (meters, metered) = (self.config_store.meters(), self.metered());
         let has_quotas = metered.iter().any(|metering| !metering.quotas.is_empty());
         let usage = meters.take(time.start);
-        let is_last = is_stopping || metered.is_empty() && usage.is_empty();
+        let is_leaving = self.progress().leave_requested_at.is_some_and(|at| at.elapsed() < LEAVE_WITHIN);
+        let is_last = is_stopping || is_leaving || metered.is_empty() && usage.is_empty();
         let has_news = writer.write(usage, time.end, uptime, is_last);
         let report = has_quotas.then(|| writer.quota_report());
-        *self.progress() = WriterProgress { report, fault: writer.fault.clone() };
+        let mut progress = self.progress();
+        *progress = WriterProgress { report, fault: writer.fault.clone(), has_open_chain: !is_last, ..*progress };
+        drop(progress);
         if has_news {
             self.changed.notify_one();
         }
@@ -168,3 +188,6 @@ impl HostUsage {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests;

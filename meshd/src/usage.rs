@@ -3,3 +3,6 @@
 pub(crate) mod export;
 pub(crate) mod quotas;
 pub(crate) mod report;
+
+#[cfg(test)]
+mod tests;

@@ -15,3 +15,6 @@ pub use ledger::{ChainHead, JournalFault, Ledger, UsageBatch};
 pub use period::Period;
 pub use record::{ChainId, GapCause, StoredChain, UsageGap, UsageRecord, VerifiedRecord, audit_chain};
 pub use table::{Account, AccountKind, ROWS_MAX, SEPARATOR, UsageCounts, UsageTable, overflow_row, push_value};
+
+#[cfg(test)]
+mod tests;

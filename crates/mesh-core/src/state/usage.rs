@@ -57,6 +57,13 @@ impl ClusterState {
         }
     }
 
+    /// Removes the ledger from a backup if a restore into `current`, the same mesh, would ignore it.
+    pub fn strip_usage(&mut self, current: &Self) {
+        if self.ledger().records <= current.ledger().records {
+            self.extensions.usage = Ledger::default();
+        }
+    }
+
     /// Usage cannot be undone, so an older backup of the same mesh leaves the ledger as it is.
     /// Otherwise agents resend their records from the backup's positions.
     pub(super) fn restore_usage(&mut self, backup: &Ledger, is_same_mesh: bool) {
