@@ -21,7 +21,10 @@ pub(super) fn explain(
         }
         other => {
             let span = error.span().unwrap_or(end);
-            let message = format!("{other}, found {}", describe_found(lines, &span));
+            let mut message = format!("{other}, found {}", describe_found(lines, &span));
+            if other.contains("unquoted key") && lines.rest(span.start).starts_with('*') {
+                message += ": a pattern needs quotes, as in [[allow.\"shop-*\"]]";
+            }
             (span, message)
         }
     }

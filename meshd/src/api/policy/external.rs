@@ -10,7 +10,7 @@ use mesh_core::policy::{External, ExternalHost, PolicyFile, PolicyObject, ProxyO
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 
-use super::ownership::{forbidden, is_admin};
+use super::ownership::{forbidden, is_admin, is_stored};
 use super::{ChangeKind, PolicyChange};
 use crate::api::error::Failure;
 
@@ -62,7 +62,7 @@ pub(super) fn check(
 }
 
 /// Marks the hosts that an operator adds as remote-only. A host keeps its mark until an admin
-/// applies its file.
+/// changes its file or applies it with `force`, so that applying an export lifts no restriction.
 ///
 /// The history does not store the mark, so this returns a warning for each host that an admin's
 /// rollback brings back.
@@ -70,11 +70,15 @@ pub(super) fn mark_remote_only(
     state: &MeshState, change: &mut PolicyChange, principal: &Principal,
 ) -> Vec<String> {
     let (is_admin, mut warnings) = (is_admin(principal), Vec::new());
-    if state.feature_level < ProxyOptions::LEVEL || (is_admin && change.kind != ChangeKind::Rewrite)
-    {
+    if state.feature_level < ProxyOptions::LEVEL {
         return warnings;
     }
-    for object in change.files.iter_mut().flat_map(|file| &mut file.objects) {
+    let kind = change.kind;
+    let marked = change.files.iter_mut().filter(|file| match kind {
+        ChangeKind::Apply { force } if is_admin => !force && is_stored(state, file),
+        ChangeKind::Apply { .. } | ChangeKind::Rewrite => true,
+    });
+    for object in marked.flat_map(|file| &mut file.objects) {
         let PolicyObject::External(external) = object else { continue };
         let stored = stored_external(state, &external.service);
         for host in &mut external.hosts {

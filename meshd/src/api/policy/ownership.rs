@@ -95,7 +95,7 @@ fn describe(object: &PolicyObject) -> String {
     }
 }
 
-fn is_stored(state: &MeshState, file: &PolicyFile) -> bool {
+pub(super) fn is_stored(state: &MeshState, file: &PolicyFile) -> bool {
     state.policy.files.get(&file.name).is_some_and(|active| active.file.text == file.text)
 }
 

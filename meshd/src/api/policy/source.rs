@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use mesh_core::api::{SOURCE_SEPARATOR, ScopedApplyRequest};
-use mesh_core::policy::{PolicyFile, PolicyObject};
+use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject};
 use mesh_core::state::{ActiveFile, MeshState};
 use mesh_core::trust::Principal;
 
@@ -202,6 +202,13 @@ fn path_suffixes(path: &str) -> impl Iterator<Item = &str> {
 /// Returns whether both files concern a common service. A file that is empty may previously have
 /// concerned any service.
 fn shares_service(new: &PolicyFile, old: &PolicyFile) -> bool {
-    let services: BTreeSet<_> = old.objects.iter().map(PolicyObject::service).collect();
-    new.objects.is_empty() || new.objects.iter().any(|one| services.contains(one.service()))
+    let services: BTreeSet<_> = old.objects.iter().map(|one| one.service().as_str()).collect();
+    // Rules for single services may be replaced by a pattern that matches them.
+    let matches_one = |rule: &PatternRule| {
+        let prefix = rule.services.prefix();
+        services.range(prefix..).next().is_some_and(|name| name.starts_with(prefix))
+    };
+    new.objects.is_empty()
+        || new.objects.iter().any(|one| services.contains(one.service().as_str()))
+        || new.shared_objects().filter_map(PatternRule::of).any(matches_one)
 }
