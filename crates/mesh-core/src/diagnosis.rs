@@ -142,9 +142,10 @@ pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProble
     of_sites.chain(secrets::problems(state)).collect()
 }
 
-/// Returns whether `service` has an endpoint in any state. A client-only instance is no endpoint.
+/// Returns whether `service` has a pool or an endpoint in any state. A client-only instance is
+/// neither.
 fn has_endpoints(state: &MeshState, service: &ServiceName) -> bool {
-    state.instances(service).any(|instance| !instance.spec.is_client_only())
+    state.instances(service).any(|instance| !instance.spec.is_client_only() || instance.spec.is_pool())
 }
 
 /// Returns the services that instances list in `upstreams`, except on nodes that are gone.

@@ -193,6 +193,7 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
     samples.extend(ca_samples());
     samples.extend(secret_samples());
     samples.extend(group_samples());
+    samples.extend(scale_samples());
     samples.extend(usage_samples());
     samples.extend(rollout_samples());
     samples.push(("sync_sources_1", agent("n-1"), source_sample()));
@@ -297,6 +298,16 @@ fn group_samples() -> [(&'static str, Principal, CommandKind); 3] {
         ("change_group_1-set", admin(), Set(group_settings(9)).of(name("web"))),
         ("change_group_1-create-token", admin(), group_token(20).of(name("web"))),
         ("change_group_1-admit", server(), admit.of(name("web"))),
+    ]
+}
+
+fn scale_samples() -> [(&'static str, Principal, CommandKind); 3] {
+    use mesh_core::command::ScaleChange1::{Override, Record, Resume};
+    let of_web = |change| CommandKind::ChangeScale1(name("web"), change);
+    [
+        ("change_scale_1-override", admin(), of_web(Override { instances: Some(3), until: Some(START) })),
+        ("change_scale_1-resume", admin(), of_web(Resume)),
+        ("change_scale_1-record", server(), of_web(Record("1 -> 2 instances".into()))),
     ]
 }
 

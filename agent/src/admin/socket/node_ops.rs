@@ -40,12 +40,13 @@ impl SocketService {
                 .get(service)
                 .map(|all| all.endpoints.as_slice())
                 .unwrap_or_default();
-            let healthy = endpoints.iter().filter(|endpoint| endpoint.state.usable());
+            let endpoints = endpoints.iter().filter(|endpoint| !endpoint.is_idle_pool());
+            let healthy = endpoints.clone().filter(|endpoint| endpoint.state.usable());
             entries.push(CatalogEntry {
                 service,
                 protocol: routes.protocol,
                 healthy: healthy.clone().count(),
-                instances: endpoints.len(),
+                instances: endpoints.count(),
                 healthy_here: healthy.filter(|one| one.node == snapshot.host.node).count(),
                 hosted: hosted.contains(service),
                 external: routes.outside.is_some(),

@@ -62,7 +62,9 @@ fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProble
     if is_external || endpoints.iter().any(|endpoint| endpoint.state.usable()) {
         return None;
     }
-    let (cause, fix) = if endpoints.is_empty() {
+    let (cause, fix) = if endpoints.is_empty() && state.instances(service).any(|one| one.spec.is_pool()) {
+        ("its pools run no instance".to_owned(), format!("see `mesh scale why {service}`"))
+    } else if endpoints.is_empty() {
         let fix = "register one with `mesh service add`, or remove it from its callers' upstreams";
         ("no instance is registered".to_owned(), fix.to_owned())
     } else {
