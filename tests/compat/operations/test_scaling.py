@@ -18,7 +18,7 @@ from harness.upstreams import Caller
 
 UNITS = Path(__file__).parent.parent / "apps/units.py"
 HOSTS = ("app-1", "app-2")
-SERVICES = ("elastic", "cycled", "cold", "raw", "offline", "faulty", "kept", "canary", "legacy")
+SERVICES = ("elastic", "cycled", "cold", "raw", "offline", "faulty", "kept", "canary", "standby")
 
 
 class Lab:
@@ -72,7 +72,7 @@ class Lab:
             f"""
             [service.{service}]
             protocol = "{protocol}"
-            timeout = "60s"
+            {"connect_timeout" if protocol == "tcp" else "timeout"} = "60s"
             [[allow.{service}]]
             from = ["web"]
             [scale.{service}]
@@ -178,11 +178,24 @@ def test_tcp_connection_wakes_an_instance_and_delays_its_stop(lab):
         lab.web.call("raw")
 
 
+def test_held_requests_go_to_the_standby_if_the_start_fails(lab):
+    lab.deploy("standby", "min = 0")
+    lab.wait_until_asleep("standby")
+    endpoints = lab.cluster.query("service", "show", "standby")["endpoints"]
+    [first] = [endpoint["node"] for endpoint in endpoints if endpoint["state"] == "healthy"]
+    file = lab.pool(first, "standby", "stuck", 'start_timeout = "1s"\nmeta = { unit = "stuck" }')
+    lab.wait_for_text("unit=stuck", "service", "show", "standby")
+    assert lab.burst("standby", 100) == {200: 100}
+    lab.wait("the unit is stopped", lambda: lab.running("stuck") == 0)
+    file.unlink()
+
+
 def test_failed_start_moves_to_another_host(lab, monkeypatch):
     lab.pool("app-1", "faulty", "missing")
     lab.deploy("faulty", "", hosts=[])
     for command in (["scale", "status"], ["status"]):
         lab.wait_for_text(".service not found", *command)
+    lab.wait_for_text("mesh scale why faulty", "status")
     lab.pool("app-2", "faulty")
     lab.wait_for_instances("faulty", 1)
     home = lab.cluster.home / "app-1"
@@ -192,13 +205,14 @@ def test_failed_start_moves_to_another_host(lab, monkeypatch):
     (home / "services.d/faulty.toml").unlink()
 
 
+@pytest.mark.slow
 def test_start_fails_on_a_taken_port_or_without_a_passing_check(lab):
     files = [lab.pool("app-1", "stuck", keys='start_timeout = "1s"'), lab.pool("app-2", "stuck")]
     with socket.create_server((LOOPBACK, lab.next_port)):
         lab.deploy("stuck", "", hosts=[])
         for cause in ("did not pass its checks within 1s", "another program listens on its port"):
             lab.wait_for_text(cause, "scale", "why", "stuck")
-    lab.wait("the unit is stopped", lambda: lab.journal("stuck", "stop"))
+    lab.wait("the unit is stopped", lambda: lab.running("stuck") == 0)
     for file in files:
         file.unlink()
 
@@ -209,7 +223,7 @@ def test_mistakes_are_reported_and_stop_nothing(lab):
     lab.deploy("kept", "", hosts=[])
     lab.wait_for_instances("kept", 1)
     copy = lab.processes.write("app-1/services.d/a.toml", good.replace("kept", "copy"))
-    assert "give the pool its own range" in lab.mesh("lint", file.parent, check=False).stderr
+    assert "give the pool its own range" in lab.mesh("lint", file.parent, check=False).stdout
     lab.wait_for_text("give the pool its own range", "status")
     copy.unlink()
     file.write_text(good.replace("@", ""))
@@ -246,7 +260,7 @@ def test_overrides_expire_and_need_the_right_to_write(lab):
             "--oauth2-bearer",
             (lab.cluster.home / "admin.token").read_text().strip(),
         ),
-        f"https://{LOOPBACK}:{lab.cluster.servers[lab.cluster.leader()]}/metrics",
+        f"https://{LOOPBACK}:{lab.cluster.servers[lab.cluster.leader()]}/v1/metrics",
     )
     assert 'meshd_scale_desired_instances{service="manual",subset=""} 1' in metrics.stdout
 
@@ -345,7 +359,7 @@ def test_waking_and_restarts_work_without_servers(lab, service_manager):
     lab.start_systemd(host)
     lab.cluster.start_agent(host)
     lab.wait("the instance returns after a reboot", lambda: lab.running("offline", [host]))
-    lab.wait("it serves", lambda: lab.web.call("offline").body == unit)
+    lab.wait("it serves", lambda: lab.web.call("offline").text == unit)
 
     with Load(lab.web.ports["offline"], 50) as load, ThreadPoolExecutor() as threads:
         slow = threads.submit(lab.web.call, "offline", "/sleep/2")

@@ -64,3 +64,37 @@ impl ClusterState {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::CommandKind;
+    use crate::testing::{START, World, admin, agent, files, name, operator, server};
+
+    #[test]
+    fn override_needs_the_right_to_write_and_ends_with_its_table() {
+        let mut world = World::new();
+        world.level(4);
+        world.policy("web.toml", "[scale.web]\nmax = 2");
+        let mut state = ClusterState::from(world.state);
+        let set = ScaleChange1::Override { instances: Some(1), until: Some(START.plus(9)) };
+        let record = ScaleChange1::Record("1 -> 2".to_owned());
+        let cases = [
+            (operator(&["db"]), "web", &set, false),
+            (agent("a"), "web", &set, false),
+            (admin(), "db", &set, false),
+            (admin(), "web", &record, false),
+            (server(), "web", &record, true),
+            (operator(&["web"]), "web", &set, true),
+        ];
+        for ((by, service, change, is_accepted), index) in cases.into_iter().zip(100..) {
+            let kind = CommandKind::ChangeScale1(name(service), change.clone());
+            let outcome = state.apply(index, &Command { at: START, by, kind });
+            assert_eq!(matches!(outcome, Outcome::Done(_)), is_accepted, "{index}: {outcome:?}");
+        }
+        let is_in_force = |ms| state.scale_override(&name("web"), START.plus(ms)).is_some();
+        assert_eq!([8, 9].map(is_in_force), [true, false]);
+        state.apply(200, &Command { at: START, by: admin(), kind: files(Vec::new(), &["web.toml"]) });
+        assert!(state.extensions.is_empty());
+    }
+}
