@@ -91,6 +91,7 @@ impl MeshState {
             for item in old.diff(new) {
                 if let DiffItem::Update { old: (_, old), new: (_, new) } = item
                     && old.spec.health != new.spec.health
+                    && !new.spec.is_scaling_down()
                 {
                     events.push(self.health_event(new));
                 }
