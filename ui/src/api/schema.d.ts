@@ -276,6 +276,110 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/groups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List host groups with their hosts */
+        get: operations["Groups"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{group}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a host group */
+        get: operations["Group"];
+        /** Create a host group or replace its settings */
+        put: operations["SetGroup"];
+        post?: never;
+        /** Delete a host group, and remove and revoke its hosts */
+        delete: operations["DeleteGroup"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{group}/drain": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /** Drain a group's host or return it to service; only for admins and the group's scaler tokens */
+        put: operations["DrainGroupHost"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{group}/join": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Exchange a group's token or a JWT for a node name and a single-use join token */
+        post: operations["JoinGroup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{group}/tokens": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Create a group's join token or scaler token */
+        post: operations["CreateGroupToken"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{group}/unblock": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Let a removed or revoked host join its group again */
+        post: operations["UnblockHost"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/health/{service}": {
         parameters: {
             query?: never;
@@ -430,6 +534,24 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/node/catalog": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the services that the calling node may show in Consul's API, with their revisions */
+        get: operations["CatalogSummary"];
+        put?: never;
+        /** Get the instances of services that the calling node may show in Consul's API */
+        post: operations["CatalogPage"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/node/instances": {
         parameters: {
             query?: never;
@@ -448,6 +570,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/node/requests": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Upload the kinds of requests that the calling node has recorded */
+        post: operations["ReportRequests"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/node/secrets": {
         parameters: {
             query?: never;
@@ -459,6 +598,41 @@ export interface paths {
         /** Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set */
         put: operations["PutManagedSecret"];
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/node/sources": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the registry queries that the calling node may run */
+        get: operations["OwnSources"];
+        /** Store the results of the calling node's registry queries */
+        put: operations["ReportSources"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/node/usage": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Add the calling node's signed usage records to the ledger */
+        post: operations["UploadUsage"];
         delete?: never;
         options?: never;
         head?: never;
@@ -739,6 +913,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/policy/gates": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Roll back the unconfirmed policy version early if it fails these gates */
+        post: operations["SetPolicyGates"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/policy/lint": {
         parameters: {
             query?: never;
@@ -773,6 +964,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/policy/plan": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Show what an apply would change, and replay recorded requests against it */
+        post: operations["PlanPolicy"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/policy/rollback": {
         parameters: {
             query?: never;
@@ -784,6 +992,23 @@ export interface paths {
         put?: never;
         /** Apply the files of an earlier version as a new version */
         post: operations["RollbackPolicy"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/policy/suggest": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Suggest allow rules from a service's recorded requests, and list its unused rules */
+        post: operations["SuggestRules"];
         delete?: never;
         options?: never;
         head?: never;
@@ -824,6 +1049,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/policy/watch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Have agents evaluate policy files on live requests without enforcing them */
+        post: operations["WatchPolicy"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/problems": {
         parameters: {
             query?: never;
@@ -852,6 +1094,40 @@ export interface paths {
         put?: never;
         /** Remove nodes that have been unreachable for a long time, or only list them */
         post: operations["PruneNodes"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/quotas": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List quotas with the amount that each key has used; filter by `service` */
+        get: operations["Quotas"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/quotas/grant": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Allow one key of a quota more until its period ends */
+        post: operations["GrantQuota"];
         delete?: never;
         options?: never;
         head?: never;
@@ -921,6 +1197,76 @@ export interface paths {
         /** Add an entry to the deny list */
         post: operations["Revoke"];
         delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/rollouts": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List rollouts with their step and the counts of stable and canary */
+        get: operations["Rollouts"];
+        put?: never;
+        /** Pause, resume, promote, abort or retry a rollout */
+        post: operations["ChangeRollout"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/scale": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the autoscaled services with their load and pools */
+        get: operations["ScaleList"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/scale/{service}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a service's scaling with its history and latest changes */
+        get: operations["ScaleDetail"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/scale/{service}/override": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /** Pause a service's autoscaling, or set its number of instances */
+        put: operations["OverrideScaling"];
+        post?: never;
+        /** Resume a service's autoscaling */
+        delete: operations["ResumeScaling"];
         options?: never;
         head?: never;
         patch?: never;
@@ -1200,6 +1546,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/sources": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the external services that have a registry source, with their endpoints, age and errors */
+        get: operations["Sources"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/status": {
         parameters: {
             query?: never;
@@ -1314,6 +1677,74 @@ export interface paths {
         get: operations["Topology"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/usage": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Get metered usage and its cost by key and period, with the gaps in it */
+        post: operations["Usage"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/usage/chains": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the chains of usage records, and check the totals against their sum */
+        get: operations["UsageChains"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/usage/export": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Get metered usage as CSV, FOCUS or CloudEvents */
+        post: operations["ExportUsage"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/usage/verify": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Compare a chain of usage records on its host with the ledger */
+        post: operations["VerifyUsage"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1674,6 +2105,69 @@ export interface components {
             /** @description The revision after the write. */
             revision: components["schemas"]["Revision"];
         };
+        /**
+         * @description A day or a month in UTC.
+         *
+         *     - `day`: A day.
+         *     - `month`: A month.
+         * @enum {string}
+         */
+        CalendarUnit: "day" | "month";
+        /** @description An instance that has a port. */
+        CatalogInstance: {
+            /** @description Its node. */
+            node: components["schemas"]["CatalogNode"];
+            /** @description Its registration, without upstreams. */
+            spec: components["schemas"]["InstanceSpec"];
+        };
+        /** @description A node, as readers of the catalog see it. */
+        CatalogNode: {
+            /** @description The inbound mTLS port of its agent. */
+            address: string;
+            /** @description The reason, if it is drained. */
+            drained: string | null;
+            /** @description The state of its lease. */
+            liveness: components["schemas"]["Liveness"];
+            /** @description Its name. */
+            name: components["schemas"]["Name"];
+            /** @description Its zone. */
+            zone: components["schemas"]["Name"] | null;
+        };
+        /** @description The instances of the first of the requested services. Ask again for the others. */
+        CatalogPage: {
+            /** @description The instances, sorted by node and name. A service that the node may not see has none. */
+            services: {
+                [key: string]: components["schemas"]["CatalogInstance"][];
+            };
+        };
+        /** @description Asks for the instances of services. */
+        CatalogRequest: {
+            /** @description The services. */
+            services: components["schemas"]["Name"][];
+        };
+        /** @description The services that a reader may see. */
+        CatalogScope: "all" | {
+            only: components["schemas"]["Name"][];
+        };
+        /** @description What the services on a node may see of the catalog. */
+        CatalogSummary: {
+            /** @description The SHA-256 of the active root certificate. */
+            active_root: string | null;
+            /** @description The Raft address of the leader. */
+            leader: string | null;
+            /** @description The calling node. */
+            node: components["schemas"]["CatalogNode"];
+            /** @description What each service on the node may see. */
+            readers: {
+                [key: string]: components["schemas"]["CatalogScope"];
+            };
+            /** @description The Raft addresses of all servers. */
+            servers: string[];
+            /** @description The revision of the last change to each service that any of them may see. */
+            services: {
+                [key: string]: components["schemas"]["Revision"];
+            };
+        };
         /** @description A certificate of the CA. */
         CertInfo: {
             /** @description The SHA-256 of the DER certificate, in hex. */
@@ -1706,6 +2200,27 @@ export interface components {
             /** @description The serial number in hex. */
             serial: string;
         };
+        /** @description The result of comparing a chain's file with the ledger. */
+        ChainAudit: {
+            /** @description Whether the agent no longer keeps the file, so that nothing was compared. */
+            expired: boolean;
+            /** @description The first difference. */
+            problem: string | null;
+            /**
+             * Format: uint64
+             * @description The number of its records that the ledger has added.
+             */
+            records: number;
+        };
+        /**
+         * @description What happens to a policy object.
+         *
+         *     - `add`: It is new.
+         *     - `change`: Some of its fields differ.
+         *     - `remove`: It is removed.
+         * @enum {string}
+         */
+        ChangeAction: "add" | "change" | "remove";
         /** @description The latest result of one check. */
         CheckStatus: {
             /** @description The check's output when its status last changed, up to 256 bytes. */
@@ -1814,6 +2329,13 @@ export interface components {
             /** @description The revision after the write. */
             revision: components["schemas"]["Revision"];
         };
+        /** @description Numbers of requests by day. */
+        DailyCounts: {
+            /** @description The requests on that day (UTC) and on each day before it. */
+            days: number[];
+            /** @description The time of the latest request, to within a minute. */
+            last_seen: components["schemas"]["Millis"];
+        };
         /** @description An authorization decision and its reason. */
         Decision: {
             /** @description Whether the request is allowed. */
@@ -1826,6 +2348,10 @@ export interface components {
             audited: components["schemas"]["RuleRef"][];
             /** @description The reason for the decision. */
             reason: components["schemas"]["Reason"];
+        };
+        /** @description The decision for which a request is recorded. Each sees the request in a different form. */
+        DecisionStage: "access" | "route" | {
+            site: components["schemas"]["Name"];
         };
         /** @description Where a piece of policy is defined, and who last changed that file. */
         Definition: {
@@ -1861,6 +2387,20 @@ export interface components {
             name: components["schemas"]["Name"];
             /** @description The service that has the secret. */
             service: components["schemas"]["Name"];
+        };
+        /** @description An endpoint that a registry lists. */
+        DiscoveredEndpoint: {
+            /** @description Whether it is used only when the other endpoints fail. */
+            backup: boolean;
+            /** @description Its address or host name, and its port. */
+            host: string;
+            /**
+             * Format: uint32
+             * @description Its load balancing weight, from 1 to 1000.
+             */
+            weight: number;
+            /** @description Its zone. */
+            zone: components["schemas"]["Name"] | null;
         };
         /** @description `PUT /v1/nodes/{node}/drain`. */
         DrainRequest: {
@@ -2095,6 +2635,29 @@ export interface components {
             /** @description The instance. */
             instance: components["schemas"]["Name"];
         };
+        /**
+         * Format: uint64
+         * @description The result of a condition: a hash of the condition, with the result in the lowest bit.
+         */
+        Fact: number;
+        /** @description A field that differs. */
+        FieldChange: {
+            /** @description The new value as TOML, if it has one. */
+            after: string | null;
+            /** @description The old value as TOML, if it had one. */
+            before: string | null;
+            /** @description The field's place in its table, such as `route[0].retry.attempts`. */
+            path: string;
+        };
+        /**
+         * @description How the outcome of a request changes.
+         *
+         *     - `breaks`: It passes now and would fail.
+         *     - `allows`: It fails now and would pass.
+         *     - `reroutes`: It gets other destinations or route actions.
+         * @enum {string}
+         */
+        FlipImpact: "breaks" | "allows" | "reroutes";
         /** @description The attributes that identify a flow. */
         FlowKey: {
             /** @description The response status class. */
@@ -2153,6 +2716,138 @@ export interface components {
             from: components["schemas"]["Millis"];
             /** @description The end of the gap. */
             to: components["schemas"]["Millis"];
+        };
+        /**
+         * @description Why usage may be missing.
+         *
+         *     - `unclean_stop`: The agent was killed, or the host lost power.
+         *     - `records_lost`: Records were deleted or damaged before the servers received them.
+         *     - `rejected`: The node may not report this usage, or the ledger is full.
+         *     - `disk_failure`: The agent cannot write its journal. The gap closes if it can again before it stops.
+         *     - `not_reporting`: The node is unreachable, or its agent is too old. The gap closes when it reports.
+         * @enum {string}
+         */
+        GapCause: "unclean_stop" | "records_lost" | "rejected" | "disk_failure" | "not_reporting";
+        /** @description A request to raise one allowance until its period ends. */
+        GrantQuotaRequest: {
+            /** @description The additional amount. */
+            amount: components["schemas"]["QuotaAmount"];
+            /** @description The value of each of the quota's keys. */
+            key: {
+                [key: string]: string;
+            };
+            /** @description The quota's name. */
+            name: components["schemas"]["Name"];
+            /**
+             * @description Whether earlier grants are withdrawn.
+             * @default false
+             */
+            replace?: boolean;
+            /** @description The limited service. */
+            service: components["schemas"]["Name"];
+        };
+        /** @description Drains a group's host before its removal, or returns it to service. */
+        GroupDrainRequest: {
+            /** @description Whether it is drained. */
+            drained: boolean;
+            /** @description The host. */
+            node: components["schemas"]["Name"];
+        };
+        /** @description A host of a group. */
+        GroupHost: {
+            /**
+             * Format: ip
+             * @description The address of its agent, once it has enrolled.
+             */
+            address: string | null;
+            /** @description When it joined. */
+            joined_at: components["schemas"]["Millis"];
+            /** @description Its node. */
+            node: components["schemas"]["Name"];
+            /** @description What it joined with. */
+            proof: components["schemas"]["JoinProof"];
+            /** @description Its state. */
+            state: components["schemas"]["GroupHostState"];
+        };
+        /**
+         * @description The state of a group's host.
+         *
+         *     - `joining`: It is admitted, but its agent has not enrolled yet.
+         *     - `alive`: It is in service.
+         *     - `drained`: An admin has drained it.
+         *     - `leaving`: `mesh scale hosts` has drained it in order to remove it.
+         *     - `suspect`: It stopped sending heartbeats during a mass failure.
+         *     - `vanished`: Its lease has expired, and it will be forgotten.
+         *     - `blocked`: An admin has removed or revoked it, and it may not join again.
+         * @enum {string}
+         */
+        GroupHostState: "joining" | "alive" | "drained" | "leaving" | "suspect" | "vanished" | "blocked";
+        /** @description A host group. */
+        GroupInfo: {
+            /** @description SHA-256 of the root certificate, by which a joining host recognizes the servers. */
+            ca_pin: string;
+            /** @description Its hosts. */
+            hosts: components["schemas"]["GroupHost"][];
+            /** @description Its name. */
+            name: components["schemas"]["Name"];
+            /** @description Its settings. */
+            settings: components["schemas"]["GroupSettings"];
+            /** @description Its join tokens. Only admins see them. */
+            tokens: components["schemas"]["GroupTokenInfo"][];
+        };
+        /** @description The settings of a host group. */
+        GroupSettings: {
+            /**
+             * Format: uint64
+             * @description How long after its lease has expired a host is removed.
+             */
+            forget_after_seconds: number;
+            /** @description The JWTs that admit a host. Without it, only tokens do. */
+            jwt: components["schemas"]["JwtJoinRule"] | null;
+            /**
+             * Format: uint32
+             * @description The maximum number of hosts, not counting those that have vanished.
+             */
+            max_nodes: number;
+            /** @description The services that its hosts may run. */
+            policy: components["schemas"]["NodePolicy"];
+        };
+        /** @description A group's join token, without its secret. */
+        GroupTokenInfo: {
+            /** @description When it expires. */
+            expires_at: components["schemas"]["Millis"];
+            /** @description Its public ID. */
+            id: components["schemas"]["Name"];
+            /** @description The host whose revocation ended it. */
+            revoked_with: components["schemas"]["Name"] | null;
+            /**
+             * Format: uint64
+             * @description How many hosts have joined with it.
+             */
+            used: number;
+            /**
+             * Format: uint64
+             * @description How many joins it allows, if that is limited.
+             */
+            uses: number | null;
+        };
+        /** @description Creates a token for a group. */
+        GroupTokenRequest: {
+            /**
+             * @description Creates an API token that may read and drain the group's hosts, instead of a join token.
+             * @default false
+             */
+            scaler?: boolean;
+            /**
+             * Format: uint64
+             * @description Its lifetime.
+             */
+            ttl_seconds: number;
+            /**
+             * Format: uint64
+             * @description How many joins it allows. The default is any number.
+             */
+            uses: number | null;
         };
         /** @description An HTTP header, as its name and its value. */
         Header: string[];
@@ -2279,6 +2974,28 @@ export interface components {
             /** @description A service that the calling node hosts. */
             service: components["schemas"]["Name"];
         };
+        /** @description Asks to join a group. */
+        JoinGroupRequest: {
+            /** @description A token of the group, or a JWT. */
+            credential: string;
+            /** @description The node that the host has joined as before, if it has not left since. */
+            previous: components["schemas"]["Name"] | null;
+            /** @description SHA-256 of 32 random bytes, which become the secret of the host's single-use join token. */
+            secret_hash: string;
+        };
+        /** @description The admission of a host. */
+        JoinGroupResponse: {
+            /** @description The host's node name. */
+            node: components["schemas"]["Name"];
+            /** @description The ID of its single-use join token. Absent if its previous node is still a member. */
+            token: components["schemas"]["Name"] | null;
+        };
+        /** @description The verified credential of a joining host. */
+        JoinProof: {
+            token: components["schemas"]["Name"];
+        } | {
+            machine: string;
+        };
         /** @description The response to a join: everything that a server needs to start as a member. */
         JoinServerAnswer: {
             /** @description Its certificate and the intermediate, as PEM. */
@@ -2322,6 +3039,30 @@ export interface components {
             token: components["schemas"]["Name"];
             /** @description An X25519 public key, as hex, to which the key-encryption key is wrapped. */
             wrap_key: string;
+        };
+        /** @description Why an agent holds usage only in memory. */
+        JournalFault: {
+            /** @description The error. */
+            message: string;
+            /** @description The start of the usage that is not on disk. */
+            since: components["schemas"]["Millis"];
+        };
+        /** @description The JWTs that admit a host to a group. */
+        JwtJoinRule: {
+            /** @description A value that the `aud` claim must have. */
+            audience: string;
+            /** @description The required claims, at least one. Nested names are joined with dots. */
+            claims: {
+                [key: string]: string;
+            };
+            /** @description The claim that identifies the machine. One machine has one node. */
+            id_claim: string;
+            /** @description The exact `iss` claim, and the base of OpenID Connect discovery. */
+            issuer: string;
+            /** @description The issuer's keys as a JWK set, so that servers fetch nothing. */
+            jwks: string | null;
+            /** @description The URL of the issuer's keys, instead of discovery. */
+            jwks_url: string | null;
         };
         /** @description The settings of the policy table with the same name, with defaults filled in. */
         Keys: {
@@ -2645,6 +3386,19 @@ export interface components {
             /** @description The revision at which the write is visible. */
             revision: components["schemas"]["Revision"];
         };
+        /** @description A policy object that differs. */
+        ObjectChange: {
+            /** @description What happens to it. */
+            action: components["schemas"]["ChangeAction"];
+            /** @description The fields that differ. */
+            fields: components["schemas"]["FieldChange"][];
+            /** @description The object's ID, such as `service.orders`. */
+            id: string;
+            /** @description Where it is defined, or was before its removal. */
+            origin: components["schemas"]["Origin"];
+            /** @description Its service, unless it applies to many. */
+            service: components["schemas"]["Name"] | null;
+        };
         /** @description Where an object is defined: the file as applied, and the line of its header. */
         Origin: {
             /** @description The name of the policy file, such as `orders.toml`. */
@@ -2695,6 +3449,59 @@ export interface components {
             /** @description The challenge's token. */
             token: string;
         };
+        /** @description `POST /v1/policy/plan`. */
+        PlanRequest: {
+            /** @description The change to plan. */
+            change: components["schemas"]["PlannedChange"];
+            /**
+             * Format: uint64
+             * @description How far back to replay, up to the default of 35 days.
+             * @default null
+             */
+            since_seconds?: number | null;
+            /**
+             * @description The start of a watch of the same files. A kind of request that was seen since then stands
+             *     in for its earlier, undecided requests.
+             * @default null
+             */
+            watched_since?: components["schemas"]["Millis"] | null;
+        };
+        /** @description The effects that a change would have. */
+        PlanResponse: {
+            /** @description The changes, field by field. */
+            changes: components["schemas"]["ObjectChange"][];
+            /** @description The period that was replayed. */
+            coverage: components["schemas"]["RecordCoverage"];
+            /** @description The result of a dry run, with the version that the plan is based on. */
+            dry_run: components["schemas"]["ApplyAnswer"];
+            /** @description The hosts that run one of these services or declare it as an upstream. */
+            hosts: components["schemas"]["Name"][];
+            /** @description Changes that can fail requests, but whose effect a replay does not show. */
+            not_replayed: string[];
+            /** @description The effect on recorded requests. */
+            replay: components["schemas"]["Replay"];
+            /** @description The services whose configuration changes. */
+            services: components["schemas"]["Name"][];
+            /** @description The conclusion. */
+            verdict: components["schemas"]["PlanVerdict"];
+        };
+        /**
+         * @description The conclusion of a plan.
+         *
+         *     - `breaks`: Recorded requests that pass now would fail.
+         *     - `may_break`: Recorded requests that pass now may fail.
+         *     - `unknown`: The change takes access away from a running service whose requests are not all on record.
+         *     - `passes`: No recorded request that passes now would fail.
+         * @enum {string}
+         */
+        PlanVerdict: "breaks" | "may_break" | "unknown" | "passes";
+        /** @description A change to policy. */
+        PlannedChange: {
+            apply: components["schemas"]["ApplyRequest"];
+        } | {
+            /** Format: uint64 */
+            rollback: number;
+        };
         /** @description One interval of a time series. */
         Point: {
             /** @description The start of the interval. */
@@ -2734,6 +3541,16 @@ export interface components {
         };
         /** @description A policy file, as its name and its content. */
         PolicyFile: string[];
+        /** @description `POST /v1/policy/gates`. */
+        PolicyGatesRequest: {
+            /** @description One to eight gates, such as `errors < 1%` or `p99 < 300ms`. */
+            gates: string[];
+            /**
+             * Format: uint64
+             * @description The version that is pending confirmation.
+             */
+            version: number;
+        };
         /** @description `GET /v1/policy/versions`. */
         PolicyHistory: {
             /** @description The confirmation deadline, if the active version is pending confirmation. */
@@ -2767,6 +3584,57 @@ export interface components {
              * @description The active version.
              */
             version: number;
+        };
+        /** @description `POST /v1/policy/watch`. */
+        PolicyWatchRequest: {
+            /** @description The apply whose rules and routes agents evaluate, without enforcing them. */
+            apply: components["schemas"]["ApplyRequest"];
+            /**
+             * Format: uint64
+             * @description The duration, from 1 to 86,400.
+             */
+            seconds: number;
+        };
+        /** @description A watch that has started. */
+        PolicyWatchResponse: {
+            /** @description The hosts that did not start to watch. */
+            missing: components["schemas"]["Name"][];
+            /** @description The watched services. Empty if no decision changes. */
+            services: components["schemas"]["Name"][];
+            /** @description The value for `watched_since` in the plan that follows. */
+            since: components["schemas"]["Millis"];
+        };
+        /** @description One pool on one host. */
+        PoolStatus: {
+            /** @description False if the host is gone or drained, or the pool is in maintenance. */
+            available: boolean;
+            /** @description Whether it starts nothing at present, because a start failed. */
+            backing_off: boolean;
+            /** @description Why a recent start failed. */
+            error: string | null;
+            /** @description The host. */
+            node: components["schemas"]["Name"];
+            /** @description The pool's name. */
+            pool: components["schemas"]["Name"];
+            /**
+             * Format: uint32
+             * @description How many of those pass their checks.
+             */
+            ready: number;
+            /** @description Whether its agent has reported in the last few seconds. */
+            reporting: boolean;
+            /**
+             * Format: uint32
+             * @description The number of instances that run or are starting.
+             */
+            running: number;
+            /**
+             * Format: uint32
+             * @description The number of instances that it can run.
+             */
+            slots: number;
+            /** @description The host's zone. */
+            zone: components["schemas"]["Name"] | null;
         };
         /** @description The response to `GET /v1/problems`. */
         ProblemsResponse: {
@@ -2832,6 +3700,63 @@ export interface components {
              */
             silent_seconds: number;
         };
+        /** @description A number of requests such as `1000`, or a size such as `50GiB`. */
+        QuotaAmount: {
+            /**
+             * Format: uint64
+             * @description How many.
+             */
+            count: number;
+            /** @description Of what. */
+            unit: components["schemas"]["QuotaUnit"];
+        };
+        /** @description One allowance of a quota. */
+        QuotaKeyStatus: {
+            /**
+             * Format: uint64
+             * @description The amount granted in addition to the limit.
+             */
+            granted: number;
+            /** @description The value of each of the quota's keys. */
+            key: {
+                [key: string]: string;
+            };
+            /**
+             * Format: uint64
+             * @description The amount used.
+             */
+            used: number;
+        };
+        /** @description A quota in its current period. */
+        QuotaStatus: {
+            /** @description False in audit mode. */
+            enforced: boolean;
+            /** @description The keys that have usage or a grant, with the most used first. */
+            keys: components["schemas"]["QuotaKeyStatus"][];
+            /**
+             * Format: uint64
+             * @description The allowance of each key, without grants.
+             */
+            limit: number;
+            /** @description The quota's name. */
+            name: components["schemas"]["Name"];
+            /** @description The length of a period. */
+            per: components["schemas"]["CalendarUnit"];
+            /** @description The end of the period. */
+            resets_at: components["schemas"]["Millis"];
+            /** @description The limited service. */
+            service: components["schemas"]["Name"];
+            /** @description What it counts. */
+            unit: components["schemas"]["QuotaUnit"];
+        };
+        /**
+         * @description What a quota counts.
+         *
+         *     - `requests`: Requests, or TCP connections.
+         *     - `bytes`: Bytes in both directions.
+         * @enum {string}
+         */
+        QuotaUnit: "requests" | "bytes";
         /** @description `GET /v1/ready`. */
         Ready: {
             /** @description Whether this server has caught up and can serve. */
@@ -2843,10 +3768,80 @@ export interface components {
         Reason: {
             rule: components["schemas"]["RuleRef"];
         } | "no_rule" | "audit_only";
+        /** @description The period for which requests are on record. */
+        RecordCoverage: {
+            /** @description The start of the requested period, or of the record if that is later. */
+            from: components["schemas"]["Millis"];
+            /** @description The relevant hosts whose record is incomplete, longest gap first. */
+            gaps: components["schemas"]["RecordGap"][];
+            /** @description The end of the period. */
+            to: components["schemas"]["Millis"];
+        };
+        /** @description The part of a period that one host has not reported. */
+        RecordGap: {
+            /**
+             * Format: uint64
+             * @description The total time without a record, in milliseconds.
+             */
+            missing_ms: number;
+            /** @description The host. */
+            node: components["schemas"]["Name"];
+            /** @description Whether the host does not report now, because its agent is unreachable or too old. */
+            silent: boolean;
+        };
+        /** @description The policy that decides a request. */
+        RecordTarget: {
+            /** @description The destination, or the gateway of a site. */
+            service: components["schemas"]["Name"];
+            /** @description The decision. */
+            stage: components["schemas"]["DecisionStage"];
+        };
+        /** @description The requests of one kind, from one caller to one target. */
+        RecordedRow: {
+            /** @description Their caller. */
+            caller: string;
+            /** @description When they were made. */
+            counts: components["schemas"]["DailyCounts"];
+            /** @description Their kind. */
+            kind: components["schemas"]["RequestKind"];
+            /** @description The policy that decided them. */
+            target: components["schemas"]["RecordTarget"];
+        };
+        /** @description `POST /v1/node/requests`: what an agent has recorded since its previous report. */
+        RecordingReport: {
+            /** @description The start of the period that is completely reported with this report. */
+            from: components["schemas"]["Millis"];
+            /**
+             * Format: uint64
+             * @description Counts the reports of that process from 1, so that a repeated report is ignored.
+             */
+            number: number;
+            /**
+             * Format: uint64
+             * @description Identifies the agent's process.
+             */
+            process: number;
+            /** @description Up to 400 rows. */
+            rows: components["schemas"]["RecordedRow"][];
+            /** @description The end of that period. It equals `from` if more reports follow or requests were lost. */
+            to: components["schemas"]["Millis"];
+        };
         /** @description `POST /v1/renew`. */
         RenewRequest: {
             /** @description A CSR (PKCS#10 in PEM) for the node's enrolled key. */
             csr_pem: string;
+        };
+        /** @description The effect of a policy change on recorded requests. */
+        Replay: {
+            /** @description Up to 10,000 kinds of requests whose outcome changes or may change, worst first. */
+            flips: components["schemas"]["RequestFlip"][];
+            /** @description The totals for each decision that changes. */
+            targets: components["schemas"]["TargetReplay"][];
+            /**
+             * Format: uint64
+             * @description The number of flips beyond that limit or outside the caller's services.
+             */
+            unlisted_flips: number;
         };
         /** @description A daemon's diagnostic report, as a set of text files. It contains no secrets. */
         Report: {
@@ -2855,12 +3850,51 @@ export interface components {
                 [key: string]: string;
             };
         };
+        /** @description A kind of request whose outcome changes or may change. */
+        RequestFlip: {
+            /** @description The outcome under the candidate policy. */
+            after: string;
+            /** @description The outcome under the active policy. */
+            before: string;
+            /** @description The caller, as a rule names it. */
+            caller: string;
+            /** @description What the record does not show. If it is empty, every one of the requests flips. */
+            depends_on: string[];
+            /** @description The worst possible change. */
+            impact: components["schemas"]["FlipImpact"];
+            /** @description The time of the latest one. */
+            last_seen: components["schemas"]["Millis"];
+            /** @description The method, or `{any}`. Empty for a TCP connection. */
+            method: string;
+            /** @description The path, in which `{id}` is one segment and `{...}` is the rest. */
+            path: string;
+            /**
+             * Format: uint64
+             * @description The number of requests.
+             */
+            requests: number;
+            /** @description The decision. */
+            target: components["schemas"]["RecordTarget"];
+        };
         /** @description A CSR for a new root that is waiting to be signed by an external CA. */
         RequestInfo: {
             /** @description When the CSR was created. */
             at: components["schemas"]["Millis"];
             /** @description The CSR (PKCS#10 in PEM). */
             csr_pem: string;
+        };
+        /** @description Requests of one caller that the policy could not tell apart when they were made. */
+        RequestKind: {
+            /** @description Whether the path has a spelling that needs `path_allows` once policy matches on paths. */
+            ambiguous: boolean;
+            /** @description Whether the access rules denied the requests. */
+            denied: boolean;
+            /** @description The results of the conditions that the other fields do not decide, sorted. */
+            facts: components["schemas"]["Fact"][];
+            /** @description The method, or `{any}`. Empty for a TCP connection. */
+            method: string;
+            /** @description The shape of the path. Empty for a TCP connection. */
+            path: string;
         };
         /**
          * @description How callers handle a slow, failing or overloaded service. By default, only requests that never
@@ -2995,6 +4029,105 @@ export interface components {
              */
             version: number;
         };
+        /**
+         * @description A change to a rollout.
+         *
+         *     - `pause`: Stays at the current step.
+         *     - `resume`: Continues after a pause.
+         *     - `promote`: Takes the next step now.
+         *     - `promote_full`: Skips the remaining steps and ends the rollout.
+         *     - `abort`: Returns all traffic to the stable subset.
+         *     - `retry`: Starts over after a rollback.
+         * @enum {string}
+         */
+        RolloutAction: "pause" | "resume" | "promote" | "promote_full" | "abort" | "retry";
+        /** @description The response to `GET /v1/rollouts`. */
+        RolloutList: {
+            /** @description The rollouts, sorted by service. */
+            rollouts: components["schemas"]["RolloutStatus"][];
+        };
+        /**
+         * @description The phase of a rollout.
+         *
+         *     - `progressing`: The leader takes the steps.
+         *     - `paused`: The rollout stays at its step. The gates still apply.
+         *     - `promoted`: The canary has all traffic, and the gates no longer apply.
+         *     - `rolled_back`: The stable subset has all traffic.
+         * @enum {string}
+         */
+        RolloutPhase: "progressing" | "paused" | "promoted" | "rolled_back";
+        /** @description `POST /v1/rollouts`. */
+        RolloutRequest: {
+            /** @description The change. */
+            action: components["schemas"]["RolloutAction"];
+            /**
+             * @description If set, the request is rejected unless this is the rollout's `modified` revision.
+             * @default null
+             */
+            expected?: components["schemas"]["Revision"] | null;
+            /**
+             * @description The reason, up to 1,024 bytes.
+             * @default null
+             */
+            message?: string | null;
+            /** @description The service. */
+            service: components["schemas"]["Name"];
+        };
+        /** @description The state of a rollout. */
+        RolloutStatus: {
+            /** @description The canary. */
+            canary: components["schemas"]["RolloutSubset"];
+            /** @description When the step or the phase last changed. */
+            changed_at: components["schemas"]["Millis"];
+            /** @description The gates, such as `errors < 1%`. */
+            gates: string[];
+            /** @description What the rollout is waiting for, or why it ended. */
+            message: string;
+            /** @description The revision of that change. */
+            modified: components["schemas"]["Revision"];
+            /** @description Whether only an approval is missing for the next step. */
+            needs_approval: boolean;
+            /** @description The phase. */
+            phase: components["schemas"]["RolloutPhase"];
+            /** @description The service. */
+            service: components["schemas"]["Name"];
+            /** @description The stable subset. */
+            stable: components["schemas"]["RolloutSubset"];
+            /**
+             * Format: uint
+             * @description How many steps have started.
+             */
+            step: number;
+            /** @description The canary's percentage of the traffic at each step. */
+            steps: number[];
+        };
+        /** @description One side of a rollout, as its callers see it. */
+        RolloutSubset: {
+            /** @description For each gate, the requests that failed or were too slow. */
+            bad: number[];
+            /**
+             * Format: uint
+             * @description Its healthy instances.
+             */
+            instances: number;
+            /**
+             * Format: uint64
+             * @description The mean time to the response headers in microseconds, or 0 without requests.
+             */
+            mean_latency_us: number;
+            /** @description The subset. */
+            name: components["schemas"]["Name"];
+            /**
+             * Format: double
+             * @description Its percentage of the traffic.
+             */
+            percent: number;
+            /**
+             * Format: uint64
+             * @description The requests during the rollout, including retries.
+             */
+            requests: number;
+        };
         /** @description `POST /v1/ca/rotate`. */
         RotateRequest: {
             /**
@@ -3104,6 +4237,112 @@ export interface components {
              * @description The version of the file that defines the rule.
              */
             version: number;
+        };
+        /** @description The scaling of one service. */
+        ScaleDetail: {
+            /** @description The latest changes, oldest first. */
+            events: components["schemas"]["Event"][];
+            /** @description The sum over all subsets for up to six hours, oldest first. It restarts with a new leader. */
+            history: components["schemas"]["ScalePoint"][];
+            /** @description One entry for each subset that is scaled separately. Empty if the service is not scaled. */
+            subsets: components["schemas"]["ScaleStatus"][];
+        };
+        /** @description The services that have a pool or a `[scale]` table. */
+        ScaleList: {
+            /** @description One entry for each subset that is scaled separately. */
+            services: components["schemas"]["ScaleStatus"][];
+        };
+        /** @description The load by one measure. */
+        ScaleMetric: {
+            /** @description `in_flight`, `rate` (per second) or `cpu` (percent of one core). */
+            name: string;
+            /**
+             * Format: double
+             * @description The target for one instance.
+             */
+            target: number;
+            /**
+             * Format: double
+             * @description The total over all instances, as a mean over ten seconds.
+             */
+            value: number;
+        };
+        /** @description Suspends the autoscaling of a service. */
+        ScaleOverrideRequest: {
+            /**
+             * Format: uint64
+             * @description How long the override lasts, in milliseconds. If absent, it lasts until it is deleted.
+             */
+            duration_ms: number | null;
+            /**
+             * Format: uint32
+             * @description The number of instances for each subset. If absent, the current ones keep running.
+             */
+            instances: number | null;
+        };
+        /** @description Load and instances at one time. */
+        ScalePoint: {
+            /** @description The time. */
+            at: components["schemas"]["Millis"];
+            /**
+             * Format: double
+             * @description The load divided by the target: the number of instances that it would keep busy.
+             */
+            load: number;
+            /**
+             * Format: uint32
+             * @description The number of instances that passed their checks.
+             */
+            ready: number;
+        };
+        /** @description The latest decision for a service, or for one of its subsets. */
+        ScaleStatus: {
+            /** @description Whether the load of every pool is known. Nothing shrinks otherwise. */
+            complete: boolean;
+            /**
+             * Format: uint32
+             * @description The number of instances that should run if there were enough slots.
+             */
+            desired: number;
+            /**
+             * Format: uint32
+             * @description The maximum number of instances.
+             */
+            max: number;
+            /** @description The load for each target. */
+            metrics: components["schemas"]["ScaleMetric"][];
+            /**
+             * Format: uint32
+             * @description The minimum number of instances, as adjusted for a rollout.
+             */
+            min: number;
+            /** @description The file and line of the `[scale]` table, if there is one. */
+            origin: string | null;
+            /** @description Whether an operator has paused scaling or set the number of instances. */
+            paused: boolean;
+            /** @description The pools. */
+            pools: components["schemas"]["PoolStatus"][];
+            /**
+             * Format: uint32
+             * @description How many of those pass their checks.
+             */
+            ready: number;
+            /** @description Why this number of instances runs. */
+            reason: string;
+            /**
+             * Format: uint32
+             * @description The number of instances that run or are starting, in available pools.
+             */
+            running: number;
+            /** @description The service. */
+            service: components["schemas"]["Name"];
+            /**
+             * Format: uint32
+             * @description The number of slots in available pools.
+             */
+            slots: number;
+            /** @description The subsets that its pools belong to, joined by `+`. */
+            subset: string | null;
         };
         /**
          * @description What a rotation replaces.
@@ -3581,6 +4820,86 @@ export interface components {
             /** @description The trace ID, as 32 hex digits. */
             trace: string;
         };
+        /** @description A query that the calling node may run. */
+        SourceAssignment: {
+            /** @description The latest report, if its node is still the reporter. */
+            current: components["schemas"]["SyncStatus"] | null;
+            /** @description What to look up. */
+            query: components["schemas"]["SourceQuery"];
+            /** @description The external service. */
+            service: components["schemas"]["Name"];
+        };
+        /** @description An external service whose endpoints come from a registry source. */
+        SourceInfo: {
+            /**
+             * Format: uint64
+             * @description The time since the endpoints were last known to match the registry, in milliseconds.
+             */
+            age_ms: number | null;
+            /** @description The endpoints that callers use. */
+            endpoints: components["schemas"]["DiscoveredEndpoint"][];
+            /** @description The source's type, such as `consul`. */
+            kind: string | null;
+            /** @description The node that reported last. */
+            node: components["schemas"]["Name"] | null;
+            /** @description Errors and warnings. */
+            problems: string[];
+            /** @description What it looks up, and in which source. */
+            query: components["schemas"]["SourceQuery"];
+            /** @description The external service. */
+            service: components["schemas"]["Name"];
+            /** @description Whether the endpoints follow the registry. */
+            state: components["schemas"]["SourceState"];
+        };
+        /** @description The `source` key of `[external.NAME]`: what to look up, and in which registry. */
+        SourceQuery: {
+            /** @description Whether callers connect to loopback addresses that the registry lists. */
+            allow_loopback: boolean;
+            /** @description Labels that an endpoint must have. */
+            labels: {
+                [key: string]: string;
+            };
+            /** @description The source. A node may run it if its node policy allows this name. */
+            name: components["schemas"]["Name"];
+            /** @description The name or number of a port. */
+            port: string | null;
+            /** @description The service's name in the registry. */
+            service: string | null;
+            /** @description Tags that an endpoint must have. */
+            tags: string[];
+        };
+        /** @description What a source currently says about one external service. */
+        SourceReport: {
+            /** @description The source's type, such as `consul`. */
+            kind: string;
+            /** @description The query that was run. The report has no effect if policy has another one by now. */
+            query: components["schemas"]["SourceQuery"];
+            /** @description The result. */
+            result: components["schemas"]["SourceResult"];
+            /** @description The external service. */
+            service: components["schemas"]["Name"];
+        };
+        /** @description What the calling node has read from its sources. */
+        SourceReportRequest: {
+            /** @description One report for each external service. */
+            reports: components["schemas"]["SourceReport"][];
+        };
+        /** @description The result of reading a registry. */
+        SourceResult: {
+            listed: components["schemas"]["DiscoveredEndpoint"][];
+        } | "unchanged" | {
+            failed: string;
+        };
+        /**
+         * @description Whether the endpoints of an external service follow its registry.
+         *
+         *     - `synced`: They do.
+         *     - `pending`: No node has run the query yet.
+         *     - `failing`: The registry cannot be read.
+         *     - `stale`: The node that ran the query has stopped reporting.
+         * @enum {string}
+         */
+        SourceState: "synced" | "pending" | "failing" | "stale";
         /**
          * @description The time that a request spent in each stage, in microseconds. The stages add up to the total,
          *     apart from rounding.
@@ -3626,6 +4945,57 @@ export interface components {
             /** @description The subset. */
             name: components["schemas"]["Name"];
         };
+        /** @description `POST /v1/policy/suggest`. */
+        SuggestRequest: {
+            /** @description The service whose callers get rules. */
+            service: components["schemas"]["Name"];
+            /**
+             * Format: uint64
+             * @description How far back to look, up to the default of 35 days.
+             * @default null
+             */
+            since_seconds?: number | null;
+        };
+        /** @description The response to `POST /v1/policy/suggest`. */
+        SuggestResponse: {
+            /** @description The period that they are derived from. */
+            coverage: components["schemas"]["RecordCoverage"];
+            /** @description The rules. */
+            suggestion: components["schemas"]["Suggestion"];
+        };
+        /** @description An allow rule for the recorded requests of one caller. */
+        SuggestedRule: {
+            /** @description The caller. */
+            caller: string;
+            /** @description The time of the latest one. */
+            last_seen: components["schemas"]["Millis"];
+            /**
+             * Format: uint64
+             * @description The number of its requests.
+             */
+            requests: number;
+            /** @description The rule. */
+            toml: string;
+        };
+        /** @description Least-privilege allow rules for one service. */
+        Suggestion: {
+            /**
+             * Format: uint64
+             * @description Those that are left out, because they were denied or would be denied now.
+             */
+            denied: number;
+            /** @description Active allow rules that are needed as well, because they test more than the record shows. */
+            keep: components["schemas"]["RuleRef"][];
+            /**
+             * Format: uint64
+             * @description The number of recorded requests.
+             */
+            requests: number;
+            /** @description One rule for each caller. */
+            rules: components["schemas"]["SuggestedRule"][];
+            /** @description Active rules that match no recorded request. */
+            unused: components["schemas"]["RuleRef"][];
+        };
         /** @description The counters of one flow. */
         Sums: {
             /**
@@ -3659,6 +5029,19 @@ export interface components {
             remove: components["schemas"]["Name"][];
             /** @description Instances to add or update. */
             upsert: components["schemas"]["InstanceSpec"][];
+        };
+        /** @description The latest report about one external service. */
+        SyncStatus: {
+            /** @description Why the registry cannot be read. */
+            error: string | null;
+            /** @description The source's type, such as `consul`. */
+            kind: string;
+            /** @description The node that sent it. */
+            node: components["schemas"]["Name"];
+            /** @description When it was sent. */
+            reported_at: components["schemas"]["Millis"];
+            /** @description When the endpoints were last known to match the registry. */
+            synced_at: components["schemas"]["Millis"] | null;
         };
         /** @description Selects inbound and outbound requests of a service, on the hosts that run it. */
         TapFilter: {
@@ -3775,6 +5158,38 @@ export interface components {
             upstream: string | null;
             /** @description The message for that error. */
             why: string | null;
+        };
+        /** @description The numbers of replayed requests for one decision. A TCP connection counts as a request. */
+        TargetReplay: {
+            /**
+             * Format: uint64
+             * @description Requests that pass now and would fail.
+             */
+            breaks: number;
+            /**
+             * Format: uint64
+             * @description Requests that pass now and may fail.
+             */
+            may_break: number;
+            /**
+             * Format: uint64
+             * @description Requests that would or may be newly allowed or rerouted.
+             */
+            other_flips: number;
+            /**
+             * Format: uint64
+             * @description All requests.
+             */
+            requests: number;
+            /** @description Whether the service is running and the change can take access away. */
+            restricts: boolean;
+            /**
+             * Format: uint64
+             * @description Undecided requests for which watched requests of the same kind stand in.
+             */
+            settled: number;
+            /** @description The decision. */
+            target: components["schemas"]["RecordTarget"];
         };
         /** @description An item of `GET /v1/tokens`. */
         TokenInfo: {
@@ -3965,6 +5380,212 @@ export interface components {
              * @default null
              */
             to?: components["schemas"]["Name"] | null;
+        };
+        /** @description Lets a removed or revoked host join its group again. */
+        UnblockHostRequest: {
+            /** @description The node that the host was. */
+            node: components["schemas"]["Name"];
+        };
+        /** @description The records that one agent process wrote during at most one day. */
+        UsageChain: {
+            /**
+             * Format: uint64
+             * @description The chain's ID, which is the name of its file.
+             */
+            chain: number;
+            /** @description The agent's node. */
+            node: components["schemas"]["Name"];
+        };
+        /** @description The chains of records that the ledger knows. */
+        UsageChains: {
+            /** @description Whether the totals equal the sum of all records that were added. */
+            balanced: boolean;
+            /** @description The chains, by node and age. */
+            chains: components["schemas"]["UsageChain"][];
+            /** @description All times for which usage may be missing. */
+            gaps: components["schemas"]["UsageGap"][];
+        };
+        /** @description Usage as a file. */
+        UsageExport: {
+            /** @description Its media type. */
+            content_type: string;
+            /** @description A name to save it under. */
+            file_name: string;
+            /** @description The times for which usage may be missing. */
+            gaps: components["schemas"]["UsageGap"][];
+            /** @description Its content. */
+            text: string;
+        };
+        /** @description A request for usage as a file. */
+        UsageExportRequest: {
+            /** @description The file's format. */
+            format: components["schemas"]["UsageFormat"];
+            /** @description The usage to export. */
+            query: components["schemas"]["UsageQuery"];
+        };
+        /**
+         * @description A file format for usage.
+         *
+         *     - `csv`: CSV with one column per key.
+         *     - `focus`: CSV with the columns of FOCUS 1.2.
+         *     - `cloudevents`: A batch of CloudEvents 1.0 in JSON.
+         * @enum {string}
+         */
+        UsageFormat: "csv" | "focus" | "cloudevents";
+        /** @description A time during which a node's usage may be missing from the totals. */
+        UsageGap: {
+            /** @description The cause. */
+            cause: components["schemas"]["GapCause"];
+            /** @description The start. */
+            from: components["schemas"]["Millis"];
+            /** @description The node. */
+            node: components["schemas"]["Name"];
+            /** @description The end. */
+            to: components["schemas"]["Millis"];
+        };
+        /** @description What the ledger has of a node's records. */
+        UsagePositions: {
+            /**
+             * @description The chains that are complete.
+             * @default []
+             */
+            closed?: number[];
+            /**
+             * Format: uint64
+             * @description No chain up to this one is accepted.
+             * @default 0
+             */
+            forgotten?: number;
+            /**
+             * @description The number of the last record of each open chain, by chain ID.
+             * @default {}
+             */
+            open?: {
+                [key: string]: number;
+            };
+        };
+        /** @description Selects and groups usage. */
+        UsageQuery: {
+            /**
+             * @description The keys to group by, which may include `status`. Defaults to all keys of the meters.
+             * @default null
+             */
+            by?: string[] | null;
+            /**
+             * @description Only usage whose keys have these values.
+             * @default {}
+             */
+            filter?: {
+                [key: string]: string;
+            };
+            /**
+             * @description The first day or month. Defaults to the month of `through`, or to this month.
+             * @default null
+             */
+            from?: string | null;
+            /**
+             * @description Only meters with this name.
+             * @default null
+             */
+            meter?: components["schemas"]["Name"] | null;
+            /**
+             * @description One row per day or month, instead of one for the whole time.
+             * @default null
+             */
+            per?: components["schemas"]["CalendarUnit"] | null;
+            /**
+             * @description Only this service.
+             * @default null
+             */
+            service?: components["schemas"]["Name"] | null;
+            /**
+             * @description The last day or month, inclusive. Defaults to this month.
+             * @default null
+             */
+            through?: string | null;
+        };
+        /** @description Usage totals. */
+        UsageReport: {
+            /** @description The keys that the rows are grouped by. */
+            by: string[];
+            /** @description The start of the reported time. */
+            from: components["schemas"]["Millis"];
+            /** @description The times for which usage may be missing. */
+            gaps: components["schemas"]["UsageGap"][];
+            /** @description All keys that the selected usage can be grouped by. */
+            keys: string[];
+            /** @description The totals, by period, service, meter and key. */
+            rows: components["schemas"]["UsageRow"][];
+            /** @description Its end, exclusive. */
+            to: components["schemas"]["Millis"];
+        };
+        /** @description The usage of one meter by one group. */
+        UsageRow: {
+            /**
+             * Format: uint64
+             * @description TCP connections.
+             */
+            connections: number;
+            /** @description The cost as a decimal, if the meter has a price. */
+            cost: string | null;
+            /** @description The currency of `cost`. */
+            currency: string | null;
+            /**
+             * Format: uint64
+             * @description The sum of the durations, in milliseconds.
+             */
+            duration_ms: number;
+            /** @description The value of each key in `by`. It is empty if the requests had none. */
+            key: {
+                [key: string]: string;
+            };
+            /** @description The meter's name. */
+            meter: components["schemas"]["Name"];
+            /** @description The day or month, if the query has `per`. */
+            period: string | null;
+            /**
+             * Format: uint64
+             * @description Body or stream bytes from callers.
+             */
+            request_bytes: number;
+            /**
+             * Format: uint64
+             * @description Requests, without retries.
+             */
+            requests: number;
+            /**
+             * Format: uint64
+             * @description Body or stream bytes to callers.
+             */
+            response_bytes: number;
+            /**
+             * Format: uint64
+             * @description Retries and hedged attempts.
+             */
+            retries: number;
+            /** @description The service that was used. */
+            service: components["schemas"]["Name"];
+        };
+        /** @description Signed records from an agent. */
+        UsageUpload: {
+            /**
+             * Format: uint64
+             * @description The chain of `lines`.
+             */
+            chain: number;
+            /**
+             * Format: uint64
+             * @description The epoch in which the agent read its positions. After a restore, it must start over.
+             */
+            epoch: number;
+            /** @description Why the agent cannot write its journal. */
+            fault: components["schemas"]["JournalFault"] | null;
+            /** @description Lines of the chain's file. */
+            lines: string[];
+            /** @description Open chains whose files no longer exist. */
+            lost: number[];
+            /** @description When the agent's process started. */
+            started_at: components["schemas"]["Millis"];
         };
         /**
          * @description The authorization verdict for a request or connection.
@@ -4729,6 +6350,272 @@ export interface operations {
             };
         };
     };
+    Groups: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List host groups with their hosts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["GroupInfo"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Group: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Get a host group */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["GroupInfo"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    SetGroup: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GroupSettings"];
+            };
+        };
+        responses: {
+            /** @description Create a host group or replace its settings */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    DeleteGroup: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Delete a host group, and remove and revoke its hosts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    DrainGroupHost: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GroupDrainRequest"];
+            };
+        };
+        responses: {
+            /** @description Drain a group's host or return it to service; only for admins and the group's scaler tokens */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    JoinGroup: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JoinGroupRequest"];
+            };
+        };
+        responses: {
+            /** @description Exchange a group's token or a JWT for a node name and a single-use join token */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JoinGroupResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    CreateGroupToken: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GroupTokenRequest"];
+            };
+        };
+        responses: {
+            /** @description Create a group's join token or scaler token */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CreateTokenAnswer"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    UnblockHost: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                group: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["UnblockHostRequest"];
+            };
+        };
+        responses: {
+            /** @description Let a removed or revoked host join its group again */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     Health: {
         parameters: {
             query?: {
@@ -5056,6 +6943,73 @@ export interface operations {
             };
         };
     };
+    CatalogSummary: {
+        parameters: {
+            query?: {
+                index?: components["schemas"]["Revision"];
+                wait?: string;
+                stale?: boolean;
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the services that the calling node may show in Consul's API, with their revisions */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CatalogSummary"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    CatalogPage: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["CatalogRequest"];
+            };
+        };
+        responses: {
+            /** @description Get the instances of services that the calling node may show in Consul's API */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["CatalogPage"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     OwnInstances: {
         parameters: {
             query?: {
@@ -5123,6 +7077,39 @@ export interface operations {
             };
         };
     };
+    ReportRequests: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RecordingReport"];
+            };
+        };
+        responses: {
+            /** @description Upload the kinds of requests that the calling node has recorded */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     PutManagedSecret: {
         parameters: {
             query?: never;
@@ -5143,6 +7130,106 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ManagedSecretResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    OwnSources: {
+        parameters: {
+            query?: {
+                index?: components["schemas"]["Revision"];
+                wait?: string;
+                stale?: boolean;
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the registry queries that the calling node may run */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SourceAssignment"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ReportSources: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["SourceReportRequest"];
+            };
+        };
+        responses: {
+            /** @description Store the results of the calling node's registry queries */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    UploadUsage: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["UsageUpload"];
+            };
+        };
+        responses: {
+            /** @description Add the calling node's signed usage records to the ledger */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UsagePositions"];
                 };
             };
             /** @description What was wrong */
@@ -5741,6 +7828,39 @@ export interface operations {
             };
         };
     };
+    SetPolicyGates: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PolicyGatesRequest"];
+            };
+        };
+        responses: {
+            /** @description Roll back the unconfirmed policy version early if it fails these gates */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     LintPolicy: {
         parameters: {
             query?: never;
@@ -5809,6 +7929,39 @@ export interface operations {
             };
         };
     };
+    PlanPolicy: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PlanRequest"];
+            };
+        };
+        responses: {
+            /** @description Show what an apply would change, and replay recorded requests against it */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PlanResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     RollbackPolicy: {
         parameters: {
             query?: never;
@@ -5829,6 +7982,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ApplyAnswer"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    SuggestRules: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["SuggestRequest"];
+            };
+        };
+        responses: {
+            /** @description Suggest allow rules from a service's recorded requests, and list its unused rules */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SuggestResponse"];
                 };
             };
             /** @description What was wrong */
@@ -5914,6 +8100,39 @@ export interface operations {
             };
         };
     };
+    WatchPolicy: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PolicyWatchRequest"];
+            };
+        };
+        responses: {
+            /** @description Have agents evaluate policy files on live requests without enforcing them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PolicyWatchResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     Problems: {
         parameters: {
             query?: never;
@@ -5963,6 +8182,70 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["NodesWritten"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Quotas: {
+        parameters: {
+            query?: {
+                service?: components["schemas"]["Name"];
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List quotas with the amount that each key has used; filter by `service` */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QuotaStatus"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    GrantQuota: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GrantQuotaRequest"];
+            };
+        };
+        responses: {
+            /** @description Allow one key of a quota more until its period ends */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
                 };
             };
             /** @description What was wrong */
@@ -6081,6 +8364,194 @@ export interface operations {
         };
         responses: {
             /** @description Add an entry to the deny list */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Rollouts: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List rollouts with their step and the counts of stable and canary */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RolloutList"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ChangeRollout: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RolloutRequest"];
+            };
+        };
+        responses: {
+            /** @description Pause, resume, promote, abort or retry a rollout */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ScaleList: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the autoscaled services with their load and pools */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ScaleList"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ScaleDetail: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                service: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Get a service's scaling with its history and latest changes */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ScaleDetail"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    OverrideScaling: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                service: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ScaleOverrideRequest"];
+            };
+        };
+        responses: {
+            /** @description Pause a service's autoscaling, or set its number of instances */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ResumeScaling: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                service: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Resume a service's autoscaling */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -6680,6 +9151,35 @@ export interface operations {
             };
         };
     };
+    Sources: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the external services that have a registry source, with their endpoints, age and errors */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SourceInfo"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     Status: {
         parameters: {
             query?: never;
@@ -6921,6 +9421,134 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["TopologyResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Usage: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["UsageQuery"];
+            };
+        };
+        responses: {
+            /** @description Get metered usage and its cost by key and period, with the gaps in it */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UsageReport"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    UsageChains: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the chains of usage records, and check the totals against their sum */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UsageChains"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ExportUsage: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["UsageExportRequest"];
+            };
+        };
+        responses: {
+            /** @description Get metered usage as CSV, FOCUS or CloudEvents */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UsageExport"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    VerifyUsage: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["UsageChain"];
+            };
+        };
+        responses: {
+            /** @description Compare a chain of usage records on its host with the ledger */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ChainAudit"];
                 };
             };
             /** @description What was wrong */
