@@ -8,6 +8,7 @@ use crate::trust::{self, Permission, Principal};
 
 /// A change to the scaling of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum ScaleChange1 {
     /// Suspends autoscaling.
     Override {
