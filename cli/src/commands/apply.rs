@@ -63,7 +63,7 @@ pub struct ScopedApplyArgs {
     #[arg(long, env = "MESH_APPLY_SOURCE", value_name = "NAME")]
     pub source: Option<String>,
     /// Replace a file even with an empty or unrelated one; for an admin, also roll back an
-    /// operator's unconfirmed version
+    /// operator's unconfirmed version, override failing tests, and let external hosts be local
     #[arg(long, env = "MESH_APPLY_FORCE", value_parser = FalseyValueParser::new())]
     pub force: bool,
     /// With --confirm, revert as soon as a changed service fails this gate, such as 'errors < 1%'

@@ -240,6 +240,12 @@ fn hosts_that_an_operator_adds_are_remote_only_until_an_admin_applies_them() {
     assert_eq!(marks(world), [false, true]);
     put(world, &admin(), &[("x.toml", text)], &[]).unwrap();
     assert_eq!(marks(world), [false, false]);
+    let text = "[external.shop-x]\nhosts = ['third.example:1']\n";
+    put(world, shop, &[("x.toml", text)], &[]).unwrap();
+    put(world, &admin(), &[("x.toml", text)], &[]).unwrap();
+    assert_eq!(marks(world), [true]);
+    put(world, &admin(), &[("x.toml", text)], &["force"]).unwrap();
+    assert_eq!(marks(world), [false]);
 }
 
 #[test]
