@@ -69,13 +69,13 @@ def test_shared_policy_reaches_services_without_policy(cluster, processes, appli
     inside.wait_for(processes, 200, "shop-new")
 
 
-@pytest.mark.skipif(not os.environ.get("MESH_RELEASED_BIN"), reason="needs the released binaries")
+@pytest.mark.skipif(not os.environ.get("MESH_OLD_BIN"), reason="needs the released binaries")
 def test_released_agent_fails_closed(cluster, processes, application, admin, monkeypatch):
     admin.apply(defaults="defaults.protocol = 'http'", rules="allow.'old*' = [{ from = ['job'] }]")
     caller = Caller("job", "old")
     cluster.add_host("job", caller.instance)
     with monkeypatch.context() as patch:
-        patch.setattr(cluster, "binaries", Path(os.environ["MESH_RELEASED_BIN"]))
+        patch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
         cluster.add_host("old", instance("old", application))
     caller.wait_for(processes, 200, "old")
     admin.apply(deny="deny.'old*' = [{ from = ['j*'] }]")
@@ -96,6 +96,12 @@ def test_why_names_the_origin_of_each_value(cluster, admin):
         "origin    connect_timeout from the built-in defaults",
         "origin    deny.shop-api/stop from deny.shop-*/stop at admin//a.toml:2",
     ]
+
+
+def test_pattern_may_replace_the_rules_that_it_covers(cluster, processes, admin):
+    for name in ("shop-api", "'shop-*'"):
+        done = cluster.mesh("apply", processes.write("rules.toml", ALLOW.replace("shop-api", name)))
+    assert "+ allow.shop-*/web" in done.stdout
 
 
 def test_operator_stays_within_its_services(shop):

@@ -58,7 +58,9 @@ def test_schema_and_lint_reject_mistakes(schema, run, processes, policy):
 
 
 def test_fmt_is_idempotent_and_keeps_comments_and_modes(run, processes):
-    files = {processes.write(f"fmt/{n}.toml", f"\n {text}"): text for n, text in enumerate(EXAMPLES)}
+    files = {
+        processes.write(f"fmt/{n}.toml", f"\n {text}"): text for n, text in enumerate(EXAMPLES)
+    }
     for path in files:
         path.chmod(0o640)
     broken = processes.write("fmt/broken.toml", "a = [")
