@@ -174,6 +174,13 @@ def test_http_permissions_never_allow_more_than_in_consul(cluster):
         assert expected in imported.notes
 
 
+@pytest.mark.parametrize("port", ["80", 80.0])
+def test_registration_payload_from_a_template(cluster, port):
+    payload = "\ufeff" + json.dumps({"Name": "web", "Port": port})
+    imported = Imported(cluster, cluster.processes.write("payload.json", payload))
+    assert imported.instance("web") == {"service": "web", "port": 80}
+
+
 def test_errors_name_the_cause_and_write_nothing(cluster, denying_consul):
     broken = cluster.processes.write("broken.hcl", "service {\n  name = web\n}")
     for arguments, expected in [

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 /// The subcommands of `mesh import`.
 #[derive(Debug, Subcommand)]
@@ -17,6 +17,7 @@ pub enum ImportCommand {
 
 /// The arguments of `mesh import consul`.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("input").args(["paths", "from"]).required(true).multiple(true))]
 #[command(after_help = "\
 Writes service files and policy, lists what it could not translate, and applies nothing. Consul's \
 API does not reveal the full definitions of checks, so also pass a host's configuration files.
@@ -31,7 +32,7 @@ Examples:
 #[non_exhaustive]
 pub struct ImportConsulArgs {
     /// JSON or HCL files, or directories of them, with one host's services or with config entries
-    #[arg(value_name = "PATH", required_unless_present = "from")]
+    #[arg(value_name = "PATH")]
     pub paths: Vec<PathBuf>,
     /// Address or URL of a running Consul agent
     #[arg(long, env = "MESH_IMPORT_CONSUL_FROM", value_name = "ADDRESS")]

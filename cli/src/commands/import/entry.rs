@@ -63,7 +63,13 @@ impl ConsulEntry {
 
     /// Reads a key. A value of another type stays, and is therefore noted.
     pub(super) fn take<T: DeserializeOwned>(&mut self, key: &str) -> Option<T> {
-        let value = T::deserialize(self.peek(key)?).ok()?;
+        let found = self.peek(key)?;
+        // Templates write 80 as "80" or 80.0.
+        let converted = || {
+            let number = found.as_f64().map(|number| number.to_string());
+            serde_json::from_str(found.as_str().or(number.as_deref())?).ok()
+        };
+        let value = T::deserialize(found).ok().or_else(converted)?;
         self.remove(key);
         Some(value)
     }
