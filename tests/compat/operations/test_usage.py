@@ -18,12 +18,14 @@ from harness.usage import avoid_midnight, metered, total
 
 HOSTED = ("orders", "shadow", "tenants", "db", "plans", "files", "strict", "ready")
 PRICE = 'price = { currency = "EUR", million_requests = "0.40" }'
+PROBE = 'from = ["web"]\nhttp = [{ header = { x-probe = "1" } }]'
 TENANTS = ["=1+1", "+a", "-a", "@a", 'a,"b"', "a;=1", "(other)", "a\tb"]
 ORDERS = """
     protocol = "http"
     retry = { on = ["5xx"] }
     [[service.orders.route]]
     match = { path_prefix = "/v2" }
+    to = [{ service = "orders" }]
     mirror = { service = "shadow" }
     """
 QUOTAS = """
@@ -60,6 +62,7 @@ def web(cluster, processes, application):
         metered("db", settings='protocol = "tcp"'),
         metered("plans", 'key = ["user"]', 'protocol = "http"\nusers.partners.keys = "partners"'),
         *map(metered, ("shadow", "files", "strict", "ready", "feed", "vendor", "down")),
+        *(f"[[deny.{name}]]\n{PROBE}" for name in (*HOSTED, "feed") if name != "db"),
         f'[external.vendor]\nhosts = ["{LOOPBACK}:{ports.pop("vendor")}"]',
         f'[external.down]\nhosts = ["{LOOPBACK}:{free_port()}"]',
     ]
@@ -68,10 +71,9 @@ def web(cluster, processes, application):
     cluster.add_host("app", "".join(instance(*entry) for entry in ports.items()))
     caller = Caller("web", *ports, "vendor", "down")
     cluster.add_host("client", caller.instance)
-    caller.wait_for(processes, 200, "ready")
-    for name in ("app", "client"):
-        processes.wait_until(f"{name} is ready", lambda name=name: is_ready(cluster, name))
-    cluster.mesh("wait")
+    # A denied request shows that the service is ready, and is not counted.
+    for name in ports.keys() - {"db"}:
+        caller.wait_for(processes, 403, name, {"x-probe": "1"})
     for path, body in [("/v2/a", "x" * 100), ("/missing", None), ("/flaky", None)]:
         caller.call("orders", path, {"x-mesh-retry": "1", "x-mesh-mirror": "1"}, body)
     caller.call("vendor")
@@ -79,11 +81,6 @@ def web(cluster, processes, application):
         caller.call("tenants", headers={"x-tenant": tenant})
     processes.wait_until("usage arrives", lambda: total(cluster, "tenants") == len(TENANTS))
     return caller
-
-
-def is_ready(cluster, node):
-    status = ("agent", "status", "--socket", cluster.home / node / "agent.sock")
-    return cluster.mesh(*status, check=False).returncode == 0
 
 
 def test_counts_by_route_and_status_with_retries_apart_and_without_mirrors(cluster, web):
@@ -173,7 +170,7 @@ def test_plan_is_enforced_per_api_key_until_more_is_granted(cluster, processes, 
     assert rejected["ratelimit"] == f'"free";r=0;t={rejected["retry-after"]}'
     assert {web.call("plans", headers=other).status for other in [initech] + [gold] * 6} == {200}
     processes.wait_until("both thresholds are events", lambda: len(events()) == 2)
-    assert "80%" in events()[0] and "100%" in events()[1]
+    assert {line.split()[1] for line in events()} == {"quota_warning", "quota_exhausted"}
     assert total(cluster, "plans", "--key", "user=partners/acme") == 5
     assert "exhausted (audit)" in cluster.mesh("quota", "list").stdout
 
@@ -222,7 +219,8 @@ def test_released_agent_is_a_gap_and_denies_under_a_quota(cluster, application, 
     cluster.apply("legacy", metered("legacy"))
     with monkeypatch.context() as patch:
         patch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
-        cluster.add_host("old", instance("legacy", application) + caller.instance)
+        cluster.add_host("old", instance("legacy", application))
+    cluster.add_host("new", caller.instance)
     caller.wait_for(cluster.processes, 200, "legacy")
     assert "usage on old" in cluster.mesh("usage", "legacy").stderr
     cluster.apply("legacy-quota", '[[quota.legacy]]\nname = "q"\nrequests = "100000/day"')

@@ -170,7 +170,7 @@ def test_full_disk_stops_no_traffic_and_is_reported(cluster, processes, request)
 def test_hosts_share_one_quota(cluster, processes, limit, rate, most):
     avoid_midnight(limit // 100 + 60)
     shop = MeteredShop(cluster, 3, f'[[quota.orders]]\nname = "q"\nrequests = "{limit}/day"')
-    with Load(shop.port, rate) as load:
+    with Load(shop.port, rate, connections=24) as load:
         started = time.monotonic()
         serve(processes, load, limit * 9 // 10)
         achieved = load.statuses[200] / (time.monotonic() - started)
