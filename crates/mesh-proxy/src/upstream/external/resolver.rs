@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hashbrown::HashMap;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
-use mesh_core::resource::{DiscoveredEndpoint, Discovery, Endpoint, EndpointState, ExternalHost, ServiceEndpoints};
+use mesh_core::resource::{DiscoveredEndpoint, Endpoint, EndpointState, ExternalHost, ServiceEndpoints};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};
@@ -171,12 +171,9 @@ impl ExternalResolver {
             all.extend(addresses.into_iter().map(|address| (address, listed)));
         }
         let ttl = if error.is_some() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL };
-        if all.is_empty() {
-            let reason = match Discovery::of(hosts) {
-                Some(_) => "its registry source lists no endpoint: see `mesh sources`",
-                None => "no host has an address",
-            };
-            let none = || io::Error::new(io::ErrorKind::NotFound, reason);
+        // A registry may list no endpoint at all, which is not a failure to resolve.
+        if all.is_empty() && !listed.is_empty() {
+            let none = || io::Error::new(io::ErrorKind::NotFound, "no host has an address");
             return Err(error.unwrap_or_else(none));
         }
         let (endpoints, targets) = build_endpoints(service, node, all);
