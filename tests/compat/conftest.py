@@ -60,6 +60,7 @@ def application(processes):
 @pytest.fixture
 def service_manager(processes, monkeypatch):
     """Receives the sd_notify messages of new processes, without which there is no hot restart."""
+    (processes.directory / "notify").unlink(missing_ok=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ThreadPoolExecutor() as pool:
         manager.bind(str(processes.directory / "notify"))
         monkeypatch.setitem(processes.env, "NOTIFY_SOCKET", manager.getsockname())
