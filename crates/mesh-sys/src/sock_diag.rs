@@ -113,7 +113,8 @@ impl Diag {
     ///
     /// Returns `None` if there is none. IPv4-mapped addresses are treated as IPv4 and match sockets
     /// of both families. Blocks the thread for microseconds, or twice `ANSWER_TIMEOUT` in the worst
-    /// case.
+    /// case. To find a socket that is bound to an interface, give its index as the scope ID of
+    /// `local`.
     ///
     /// # Errors
     /// Returns a `DiagError` if the kernel does not respond or the response is malformed.
@@ -122,19 +123,6 @@ impl Diag {
     ) -> Result<Option<SocketInfo>, DiagError> {
         let query =
             wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
-        self.query(query)
-    }
-
-    /// Like `lookup`, but also finds a socket that is bound to the loopback interface.
-    ///
-    /// # Errors
-    /// The same as `lookup`.
-    pub fn lookup_on_loopback(&mut self, local: SocketAddr, remote: SocketAddr) -> Result<Option<SocketInfo>, DiagError> {
-        let query = wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
-        self.query(query.on_loopback())
-    }
-
-    fn query(&mut self, query: wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
         self.sequence = self.sequence.wrapping_add(1);
         self.send_request(&request(&query, self.sequence))?;
         self.read_response(&query)

@@ -1,7 +1,7 @@
 //! Looks up the owner of a connection through sock_diag, querying twice to rule out port reuse.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, SocketAddrV6};
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
@@ -116,7 +116,7 @@ impl AcceptedConnection {
         };
         let own = match diag.lookup(self.local, self.client)? {
             // The listener of the instance addresses is bound to that interface.
-            None => diag.lookup_on_loopback(self.local, self.client)?,
+            None => diag.lookup(on_loopback(self.local), self.client)?,
             found => found,
         };
         match own {
@@ -130,6 +130,12 @@ impl AcceptedConnection {
             None => Err(UnknownReason::Gone),
         })
     }
+}
+
+/// Scopes an IPv4 address to `lo`, which is interface 1 in every network namespace.
+fn on_loopback(address: SocketAddr) -> SocketAddr {
+    let SocketAddr::V4(v4) = address else { return address };
+    SocketAddrV6::new(v4.ip().to_ipv6_mapped(), v4.port(), 0, 1).into()
 }
 
 /// The states in which the accepted socket can still send to the client: `ESTABLISHED` and

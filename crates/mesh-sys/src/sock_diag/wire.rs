@@ -37,11 +37,6 @@ impl SocketQuery {
         let remote = (remote.ip().to_canonical(), remote.port());
         (local.0.is_ipv4() == remote.0.is_ipv4()).then_some(Self { local, remote, scope })
     }
-
-    /// Also matches a socket that is bound to `lo`, which is interface 1 in every namespace.
-    pub(super) fn on_loopback(self) -> Self {
-        Self { scope: 1, ..self }
-    }
 }
 
 /// Encodes the request for exactly the socket of `query`.
