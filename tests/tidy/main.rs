@@ -234,7 +234,9 @@ fn a_server_connects_only_to_servers() {
         only_in(directory, "TcpStream::connect", &peers);
         only_in(directory, "hyper::client", &peers);
         only_in(directory, "mesh_net::client", &api_clients);
-        for word in ["TcpSocket", "hyper_util::client", "mesh_auth", "std::net::TcpStream"] {
+        // The exception: the keys of the JWT issuer that an admin has set for a host group.
+        only_in(directory, "mesh_auth", &["meshd/src/api/group_join.rs", "meshd/src/api/state.rs"]);
+        for word in ["TcpSocket", "hyper_util::client", "std::net::TcpStream"] {
             only_in(directory, word, &[]);
         }
     }

@@ -356,11 +356,12 @@ fn body_max(id: RouteId) -> usize {
         RouteId::Enrol
             | RouteId::CheckEnrol
             | RouteId::JoinServer
+            | RouteId::JoinGroup
             | RouteId::Renew
             | RouteId::Issue
             | RouteId::Login
     ) {
-        // The first three routes are unauthenticated. The bodies only hold a CSR and a few names.
+        // The first four routes are unauthenticated. A body holds a CSR or a JWT, and a few names.
         JOIN_BYTES_MAX
     } else {
         API_BODY_BYTES_MAX
