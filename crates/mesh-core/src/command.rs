@@ -149,7 +149,7 @@ pub enum CommandKind {
     /// Changes a rollout, or the gates of an unconfirmed policy version.
     ChangeRollout1(Box<RolloutChange1>),
     /// Like `Restore1`, for a backup that has state extensions.
-    Restore2(Restore2),
+    Restore2(Box<Restore2>),
     /// Adds usage records to the ledger, or grants more of a quota.
     ChangeUsage1(Box<UsageChange1>),
     /// Changes or records the scaling of a service.
@@ -258,7 +258,7 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
                 && trust::may_write(principal, &tap.filter.service)
         }
         CommandKind::WatchPolicy1 { services, .. } => {
-            trust::permits(principal, trust::Permission::WritePolicy)
+            trust::permits(principal, WritePolicy)
                 && services.iter().all(|service| trust::may_write(principal, service))
         }
         CommandKind::TapDenied1(_) => principal.role().is_some(),

@@ -60,7 +60,7 @@ pub(super) async fn restore(request: &ApiRequest) -> Result<HandlerResponse, Fai
     let kind = if extensions.is_empty() {
         CommandKind::Restore1(core)
     } else {
-        CommandKind::Restore2(Restore2 { core, extensions })
+        CommandKind::Restore2(Box::new(Restore2 { core, extensions }))
     };
     let revision = request.propose(kind).await.map_err(restore_error)?.revision()?;
     HandlerResponse::json(&WriteResponse { revision }, revision)

@@ -66,5 +66,5 @@ pub fn revoke_user(site: &str, subject: &str) -> CommandKind {
 
 pub fn restore_cluster(epoch: u64, backup: &ClusterState) -> CommandKind {
     let core = Restore1 { epoch, state: Box::new(MeshState::clone(backup)) };
-    CommandKind::Restore2(Restore2 { core, extensions: backup.extensions.clone() })
+    CommandKind::Restore2(Box::new(Restore2 { core, extensions: backup.extensions.clone() }))
 }
