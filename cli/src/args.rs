@@ -317,7 +317,7 @@ Examples:
     /// Explain whether a request would be allowed, and its route
     #[command(name = "why")]
     WhyRequest(WhyRequestArgs),
-    /// Show what policy files would change, and which recorded requests they would break
+    /// Show what policy files would change, and which requests break
     Plan(PlanArgs),
     /// Suggest allow rules from recorded requests, and list unused rules
     Suggest(SuggestArgs),

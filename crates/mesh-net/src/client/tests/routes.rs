@@ -33,6 +33,9 @@ async fn every_route_has_a_method() {
     fleet(&client).await;
     remote_queries(&client).await;
     gateway(&client).await;
+    groups(&client).await;
+    rollouts_and_scaling(&client).await;
+    registries(&client).await;
     let asked: BTreeSet<String> = server
         .received_requests()
         .iter()
@@ -237,6 +240,42 @@ async fn gateway(client: &Client) {
     let _ = client.put_managed_secret(&managed).await;
     let url = json!({ "url": "https://x/", "method": "GET", "headers": [] });
     let _ = client.explain(&from_value(json!({ "target": { "url": url } })).unwrap()).await;
+}
+
+async fn groups(client: &Client) {
+    let group = "x".parse().unwrap();
+    let settings = json!({ "policy": NodePolicy::default(), "max_nodes": 1, "forget_after_seconds": 1 });
+    let join = json!({ "credential": "x", "secret_hash": mesh_core::catalog::KeyHash([0; 32]) });
+    let (token, drain) = (json!({ "ttl_seconds": 1 }), json!({ "node": "x", "drained": true }));
+    let _ = client.groups().await;
+    let _ = client.group(&group).await;
+    let _ = client.set_group(&group, &from_value(settings).unwrap()).await;
+    let _ = client.delete_group(&group).await;
+    let _ = client.create_group_token(&group, &from_value(token).unwrap()).await;
+    let _ = client.join_group(&group, &from_value(join).unwrap()).await;
+    let _ = client.unblock_host(&group, &from_value(json!({ "node": "x" })).unwrap()).await;
+    let _ = client.drain_group_host(&group, &from_value(drain).unwrap()).await;
+}
+
+async fn rollouts_and_scaling(client: &Client) {
+    let service = "x".parse().unwrap();
+    let pause = json!({ "service": "x", "action": "pause" });
+    let gates = json!({ "version": 1, "gates": [] });
+    let _ = client.rollouts().await;
+    let _ = client.change_rollout(&from_value(pause).unwrap()).await;
+    let _ = client.set_policy_gates(&from_value(gates).unwrap()).await;
+    let _ = client.scale_status().await;
+    let _ = client.scale_detail(&service).await;
+    let _ = client.override_scaling(&service, &from_value(json!({})).unwrap()).await;
+    let _ = client.resume_scaling(&service).await;
+}
+
+async fn registries(client: &Client) {
+    let _ = client.sources().await;
+    let _ = client.own_sources(ReadOptions::default()).await;
+    let _ = client.report_sources(&from_value(json!({ "reports": [] })).unwrap()).await;
+    let _ = client.catalog_summary(ReadOptions::default()).await;
+    let _ = client.catalog_page(&from_value(json!({ "services": [] })).unwrap()).await;
 }
 
 fn rollback() -> RollbackRequest {
