@@ -117,6 +117,14 @@ groups:
           summary: "The ACME orders of {{ $value }} sites are failing"
           description: "For the site, the cause and the fix, run: mesh sites"
           runbook_url: docs/how-to/troubleshooting.md#meshsiteorderfailing
+      - alert: MeshSourceFailing
+        expr: max(meshd_traffic_problems{kind="source_failing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} services get no updates from their registry"
+          description: "Callers keep the last endpoints. For the cause, run: mesh sources"
+          runbook_url: docs/how-to/troubleshooting.md#meshsourcefailing
       - alert: MeshServiceDown
         expr: sum by (service) (mesh_agent_instances{health="passing"}) == 0
         for: 1m

@@ -8,6 +8,7 @@ mod hosts;
 mod requests;
 mod secrets;
 mod sites;
+mod sources;
 mod warning;
 
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 pub use secrets::secret_users;
 pub use sites::describe_sites;
+pub use sources::source_state;
 pub use warning::AgentWarning;
 
 use crate::api::{AgentStatus, TrafficProblem};
@@ -63,6 +65,8 @@ pub enum ProblemKind {
     SiteCertificateMismatch,
     /// A site's certificate expires soon.
     SiteCertificateExpiring,
+    /// An external service's registry source is failing, stale or has never reported.
+    SourceFailing,
 }
 
 impl ProblemKind {
@@ -81,6 +85,7 @@ impl ProblemKind {
         Self::SiteNoCertificate,
         Self::SiteCertificateMismatch,
         Self::SiteCertificateExpiring,
+        Self::SourceFailing,
     ];
 
     /// Returns the stable name used in the API and in metrics.
@@ -99,6 +104,7 @@ impl ProblemKind {
             Self::SiteNoCertificate => "site_no_certificate",
             Self::SiteCertificateMismatch => "site_certificate_mismatch",
             Self::SiteCertificateExpiring => "site_certificate_expiring",
+            Self::SourceFailing => "source_failing",
         }
     }
 
@@ -136,10 +142,10 @@ pub fn diagnose(
     problems
 }
 
-/// Returns the problems of sites and of the secrets that policy uses. Each has a `service`.
+/// Returns the problems of sites, secrets and registry sources. Each has a `service`.
 pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProblem> {
     let of_sites = state.sites().flat_map(|site| sites::problems(state, site, now));
-    of_sites.chain(secrets::problems(state)).collect()
+    of_sites.chain(secrets::problems(state)).chain(sources::problems(state, now)).collect()
 }
 
 /// Returns whether `service` has a pool or an endpoint in any state. A client-only instance is
