@@ -185,7 +185,7 @@ fn print_key(key: &HashKey) -> Option<String> {
     }
 }
 
-fn print_locality(locality: Locality) -> String {
+pub(super) fn print_locality(locality: Locality) -> String {
     let spill = Some(locality.spill_percent).filter(|percent| *percent != SPILL_PERCENT);
     let spill = spill.map(|percent| ("spill", string(&format!("{percent}%"))));
     inline([("prefer", string("zone"))].into_iter().chain(spill))
