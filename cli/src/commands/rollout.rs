@@ -46,13 +46,16 @@ pub enum RolloutCommand {
     },
     /// Stay at the current step; the gates still apply
     #[command(after_help = "Examples:\n  mesh rollout pause orders")]
+    #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_PAUSE_MESSAGE")))]
     Pause(RolloutTarget),
     /// Continue after a pause
     #[command(after_help = "Examples:\n  mesh rollout resume orders")]
+    #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_RESUME_MESSAGE")))]
     Resume(RolloutTarget),
     /// Approve the next step, and take it now
     #[command(after_help = "Examples:\n  mesh rollout promote orders\n  mesh rollout promote orders --full")]
     #[non_exhaustive]
+    #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_PROMOTE_MESSAGE")))]
     Promote {
         /// The rollout.
         #[command(flatten)]
@@ -63,9 +66,11 @@ pub enum RolloutCommand {
     },
     /// Return all traffic to the stable subset
     #[command(after_help = "Examples:\n  mesh rollout abort orders -m 'wrong totals'")]
+    #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_ABORT_MESSAGE")))]
     Abort(RolloutTarget),
     /// Start over from the first step after a rollback
     #[command(after_help = "Examples:\n  mesh rollout retry orders")]
+    #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_RETRY_MESSAGE")))]
     Retry(RolloutTarget),
 }
 
@@ -75,7 +80,7 @@ pub struct RolloutTarget {
     /// Service that has the rollout
     service: ServiceName,
     /// Reason, for the audit log
-    #[arg(long, short, env = "MESH_ROLLOUT_MESSAGE")]
+    #[arg(long, short)]
     message: Option<String>,
 }
 

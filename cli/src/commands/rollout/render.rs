@@ -53,7 +53,7 @@ pub(super) fn detail(status: &RolloutStatus) -> String {
         row("mean latency", &latency),
     ];
     for (index, gate) in status.gates.iter().enumerate() {
-        let outcome = if gate.starts_with("errors") { "failed" } else { "slower" };
+        let outcome = if gate.starts_with("errors") { "failed" } else { "too slow" };
         rows.push(row(&sanitize(gate), &|of| match of.bad.get(index) {
             Some(0) if of.requests > 0 => format!("0 {outcome}"),
             Some(bad) if of.requests > 0 => format!("{bad} {outcome} ({})", percent(*bad, of.requests)),

@@ -1,6 +1,8 @@
 //! Tests of gates and records, and seeded simulations of whole rollouts.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod measure;
+
 use super::RolloutAction::{Abort, Pause, Promote, PromoteFull, Retry};
 use super::RolloutPhase::{Paused, Progressing, Promoted, RolledBack};
 use super::*;
@@ -280,12 +282,6 @@ fn check_good_canaries(count: u64) {
 #[test]
 fn canaries_at_half_the_bound_are_not_rolled_back() {
     check_good_canaries(400);
-}
-
-#[test]
-#[ignore = "takes a minute"]
-fn under_one_in_a_thousand_good_canaries_is_rolled_back() {
-    check_good_canaries(10_000);
 }
 
 #[test]

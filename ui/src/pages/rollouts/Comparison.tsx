@@ -29,7 +29,7 @@ export function Comparison({ service, gates, stable, canary }: Schema['RolloutSt
 }
 
 function gateMeasure(gate: string, index: number): Measure {
-  const outcome = gate.startsWith('errors') ? 'failed' : 'slower';
+  const outcome = gate.startsWith('errors') ? 'failed' : 'too slow';
   return [
     `Gate: ${gate}`,
     ({ bad, requests }) =>

@@ -1,0 +1,7 @@
+//! Measures how often a good canary is rolled back.
+
+#[test]
+#[ignore = "a measurement that takes minutes"]
+fn under_one_in_a_thousand_good_canaries_is_rolled_back() {
+    super::check_good_canaries(10_000);
+}
