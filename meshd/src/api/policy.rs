@@ -292,6 +292,7 @@ fn validate_change(
     if quota::check(state, &next, principal)? == quota::Growth::Large {
         change.expected = Some(current_version);
     }
+    warnings.extend(patterns::older_agent_warning(state, &change.files));
     warnings.extend(assertions::check(state, &next, change, principal)?);
     warnings.extend(patterns::warnings(&next, &change.files));
     let active = |name: &String| state.policy.files.get(name).map(|active_file| &active_file.file);

@@ -119,7 +119,7 @@ impl Worker {
         let connecting = async {
             // The check is on the address that is dialed, so a later DNS response cannot evade it.
             if host.is_remote_only() && is_local_address(address)? {
-                let reason = "the address is local to this host, which is allowed only if an admin applies the external service";
+                let reason = "the address is local to this host, which is allowed only if an admin applies the external service with --force";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
             }
             if Discovery::of(&external.hosts).is_some_and(|it| !it.query.permits(address.ip())) {
