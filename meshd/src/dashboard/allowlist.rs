@@ -40,6 +40,7 @@ fn is_allowed_write(route: &RouteSpec) -> bool {
     use RouteId::{ApplyPolicy, ConfirmPolicy, DeletePolicy, RollbackPolicy};
     matches!(route.id, ApplyPolicy | ConfirmPolicy | DeletePolicy | RollbackPolicy)
         || matches!(route.id, RouteId::Tap | RouteId::DrainNode | RouteId::SetMaintenance)
+        || route.id == RouteId::ChangeRollout
 }
 
 fn matches_path(pattern: &str, path: &str) -> bool {
