@@ -62,11 +62,13 @@ def test_shared_policy_reaches_services_without_policy(cluster, processes, appli
     processes.stop("meshd")
     cluster.start_server()
     deny = "deny.'*' = [{ from = ['shop-w*'], http = [{ path = '/' }] }]"
-    admin.apply("--confirm", "10m", deny=deny)
+    warning = "denies every caller on agents of the previous release"
+    assert warning in admin.apply("--confirm", "10m", deny=deny).stdout
     inside.wait_for(processes, 403, "shop-new")
     assert inside.call("shop-new", "/items").status == 200
     cluster.mesh("confirm", "--undo")
     inside.wait_for(processes, 200, "shop-new")
+    assert "previous release" not in admin.apply(rules=rules).stdout
 
 
 @pytest.mark.skipif(not os.environ.get("MESH_OLD_BIN"), reason="needs the released binaries")

@@ -48,6 +48,8 @@ def test_schema_has_the_keys_of_the_parser(schema):
         "service.a.timeout = 5",
         "service.'a*'.timeout = '1s'",
         "defaults.access = 'audit'",
+        "defaults.balance = 'random'",
+        "defaults.balance.panic = '0%'",
         "allow.'*-db' = [{ from = ['a'] }]",
         "test.a = [{ name = 'n', from = 'b' }]",
     ],

@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Balance, Extension, Origin, Percent, PolicyFile, PolicyObject, Protocol, Resilience, RetryOn,
-    Mode, Rule, RuleKind, ServicePolicy,
+    Balance, Extension, Locality, Origin, Percent, PolicyFile, PolicyObject, Protocol, Resilience, RetryOn,
+    Mode, Rule, RuleKind, ServicePolicy, Source, ExtensionKind,
 };
 use crate::catalog::ServiceGlob;
 use crate::name::ServiceName;
@@ -24,6 +24,10 @@ pub struct Defaults {
     pub connect_timeout_ms: Option<u64>,
     /// The timeout, retry, outlier and circuit breaker settings.
     pub resilience: Resilience,
+    /// `balance.slow_start`, in milliseconds.
+    pub slow_start_ms: Option<u64>,
+    /// `balance.locality`.
+    pub locality: Option<Locality>,
     /// The sampling rate for traces.
     pub trace: Option<Percent>,
     /// Where it is defined.
@@ -46,6 +50,11 @@ impl Defaults {
             if let Some(retry) = &mut resilience.retry {
                 retry.on.retain(|on| *on == RetryOn::Connect);
             }
+        }
+        // With consistent hashing, callers in all zones must agree on the instance for a key.
+        if policy.balance.by.key().is_none() {
+            policy.balance.slow_start_ms = policy.balance.slow_start_ms.or(self.slow_start_ms);
+            policy.balance.locality = policy.balance.locality.or(self.locality);
         }
         policy.resilience = policy.resilience.over(&resilience);
         policy
@@ -81,6 +90,11 @@ pub struct PatternRule {
 }
 
 impl PatternRule {
+    /// Returns the callers that the rule applies to.
+    pub fn callers(&self) -> &[Source] {
+        &self.template.from
+    }
+
     /// Returns whether it is an enforced deny rule with HTTP matches. On a TCP service, such a rule
     /// denies every connection of its callers.
     pub fn denies_by_request(&self) -> bool {
@@ -97,6 +111,12 @@ impl PatternRule {
 }
 
 impl PolicyObject {
+    /// Returns the kind of the rule, if the object is an enforced rule with a pattern in `from`.
+    pub fn caller_pattern_kind(&self) -> Option<RuleKind> {
+        let rule = if let Self::Rule(rule) = self { rule } else { &PatternRule::of(self)?.template };
+        (rule.mode == Mode::Enforce && rule.from.iter().any(Source::is_pattern)).then_some(rule.id.kind)
+    }
+
     /// Returns whether the object is `[defaults]` or a rule for a pattern.
     pub fn is_shared(&self) -> bool {
         matches!(self, Self::Extension(Extension::Defaults(_) | Extension::PatternRule(_)))

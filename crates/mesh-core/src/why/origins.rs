@@ -15,7 +15,7 @@ pub const ORIGIN_NOTE_PREFIX: &str = "origin: ";
 /// The keys that have a value even if no table sets them.
 const BUILT_IN: [&str; 2] = ["timeout", "connect_timeout"];
 /// The keys that belong to the backend, whichever service's route leads to it.
-const OF_BACKEND: [&str; 4] = ["balance", "outlier", "circuit", "concurrency"];
+const OF_BACKEND: [&str; 6] = ["balance", "slow_start", "locality", "outlier", "circuit", "concurrency"];
 
 /// A table's description, and the keys that it sets.
 type Layer = (String, Vec<&'static str>);
@@ -88,12 +88,16 @@ fn locate(state: &MeshState, table: &str, origin: &Origin) -> String {
 }
 
 fn service_keys(policy: &ServicePolicy) -> Vec<&'static str> {
+    let Balance { by, slow_start_ms, panic_percent, locality } = &policy.balance;
+    let is_usual = *by == Balance::USUAL.by && *panic_percent == Balance::USUAL.panic_percent;
     let keys = [
         policy.protocol.map(|_| "protocol"),
         policy.access.map(|_| "access"),
         policy.connect_timeout_ms.map(|_| "connect_timeout"),
         policy.trace.map(|_| "trace"),
-        (policy.balance != Balance::USUAL).then_some("balance"),
+        (!is_usual).then_some("balance"),
+        slow_start_ms.map(|_| "slow_start"),
+        locality.map(|_| "locality"),
     ];
     keys.into_iter().flatten().chain(route_keys(policy.timeout_ms, &policy.resilience)).collect()
 }

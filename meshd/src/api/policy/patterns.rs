@@ -1,8 +1,10 @@
-//! Warns about rules for patterns that do not fit the registered services.
+//! Warns about rules for patterns that do not fit the registered services, or older agents.
+
+use std::collections::BTreeSet;
 
 use mesh_core::compile;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyTable, Protocol};
+use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject, PolicyTable, Protocol, RuleKind};
 use mesh_core::state::MeshState;
 
 use super::diff::DIFF_WARNINGS_MAX;
@@ -32,6 +34,28 @@ pub(super) fn warnings(next: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         Some(format!("{}: {} {problem}", rule.origin(), rule.id()))
     };
     rules.filter_map(warning).take(DIFF_WARNINGS_MAX).collect()
+}
+
+/// Warns about the first caller pattern in a mesh, and about a new one in a deny rule. A server does
+/// not know the feature level of other servers' agents, so it cannot tell whether any is affected.
+pub(super) fn older_agent_warning(state: &MeshState, files: &[PolicyFile]) -> Option<String> {
+    let objects = files.iter().flat_map(|file| &file.objects);
+    let rules: Vec<_> = objects.filter_map(|one| Some((one, one.caller_pattern_kind()?))).collect();
+    let (first, _) = rules.first().filter(|_| !state.nodes.is_empty())?;
+    let stored = state.policy.files.values().flat_map(|active| &active.file.objects);
+    let stored: BTreeSet<_> =
+        stored.filter(|one| one.caller_pattern_kind().is_some()).map(PolicyObject::id).collect();
+    let deny = rules.iter().find(|(one, kind)| *kind == RuleKind::Deny && !stored.contains(&one.id()));
+    let (rule, effect) = match deny {
+        Some((deny, _)) => (deny, "denies every caller"),
+        None if stored.is_empty() => (first, "allows no caller"),
+        None => return None,
+    };
+    Some(format!(
+        "{}: {} has a pattern in from, which {effect} on agents of the previous release: if any remain, upgrade them",
+        rule.origin(),
+        rule.id()
+    ))
 }
 
 fn first_match<'a>(rule: &PatternRule, sorted: &'a [ServiceName]) -> Option<&'a ServiceName> {

@@ -1,11 +1,12 @@
 //! Parses and prints `[defaults]` and the rules for patterns.
 
+use super::balance::{balance, print_locality};
 use super::print::{duration, line, pair, print_rule_keys};
 use super::rule::rule;
 use super::service::{CONNECT_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, protocol, timeout, trace_percent};
 use super::{PositionedObject, resilience};
 use crate::catalog::ServiceGlob;
-use crate::policy::{Defaults, Origin, PatternRule, PolicyTable, RuleKind, TableScope};
+use crate::policy::{Balance, Defaults, Origin, PatternRule, PolicyTable, RuleKind, TableScope};
 use crate::tomltext::{Keys, Table, TomlReader, Value, string};
 
 const DEFAULTS: Keys = Keys {
@@ -20,9 +21,13 @@ const DEFAULTS: Keys = Keys {
         "outlier",
         "circuit",
         "trace",
+        "balance",
     ],
     reserved: &[],
 };
+
+/// Stored policy does not tell whether a service has set the other keys of `balance`.
+const BALANCE: Keys = Keys { known: &["slow_start", "locality"], reserved: &[] };
 
 pub(super) fn read_defaults(
     reader: &mut TomlReader<'_>, value: &Value<'_>,
@@ -37,7 +42,11 @@ pub(super) fn read_defaults(
             reader.unknown(key, span, &DEFAULTS);
         }
     }
+    let balance = table.get("balance").map(|value| default_balance(reader, value));
+    let Balance { slow_start_ms, locality, .. } = balance.unwrap_or_default();
     let defaults = Defaults {
+        slow_start_ms,
+        locality,
         protocol: table.get("protocol").and_then(|value| protocol(reader, value)),
         timeout_ms: timeout(reader, &table, "timeout", TIMEOUT_MS_MAX),
         connect_timeout_ms: timeout(reader, &table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX),
@@ -50,6 +59,16 @@ pub(super) fn read_defaults(
         reader.error(table.get("circuit")?.span(), message.to_owned());
     }
     Some((table.span.start, defaults.into()))
+}
+
+fn default_balance(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Balance {
+    let expected = "a table with only slow_start and locality: set the rest in [service.NAME]";
+    let Some(table) = reader.table("balance", value, expected) else { return Balance::USUAL };
+    if let Some((key, span, _)) = table.iter().find(|(key, _, _)| !BALANCE.known.contains(key)) {
+        reader.error(span, format!("balance has the key {key:?}, expected {expected}"));
+        return Balance::USUAL;
+    }
+    balance(reader, value)
 }
 
 impl PolicyTable for Defaults {
@@ -78,6 +97,8 @@ impl PolicyTable for Defaults {
         pair(out, "timeout", self.timeout_ms.map(duration));
         pair(out, "connect_timeout", self.connect_timeout_ms.map(duration));
         pair(out, "trace", self.trace.map(|percent| string(&format!("{percent}%"))));
+        pair(out, "balance.slow_start", self.slow_start_ms.map(duration));
+        pair(out, "balance.locality", self.locality.map(print_locality));
         resilience::lines(&self.resilience).iter().for_each(|text| line(out, text));
     }
 }

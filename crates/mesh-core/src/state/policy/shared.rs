@@ -1,16 +1,19 @@
 //! Resolves `[defaults]` and the rules for patterns, which the per-service index does not store.
 //!
-//! A lookup visits every policy file. A change to shared policy always sets `services_forgotten`,
-//! so a mesh in which that is unset has none and skips the lookup.
+//! A change to shared policy always sets `services_forgotten`, so a mesh in which that is unset has
+//! none and skips the lookup.
+
+mod index;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::index::SharedIndex;
 use super::Files;
 use super::delta::changed_objects;
 use crate::name::ServiceName;
-use crate::policy::{Defaults, ExtensionKind, PatternRule, PolicyFile, PolicyObject, Rule, ServicePolicy};
+use crate::policy::{Defaults, ExtensionKind, PatternRule, PolicyFile, Rule, ServicePolicy};
 use crate::state::{ActiveFile, MeshState};
 
 impl MeshState {
@@ -26,15 +29,14 @@ impl MeshState {
         state
     }
 
-    /// Returns the shared objects, each with the version of its file.
-    fn shared_objects(&self) -> impl Iterator<Item = (&PolicyObject, u64)> {
-        let files = self.services_forgotten.iter().flat_map(|_| self.policy.files.values());
-        files.flat_map(|active| active.file.shared_objects().map(|object| (object, active.version)))
+    fn shared_index(&self) -> Option<Arc<SharedIndex>> {
+        self.services_forgotten.map(|_| SharedIndex::of(&self.policy.files))
     }
 
     /// Returns the active `[defaults]`.
     pub fn defaults(&self) -> Option<&Defaults> {
-        self.shared_objects().find_map(|(object, _)| Defaults::of(object))
+        let active = self.policy.files.get(self.shared_index()?.defaults.as_ref()?)?;
+        active.file.shared_objects().find_map(Defaults::of)
     }
 
     /// Returns the settings of `service`, including those that it inherits from `[defaults]`.
@@ -48,8 +50,11 @@ impl MeshState {
 
     /// Returns the rules whose pattern matches `service`, each with the version of its file.
     pub fn pattern_rules(&self, service: &ServiceName) -> Vec<(&PatternRule, u64)> {
-        let objects = self.shared_objects();
-        let rules = objects.filter_map(|(object, version)| Some((PatternRule::of(object)?, version)));
+        let Some(index) = self.shared_index() else { return Vec::new() };
+        let names = index.files_matching(service).into_iter();
+        let rules = names.filter_map(|name| self.policy.files.get(name)).flat_map(|active| {
+            active.file.shared_objects().filter_map(PatternRule::of).map(|rule| (rule, active.version))
+        });
         rules.filter(|(rule, _)| rule.services.matches(service)).collect()
     }
 
@@ -71,19 +76,16 @@ impl MeshState {
     /// the files `before`.
     pub(super) fn mark_shared_dependents(&mut self, before: &Files) {
         let after = self.policy.files.clone();
-        let prefixes: BTreeSet<&str> = changed_objects(before, &after)
+        let changed: BTreeSet<&str> = changed_objects(before, &after)
             .filter(|object| object.is_shared())
             .map(|object| PatternRule::of(object).map_or("", |rule| rule.services.prefix()))
             .collect();
-        if prefixes.is_empty() {
+        if changed.is_empty() {
             return;
         }
         // This is the revision of every service that has no entry.
         self.services_forgotten = Some(self.revision);
-        let is_matched = |name: &&ServiceName| {
-            let name = name.as_str();
-            (0..=name.len()).filter_map(|end| name.get(..end)).any(|one| prefixes.contains(one))
-        };
+        let is_matched = |name: &&ServiceName| prefixes(name).any(|one| changed.contains(one));
         let matched: Vec<_> = self.policy.services.keys().filter(is_matched).cloned().collect();
         for name in matched {
             if let Some(entry) = self.policy.services.get_mut(&name) {
@@ -91,6 +93,12 @@ impl MeshState {
             }
         }
     }
+}
+
+/// Returns every prefix of `name`, from the empty one to the whole name.
+fn prefixes(name: &ServiceName) -> impl Iterator<Item = &str> {
+    let name = name.as_str();
+    (0..=name.len()).filter_map(|end| name.get(..end))
 }
 
 #[cfg(test)]

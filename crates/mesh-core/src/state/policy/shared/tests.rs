@@ -32,6 +32,35 @@ fn service_overrides_defaults_and_tcp_inherits_no_http_settings() {
 }
 
 #[test]
+fn locality_and_slow_start_are_inherited_except_with_a_hash() {
+    let defaults = "[defaults]\nbalance = { slow_start = '9s', locality.prefer = 'zone' }\n";
+    let objects = file("a.toml", defaults).objects;
+    assert_eq!(file("a.toml", &text::print(&objects)).objects, objects);
+    let world = world_with(&format!(
+        "{defaults}[service]\nown.balance.slow_start = '2s'\ncache.balance = 'maglev'"
+    ));
+    let found = ["new", "own", "cache"].map(|one| {
+        let balance = compile::routes(&world.state, &name(one)).unwrap().balance;
+        (balance.slow_start_ms, balance.locality.is_some())
+    });
+    assert_eq!(found, [(Some(9000), true), (Some(2000), true), (None, false)]);
+}
+
+#[test]
+fn each_policy_version_resolves_its_own_patterns() {
+    let (mut world, mut versions) = (world_with(""), Vec::new());
+    for n in 0..10 {
+        versions.push(world.state.clone());
+        let rules = format!("allow.'a*' = [{{ from = ['c{n}'] }}]\nallow.'*' = [{{ from = ['d{n}'] }}]");
+        world.policy(&format!("{n}.toml"), &rules);
+        for (count, state) in versions.iter().enumerate() {
+            let found = ["a", "b"].map(|one| state.pattern_rules(&name(one)).len());
+            assert_eq!(found, [2 * count, count]);
+        }
+    }
+}
+
+#[test]
 fn patterns_match_callers_and_callees_and_fail_closed_on_older_agents() {
     let world = world_with(
         "allow.'shop-*' = [{ from = ['shop-*', 'web', 'job-*@dc2'] }]\n\
