@@ -1,9 +1,10 @@
 //! Computes the diff of a policy apply, and warnings about likely mistakes in it.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
-use mesh_core::policy::{PolicyFile, PolicyObject, Source, TableScope, lint, text};
+use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject, Source, TableScope, lint, text};
 use mesh_core::state::MeshState;
 
 pub(super) const DIFF_WARNINGS_MAX: usize = 50;
@@ -53,6 +54,12 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         })
         .collect();
     let local_datacenter = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
+    let sorted_names = LazyCell::new(|| {
+        let mut names = state.service_names();
+        names.extend(declared.iter().copied().cloned());
+        names.sort();
+        names
+    });
     let describe_unknown = |name: ReferencedName<'_>| match name {
         ReferencedName::Service(name) => {
             let entry = state.policy.services.get(name);
@@ -60,6 +67,11 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
                 || entry.is_some_and(|entry| entry.service.is_some() || entry.external.is_some())
                 || state.instances(name).next().is_some();
             (!is_known).then(|| format!("service {name}, which is not registered"))
+        }
+        ReferencedName::Prefix(prefix) => {
+            let start = sorted_names.partition_point(|name| name.as_str() < prefix);
+            let is_known = sorted_names.get(start).is_some_and(|name| name.as_str().starts_with(prefix));
+            (!is_known).then(|| format!("{prefix}*, which matches no service"))
         }
         ReferencedName::Node(name) => {
             let is_known = state.nodes.contains_key(name);
@@ -134,6 +146,8 @@ pub(super) fn destinations(object: &PolicyObject) -> Vec<&ServiceName> {
 enum ReferencedName<'a> {
     Service(&'a ServiceName),
     Node(&'a NodeName),
+    /// A pattern of services, without its `*`.
+    Prefix(&'a str),
     Datacenter(&'a Datacenter),
 }
 
@@ -155,7 +169,10 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
         }
         PolicyObject::Extension(_) => match object.scope() {
             TableScope::Service(service) => BTreeSet::from([ReferencedName::Service(service)]),
-            TableScope::Pattern(_) | TableScope::Mesh => BTreeSet::new(),
+            TableScope::Pattern(_) | TableScope::Mesh => {
+                let callers = PatternRule::of(object).into_iter().flat_map(PatternRule::callers);
+                callers.flat_map(names_in_source).collect()
+            }
         },
         PolicyObject::Limit(limit) => BTreeSet::from([ReferencedName::Service(&limit.id.service)]),
         PolicyObject::Options(one) => {
@@ -174,14 +191,14 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
 /// Returns the names that a caller pattern refers to.
 fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> {
     let (service, dc, node) = match source {
-        Source::Service { service, dc } => (Some(service), dc.as_ref(), None),
-        Source::Pattern { dc, .. } => (None, dc.as_ref(), None),
+        Source::Service { service, dc } => (Some(ReferencedName::Service(service)), dc.as_ref(), None),
+        Source::Pattern { services, dc } => (Some(ReferencedName::Prefix(services.prefix())), dc.as_ref(), None),
         Source::Node(node) => (None, None, Some(node)),
         Source::Any | Source::Spiffe(_) | Source::Conditional(_) => (None, None, None),
     };
     let location =
         dc.map(ReferencedName::Datacenter).into_iter().chain(node.map(ReferencedName::Node));
-    service.map(ReferencedName::Service).into_iter().chain(location)
+    service.into_iter().chain(location)
 }
 
 #[cfg(test)]
@@ -206,6 +223,14 @@ mod tests {
         let added = diff([].iter(), before.iter());
         assert_eq!(added.added, ["allow.orders/a"]);
         assert_eq!(diff(before.iter(), [].iter()).removed, ["allow.orders/a"]);
+    }
+
+    #[test]
+    fn misspelled_callers_of_patterns_produce_warnings() {
+        let files = [file("a.toml", "[service.web]\n[[deny.'*']]\nfrom = ['we*', 'wbe', 'wb*']\n")];
+        let warnings = warnings(&MeshState::default(), &files);
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].contains("service wbe") && warnings[1].contains("wb*, which"));
     }
 
     #[test]
