@@ -23,7 +23,7 @@ pub struct ProblemsResponse {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TrafficProblem {
     /// `duplicate_agent`, `clock_skew`, `unreachable_host`, `rejected_registration`, `no_endpoint`,
-    /// `empty_subset`, `failing_requests`, `missing_secret`, `site_no_gateway`,
+    /// `empty_subset`, `failing_requests`, `missing_secret`, `source_failing`, `site_no_gateway`,
     /// `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring` or
     /// `site_order_failing`. Later releases may add kinds.
     pub kind: String,
