@@ -17,10 +17,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 pub(crate) use manager::{ManagerDeps, run};
 use mesh_core::hostfile::Pool;
 use mesh_core::name::InstanceId;
+use mesh_core::unit::UnitPath;
 use mesh_proxy::state::pools::PoolGate;
 use report::LoadSampler;
 use slots::PoolSlots;
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 
 use crate::hot_restart::InFlightCounts;
 use crate::registry::SlotView;
@@ -46,7 +48,11 @@ struct ManagedPool {
     gate: Arc<PoolGate>,
     /// The number of instances that pass their checks.
     ready: usize,
+    /// The number of slots, without those whose port or name another table has.
+    capacity: usize,
     sampler: LoadSampler,
+    /// Serves the held requests while no manager runs.
+    handover: JoinSet<()>,
 }
 
 impl Pools {
@@ -77,6 +83,8 @@ impl Pools {
             slots: PoolSlots::new(stored, self.generation),
             gate: PoolGate::new(self.changed.clone()),
             ready: 0,
+            capacity: 0,
+            handover: JoinSet::new(),
             sampler: LoadSampler::new(),
         }
     }
@@ -84,4 +92,10 @@ impl Pools {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, ManagedPool>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the cgroup directory of the slot at `port`, which exists while its unit runs.
+fn slot_cgroup(root: &Path, pool: &Pool, port: u16) -> Option<PathBuf> {
+    let unit: UnitPath = pool.slot(port)?.file.unit?.parse().ok()?;
+    Some(root.join(unit.as_str().trim_start_matches('/')))
 }

@@ -1,22 +1,27 @@
 //! The work of each phase of a slot. A job can be dropped and run again from its start.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::catalog::{Health, OutOfServiceReason};
 use mesh_core::hostfile::{InstanceDefinition, Pool};
+use mesh_proxy::state::pools::{GateTargets, PoolGate};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::manager::ManagerDeps;
+use super::slot_cgroup;
 use super::store::SlotPhase;
 use crate::health::{self, Report};
 use crate::registry::{DeclaredInstance, Exec};
-use crate::starter::{self, Action};
+use crate::starter::{self, Action, StarterError};
 
 /// The pause between probes of a starting instance. It grows with the time that the start takes.
 const PROBE_PAUSE_MIN: Duration = Duration::from_millis(20);
 const PROBE_PAUSE_MAX: Duration = Duration::from_millis(200);
+/// How long a starting unit may be without a process, so that systemd can restart it.
+const EXIT_GRACE: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const IN_FLIGHT_POLL: Duration = Duration::from_millis(50);
 /// How long a request that arrived just as draining ended may take.
@@ -44,24 +49,52 @@ impl SlotJob {
         result.map_err(|error| format!("{unit} {error}")).inspect_err(|error| tracing::warn!("{error}"))
     }
 
+    /// Sends the requests that `gate` holds to this slot once it passes its checks.
+    pub(super) async fn release_when_ready(self, gate: Arc<PoolGate>) {
+        if self.probe_until_ready().await.is_ok() {
+            let ready = vec![(self.slot.file.address, self.slot.file.port).into()];
+            gate.set_targets(GateTargets { ready, ..GateTargets::default() });
+        } else {
+            gate.stop_holding();
+        }
+    }
+
     async fn start(&self) -> Result<(), String> {
-        let cannot_start = |error| format!("failed to start: {error}");
+        let cannot_start = |error: StarterError| format!("failed to start: {error}");
         // Another program on this port would pass the checks and receive the service's requests.
         if !self.is_resumed && self.is_listening().await {
             self.request(Action::Stop).await.map_err(cannot_start)?;
             if self.is_listening().await {
-                return Err(cannot_start("another program listens on its port".to_owned()));
+                return Err("failed to start: another program listens on its port".to_owned());
             }
         }
         let rejected = async {
             match self.request(Action::Start).await {
-                Ok(()) => std::future::pending().await,
+                Ok(()) => {
+                    self.wait_for_exit().await;
+                    "exited before it passed its checks: see its journal".to_owned()
+                }
+                // The pool's own timeout decides how long a start may take.
+                Err(StarterError::Timeout) => std::future::pending().await,
                 Err(error) => cannot_start(error),
             }
         };
         tokio::select! {
             error = rejected => Err(error),
             result = self.probe_until_ready() => result,
+        }
+    }
+
+    /// `systemctl start` succeeds for a unit that exits at once. Without the unit's slice, this
+    /// never returns, because the unit may run in another one.
+    async fn wait_for_exit(&self) {
+        let root = self.deps.pools.cgroup_root.as_ref();
+        let cgroup = root.and_then(|root| slot_cgroup(root, &self.pool, self.slot.file.port));
+        let is_gone = |path: &Path| matches!(path.try_exists(), Ok(false)) && path.parent().is_some_and(Path::exists);
+        let mut gone_for = Duration::ZERO;
+        while gone_for < EXIT_GRACE {
+            sleep(PROBE_PAUSE_MAX).await;
+            gone_for = if cgroup.as_deref().is_some_and(is_gone) { gone_for + PROBE_PAUSE_MAX } else { Duration::ZERO };
         }
     }
 
@@ -134,13 +167,8 @@ impl SlotJob {
         }
     }
 
-    async fn request(&self, action: Action) -> Result<(), String> {
-        let (socket, port) = (starter::socket_path(), self.slot.file.port);
-        match starter::request(&socket, action, self.pool.name.as_str(), port).await {
-            // The pool's own timeout decides how long a start may take.
-            Err(starter::StarterError::Timeout) if action == Action::Start => Ok(()),
-            result => result.map_err(|error| error.to_string()),
-        }
+    async fn request(&self, action: Action) -> Result<(), StarterError> {
+        starter::request(&starter::socket_path(), action, self.pool.name.as_str(), self.slot.file.port).await
     }
 
     /// A listener with a full backlog lets the attempt time out.

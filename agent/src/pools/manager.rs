@@ -45,6 +45,7 @@ struct PoolManager {
 /// Manages the pools until `shutdown`, which leaves their instances running. The gates are open
 /// when this function returns its future.
 pub(crate) fn run(deps: ManagerDeps, shutdown: CancellationToken) -> impl Future<Output = ()> {
+    deps.pools.lock().values_mut().for_each(|pool| pool.handover = JoinSet::new());
     let (stored, changes) = watch::channel(to_stored(&deps.pools.lock()));
     let saving = store::save_changes(deps.pools.path.clone(), changes);
     let mut manager = PoolManager { deps, jobs: JoinSet::new(), handles: BTreeMap::new(), stored };
@@ -74,8 +75,17 @@ impl PoolManager {
                 },
             }
         }
-        pools.lock().values().for_each(|pool| pool.gate.stop_holding());
+        pools.lock().values_mut().for_each(|pool| self.hand_over(pool));
         self.jobs.shutdown().await;
+    }
+
+    /// In a hot restart, the next process finishes a start, but the held requests stay in this one.
+    fn hand_over(&self, pool: &mut ManagedPool) {
+        let first = pool.slots.ports(SlotPhase::Starting).pop().filter(|_| pool.ready == 0);
+        match first.and_then(|port| self.job(pool.spec.as_ref()?, port, SlotPhase::Starting)) {
+            Some(job) => drop(pool.handover.spawn(job.release_when_ready(pool.gate.clone()))),
+            None => pool.gate.stop_holding(),
+        }
     }
 
     /// The result of a job that was aborted has no effect.
@@ -157,9 +167,13 @@ impl PoolManager {
     }
 
     fn spawn(&mut self, pool: &Arc<Pool>, port: u16, phase: SlotPhase) -> Option<AbortHandle> {
-        let is_resumed = self.stored.borrow().get(&pool.name).and_then(|of| of.phases.get(&port)) == Some(&phase);
-        let job = SlotJob { deps: self.deps.clone(), pool: pool.clone(), slot: pool.slot(port)?, is_resumed };
+        let job = self.job(pool, port, phase)?;
         Some(self.jobs.spawn(job.run(phase)))
+    }
+
+    fn job(&self, pool: &Arc<Pool>, port: u16, phase: SlotPhase) -> Option<SlotJob> {
+        let is_resumed = self.stored.borrow().get(&pool.name).and_then(|of| of.phases.get(&port)) == Some(&phase);
+        Some(SlotJob { deps: self.deps.clone(), pool: pool.clone(), slot: pool.slot(port)?, is_resumed })
     }
 }
 
@@ -168,6 +182,7 @@ impl PoolManager {
 fn advance(pool: &mut ManagedPool, spec: &Pool, usable: &[u16], health: &Report, is_in_service: bool) -> bool {
     let ManagedPool { slots, gate, .. } = pool;
     let passing = |ports: Vec<u16>| ports.into_iter().filter(|port| passes(spec, *port, health)).collect::<Vec<_>>();
+    pool.capacity = usable.len() + slots.stored.phases.len();
     if gate.is_holding() {
         slots.wake();
     }

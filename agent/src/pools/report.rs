@@ -5,11 +5,10 @@ use std::path::Path;
 
 use mesh_core::hostfile::Pool;
 use mesh_core::stream::{LeaderReply1, LeaderReport1, PoolReport1};
-use mesh_core::unit::UnitPath;
 use tokio::time::Instant;
 
 use super::store::SlotPhase;
-use super::{ManagedPool, Pools};
+use super::{ManagedPool, Pools, slot_cgroup};
 use crate::control::leader_report::ReportSource;
 
 /// The readings at a pool's previous report.
@@ -50,7 +49,7 @@ impl ReportSource for Pools {
 }
 
 fn sample(pool: &mut ManagedPool, cgroup_root: Option<&Path>) -> Option<PoolReport1> {
-    let ManagedPool { spec, slots, gate, ready, sampler } = pool;
+    let ManagedPool { spec, slots, gate, ready, capacity, sampler, .. } = pool;
     let spec = spec.as_ref()?;
     let elapsed = std::mem::replace(&mut sampler.sampled_at, Instant::now()).elapsed();
     let milli_per_second = |total: f64| (total * 1000.0 / elapsed.as_secs_f64().max(0.1)).ceil() as u64;
@@ -60,7 +59,7 @@ fn sample(pool: &mut ManagedPool, cgroup_root: Option<&Path>) -> Option<PoolRepo
         pool: spec.name.clone(),
         service: spec.template.file.service.clone(),
         version: slots.version,
-        slots: spec.ports.len() as u32,
+        slots: *capacity as u32,
         running: slots.running() as u32,
         starting: slots.ports(SlotPhase::Starting).len() as u32,
         ready: *ready as u32,
@@ -74,8 +73,7 @@ fn sample(pool: &mut ManagedPool, cgroup_root: Option<&Path>) -> Option<PoolRepo
 
 /// This is deliberately synchronous, because reading cgroupfs takes microseconds.
 fn read_cpu_us(root: &Path, pool: &Pool, port: u16) -> Option<u64> {
-    let unit: UnitPath = pool.slot(port)?.file.unit?.parse().ok()?;
-    let path = root.join(unit.as_str().trim_start_matches('/')).join("cpu.stat");
+    let path = slot_cgroup(root, pool, port)?.join("cpu.stat");
     let stat = std::fs::read_to_string(path).ok()?;
     stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok())
 }

@@ -6,6 +6,7 @@ use mesh_core::command::{CommandKind, ScaleChange1};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::{ProxyOptions, ScalePolicy};
 use mesh_core::state::{MeshState, StateEvent};
+use mesh_core::trust::may_write;
 use mesh_net::clock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -14,7 +15,7 @@ use super::HandlerResponse;
 use super::error::{Failure, FailureKind};
 use super::nodes::write;
 use super::request::ApiRequest;
-use super::secrets::{check_scope, is_visible};
+use super::secrets::is_visible;
 use crate::controllers::scale::{DETAIL, LIST};
 use crate::leader;
 
@@ -30,7 +31,8 @@ pub(super) async fn list(request: &ApiRequest) -> Result<HandlerResponse, Failur
 pub(super) async fn detail(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let service: ServiceName = request.name()?;
     if !is_visible(&request.principal, &service) {
-        check_scope(&request.principal, &service)?;
+        let text = format!("{service} is not among the services of {}", request.principal);
+        return Err(Failure::new(FailureKind::NotFound, "not_found", text));
     }
     let mut detail = ask(request, DETAIL, &service, || request.server.autoscaler.detail(&service)).await?;
     let state = request.server.node.state();
@@ -57,7 +59,15 @@ pub(super) async fn resume(request: &ApiRequest) -> Result<HandlerResponse, Fail
 
 async fn change(request: &ApiRequest, change: ScaleChange1) -> Result<HandlerResponse, Failure> {
     let service: ServiceName = request.name()?;
-    check_scope(&request.principal, &service)?;
+    if !may_write(&request.principal, &service) {
+        // Every operator can read the policy, so the difference reveals nothing.
+        let state = request.server.node.state();
+        if !state.tables::<ScalePolicy>().any(|table| table.service == service) {
+            return Err(Failure::not_found("policy table", format!("scale.{service}")));
+        }
+        let text = format!("{} may not scale {service}", request.principal);
+        return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
+    }
     write(request, CommandKind::ChangeScale1(service, change)).await
 }
 

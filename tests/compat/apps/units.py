@@ -5,7 +5,10 @@ verb and unit to PORT, where /journal lists the starts and stops.
 
 A unit NAME@N.service is an HTTP server on port N that needs START_SECONDS to listen, and responds
 to /sleep/S after S seconds. Stopping it resets its connections. missing@.service does not exist,
-and stuck@.service never listens.
+and stuck@.service never listens. Any unit waits while the file HOME/NAME.wait exists.
+
+If HOME/NAME.process holds a slice's directory and an upstream's port, the unit is busy.py instead,
+in a cgroup of its own.
 """
 
 import asyncio
@@ -52,13 +55,30 @@ async def serve(port, respond):
             writer.transport.abort()
 
 
+async def run_process(unit, port, parent, upstream):
+    cgroup, program = Path(parent, unit), Path(__file__).with_name("busy.py")
+    cgroup.mkdir()
+    child = subprocess.Popen([sys.executable, program, cgroup, ADDRESS, port, upstream])
+    try:
+        await asyncio.to_thread(child.wait)
+    finally:
+        child.kill()
+        child.wait()
+        cgroup.rmdir()
+
+
 async def run_unit(unit):
     async def respond(_, seconds=0):
         await asyncio.sleep(float(seconds))
         return 200, unit
 
     name, port = unit.removesuffix(".service").split("@")
+    if (settings := Path(HOME, f"{name}.process")).exists():
+        await run_process(unit, port, *settings.read_text().split())
+        return
     await asyncio.sleep(START_SECONDS)
+    while Path(HOME, f"{name}.wait").exists():
+        await asyncio.sleep(START_SECONDS)
     if name != "stuck":
         await serve(int(port), respond)
 

@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+import tempfile
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import Cluster
+from harness.cluster import Cluster, instance
 from harness.load import Load
 from harness.processes import LOOPBACK, free_port
 from harness.upstreams import Caller
@@ -19,6 +20,7 @@ from harness.upstreams import Caller
 UNITS = Path(__file__).parent.parent / "apps/units.py"
 HOSTS = ("app-1", "app-2")
 SERVICES = ("elastic", "cycled", "cold", "raw", "offline", "faulty", "kept", "canary", "standby")
+SERVICES += ("busy", "raised", "reloaded")
 
 
 class Lab:
@@ -101,8 +103,9 @@ class Lab:
             f"{command} shows {text}", lambda: text in self.mesh(*command, check=False).stdout
         )
 
-    def wait_until_asleep(self, service):
-        self.wait_for_text("standby for the other host", "service", "show", service)
+    def wait_until_asleep(self, service, hosts=HOSTS):
+        text = "standby for the other host" if len(hosts) > 1 else "scaled to zero"
+        self.wait_for_text(text, "service", "show", service)
         self.wait_for_instances(service, 0)
 
     def burst(self, service, count):
@@ -119,6 +122,20 @@ class Lab:
 @pytest.fixture(scope="module")
 def lab(processes, binaries):
     return Lab(processes, binaries)
+
+
+@pytest.fixture
+def cgroup(lab):
+    """A new slice for the units of "busy"."""
+    mounts = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
+    roots = [path for _, path, kind, *_ in mounts if kind == "cgroup2" and os.access(path, os.W_OK)]
+    if not roots:
+        pytest.skip("needs a writable cgroup v2")
+    path = Path(tempfile.mkdtemp(".slice", "mesh-test-", roots[0]))
+    yield path
+    lab.mesh("scale", "set", "busy", 0, check=False)
+    lab.wait("the units have exited", lambda: not any(path.glob("*.service")))
+    path.rmdir()
 
 
 def test_instances_follow_load_down_to_zero(lab):
@@ -147,6 +164,48 @@ def test_growing_and_shrinking_fails_no_request(lab, cycles):
             lab.wait_for_instances("cycled", count)
     print(f"{cycles} cycles: {fast.statuses + slow.statuses}")
     assert set(fast.statuses) == set(slow.statuses) == {200}
+
+
+@pytest.mark.slow
+def test_processes_in_cgroups_call_while_starting_and_scale_by_cpu(lab, cgroup, application):
+    port = free_port()
+    lab.processes.write("front/services.d/config.toml", instance("config", application))
+    rule = '[service.config]\nprotocol = "http"\n[[allow.config]]\nfrom = ["{}"]'
+    lab.cluster.apply("config", rule.format("web"))
+    lab.processes.write("app-1/busy.process", f"{cgroup} {port}")
+    keys = f"""
+        upstreams = [{{ service = "config", listen = "{LOOPBACK}:{port}" }}]
+        check = [{{ tcp = true }}, {{ unit = true }}]
+    """
+    lab.pool("app-1", "busy", f"/{cgroup.name}/busy", keys)
+    lab.deploy("busy", 'min = 0\ntarget = { cpu = "4%" }\nshrink_after = "2s"', hosts=[])
+    lab.wait_until_asleep("busy", ["app-1"])
+    assert lab.web.call("busy").status == 502
+    lab.wait_for_text("exited before it passed its checks", "scale", "why", "busy")
+
+    lab.cluster.apply("config", rule.format("busy"))
+    lab.wait_until_asleep("busy", ["app-1"])
+    assert lab.processes.run("curl", "--fail", f"{LOOPBACK}:{port}", check=False).returncode != 0
+    with Load(lab.web.ports["busy"], 5) as load:
+        lab.wait("a second instance runs", lambda: lab.running("busy") > 1)
+        [status] = lab.cluster.query("scale", "status", "busy")["services"]
+    assert 2 < status["metrics"][0]["value"] < 20, "five requests of 20 ms take 10% of a core"
+    assert set(load.statuses) == {200}
+    lab.wait_until_asleep("busy", ["app-1"])
+
+
+def test_raising_the_minimum_from_zero_fails_no_request(lab):
+    lab.deploy("raised", "min = 0", hosts=["app-1"])
+    lab.wait_until_asleep("raised", ["app-1"])
+    delay = lab.processes.write("app-1/raised.wait", "")
+    lab.deploy("raised", "min = 1", hosts=[])
+    lab.wait("the unit starts", lambda: lab.running("raised"))
+    time.sleep(1)
+    with closing(lab.web.connect("raised")) as connection:
+        connection.request("POST", "/")
+        time.sleep(0.5)
+        delay.unlink()
+        assert connection.getresponse().status == 200
 
 
 def test_only_an_allowed_burst_starts_one_instance(lab):
@@ -233,6 +292,35 @@ def test_mistakes_are_reported_and_stop_nothing(lab):
     assert lab.web.call("kept").status == 200
     assert lab.journal("kept", "stop") == []
     file.write_text(good)
+
+
+@pytest.mark.slow
+def test_port_of_another_instance_is_not_a_slot(lab):
+    files = [lab.pool("app-1", "crowded")]
+    files += [lab.processes.write("app-1/services.d/a.toml", instance("other", lab.next_port))]
+    lab.deploy("crowded", "min = 4", hosts=[])
+    lab.wait_for_text("no free slot", "scale", "why", "crowded")
+    files += [lab.pool("app-2", "crowded")]
+    lab.wait_for_instances("crowded", 4)
+    for file in files:
+        file.unlink()
+
+
+def test_held_request_outlasts_a_hot_restart(lab, service_manager):
+    lab.start_systemd("app-3")
+    lab.cluster.add_host("app-3", "")
+    lab.deploy("reloaded", "min = 0", hosts=["app-3"])
+    lab.wait_until_asleep("reloaded", ["app-3"])
+    delay = lab.processes.write("app-3/reloaded.wait", "")
+    with closing(lab.web.connect("reloaded")) as connection:
+        connection.request("POST", "/")
+        lab.wait("the unit starts", lambda: lab.running("reloaded", ["app-3"]))
+        lab.processes.expect_successor("app-3")
+        lab.mesh("agent", "reload", "--socket", lab.cluster.home / "app-3/agent.sock")
+        delay.unlink()
+        assert connection.getresponse().status == 200
+    assert lab.web.call("reloaded").status == 200
+    assert len(lab.journal("reloaded", "start", ["app-3"])) == 1
 
 
 def test_overrides_expire_and_need_the_right_to_write(lab):

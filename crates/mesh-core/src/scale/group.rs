@@ -29,6 +29,8 @@ pub(super) struct GroupSample {
 pub(super) struct GroupScaler {
     window: VecDeque<Load>,
     rule: ScaleRule,
+    /// The count when the current pause began. Instances that are lost since then are replaced.
+    paused_count: Option<u32>,
 }
 
 impl GroupScaler {
@@ -48,6 +50,7 @@ impl GroupScaler {
         &mut self, inputs: &ScaleInputs<'_>, subsets: &[SubsetName], sample: GroupSample, total: Load,
     ) -> ScaleStatus {
         let GroupSample { mut pools, mut uncertainty, .. } = sample;
+        let missing_data = uncertainty.clone().filter(|_| inputs.manual.is_none());
         let current = pools.iter().map(counted).sum();
         if current > 0 && pools.iter().all(|pool| pool.ready == 0) {
             uncertainty.get_or_insert_with(|| "no instance is ready".to_owned());
@@ -66,11 +69,17 @@ impl GroupScaler {
                 shrink_after_ms: policy.shrink_after_ms,
             })
         });
+        let is_paused = inputs.manual.is_some_and(|manual| manual.instances.is_none());
+        self.paused_count = is_paused.then_some(self.paused_count.unwrap_or(current));
+        let kept = current.max(self.paused_count.unwrap_or(0));
         let ScaleDecision { instances, mut reason } = match (inputs.manual, automatic) {
-            (Some(manual), _) => ScaleDecision { instances: manual.instances.unwrap_or(current), reason: manual.describe() },
+            (Some(manual), _) => ScaleDecision { instances: manual.instances.unwrap_or(kept), reason: manual.describe() },
             (None, Some(decision)) => decision,
             (None, None) => ScaleDecision { instances: current, reason: format!("not scaled: apply a [scale.{}] table", inputs.service) },
         };
+        if let Some(cause) = missing_data.filter(|cause| !reason.contains(cause)) {
+            reason += &format!("; {cause}");
+        }
         place(&mut pools, instances);
         let sum = |count: fn(&PoolStatus) -> u32| pools.iter().filter(|pool| pool.available).map(count).sum::<u32>();
         let running = sum(|pool| pool.running);

@@ -148,8 +148,11 @@ impl ServiceScaler {
         let is_off = inputs.manual.is_some_and(|manual| manual.instances == Some(0));
         for pool in &status.pools {
             if let Some(record) = self.pools.get_mut(&(pool.node.clone(), pool.pool.clone())) {
-                record.assigned = pool.running;
-                record.wake = inputs.policy.map(|_| status.min == 0 && !is_off);
+                // This also reaches the pools that are out of service, which placement leaves alone.
+                record.assigned = if is_off { 0 } else { pool.running };
+                // When the minimum rises from zero, requests are held until an instance is ready.
+                let wakes = status.min == 0 || (record.wake == Some(true) && status.ready == 0);
+                record.wake = inputs.policy.map(|_| wakes && !is_off);
             }
         }
     }
@@ -172,7 +175,7 @@ fn uncertainty(inputs: &ScaleInputs<'_>, pool: &PoolStatus, record: Option<&Pool
     let cause = match record.filter(|_| pool.reporting).map(|record| &record.report) {
         None => "is not reporting",
         Some(report) if report.starting > 0 => "is starting an instance",
-        Some(report) if needs_cpu && report.cpu_milli.is_none() => "cannot read its units' CPU usage",
+        Some(report) if needs_cpu && report.cpu_milli.is_none() => "cannot read its units' CPU usage from their cgroups",
         Some(_) => return None,
     };
     Some(format!("{} {cause}", pool.node))

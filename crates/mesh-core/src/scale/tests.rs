@@ -186,6 +186,47 @@ fn overrides_ignore_load_and_limits() {
 }
 
 #[test]
+fn pause_replaces_a_lost_instance() {
+    let mut sim = Simulation::new(HOSTS, "max = 3");
+    sim.run(5, 0.0);
+    sim.manual = Some(ScaleOverride { instances: None, until: None });
+    sim.run(1, 0.0);
+    sim.agents[0].1 = PoolReport1 { version: 2, backing_off: true, ..idle_report() };
+    sim.run(3, 0.0);
+    assert_eq!(sim.counts(), [0, 1, 0]);
+}
+
+#[test]
+fn setting_zero_also_stops_pools_that_are_out_of_service() {
+    let mut sim = Simulation::new(HOSTS, "max = 3");
+    sim.run(5, 0.0);
+    sim.world.apply_ok(&crate::testing::server(), set_liveness("a1", Liveness::Gone));
+    assert_eq!(sim.total_after(3, 0.0), 2);
+    sim.manual = Some(ScaleOverride { instances: Some(0), until: None });
+    assert_eq!(sim.total_after(3, 0.0), 0);
+}
+
+#[test]
+fn raised_minimum_holds_requests_until_an_instance_is_ready() {
+    let mut sim = Simulation::new(HOSTS, "min = 0\nmax = 3");
+    sim.run(5, 0.0);
+    sim.world.policy("web.toml", "[scale.web]\nmax = 3");
+    for want in [true, true, false] {
+        assert_eq!(sim.total_after(1, 0.0), 1);
+        let (node, report) = &sim.agents[0];
+        assert_eq!(sim.scaler.receive(node, report, sim.now_ms).unwrap().wake, want);
+    }
+}
+
+#[test]
+fn unreadable_cpu_usage_is_shown_at_the_minimum() {
+    let mut sim = Simulation::new(HOSTS, "max = 3\ntarget = { cpu = '50%' }");
+    sim.run(30, 1.0);
+    let reason = &sim.scaler.status()[0].reason;
+    assert!(reason.contains("a1 cannot read its units' CPU usage"), "{reason}");
+}
+
+#[test]
 fn canary_is_sized_for_its_next_step() {
     let subsets = "[service.web.subset.v1]\nmeta = { version = '1' }\n[service.web.subset.v2]\nmeta = { version = '2' }";
     let mut sim = Simulation::new(&[("a", "a", "1"), ("b", "a", "2")], &format!("max = 20\n{subsets}"));
