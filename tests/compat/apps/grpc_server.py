@@ -24,7 +24,8 @@ async def watch(request, context):
 async def fail(request, context):
     for message in request["messages"]:
         yield message
-    await context.abort(grpc.StatusCode.NOT_FOUND, request["details"], (("hint", request["hint"]),))
+    code = grpc.StatusCode[request.get("code", "NOT_FOUND")]
+    await context.abort(code, request["details"], (("hint", request["hint"]),))
 
 
 async def flaky(request, context):
