@@ -3,7 +3,7 @@
 //! Braces are escaped in a canonical path, so no literal in policy looks like a mask.
 
 use crate::access::PathCover;
-use crate::flow::looks_like_id;
+use crate::flow::{TOKEN_BYTES_MIN, looks_like_id};
 use crate::policy::PathMatch;
 
 /// Stands for one segment that looks like an identifier.
@@ -17,13 +17,21 @@ pub const BYTES_MAX: usize = 200;
 
 /// Appends the shape of the canonical `path` to the empty `out`.
 pub fn write(path: &str, out: &mut String) {
-    let has_escapes = path.bytes().any(|byte| matches!(byte, b'%' | b';'));
-    for segment in path.strip_prefix('/').unwrap_or(path).split('/') {
-        out.push('/');
-        let kept = if looks_like_id(segment) && !is_grpc_method(path) { ID } else { segment };
+    let mut rest = Some(path.strip_prefix('/').unwrap_or(path));
+    while let Some(text) = rest {
+        // Most segments are short lowercase words, which need only this one scan.
+        let letters = text.bytes().take_while(u8::is_ascii_lowercase).count();
+        let others = text.bytes().skip(letters).take_while(|byte| *byte != b'/').count();
+        let (segment, tail) = text.split_at_checked(letters + others).unwrap_or((text, ""));
+        rest = tail.strip_prefix('/');
+        let is_word = others == 0 && letters < TOKEN_BYTES_MIN;
+        let is_id = !is_word && looks_like_id(segment) && !is_grpc_method(path, segment);
+        let kept = if is_id { ID } else { segment };
         // Deny rules also match other interpretations, which a mask would hide.
-        let can_split = has_escapes
+        let can_split = !is_word
+            && segment.bytes().any(|byte| matches!(byte, b'%' | b';'))
             && [";", "%2F", "%5C", "%3B", "%25"].iter().any(|text| segment.contains(text));
+        out.push('/');
         if can_split || out.len() + kept.len() + REST.len() >= BYTES_MAX {
             return out.push_str(REST);
         }
@@ -31,8 +39,11 @@ pub fn write(path: &str, out: &mut String) {
     }
 }
 
-/// Returns whether `path` has the form `/package.Service/Method`.
-fn is_grpc_method(path: &str) -> bool {
+/// Returns whether `segment` is a name in a `path` of the form `/package.Service/Method`.
+fn is_grpc_method(path: &str, segment: &str) -> bool {
+    if segment.starts_with(|first: char| first.is_ascii_digit()) {
+        return false;
+    }
     let is_name = |name: &str| {
         name.starts_with(|first: char| first.is_ascii_uppercase())
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -97,7 +108,7 @@ fn compare<'a>(
             Some(found) if wanted == ID => !found.is_empty(),
             Some(ID) => {
                 result = None;
-                looks_like_id(wanted) || ignore_case && wanted.len() >= crate::flow::TOKEN_BYTES_MIN
+                looks_like_id(wanted) || ignore_case && wanted.len() >= TOKEN_BYTES_MIN
             }
             Some(found) => found == wanted || ignore_case && found.eq_ignore_ascii_case(wanted),
         };
