@@ -13,6 +13,7 @@ pub(super) mod plan;
 mod patterns;
 mod providers;
 mod quota;
+mod rollouts;
 mod size_check;
 mod source;
 
@@ -295,6 +296,7 @@ fn validate_change(
     warnings.extend(patterns::older_agent_warning(state, &change.files));
     warnings.extend(assertions::check(state, &next, change, principal)?);
     warnings.extend(patterns::warnings(&next, &change.files));
+    warnings.extend(rollouts::warnings(state, &next));
     let active = |name: &String| state.policy.files.get(name).map(|active_file| &active_file.file);
     let written = change.files.iter().filter(|file| active(&file.name) != Some(*file));
     let replaced = written.clone().map(|file| &file.name).chain(&change.remove);
