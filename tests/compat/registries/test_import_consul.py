@@ -25,6 +25,7 @@ class Imported:
         self.notes = (self.out / "untranslated.txt").read_text()
         for directory in [self.out / "policy", *self.out.glob("hosts/*/services.d")]:
             cluster.mesh("lint", directory)
+        cluster.mesh("fmt", "--check", self.out / "policy")
 
     def policy(self, service):
         return tomllib.loads((self.out / f"policy/{service}.toml").read_text())["service"][service]
@@ -172,6 +173,68 @@ def test_http_permissions_never_allow_more_than_in_consul(cluster):
         assert not imported.allows(*call.split()), call
     for expected in ["Invert", "JWT", "peer", "rules for invalid", "list of today's services"]:
         assert expected in imported.notes
+
+
+def test_load_balancers(cluster):
+    """The Consul under test is too old for these entries."""
+    header = {"Field": "header", "FieldValue": "x-user"}
+    cookie = {"Field": "cookie", "FieldValue": "sid", "CookieConfig": {"TTL": "1h"}}
+    cases = [
+        ("least_request", [], {}),
+        ("maglev", [header, cookie], {"key": {"header": "x-user"}}),
+        ("ring_hash", [cookie], {"key": {"cookie": "sid", "ttl": "1h"}}),
+        ("ring_hash", [{"SourceIP": True}], {"key": "caller"}),
+        ("ring_hash", [{"Field": "query_parameter", "FieldValue": "q"}], {"by": "random"}),
+        ("maglev", [], {"by": "random"}),
+    ]
+    entries = [{"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}]
+    for index, (policy, keys, _) in enumerate(cases):
+        balancer = {"LoadBalancer": {"Policy": policy, "HashPolicies": keys}}
+        entries.append({"Kind": "service-resolver", "Name": f"lb-{index}", **balancer})
+    imported = Imported(cluster, cluster.processes.write("balancers.json", json.dumps(entries)))
+    for index, (policy, _, expected) in enumerate(cases):
+        assert imported.policy(f"lb-{index}")["balance"] == {"by": policy} | expected
+    assert "query_parameter" in imported.notes and "HashPolicies[1]" in imported.notes
+
+
+def test_redirects_agree_with_the_compiled_chain(cluster, consul):
+    redirects = {
+        "renamed": {"Service": "orders"},
+        "pinned": {"Service": "orders", "ServiceSubset": "canary"},
+        "twice": {"Service": "pinned", "Datacenter": "dc1"},
+    }
+    for name, redirect in redirects.items():
+        for kind, keys in ("defaults", {"Protocol": "http"}), ("resolver", {"Redirect": redirect}):
+            consul.request("PUT", "config", {"Kind": f"service-{kind}", "Name": name, **keys})
+    imported = Imported(cluster, "--from", consul.url)
+    for name in redirects:
+        chain = consul.request("GET", f"discovery-chain/{name}")["Chain"]
+        target = chain["Targets"][chain["Nodes"][chain["StartNode"]]["Resolver"]["Target"]]
+        [to] = imported.policy(name)["route"][0]["to"]
+        assert (to["service"], to.get("subset")) == (target["Service"], target.get("ServiceSubset"))
+
+
+def test_script_and_alias_checks_run_on_an_agent(cluster):
+    def service(name, *checks):
+        return {"name": name, "port": free_port(), "checks": checks}
+
+    services = [
+        service("aliased", {"alias_service": "script_ok"}, {"alias_service": "a-sidecar-proxy"}),
+        service("script_ok", {"args": ["/usr/bin/test", "a b", "=", "a b"], "interval": "2s"}),
+        service("relative", {"args": ["curl"], "interval": "2s"}),
+    ]
+    file = cluster.processes.write("checks.json", json.dumps({"services": services}))
+    imported = Imported(cluster, file)
+    assert imported.instance("aliased")["check"] == [{"alias": "script-ok"}]
+    assert "alias of a-sidecar-proxy" in imported.notes and "absolute path" in imported.notes
+    if Path("/usr/bin/test").stat().st_uid != 0 or file.stat().st_uid != 0:
+        pytest.skip("a script and its service file must belong to root")
+    files = imported.out.glob("hosts/*/services.d/*")
+    cluster.add_host("checked", "".join(file.read_text() for file in files))
+    cluster.processes.wait_until(
+        "the script and its alias pass",
+        lambda: any(it["name"] == "aliased" and it["healthy"] for it in cluster.query("services")),
+    )
 
 
 @pytest.mark.parametrize("port", ["80", 80.0])

@@ -25,7 +25,7 @@ pub(super) struct CheckedInstance<'a> {
 
 impl CheckedInstance<'_> {
     /// Returns the table for `check`. `ids` has the instances of the same node.
-    pub(super) fn translate(&self, mut check: ConsulEntry, ids: &mut NameMap) -> Option<String> {
+    pub(super) fn translate(&self, mut check: ConsulEntry, ids: &NameMap) -> Option<String> {
         if check.peek("Node").is_some() {
             check = definition_of(check)?;
         }
@@ -36,7 +36,11 @@ impl CheckedInstance<'_> {
         } else if let Some(ttl) = check.duration("TTL") {
             Some(vec![("ttl", json!(ttl))])
         } else if let Some(alias) = check.text("AliasService") {
-            Some(vec![("alias", json!(ids.get(&alias)))])
+            let Some(id) = ids.find(&alias) else {
+                check.skip(format!("it is an alias of {alias}, which is not an imported instance"));
+                return None;
+            };
+            Some(vec![("alias", json!(id))])
         } else {
             self.probe(&mut check).map(|probe| [probe, schedule(&mut check)].concat())
         };
@@ -49,7 +53,7 @@ impl CheckedInstance<'_> {
     fn probe(&self, check: &mut ConsulEntry) -> Option<Pairs> {
         let command = check.take::<Vec<String>>("Args").or_else(|| check.take("ScriptArgs"));
         if let Some(command) = command {
-            check.note("the script will run in the agent's sandbox, and exit code 1 is a failure");
+            check.note("a script runs in the agent's sandbox, must belong to root, and fails with exit code 1");
             return Some(vec![("exec", json!(command))]);
         }
         let with_scheme = |address: String| RegistryAccess::parse_url(&format!("http://{address}"));

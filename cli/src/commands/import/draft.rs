@@ -44,6 +44,12 @@ impl FileDraft {
         }
     }
 
+    /// Returns the path, and the text as `mesh fmt` writes it.
+    pub(super) fn finish(self) -> (String, String) {
+        let formatted = text::format(&self.path, self.text.as_bytes());
+        (self.path, formatted.unwrap_or(self.text))
+    }
+
     pub(super) fn note(&self, text: &str) {
         self.notes.add(&self.path, text);
     }

@@ -123,6 +123,11 @@ impl ConsulEntry {
         }
     }
 
+    /// Removes `Datacenter` from the upstreams and redirects that name the `local` one.
+    pub(super) fn omit_datacenter(&mut self, local: &str) {
+        self.members.iter_mut().for_each(|(key, value)| omit_datacenter(key, value, local));
+    }
+
     /// Returns whether every key has been read.
     pub(super) fn is_empty(&self) -> bool {
         self.members.values().all(is_zero)
@@ -160,6 +165,17 @@ impl Drop for ConsulEntry {
         if !keys.is_empty() {
             self.note(format!("not translated: {}", keys.join(", ")));
         }
+    }
+}
+
+fn omit_datacenter(key: &str, value: &mut Value, local: &str) {
+    if let Value::Array(items) = value {
+        items.iter_mut().for_each(|item| omit_datacenter(key, item, local));
+    } else if let Value::Object(members) = value {
+        if matches!(fold_key(key).as_str(), "upstreams" | "redirect") {
+            members.retain(|key, value| fold_key(key) != "datacenter" || *value != local);
+        }
+        members.iter_mut().for_each(|(key, value)| omit_datacenter(key, value, local));
     }
 }
 

@@ -75,8 +75,10 @@ pub(super) fn service_files(
     let known = instances.iter().map(|instance| instance.id.as_str());
     let mut ids = NameMap::new(&format!("node {node}, service"), known, notes);
     let mut files = Vec::new();
-    for instance in instances {
-        let path = format!("hosts/{node}/services.d/{}.toml", ids.get(&instance.id));
+    // An alias check can refer to a later instance, so all are named first.
+    let names: Vec<String> = instances.iter().map(|instance| ids.get(&instance.id)).collect();
+    for (name, instance) in names.iter().zip(instances) {
+        let path = format!("hosts/{node}/services.d/{name}.toml");
         let mut file = FileDraft::service_file(path, notes);
         instance.write(&mut file, services, &mut ids, subset_tags);
         files.push(file);

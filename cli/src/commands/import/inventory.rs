@@ -29,6 +29,8 @@ pub(super) struct Inventory {
     pub(super) default_allows: Option<bool>,
     /// The node of the agent that was asked.
     agent_node: Option<String>,
+    /// The datacenter that is imported, if that is known.
+    datacenter: Option<String>,
     pub(super) notes: Notes,
 }
 
@@ -42,6 +44,7 @@ impl Inventory {
     pub(super) async fn fetch(&mut self, client: &RegistryClient) -> Result<(), RegistryError> {
         let agent = get(client, &["agent", "self"], &[]).await?;
         self.agent_node = agent["Config"]["NodeName"].as_str().map(str::to_owned);
+        self.datacenter = agent["Config"]["Datacenter"].as_str().map(str::to_owned);
         let services = get(client, &["catalog", "services"], &[]).await?;
         for (name, _) in services.as_object().into_iter().flatten() {
             if name != "consul" {
@@ -158,6 +161,7 @@ impl Inventory {
                 services.push(document);
             } else {
                 node_name = document.text("node_name").or(node_name);
+                self.datacenter = document.text("datacenter").or(self.datacenter.take());
                 services.extend(["service", "services"].iter().flat_map(|key| document.children(key)));
                 checks.extend(["check", "checks"].iter().flat_map(|key| document.children(key)));
                 let entries = document.child("config_entries").children("bootstrap");
@@ -174,6 +178,14 @@ impl Inventory {
             }
         }
         Ok(())
+    }
+
+    /// Makes references to the imported datacenter the same as those that name none.
+    pub(super) fn omit_own_datacenter(&mut self) {
+        let Some(local) = &self.datacenter else { return };
+        let services = self.nodes.values_mut().flat_map(BTreeMap::values_mut);
+        let entries = services.map(|service| &mut service.definition);
+        entries.chain(self.config.values_mut()).for_each(|entry| entry.omit_datacenter(local));
     }
 
     fn documents(&self, paths: &[PathBuf]) -> Result<Vec<ConsulEntry>, CliError> {

@@ -44,6 +44,11 @@ impl NameMap {
         name
     }
 
+    /// Returns the name that `original` already has.
+    pub(super) fn find(&self, original: &str) -> Option<&String> {
+        self.assigned.get(original)
+    }
+
     /// Returns all names that are in use.
     pub(super) fn all(&self) -> &BTreeSet<String> {
         &self.taken

@@ -77,15 +77,26 @@ pub(super) fn tag_key(tag: &str) -> String {
 
 fn balance(mut balancer: ConsulEntry) -> Value {
     // Only one key is supported. The other policies are noted when they are dropped.
-    let key = balancer.children("HashPolicies").into_iter().next().map(|mut hash| {
+    let key = balancer.children("HashPolicies").into_iter().next().and_then(|mut hash| {
         hash.ignore(&["Terminal"]);
         if hash.flag("SourceIP") {
-            return json!("caller");
+            return Some(json!("caller"));
         }
         let field = hash.text("Field").unwrap_or_default();
-        json!({ field: hash.text("FieldValue"), "ttl": hash.child("CookieConfig").duration("TTL") })
+        if field != "header" && field != "cookie" {
+            hash.skip(format!("a hash key is a header, a cookie or the caller, not {field:?}"));
+            return None;
+        }
+        let ttl = hash.child("CookieConfig").duration("TTL");
+        Some(json!({ field: hash.text("FieldValue"), "ttl": ttl }))
     });
-    json!({ "by": balancer.text("Policy"), "key": key })
+    let policy = balancer.text("Policy");
+    // Without a key Envoy picks at random, whereas the mesh would hash the caller.
+    if key.is_none() && matches!(policy.as_deref(), Some("ring_hash" | "maglev")) {
+        balancer.note("became random, because it has no usable hash key");
+        return json!({ "by": "random" });
+    }
+    json!({ "by": policy, "key": key })
 }
 
 /// Parses a filter expression that joins tests for meta values and tags with `and`.

@@ -20,7 +20,8 @@ pub(super) struct Translation {
     pub(super) notes: Vec<String>,
 }
 
-pub(super) fn translate(inventory: Inventory) -> Translation {
+pub(super) fn translate(mut inventory: Inventory) -> Translation {
+    inventory.omit_own_datacenter();
     let Inventory { nodes, config, default_allows, notes, .. } = inventory;
     let mut nodes: BTreeMap<_, _> =
         nodes.into_iter().map(|(node, services)| (node, merge_sidecars(services))).collect();
@@ -51,7 +52,7 @@ pub(super) fn translate(inventory: Inventory) -> Translation {
     }
     drafts.extend(policy.files());
     let drafts = drafts.into_iter().filter(|draft| !draft.text.is_empty());
-    Translation { files: drafts.map(|it| (it.path, it.text)).collect(), notes: notes.take() }
+    Translation { files: drafts.map(FileDraft::finish).collect(), notes: notes.take() }
 }
 
 struct PolicyImport {
