@@ -172,7 +172,9 @@ impl Drop for RunningQuery {
 impl Observation {
     fn may_report(&self, node: &NodeName, current: Option<&SyncStatus>, now: Instant) -> bool {
         let is_empty = self.result == SourceResult::Listed(Vec::new());
-        let is_success = !matches!(self.result, SourceResult::Failed(_));
+        // A standby may list nothing because its token hides everything. If it took over, an error
+        // of the reporter would remove all endpoints.
+        let is_success = !is_empty && !matches!(self.result, SourceResult::Failed(_));
         (!is_empty || now >= self.since + EMPTY_GRACE)
             && current.is_none_or(|status| status.yields_to(node, is_success))
     }
@@ -188,5 +190,20 @@ mod tests {
         let empty = Observation { result: SourceResult::Listed(Vec::new()), since };
         assert!(!empty.may_report(&node, None, since + EMPTY_GRACE - REPORT_EVERY));
         assert!(empty.may_report(&node, None, since + EMPTY_GRACE));
+    }
+
+    #[test]
+    fn empty_standby_does_not_replace_a_failing_reporter() {
+        let failing = SyncStatus {
+            node: "a".parse().unwrap(),
+            kind: "consul".to_owned(),
+            reported_at: mesh_core::time::UnixMillis(0),
+            synced_at: None,
+            error: Some("timeout".to_owned()),
+        };
+        let empty = Observation { result: SourceResult::Listed(Vec::new()), since: Instant::now() };
+        let now = empty.since + EMPTY_GRACE;
+        assert!(empty.may_report(&failing.node, Some(&failing), now));
+        assert!(!empty.may_report(&"b".parse().unwrap(), Some(&failing), now));
     }
 }

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    SourceAssignment, SourceInfo, SourceReportRequest, SourceState, WriteResponse,
+    SourceAssignment, SourceInfo, SourceReportRequest, WriteResponse,
 };
 use mesh_core::command::{CommandKind, SourceReport, SourceResult, SyncSources1};
+use mesh_core::diagnosis::source_state;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::policy::{DiscoveredEndpoint, Discovery};
 use mesh_core::state::MeshState;
@@ -78,7 +79,9 @@ fn check_report(report: &SourceReport) -> Result<(), Failure> {
 fn describe(
     mesh: &MeshState, service: &ServiceName, discovery: &Discovery, now: UnixMillis,
 ) -> SourceInfo {
-    let (state, problem) = sync_state(mesh, discovery, now);
+    let (state, problem) = source_state(mesh, discovery, now);
+    let empty = "the registry lists no healthy endpoint: check the service's name and health there";
+    let problem = problem.or_else(|| discovery.endpoints.is_empty().then(|| empty.to_owned()));
     let status = discovery.status.as_ref();
     SourceInfo {
         service: service.clone(),
@@ -90,30 +93,6 @@ fn describe(
         endpoints: discovery.permitted().cloned().collect(),
         problems: problem.into_iter().chain(refused_endpoints(discovery)).collect(),
     }
-}
-
-fn sync_state(
-    mesh: &MeshState, discovery: &Discovery, now: UnixMillis,
-) -> (SourceState, Option<String>) {
-    let source = &discovery.query.name;
-    let Some(status) = &discovery.status else {
-        let problem = format!(
-            "no node has reported yet: add [source.{source}] to a node's agent.toml, and run `mesh node allow NODE {source}`"
-        );
-        return (SourceState::Pending, Some(problem));
-    };
-    if mesh.current_sync(discovery, now).is_none() {
-        let problem = format!(
-            "node {} has stopped reporting: check that its agent runs, has [source.{source}] and is allowed {source}",
-            status.node
-        );
-        return (SourceState::Stale, Some(problem));
-    }
-    if status.error.is_some() {
-        return (SourceState::Failing, status.error.clone());
-    }
-    let empty = "the registry lists no healthy endpoint: check the service's name and health there";
-    (SourceState::Synced, discovery.endpoints.is_empty().then(|| empty.to_owned()))
 }
 
 fn refused_endpoints(Discovery { query, endpoints, .. }: &Discovery) -> Option<String> {

@@ -28,6 +28,13 @@ def set_targets(lab, *hosts, name="targets"):
     return lab.processes.write(f"www/{name}.json", json.dumps(groups))
 
 
+def failing_sources(cluster):
+    token = (cluster.home / "admin.token").read_text().strip()
+    url = f"https://{LOOPBACK}:{cluster.servers['meshd']}/v1/metrics"
+    page = cluster.processes.run("curl", "--insecure", "--oauth2-bearer", token, url).stdout
+    return int(page.split('meshd_traffic_problems{kind="source_failing"}')[1].split()[0])
+
+
 def test_broken_file_and_restarts_remove_nothing(lab, cluster, processes):
     set_targets(lab, A, B)
     lab.declare("app", JOB)
@@ -38,7 +45,10 @@ def test_broken_file_and_restarts_remove_nothing(lab, cluster, processes):
     lab.wait_for_state("app", "failing", "invalid endpoint")
     text = cluster.mesh("sources").stdout
     assert text.splitlines()[1].split()[:5] == ["app", "registry", "file", "sync", "failing"]
-    assert "\x1b" not in text
+    status = cluster.mesh("status", check=False)
+    assert status.returncode == 1 and "app gets no updates from source registry" in status.stdout
+    assert "\x1b" not in text + status.stdout
+    assert failing_sources(cluster) == 1
     for command in (["sources", "--endpoints"], ["why", "web", "app", "GET", "/"]):
         assert f"{B}:{lab.port}" in cluster.mesh(*command).stdout
 
@@ -51,6 +61,7 @@ def test_broken_file_and_restarts_remove_nothing(lab, cluster, processes):
         assert len(lab.status("app")["endpoints"]) == 2
         set_targets(lab, C)
         lab.wait_for_traffic("app", C)
+    processes.wait_until("the problem has ended", lambda: failing_sources(cluster) == 0)
 
     cluster.apply("app", policy("app", JOB).replace('["web"]', '["batch"]'))
     lab.caller.wait_for(processes, 403, "app")
