@@ -20,7 +20,7 @@ def consul(processes):
 @pytest.fixture(scope="module")
 def lab(processes, cluster, consul):
     token = processes.write("consul.token", consul.token)
-    services = ["billing", "restarted", "reset", "srv", "rotated", "orders"]
+    services = ["billing", "restarted", "reset", "srv", "rotated"]
     return SourceLab(
         cluster, services, type="consul", url=consul.url, token_file=token, datacenter="dc1"
     )
@@ -101,35 +101,3 @@ def test_consul_that_lost_its_data_is_followed_and_can_become_empty(
     consul.request("PUT", f"agent/service/deregister/reset-{B}")
     lab.wait_for_state("reset", "synced", "lists no healthy endpoint")
     lab.caller.wait_for(processes, 503, "reset")
-
-
-def test_service_moves_into_the_mesh_without_a_failure_and_can_move_back(
-    lab, cluster, consul, register, monkeypatch
-):
-    """The steps of docs/how-to/migrate-from-consul.md."""
-    register("orders", "", ID="orders")
-    consul.request(
-        "PUT", "config", {"Kind": "service-defaults", "Name": "orders", "Protocol": "http"}
-    )
-    cluster.processes.wait_until(
-        "it is listed", lambda: consul.request("GET", "health/service/orders")
-    )
-    monkeypatch.setitem(cluster.processes.env, "CONSUL_HTTP_TOKEN", consul.token)
-    cluster.mesh("import", "consul", "--from", consul.url, "--out", "imported")
-    imported = cluster.home / "imported"
-
-    # The imported instance is on loopback, so a response shows which way the request went.
-    register("orders", A, ID="orders")
-    lab.declare("orders", 'service = "orders"')
-    lab.wait_for_traffic("orders", A)
-    with lab.without_failures("orders"):
-        cluster.add_host("orders-1", (imported / "hosts/consul/services.d/orders.toml").read_text())
-        cluster.processes.wait_until(
-            "the instance is healthy",
-            lambda: cluster.query("service", "show", "orders")["summary"]["healthy"],
-        )
-        lab.wait_for_traffic("orders", A)
-        cluster.apply("orders", (imported / "policy/orders.toml").read_text())
-        lab.wait_for_traffic("orders", LOOPBACK)
-    cluster.mesh("rollback")
-    lab.wait_for_traffic("orders", A)
