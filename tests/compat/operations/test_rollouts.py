@@ -1,16 +1,20 @@
 """Canary releases and policy gates, with three servers and a caller on another host."""
 
+import json
 import os
+import subprocess
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection
 from itertools import pairwise
 from pathlib import Path
 
+import grpc
 import pytest
 
 from harness.cluster import Cluster
+from harness.curl import curl, wait_for_status
 from harness.load import Load
 from harness.processes import LOOPBACK, free_port
 from harness.servers import start_python
@@ -177,6 +181,95 @@ def test_tcp_connections_are_split_and_counted(release):
     assert release.versions() == {"v2"}
 
 
+def test_watch_shows_progress_on_a_terminal(release):
+    release.start(HALF)
+    screen, terminal = os.openpty()
+    command = [release.cluster.binaries / "mesh", "rollout", "watch", "orders", "--for", "60s"]
+    env, shown = {**release.processes.env, "TERM": "xterm"}, b""
+    with subprocess.Popen(command, env=env, stdout=terminal, stderr=terminal) as watch:
+        os.close(terminal)
+        while b"[##########----------] 50%  0 requests" not in shown:
+            shown += os.read(screen, 4096)
+        release.command("promote", "--full")
+        # Reading fails once the command has closed the terminal.
+        with suppress(OSError):
+            while chunk := os.read(screen, 4096):
+                shown += chunk
+    os.close(screen)
+    assert watch.returncode == 0
+    assert shown.rpartition(b"\r\x1b[K")[2].count(b"100% to v2") == 1
+
+
+def test_gateway_splits_and_judges_on_every_kind_of_route(release):
+    cluster, processes = release.cluster, release.processes
+    cluster.set_certificate("cert", "shop.test")
+    cluster.add_gateway("edge")
+    site = """
+        [[allow.orders]]
+        name = "edge"
+        from = ["edge"]
+        [service.front]
+        protocol = "http"
+        route = [{ to = [{ service = "orders" }] }]
+        [site.shop]
+        gateway = "edge"
+        hosts = ["shop.test"]
+        tls.secret = "cert"
+        to = "front"
+        route = [
+            { match = { path = "/service" }, to = [{ service = "orders" }] },
+            { match = { path = "/subset" }, to = [{ service = "orders", subset = "v1" }] },
+        ]
+    """
+    release.start(HALF, HTTP + site)
+    wait_for_status(cluster, "edge", "https://shop.test/", 200)
+
+    def port(path):
+        return int(curl(cluster, "edge", f"https://shop.test{path}").text)
+
+    paths = ("/", "/service", "/subset")
+    for path in paths:
+        assert all(any(port(path) == one for _ in range(40)) for one in release.ports.values())
+    release.set_canary("flaky")
+    processes.wait_until(
+        "it is rolled back",
+        lambda: all(map(port, paths)) and release.status()["phase"] == "rolled_back",
+    )
+    cluster.mesh("wait")
+    assert {port(path) for path in paths * 8} == {release.ports["v1"]}
+
+
+def test_only_server_errors_in_grpc_trailers_fail_a_gate(deployed):
+    cluster, processes, caller = deployed.cluster, deployed.processes, Caller("web", "stock")
+    ports = {version: start_python(processes, "grpc_server") for version in "12"}
+    instances = (
+        f'[instance.v{version}]\nservice = "stock"\nport = {port}\nmeta.version = "{version}"\n'
+        for version, port in ports.items()
+    )
+    cluster.add_host("grpc", caller.instance + "".join(instances))
+    table = '[rollout.stock]\nfrom = "v1"\nto = "v2"\nsteps = ["100%"]'
+    cluster.apply("stock", f'{SERVICE.replace("orders", "stock")}protocol = "grpc"\n{table}')
+
+    def status():
+        return cluster.query("rollout", "status", "stock")
+
+    def fail(channel, code):
+        request = {"messages": [1], "details": "no", "hint": "none", "code": code}
+        for _ in range(10):
+            with pytest.raises(grpc.RpcError, match=code):
+                list(channel.unary_stream("/Test/Fail")(json.dumps(request).encode(), timeout=60))
+
+    processes.wait_until("the first step starts", lambda: status()["step"] == 1)
+    cluster.mesh("wait")
+    options = [("grpc.enable_http_proxy", 0)]
+    with grpc.insecure_channel(f"{LOOPBACK}:{caller.ports['stock']}", options) as channel:
+        fail(channel, "NOT_FOUND")
+        processes.wait_until("the counts arrive", lambda: status()["canary"]["requests"] == 10)
+        assert status()["canary"]["bad"] == [0]
+        fail(channel, "INTERNAL")
+    processes.wait_until("it is rolled back", lambda: status()["phase"] == "rolled_back")
+
+
 def test_policy_that_fails_its_gate_is_rolled_back(release):
     cluster, processes = release.cluster, release.processes
     mistake = processes.write("policy/orders.toml", SERVICE.replace("web", "wbe") + HTTP)
@@ -192,6 +285,10 @@ def test_local_brake_works_without_servers(release):
     release.start(HALF)
     for server in cluster.servers:
         processes.kill(server)
+    # The split and the gates are in the agent's cache.
+    processes.stop("caller")
+    cluster.start_agent("caller")
+    release.caller.wait_for(processes, 200, "orders")
     assert release.versions() == {"v1", "v2"}
     release.set_canary("flaky")
     statuses = Counter(release.caller.call("orders").status for _ in range(200))

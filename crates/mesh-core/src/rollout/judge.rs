@@ -17,7 +17,7 @@ const STEP_EVIDENCE: f64 = 3.0;
 /// The fewest bad requests that fail a gate.
 const BAD_MIN: u64 = 5;
 /// Recent counts are also judged alone, so that a long good record cannot hide a sudden failure.
-const WINDOW_MS: u64 = 60_000;
+pub(super) const WINDOW_MS: u64 = 60_000;
 
 /// What the counts say about a set of gates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,12 +38,15 @@ pub struct Tally {
     total: Comparison,
     recent: Comparison,
     recent_since: u64,
+    /// The stable subset's counts in the previous window, if both subsets failed in it. Without
+    /// them, the canary would be blamed whenever a window's first requests all go to it.
+    outage: Counts,
 }
 
 impl Tally {
     /// Continues from `total` at `now`.
     pub fn new(total: Comparison, now: u64) -> Self {
-        Self { total, recent: Comparison::default(), recent_since: now }
+        Self { total, recent_since: now, ..Self::default() }
     }
 
     /// Returns the counts so far.
@@ -61,29 +64,28 @@ impl Tally {
     }
 
     /// Starts a new window. After an outage of both subsets the totals start over too, because they
-    /// would count against the canary once it has more of the traffic.
+    /// would count against the canary once it has more of the traffic. They are kept while another
+    /// gate is collecting evidence against the canary alone.
     pub fn start_window(&mut self, gates: &[Gate], now: u64) {
-        let is_outage = matches!(self.judge(gates, ROLLBACK_EVIDENCE), GateVerdict::BothFail(_));
-        *self = Self::new(if is_outage { Comparison::default() } else { self.total }, now);
+        let (mut is_outage, mut is_suspect) = (false, false);
+        for verdict in self.verdicts(gates, ROLLBACK_EVIDENCE) {
+            is_outage |= matches!(verdict, GateVerdict::BothFail(_));
+            is_suspect |= matches!(verdict, GateVerdict::Doubtful(_) | GateVerdict::Failed(_));
+        }
+        let total = if is_outage && !is_suspect { Comparison::default() } else { self.total };
+        let outage = if is_outage { self.recent.stable } else { Counts::default() };
+        *self = Self { outage, ..Self::new(total, now) };
     }
 
     /// Returns the worst verdict of any gate. A gate fails at the evidence `threshold`.
     pub fn judge(&self, gates: &[Gate], threshold: f64) -> GateVerdict {
-        let verdicts = gates.iter().copied().enumerate().map(|gate| {
-            match judge_gate(&self.recent, gate, threshold) {
-                recent @ (GateVerdict::Failed(_) | GateVerdict::BothFail(_)) => recent,
-                GateVerdict::Clear | GateVerdict::Doubtful(_) => {
-                    judge_gate(&self.total, gate, threshold)
-                }
-            }
-        });
         let severity = |verdict: &GateVerdict| match verdict {
             GateVerdict::Clear => 0,
             GateVerdict::Doubtful(_) => 1,
             GateVerdict::BothFail(_) => 2,
             GateVerdict::Failed(_) => 3,
         };
-        verdicts.max_by_key(severity).unwrap_or(GateVerdict::Clear)
+        self.verdicts(gates, threshold).max_by_key(severity).unwrap_or(GateVerdict::Clear)
     }
 
     /// Returns the gate that is furthest from being shown to hold, and how many more good requests
@@ -105,23 +107,37 @@ impl Tally {
         });
         lacking.filter(|(_, more)| *more > 0).max_by_key(|(_, more)| *more)
     }
-}
 
-fn judge_gate(counts: &Comparison, (index, gate): (usize, Gate), threshold: f64) -> GateVerdict {
-    let (bad, requests) = (counts.canary.bad_for(index), counts.canary.requests);
-    let breach = Breach { gate, bad, requests };
-    let stable = bad_share(&counts.stable, index);
-    let stable_fails = stable > gate.bound();
-    // Twice the stable subset's share, or half of its successes if that is reached first.
-    let bound = if stable_fails { (2.0 * stable).min(stable.midpoint(1.0)) } else { gate.bound() };
-    if bad >= BAD_MIN && evidence(bad, requests, bound) >= threshold {
-        GateVerdict::Failed(breach)
-    } else if evidence(bad, requests, gate.bound()) < STEP_EVIDENCE {
-        GateVerdict::Clear
-    } else if stable_fails {
-        GateVerdict::BothFail(breach)
-    } else {
-        GateVerdict::Doubtful(breach)
+    fn verdicts(&self, gates: &[Gate], threshold: f64) -> impl Iterator<Item = GateVerdict> {
+        gates.iter().copied().enumerate().map(move |gate| {
+            match self.judge_gate(&self.recent, gate, threshold) {
+                recent @ (GateVerdict::Failed(_) | GateVerdict::BothFail(_)) => recent,
+                GateVerdict::Clear | GateVerdict::Doubtful(_) => {
+                    self.judge_gate(&self.total, gate, threshold)
+                }
+            }
+        })
+    }
+
+    fn judge_gate(
+        &self, counts: &Comparison, (index, gate): (usize, Gate), threshold: f64,
+    ) -> GateVerdict {
+        let (bad, requests) = (counts.canary.bad_for(index), counts.canary.requests);
+        let breach = Breach { gate, bad, requests };
+        let stable = bad_share(&counts.stable, index).max(bad_share(&self.outage, index));
+        let stable_fails = stable > gate.bound();
+        // Twice the stable subset's share, or half of its successes if that is reached first.
+        let bound = if stable_fails { (2.0 * stable).min(stable.midpoint(1.0)) } else { gate.bound() };
+        let against_canary = evidence(bad, requests, bound);
+        if bad >= BAD_MIN && against_canary >= threshold {
+            GateVerdict::Failed(breach)
+        } else if against_canary >= STEP_EVIDENCE {
+            GateVerdict::Doubtful(breach)
+        } else if stable_fails && evidence(bad, requests, gate.bound()) >= STEP_EVIDENCE {
+            GateVerdict::BothFail(breach)
+        } else {
+            GateVerdict::Clear
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::judge::WINDOW_MS;
 use super::{
     Breach, Comparison, GateReport, GateVerdict, ROLLBACK_EVIDENCE, RolloutPhase, RolloutRecord,
     Tally,
@@ -78,7 +79,7 @@ impl fmt::Display for WaitReason {
                 write!(f, "waiting for traffic: {count} more good requests would show {gate}")
             }
             Self::Doubt(breach) => write!(f, "waiting for more evidence: {breach}"),
-            Self::Outage(breach) => write!(f, "holding, because stable fails too: {breach}"),
+            Self::Outage(breach) => write!(f, "holding, because stable has failed too: {breach}"),
             Self::Approval(share) => write!(f, "waiting for approval of the step to {share}%"),
         }
     }
@@ -94,6 +95,8 @@ pub struct Progress {
     step_requests: u64,
     healthy_at: u64,
     tally: Tally,
+    /// When both subsets last failed a gate, and how.
+    outage: Option<(u64, Breach)>,
     brake: Option<(NodeName, Breach)>,
 }
 
@@ -107,6 +110,7 @@ impl Progress {
             step_requests: 0,
             healthy_at: now,
             tally: Tally::new(record.counts, now),
+            outage: None,
             brake: None,
         }
     }
@@ -150,12 +154,20 @@ impl Progress {
         if let Some(reason) = failure {
             return NextMove::RollBack(reason);
         }
+        // An outage resets the counts, so the first clear verdicts after it show nothing.
+        if let GateVerdict::BothFail(breach) = verdict {
+            (self.outage, self.step_requests) = (Some((now, breach)), 0);
+        }
+        self.outage.take_if(|(at, _)| now.saturating_sub(*at) >= WINDOW_MS);
         let wait = match verdict {
             _ if record.phase == RolloutPhase::Paused => Some(WaitReason::Paused),
             _ if capacity.canary == 0 => Some(WaitReason::Instance(spec.to.clone())),
             GateVerdict::BothFail(breach) => Some(WaitReason::Outage(breach)),
             GateVerdict::Doubtful(breach) => Some(WaitReason::Doubt(breach)),
-            GateVerdict::Clear | GateVerdict::Failed(_) => self.unfinished_step(record, now),
+            GateVerdict::Clear | GateVerdict::Failed(_) => match self.outage {
+                Some((_, breach)) => Some(WaitReason::Outage(breach)),
+                None => self.unfinished_step(record, now),
+            },
         };
         let approval = record.next_share().filter(|next| spec.approve.contains(next));
         wait.or(capacity.is_growing.then_some(WaitReason::Scaling))

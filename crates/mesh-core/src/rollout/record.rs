@@ -111,6 +111,8 @@ pub struct RolloutRecord {
     pub spec: Rollout,
     /// The metadata that selects the canary. Other metadata means another release.
     pub canary_meta: Meta,
+    /// The `canary_meta` of the last release that was promoted before this one.
+    pub promoted_meta: Option<Meta>,
     /// Increases whenever the rollout starts over.
     pub run: u64,
     /// The phase.

@@ -121,6 +121,24 @@ fn edits_restart_a_rollout_but_keep_a_promotion() {
 }
 
 #[test]
+fn reverting_the_next_release_returns_to_the_promoted_one() {
+    let next = POLICY.replace("'2'", "'3'").replace("'1'", "'2'");
+    for (first, second, expected) in [
+        (PromoteFull, Abort, Promoted),
+        (PromoteFull, Promote, Promoted),
+        (PromoteFull, PromoteFull, Progressing),
+        (Promote, Abort, Progressing),
+    ] {
+        let mut state = cluster("");
+        act(&mut state, first);
+        write(&mut state, &next);
+        act(&mut state, second);
+        write(&mut state, POLICY);
+        assert_eq!(record(&state).phase, expected, "{first:?}, {second:?}");
+    }
+}
+
+#[test]
 fn a_step_is_authorized_taken_once_and_restored() {
     let mut state = cluster("");
     let (step, version) = (action(&state, Promote), state.policy.version);
@@ -188,6 +206,27 @@ fn proof_of_one_percent_takes_299_good_requests() {
         let total = Comparison { canary: counts(requests, 0), ..Comparison::default() };
         assert_eq!(Tally::new(total, 0).shortfall(&[gate]), expected);
     }
+}
+
+#[test]
+fn gate_that_both_subsets_fail_does_not_erase_the_evidence_for_another() {
+    let (gates, mut tally) = ([name("errors < 1%"), name("p99 < 1ms")], Tally::default());
+    let slow = |has_failed| Counts::of_attempt(&gates, 5_000, has_failed);
+    for minute in 0..5 {
+        tally.add(&gates, &Comparison { stable: slow(false), canary: slow(true) }, minute * 60_000);
+    }
+    assert!(matches!(tally.judge(&gates, ROLLBACK_EVIDENCE), GateVerdict::Failed(_)));
+}
+
+#[test]
+fn brake_remembers_a_shared_outage_for_one_window() {
+    let (gates, mut tally) = ([name("errors < 1%")], Tally::default());
+    let windows = [(0, counts(9, 9)), (60_000, counts(0, 0)), (120_000, counts(9, 0))];
+    let brakes = windows.map(|(now, stable)| {
+        tally.add(&gates, &Comparison { stable, canary: counts(5, 5) }, now);
+        matches!(tally.judge(&gates, BRAKE_EVIDENCE), GateVerdict::Failed(_))
+    });
+    assert_eq!(brakes, [false, false, true]);
 }
 
 #[test]
@@ -306,6 +345,13 @@ fn outage_of_both_subsets_only_delays_the_rollout() {
     for (outage, rate) in [(100..400, 0.2), (880..890, 1.0), (1_000..1_100, 0.05)] {
         let errors = |at| if outage.contains(&at) { (rate, rate) } else { (0.0, 0.0) };
         assert_eq!(ended(&simulate(30, 500, errors), Promoted), 30, "{outage:?}");
+    }
+}
+
+#[test]
+fn no_step_is_taken_during_an_outage_of_both_subsets() {
+    for run in simulate(3, 500, |_| (0.2, 0.2)) {
+        assert_eq!((run.phase, run.step), (Progressing, 1));
     }
 }
 

@@ -12,7 +12,7 @@ use super::{ClusterState, MeshState, PendingVersion};
 use crate::audit::EntryBody;
 use crate::command::{Command, Outcome, Rejected};
 use crate::name::ServiceName;
-use crate::policy::{Gate, GateSet, Rollout, TableScope};
+use crate::policy::{Gate, GateSet, Percent, Rollout, TableScope};
 use crate::rollout::{
     Comparison, RolloutAction, RolloutChange1, RolloutPhase, RolloutRecord, TrialGates,
 };
@@ -86,7 +86,8 @@ impl ClusterState {
     }
 
     /// Returns the record for `spec`. A changed table starts over, except that a promoted release
-    /// stays promoted, because its stable instances may be gone.
+    /// stays promoted, because its stable instances may be gone. That includes the previous
+    /// release, when the table is reverted to it.
     fn record_for(&self, spec: &Rollout) -> RolloutRecord {
         let old = self.rollouts().get(&spec.service);
         let subset = self.service_policy(&spec.service).and_then(|of| of.subsets.get(&spec.to));
@@ -94,6 +95,7 @@ impl ClusterState {
         let mut record = RolloutRecord {
             spec: spec.clone(),
             canary_meta,
+            promoted_meta: old.and_then(|old| old.promoted_meta.clone()),
             run: old.map_or(0, |old| old.run.saturating_add(1)).max(self.clock.0),
             phase: RolloutPhase::Progressing,
             step: 0,
@@ -103,14 +105,25 @@ impl ClusterState {
             changed_at: self.clock,
             modified: self.revision,
         };
-        let Some(old) = old.filter(|old| old.canary_meta == record.canary_meta) else {
+        let Some(old) = old else { return record };
+        if old.canary_meta != record.canary_meta {
+            if old.share() == Percent::ALL {
+                let is_promoted = old.phase == RolloutPhase::Promoted;
+                record.promoted_meta = is_promoted.then(|| old.canary_meta.clone());
+            } else if record.promoted_meta.take_if(|meta| *meta == record.canary_meta).is_some() {
+                (record.phase, record.step) = (RolloutPhase::Promoted, spec.steps.len());
+                "the policy returned to this release".clone_into(&mut record.reason);
+            }
             return record;
-        };
+        }
         if *spec == (Rollout { origin: spec.origin.clone(), ..old.spec.clone() }) {
             return RolloutRecord { spec: record.spec, ..RolloutRecord::clone(old) };
         }
         match old.phase {
-            RolloutPhase::Promoted => (record.phase, record.step) = (old.phase, spec.steps.len()),
+            RolloutPhase::Promoted => {
+                (record.phase, record.step) = (old.phase, spec.steps.len());
+                record.reason.clone_from(&old.reason);
+            }
             RolloutPhase::Paused => record.phase = old.phase,
             RolloutPhase::Progressing | RolloutPhase::RolledBack => {}
         }
