@@ -3,5 +3,6 @@
 #[test]
 #[ignore = "a measurement that takes minutes"]
 fn under_one_in_a_thousand_good_canaries_is_rolled_back() {
-    super::check_good_canaries(10_000);
+    // At each of three request rates.
+    super::check_good_canaries(3_400);
 }
