@@ -23,6 +23,7 @@ mod stream;
 mod subscribers;
 #[cfg(test)]
 mod tests;
+mod usage_gaps;
 mod wire;
 
 use std::sync::Arc;

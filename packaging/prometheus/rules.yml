@@ -117,6 +117,14 @@ groups:
           summary: "The ACME orders of {{ $value }} sites are failing"
           description: "For the site, the cause and the fix, run: mesh sites"
           runbook_url: docs/how-to/troubleshooting.md#meshsiteorderfailing
+      - alert: MeshMeteringFailing
+        expr: max(meshd_traffic_problems{kind="metering_failing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts cannot record usage"
+          description: "Traffic continues. For the hosts and the cause, run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshmeteringfailing
       - alert: MeshSourceFailing
         expr: max(meshd_traffic_problems{kind="source_failing"}) > 0
         for: 5m

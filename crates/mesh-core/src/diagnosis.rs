@@ -9,6 +9,7 @@ mod requests;
 mod secrets;
 mod sites;
 mod sources;
+mod usage;
 mod warning;
 
 use std::collections::BTreeSet;
@@ -67,6 +68,8 @@ pub enum ProblemKind {
     SiteCertificateExpiring,
     /// An external service's registry source is failing, stale or has never reported.
     SourceFailing,
+    /// An agent cannot write its usage journal, or is too old to meter.
+    MeteringFailing,
 }
 
 impl ProblemKind {
@@ -86,6 +89,7 @@ impl ProblemKind {
         Self::SiteCertificateMismatch,
         Self::SiteCertificateExpiring,
         Self::SourceFailing,
+        Self::MeteringFailing,
     ];
 
     /// Returns the stable name used in the API and in metrics.
@@ -105,6 +109,7 @@ impl ProblemKind {
             Self::SiteCertificateMismatch => "site_certificate_mismatch",
             Self::SiteCertificateExpiring => "site_certificate_expiring",
             Self::SourceFailing => "source_failing",
+            Self::MeteringFailing => "metering_failing",
         }
     }
 
@@ -142,10 +147,10 @@ pub fn diagnose(
     problems
 }
 
-/// Returns the problems of sites, secrets and registry sources. Each has a `service`.
+/// Returns the problems of sites, secrets, registry sources and metering.
 pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProblem> {
     let of_sites = state.sites().flat_map(|site| sites::problems(state, site, now));
-    of_sites.chain(secrets::problems(state)).chain(sources::problems(state, now)).collect()
+    of_sites.chain(secrets::problems(state)).chain(sources::problems(state, now)).chain(usage::problems(state.ledger())).collect()
 }
 
 /// Returns whether `service` has a pool or an endpoint in any state. A client-only instance is

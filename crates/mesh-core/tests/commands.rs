@@ -252,7 +252,7 @@ fn source_sample() -> CommandKind {
     CommandKind::SyncSources1(SyncSources1 { node: name("n-1"), reports: results.map(report).into() })
 }
 
-fn usage_samples() -> [(&'static str, Principal, CommandKind); 2] {
+fn usage_samples() -> [(&'static str, Principal, CommandKind); 3] {
     let account = |kind| json!({ "period": "2027-01-31", "service": "web", "name": "api", "key": ["identity"], "kind": kind });
     let price = json!({ "meter": { "currency": "EUR", "million_requests": 4, "gib": 2 } });
     let record = json!({
@@ -268,7 +268,8 @@ fn usage_samples() -> [(&'static str, Principal, CommandKind); 2] {
     let quota = account(json!({ "quota": "bytes" }));
     let grant = json!({ "Grant": { "account": quota, "row": "db\t", "amount": 9, "replace": true } });
     let kind = |change: Value| CommandKind::ChangeUsage1(serde_json::from_value(change).unwrap());
-    [("change_usage_1-add", Principal::Node(name("n-1")), kind(add)), ("change_usage_1-grant", admin(), kind(grant))]
+    let old_agent = json!({ "SetOldAgent": { "node": "n-1", "since": 5 } });
+    [("change_usage_1-old_agent", Principal::Server(name("ctl-1")), kind(old_agent)), ("change_usage_1-add", Principal::Node(name("n-1")), kind(add)), ("change_usage_1-grant", admin(), kind(grant))]
 }
 
 fn rollout_samples() -> [(&'static str, Principal, CommandKind); 3] {

@@ -147,6 +147,7 @@ async fn run(
         result = stream.serve_reports() => result.map_err(CloseReason::from),
         result = stream.store_flows() => result.map_err(CloseReason::from),
         result = stream.serve_drains() => result.map_err(CloseReason::from),
+        never = stream.declare_usage_gaps() => match never {},
         result = stream.supervise() => result,
         () = distributor.stop.cancelled() => Err("this server is stopping".to_owned().into()),
     };
@@ -190,6 +191,8 @@ pub(super) struct AgentStream<'a> {
     flows: Queue<FlowReport1>,
     /// Acknowledgements of stored flow reports, waiting to be sent.
     flow_acks: Queue<FlowsTaken1>,
+    /// Whether the node should have an open usage gap, when the ledger says otherwise.
+    usage_gap: LatestValue<bool>,
     /// The latest drain request. `drained` holds the response.
     pub(super) drains: LatestValue<Drain1>,
     pub(super) drained: LatestValue<Drained1>,
@@ -223,6 +226,7 @@ impl<'a> AgentStream<'a> {
             reply: LatestValue::default(),
             flows: Queue::default(),
             flow_acks: Queue::default(),
+            usage_gap: LatestValue::default(),
             drains: LatestValue::default(),
             drained: LatestValue::default(),
             node_record: LatestValue::default(),
@@ -551,6 +555,7 @@ impl<'a> AgentStream<'a> {
         let mut announced = None;
         loop {
             self.check_caller(&node.state())?;
+            self.check_usage_gap(&node.cluster_state());
             let current = self.current_record(&node.state());
             if let Some(record) = current.filter(|_| current != announced)
                 && (announced.is_none()
@@ -568,6 +573,25 @@ impl<'a> AgentStream<'a> {
                 return Err(CloseReason::Redirect(redirect));
             }
             tokio::time::sleep(GUARD_EVERY).await;
+        }
+    }
+
+    fn check_usage_gap(&self, state: &ClusterState) {
+        let Caller { node, level, .. } = self.caller;
+        let is_open = *level < mesh_core::policy::ProxyOptions::LEVEL && {
+            let index = self.distributor.edges.index(state);
+            let should_meter = |key: &_| super::usage_gaps::should_meter(state, &index.metering, node, key);
+            lock(&self.held_revisions).keys().any(should_meter)
+        };
+        if is_open != state.ledger().old_agents.contains_key(node) {
+            self.usage_gap.put(is_open);
+        }
+    }
+
+    async fn declare_usage_gaps(&self) -> Infallible {
+        loop {
+            let is_open = self.usage_gap.take().await;
+            Box::pin(super::usage_gaps::declare(&self.distributor.node, &self.caller.node, is_open)).await;
         }
     }
 

@@ -55,6 +55,6 @@ export function isBehind(agent: Schema['AgentStatus']): boolean {
 
 /** Returns whether a kind of diagnosed problem breaks traffic already, or only will. */
 export function problemTone(kind: string): 'bad' | 'warn' {
-  const warnings = ['site_certificate_expiring', 'site_order_failing', 'source_failing'];
+  const warnings = ['site_certificate_expiring', 'site_order_failing', 'source_failing', 'metering_failing'];
   return warnings.includes(kind) ? 'warn' : 'bad';
 }

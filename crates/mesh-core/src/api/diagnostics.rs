@@ -24,8 +24,8 @@ pub struct ProblemsResponse {
 pub struct TrafficProblem {
     /// `duplicate_agent`, `clock_skew`, `unreachable_host`, `rejected_registration`, `no_endpoint`,
     /// `empty_subset`, `failing_requests`, `missing_secret`, `source_failing`, `site_no_gateway`,
-    /// `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring` or
-    /// `site_order_failing`. Later releases may add kinds.
+    /// `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring`,
+    /// `site_order_failing` or `metering_failing`. Later releases may add kinds.
     pub kind: String,
     /// The affected service, if there is one.
     pub service: Option<ServiceName>,
