@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mesh_core::api::{UsagePositions, UsageUpload};
 use mesh_core::usage::{ChainId, JournalFault};
+use mesh_net::log_throttle::LogThrottle;
 use tokio::task::spawn_blocking;
 
 use super::HostUsage;
@@ -75,7 +76,10 @@ impl Uploader {
             let expired = directory.expire(now, |chain| positions.of(chain) == u64::MAX);
             let recover = |chain| ChainFile::recover(&directory, &signer, chain, now);
             for error in directory.chains()?.into_keys().map(recover).chain([expired]).filter_map(Result::err) {
-                tracing::warn!(%error, "cannot recover or delete old usage records yet");
+                static THROTTLE: LogThrottle = LogThrottle::per_minute(1);
+                if let Some(suppressed) = THROTTLE.allow() {
+                    tracing::warn!(%error, suppressed, "cannot recover or delete old usage records yet");
+                }
             }
             directory.chains()
         };

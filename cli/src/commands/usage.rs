@@ -120,7 +120,7 @@ async fn verify(context: &Context, only: Option<NodeName>) -> Result<(), CliErro
     let mut ledger = client.usage_chains().await?;
     if let Some(node) = only {
         ledger.chains.retain(|chain| chain.node == node);
-        ledger.gaps.retain(|gap| gap.node == node);
+        ledger.gaps.retain(|gap| gap.node.as_ref() == Some(&node));
         if ledger.chains.is_empty() {
             return Err(CliError::Refused(format!("the ledger has no records of a node {node}")));
         }

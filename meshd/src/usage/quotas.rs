@@ -72,7 +72,8 @@ pub(crate) fn status(ledger: &Ledger, quota: &UsageQuota, now: UnixMillis) -> Qu
     }
 }
 
-/// Returns the events for what the ledger has gained since `before`: thresholds, gaps and faults.
+/// Returns the events for what the ledger has gained since `before`: faults, gaps, grants and
+/// thresholds.
 pub(crate) fn events(before: &Ledger, state: &ClusterState, now: UnixMillis) -> Vec<Event> {
     let (ledger, mut events) = (state.ledger(), Vec::new());
     let mut push = |what: &str, subject: String, text: String| {
@@ -84,8 +85,12 @@ pub(crate) fn events(before: &Ledger, state: &ClusterState, now: UnixMillis) -> 
     }
     for (node, old, new) in changed(&before.gaps, &ledger.gaps) {
         for gap in new.iter().filter(|gap| old.is_none_or(|old| old.iter().all(|known| known.from != gap.from))) {
-            push("usage_gap", node.to_string(), gap.to_string());
+            push("usage_gap", node.as_ref().map_or("mesh", NodeName::as_str).to_owned(), gap.to_string());
         }
+    }
+    for ((account, row), _, amount) in changed(&before.grants, &ledger.grants).take(EVENTS_AT_ONCE_MAX) {
+        let text = format!("{amount} more in {}", describe_row(account, row));
+        push("quota_granted", format!("quota.{}/{}", account.service, account.name), text);
     }
     if changed(before.totals.accounts(), ledger.totals.accounts()).any(|(account, ..)| !account.is_meter()) {
         for quota in state.tables::<UsageQuota>() {
@@ -106,8 +111,7 @@ fn crossings(before: &Ledger, ledger: &Ledger, quota: &UsageQuota, now: UnixMill
         for (percent, what) in THRESHOLDS {
             let reaches = |used: u64| u128::from(used) * 100 >= u128::from(limit) * percent;
             if reaches(new.amount(unit)) && !old.is_some_and(|old| reaches(old.amount(unit))) {
-                let by: String = account.labels(row).map(|(name, value)| format!(", {name}={value}")).collect();
-                found.push((what, format!("{percent}% of {limit} {} used in {}{by}", unit.as_str(), account.period)));
+                found.push((what, format!("{percent}% of {limit} {} used in {}", unit.as_str(), describe_row(&account, row))));
             }
         }
     }
@@ -116,6 +120,11 @@ fn crossings(before: &Ledger, ledger: &Ledger, quota: &UsageQuota, now: UnixMill
         found.push(("quota_warning", format!("{more} more thresholds reached: see `mesh quota list`")));
     }
     found
+}
+
+fn describe_row(account: &Account, row: &str) -> String {
+    let labels: String = account.labels(row).map(|(name, value)| format!(", {name}={value}")).collect();
+    format!("{}{labels}", account.period)
 }
 
 /// Returns the key, the old value and the new value of each entry that was added or updated.

@@ -131,9 +131,11 @@ fn cost(price: &Price, counts: &UsageCounts) -> u128 {
 /// still open at `now`.
 pub(crate) fn gaps(state: &ClusterState, now: UnixMillis, is_selected: impl Fn(&ServiceName) -> bool) -> Vec<UsageGap> {
     let ledger = state.ledger();
-    let open = |node: &NodeName, from: UnixMillis, cause| UsageGap { node: node.clone(), from, to: now.max(from), cause };
+    let open = |node: &NodeName, from: UnixMillis, cause| UsageGap { node: Some(node.clone()), from, to: now.max(from), cause };
     let mut gaps = Vec::from_iter(ledger.gaps.values().flatten().cloned());
     gaps.extend(ledger.faults.iter().map(|(node, fault)| open(node, fault.since, GapCause::DiskFailure)));
+    gaps.extend(ledger.old_agents.iter().map(|(node, since)| open(node, *since, GapCause::OldAgent)));
+    gaps.extend(ledger.recovery_gap(state.revision.epoch, now));
     for ((node, _), head) in ledger.chains.iter().filter(|(_, head)| !head.is_closed) {
         if state.nodes.get(node).is_none_or(|node| node.liveness != Liveness::Alive) {
             gaps.push(open(node, head.to, GapCause::NotReporting));
@@ -142,13 +144,14 @@ pub(crate) fn gaps(state: &ClusterState, now: UnixMillis, is_selected: impl Fn(&
     let metered = state.tables::<Meter>().map(|meter| &meter.service);
     let mut services = BTreeSet::from_iter(metered.filter(|service| is_selected(service)));
     for node in state.nodes.values().filter(|node| ledger.chains_of(&node.name).next().is_none()) {
-        if services.iter().any(|service| state.is_host(&node.name, service)) {
+        if !ledger.old_agents.contains_key(&node.name) && services.iter().any(|service| state.is_host(&node.name, service)) {
             gaps.push(open(&node.name, node.enrolled_at, GapCause::NotReporting));
         }
     }
     services.extend(ledger.totals.accounts().keys().map(|account| &account.service).filter(|service| is_selected(service)));
     gaps.retain(|UsageGap { node, .. }| {
-        services.iter().any(|service| !state.nodes.contains_key(node) || state.may_meter(node, service))
+        let known = node.as_ref().filter(|node| state.nodes.contains_key(*node));
+        services.iter().any(|service| known.is_none_or(|node| state.may_meter(node, service)))
     });
     gaps.sort_by_key(|gap| gap.from);
     gaps

@@ -1,7 +1,7 @@
 """An HTTP server that counts its requests. Its argument is the port.
 
 /count returns the arrival time of every other request. /flaky fails every second time, /missing is
-a 404, and all other paths return five bytes.
+a 404, /slow takes a second, and all other paths return five bytes.
 """
 
 import asyncio
@@ -30,6 +30,8 @@ async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
             if length := re.search(rb"(?i)content-length: (\d+)", head):
                 await reader.readexactly(int(length[1]))
             status, body = respond(head.split()[1])
+            if head.startswith(b"GET /slow "):
+                await asyncio.sleep(1)
             writer.write(
                 b"HTTP/1.1 %d -\r\ncontent-length: %d\r\n\r\n" % (status, len(body)) + body
             )

@@ -1,12 +1,15 @@
 """A metered service "orders" on several hosts, and its caller "web"."""
 
 import json
+import re
+import subprocess
 import time
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from typing import Any
 
 from harness.cluster import Cluster, instance
+from harness.load import Load
 from harness.processes import LOOPBACK
 from harness.servers import start_python
 from harness.upstreams import Caller
@@ -40,6 +43,22 @@ def avoid_midnight(seconds: int) -> None:
         time.sleep(left + 1)
 
 
+class BulkLoad(Load):
+    """Sends its requests with h2load, which costs far less. Only successes are in `statuses`."""
+
+    def __init__(self, port: int, rate: int) -> None:
+        super().__init__(port, rate, connections=1)
+
+    def _run(self) -> None:
+        clients = 50
+        flags = f"--h1 -n {self.rate} -c {clients} --rps {self.rate / clients} -N 60".split()
+        command = ["h2load", *flags, f"http://{LOOPBACK}:{self._port}/"]
+        while not self._stop.is_set():
+            [count] = re.findall(r"(\d+) 2xx", subprocess.check_output(command, text=True))
+            with self._lock:
+                self._statuses[200] += int(count)
+
+
 class MeteredShop:
     def __init__(self, cluster: Cluster, hosts: int, policy: str = "") -> None:
         self.cluster, self.processes = cluster, cluster.processes
@@ -64,11 +83,15 @@ class MeteredShop:
     def gaps(self) -> Any:
         return self.cluster.query("usage", "--from", "2020-01", "--by", "meter")["gaps"]
 
-    def assert_exact(self) -> None:
+    def gap_causes(self) -> list[str]:
+        return [gap["cause"] for gap in self.gaps()]
+
+    def assert_exact(self, *causes: str) -> None:
+        """Waits until the total equals the applications' count, with gaps only of `causes`."""
         expected = len(self.arrivals())
         with suppress(TimeoutError):
             self.processes.wait_until(
                 "the ledger is complete",
-                lambda: total(self.cluster) >= expected and not self.gaps(),
+                lambda: total(self.cluster) >= expected and self.gap_causes() == [*causes],
             )
-        assert (total(self.cluster), self.gaps()) == (expected, [])
+        assert (total(self.cluster), self.gap_causes()) == (expected, [*causes])

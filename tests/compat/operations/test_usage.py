@@ -8,7 +8,9 @@ from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
 
+import grpc
 import pytest
+from websockets.sync.client import connect
 
 from harness.cluster import instance
 from harness.processes import LOOPBACK, free_port
@@ -41,6 +43,12 @@ QUOTAS = """
     [[quota.files]]
     name = "volume"
     bytes = "1KiB/day"
+    [[quota.rpc]]
+    name = "two"
+    requests = "2/day"
+    [[quota.db]]
+    name = "one"
+    requests = "1/day"
     [[quota.down]]
     name = "one"
     requests = "1/day"
@@ -61,13 +69,16 @@ def web(cluster, processes, application):
         metered("tenants", f'key = ["header:x-tenant"]\n{PRICE}'),
         metered("db", settings='protocol = "tcp"'),
         metered("plans", 'key = ["user"]', 'protocol = "http"\nusers.partners.keys = "partners"'),
-        *map(metered, ("shadow", "files", "strict", "ready", "feed", "vendor", "down")),
-        *(f"[[deny.{name}]]\n{PROBE}" for name in (*HOSTED, "feed") if name != "db"),
+        *map(metered, ("shadow", "files", "strict", "ready", "feed", "chat", "vendor", "down")),
+        metered("rpc", settings='protocol = "grpc"'),
+        *(f"[[deny.{name}]]\n{PROBE}" for name in (*HOSTED, "feed", "rpc", "chat") if name != "db"),
         f'[external.vendor]\nhosts = ["{LOOPBACK}:{ports.pop("vendor")}"]',
         f'[external.down]\nhosts = ["{LOOPBACK}:{free_port()}"]',
     ]
     cluster.apply("usage", "\n".join(policy) + QUOTAS)
     ports["feed"] = application
+    ports["rpc"] = start_python(processes, "grpc_server")
+    ports["chat"] = start_python(processes, "websocket_echo")
     cluster.add_host("app", "".join(instance(*entry) for entry in ports.items()))
     caller = Caller("web", *ports, "vendor", "down")
     cluster.add_host("client", caller.instance)
@@ -117,6 +128,27 @@ def test_streams_are_counted_while_they_are_open(cluster, processes, web):
         processes.wait_until("TCP is counted", lambda: total(cluster, "db", columns=both) == size)
         processes.wait_until("events are counted", lambda: total(cluster, "feed", columns=both) > 0)
     assert (total(cluster, "db", columns="connections"), total(cluster, "feed")) == (1, 1)
+    with pytest.raises(ConnectionError):
+        web.call("db")  # Its quota is one connection.
+
+
+def test_websocket_is_one_request_with_its_frames_as_bytes(cluster, processes, web):
+    with connect(f"ws://{LOOPBACK}:{web.ports['chat']}/", compression=None, proxy=None) as chat:
+        chat.send("x" * 1000)
+        chat.recv(60)
+        processes.wait_until(
+            "the echo is counted", lambda: total(cluster, "chat", columns="response_bytes") > 1000
+        )
+    [row] = cluster.query("usage", "chat", "--key", "status=1xx")["rows"]
+    assert (row["requests"], row["request_bytes"] // 100) == (1, 10)
+
+
+def test_grpc_calls_are_counted_and_limited(cluster, processes, web):
+    *admitted, rejected = [web.call_grpc("rpc", {}) for _ in range(3)]
+    assert [type(reply) for reply in admitted] == [dict, dict]
+    assert rejected == grpc.StatusCode.RESOURCE_EXHAUSTED
+    processes.wait_until("the calls are counted", lambda: total(cluster, "rpc") == 2)
+    assert total(cluster, "rpc", columns="request_bytes") == 2 * len(b"\0\0\0\0\2{}")
 
 
 def test_exports_keep_tenants_as_text(cluster, web):
@@ -177,6 +209,7 @@ def test_plan_is_enforced_per_api_key_until_more_is_granted(cluster, processes, 
     cluster.mesh("quota", "grant", "plans/free", 2, "--key", "user=partners/acme")
     web.wait_for(processes, 200, "plans", acme)
     assert [web.call("plans", headers=acme).status for _ in range(2)] == [200, 429]
+    assert any("quota_granted" in line and "partners/acme" in line for line in events())
 
 
 def test_operator_sees_only_its_own_services(cluster, web):
@@ -187,6 +220,7 @@ def test_operator_sees_only_its_own_services(cluster, web):
     assert "tenants" not in cluster.mesh("usage", "--format", "csv", *operator).stdout
     assert cluster.query("quota", "list", *operator) == []
     assert "user=partners/acme" not in cluster.mesh("events", *operator).stdout
+    assert "user=partners/acme" not in cluster.mesh("audit", "-o", "json", *operator).stdout
     for command in ("usage tenants", "usage verify", "quota grant files/volume 1KiB"):
         assert cluster.mesh(*command.split(), *operator, check=False).returncode != 0
 
@@ -214,14 +248,28 @@ def test_closed_quota_rejects_while_the_servers_are_down(cluster, processes, web
 
 
 @pytest.mark.skipif("MESH_OLD_BIN" not in os.environ, reason="needs released binaries")
-def test_released_agent_is_a_gap_and_denies_under_a_quota(cluster, application, monkeypatch):
+def test_released_agent_is_a_gap_and_denies_under_a_quota(cluster, web, application, monkeypatch):
+    def gaps():
+        found = cluster.query("usage")["gaps"]
+        return sorted(gap["node"] for gap in found if gap["cause"] == "old_agent")
+
     caller = Caller("web", "legacy")
     cluster.apply("legacy", metered("legacy"))
     with monkeypatch.context() as patch:
         patch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
         cluster.add_host("old", instance("legacy", application))
+        cluster.add_host("old-caller", Caller("web", "vendor").instance)
+        cluster.add_host("old-unmetered", Caller("web", "legacy").instance)
     cluster.add_host("new", caller.instance)
     caller.wait_for(cluster.processes, 200, "legacy")
-    assert "usage on old" in cluster.mesh("usage", "legacy").stderr
+    cluster.processes.wait_until("both hosts have a gap", lambda: gaps() == ["old", "old-caller"])
+    assert "old counts no usage" in cluster.mesh("status", check=False).stdout
     cluster.apply("legacy-quota", '[[quota.legacy]]\nname = "q"\nrequests = "100000/day"')
     caller.wait_for(cluster.processes, 403, "legacy")
+    cluster.processes.stop("old")
+    cluster.start_agent("old")
+    caller.wait_for(cluster.processes, 200, "legacy")
+    cluster.processes.wait_until(
+        "the gap is final", lambda: "usage on old from" in cluster.mesh("events").stdout
+    )
+    assert gaps() == ["old", "old-caller"]

@@ -2,7 +2,6 @@
 
 import os
 import re
-import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -13,7 +12,7 @@ import pytest
 from harness.cluster import Cluster
 from harness.load import Load
 from harness.processes import Processes
-from harness.usage import MeteredShop, avoid_midnight, total
+from harness.usage import BulkLoad, MeteredShop, avoid_midnight, metered, total
 
 MILLION = int(os.environ.get("MESH_USAGE_REQUESTS", 1_000_000))
 
@@ -35,27 +34,33 @@ def cluster(processes, binaries):
 
 def serve(processes, load, count):
     """Waits for `count` more successful requests."""
-    for step in [500] * (count // 500) + [count % 500]:
-        goal = load.statuses[200] + step
-        processes.wait_until("requests succeed", lambda goal=goal: load.statuses[200] >= goal)
+    goal = load.statuses[200] + count
+    while (done := load.statuses[200]) < goal:
+        processes.wait_until("requests succeed", lambda done=done: load.statuses[200] > done)
 
 
 @contextmanager
-def unreachable(cluster):
-    """The servers' connections stay open and nothing responds, as in a partition."""
-    pids = [cluster.processes.pid(name) for name in cluster.servers]
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    yield
-    for pid in pids:
-        os.kill(pid, signal.SIGCONT)
+def partitioned(cluster):
+    """Drops all packets between the agents and the servers, which keep their quorum."""
+    routes = cluster.processes.run("ip", "route").stdout
+    assert not routes, "needs the network namespace of tests/compat/run"
+    ports = ", ".join(map(str, cluster.servers.values()))
+    cluster.processes.run(
+        "nft",
+        "table ip partition { chain input { type filter hook input priority 0; "
+        f"tcp sport {{ {ports} }} drop; tcp dport {{ {ports} }} drop; }}; }}",
+    )
+    try:
+        yield
+    finally:
+        cluster.processes.run("nft", "delete table ip partition")
 
 
-@pytest.mark.parametrize(("requests", "rate"), [(1_000, 200), slow(MILLION, 10_000)])
+@pytest.mark.parametrize(("requests", "rate"), [(1_000, 200), slow(MILLION, 5_000)])
 def test_totals_are_exact_through_failures(processes, binaries, service_manager, requests, rate):
     cluster = Cluster(processes, binaries, servers=3)
     shop, backup, phase = MeteredShop(cluster, 3), cluster.home / "backup", requests // 5
-    with Load(shop.port, rate) as load:
+    with BulkLoad(shop.port, rate) as load:
         serve(processes, load, phase)
         processes.wait_until("the ledger has usage", lambda: total(cluster) > 0)
         cluster.mesh("snapshot", "save", backup)
@@ -68,8 +73,11 @@ def test_totals_are_exact_through_failures(processes, binaries, service_manager,
         processes.kill(leader)
         serve(processes, load, phase)
         cluster.start_server(leader)
-        with unreachable(cluster):
+        with partitioned(cluster):
+            assert total(cluster, "--timeout", "1s") == -1
             serve(processes, load, phase)
+            processes.stop("app-2")
+            cluster.start_agent("app-2")
         processes.wait_until("the servers are back", lambda: total(cluster) > 0)
         cluster.mesh("snapshot", "restore", "--yes", backup)
         serve(processes, load, phase)
@@ -83,7 +91,7 @@ def test_totals_are_exact_through_failures(processes, binaries, service_manager,
         *("--config", cluster.home / "meshd.toml"),
     )
     cluster.start_server()
-    shop.assert_exact()
+    shop.assert_exact("recovery")
     processes.wait_until(
         "all records verify", lambda: cluster.mesh("usage", "verify", check=False).returncode == 0
     )
@@ -108,6 +116,22 @@ def test_kills_never_overcount_and_lose_only_within_gaps(cluster, processes, kil
     processes.wait_until("all other requests are counted", lambda: total(cluster) >= least)
     print(f"lost {len(arrivals) - total(cluster)} of {len(arrivals)}", list(map(len, in_gaps)))
     assert total(cluster) <= len(arrivals)
+
+
+def test_hedges_count_as_retries(cluster, processes):
+    shop, calls = MeteredShop(cluster, 2), 1
+    hedged = 'protocol = "http"\nhedge = { after = "50ms" }'
+    cluster.apply("orders", metered("orders", settings=hedged))
+
+    def is_hedged():
+        nonlocal calls
+        assert shop.web.call("orders", "/slow").status == 200
+        calls += 1
+        return len(shop.arrivals()) > calls
+
+    processes.wait_until("a request is hedged", is_hedged)
+    shop.assert_exact()
+    assert total(cluster, columns="requests") == calls
 
 
 def test_verify_finds_changed_missing_and_reordered_records(cluster, processes):
@@ -158,9 +182,15 @@ def test_full_disk_stops_no_traffic_and_is_reported(cluster, processes, request)
         assert shop.web.call("orders", headers={"x-tenant": f"{tenant:0100}"}).status == 200
     processes.wait_until("it is an event", lambda: "No space" in cluster.mesh("events").stdout)
     assert "cannot write its journal" in cluster.mesh("usage").stderr
+    assert "app-0 keeps usage only in memory" in cluster.mesh("status", check=False).stdout
+    token = (cluster.home / "admin.token").read_text().strip()
+    url = f"https://{processes.env['MESH_ADDR']}/v1/metrics"
+    metrics = processes.run("curl", "--insecure", "--oauth2-bearer", token, url).stdout
+    assert 'meshd_traffic_problems{kind="metering_failing"} 1' in metrics
     assert shop.web.call("orders").status == 200
     (disk / "filler").unlink()
     shop.assert_exact()
+    assert "only in memory" not in cluster.mesh("status", check=False).stdout
     cluster.mesh("usage", "verify")
 
 
@@ -182,18 +212,20 @@ def test_hosts_share_one_quota(cluster, processes, limit, rate, most):
 
 @pytest.mark.slow
 def test_invented_tenants_keep_memory_and_disk_bounded(cluster, processes):
+    """Goes past the limit of 50,000 rows. Unit tests take the same tables to a million."""
+    avoid_midnight(900)
     key = 'key = ["header:x-tenant"]\n'
     quota = f'[[quota.orders]]\nname = "q"\nrequests = "2000000/day"\n{key}'
     shop = MeteredShop(cluster, 1, key + quota)
 
     def flood(first):
         with closing(shop.web.connect("orders")) as connection:
-            for tenant in range(first, MILLION, 8):
+            for tenant in range(first, 60_000, 32):
                 connection.request("GET", "/", headers={"x-tenant": f"tenant-{tenant}"})
                 assert connection.getresponse().read() == b"hello"
 
-    with ThreadPoolExecutor(8) as pool:
-        list(pool.map(flood, range(8)))
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(flood, range(32)))
     shop.assert_exact()
     for name in ("app-0", "meshd"):
         status = Path(f"/proc/{processes.pid(name)}/status").read_text()

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::name::NodeName;
+use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
 use crate::usage::{Account, UsageBatch};
 
@@ -22,12 +24,20 @@ pub enum UsageChange1 {
         /// Whether earlier grants are withdrawn.
         replace: bool,
     },
+    /// Opens or ends the gap of an agent that is too old to meter.
+    SetOldAgent {
+        /// The agent's node.
+        node: NodeName,
+        /// The start of the gap, or `None` to end it.
+        since: Option<UnixMillis>,
+    },
 }
 
 impl UsageChange1 {
     pub(super) fn is_permitted(&self, principal: &Principal) -> bool {
         match self {
             Self::Add(batch) => matches!(principal, Principal::Node(node) if *node == batch.node),
+            Self::SetOldAgent { .. } => matches!(principal, Principal::Server(_)),
             Self::Grant { account, .. } => may_write(principal, &account.service),
         }
     }

@@ -32,6 +32,10 @@ impl ClusterState {
                 ledger.add(batch, command.at, |account, row| core.may_report(&batch.node, account, row));
                 None
             }
+            UsageChange1::SetOldAgent { node, since } => {
+                ledger.set_old_agent(node, *since, command.at);
+                None
+            }
             UsageChange1::Grant { account, row, amount, replace } => {
                 let kept = if *replace { 0 } else { ledger.granted(account, row) };
                 Some(set_grant(ledger, account, row, kept.saturating_add(*amount))?)
@@ -48,6 +52,9 @@ impl ClusterState {
     /// Drops the grants of expired periods, and the positions of removed nodes.
     pub(super) fn clean_up_usage(&mut self, at: UnixMillis) {
         let (core, ledger) = (&self.core, &mut self.extensions.usage);
+        if ledger.current_at.is_some() {
+            ledger.mark_current(core.revision.epoch, at);
+        }
         ledger.forget_nodes(at, |node| core.nodes.contains_key(node));
         for key in ledger.grants.clone().keys() {
             let period = key.0.period;
@@ -69,6 +76,8 @@ impl ClusterState {
     pub(super) fn restore_usage(&mut self, backup: &Ledger, is_same_mesh: bool) {
         if !is_same_mesh || backup.records > self.ledger().records {
             self.extensions.usage = backup.clone();
+        } else if let Some((epoch, _)) = &mut self.extensions.usage.current_at {
+            *epoch = self.core.revision.epoch;
         }
     }
 }
@@ -96,15 +105,15 @@ fn set_grant(ledger: &mut Ledger, account: &Account, row: &str, total: u64) -> R
     let others = ledger.grants.keys().filter(|other| other.0.service == account.service && **other != key);
     at_most("number of the service's grants", others.count() + 1, ROWS_MAX)?;
     let before = if total == 0 { ledger.grants.remove(&key) } else { ledger.grants.insert(key, total) };
-    let labels: String = account.labels(row).map(|(name, value)| format!(" {name}={value}")).collect();
-    let target = format!("quota.{}/{}{labels}", account.service, account.name);
+    // The key names a customer, and every operator can read the audit log.
+    let target = format!("quota.{}/{}", account.service, account.name);
     let describe = |amount: u64| format!("{amount} more in {}", account.period);
     Ok(entry_body("grant_quota", target, before.map(describe).unwrap_or_default(), describe(total)))
 }
 
 /// Reports every part of the ledger that differs to `visitor`.
 pub(super) fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeVisitor) {
-    let Ledger { totals, grants, chains, forgotten, gaps, faults, kept_from, records: _, added: _, expired: _ } = new;
+    let Ledger { totals, grants, chains, forgotten, gaps, old_agents, current_at, faults, kept_from, records: _, added: _, expired: _ } = new;
     let empty = OrdMap::new();
     for (account, before, after) in old.totals.accounts().diff(totals.accounts()).map(sides) {
         for (row, before, after) in before.unwrap_or(&empty).diff(after.unwrap_or(&empty)).map(sides) {
@@ -115,6 +124,10 @@ pub(super) fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeV
     diff_map("usage_chains", &old.chains, chains, visitor);
     diff_map("usage_forgotten", &old.forgotten, forgotten, visitor);
     diff_map("usage_gaps", &old.gaps, gaps, visitor);
+    diff_map("usage_old_agents", &old.old_agents, old_agents, visitor);
+    if old.current_at != *current_at {
+        visitor.object("usage_current_at", (), old.current_at.as_ref(), current_at.as_ref());
+    }
     diff_map("usage_faults", &old.faults, faults, visitor);
     diff_map("usage_kept_from", &old.kept_from, kept_from, visitor);
     let [before, after] = [old, new].map(|of| (of.records > 0).then_some((of.records, of.added, of.expired)));

@@ -42,7 +42,11 @@ pub struct Ledger {
     /// Each node's newest chain whose position was dropped. No chain up to it is accepted again.
     pub forgotten: OrdMap<NodeName, ChainId>,
     /// The declared gaps, oldest first.
-    pub gaps: OrdMap<NodeName, Vector<UsageGap>>,
+    pub gaps: OrdMap<Option<NodeName>, Vector<UsageGap>>,
+    /// Since when each agent that is too old to meter has had a metered service.
+    pub old_agents: OrdMap<NodeName, UnixMillis>,
+    /// The epoch and the time at which the ledger was last known to be current.
+    pub current_at: Option<(u64, UnixMillis)>,
     /// The agents that cannot write their journal.
     pub faults: OrdMap<NodeName, JournalFault>,
     /// The end of the newest day and of the newest month that have expired.
@@ -140,6 +144,7 @@ impl Ledger {
     /// Adds the new records of `batch` at the time `at`. A row counts only if `may_report` it.
     pub fn add(&mut self, batch: &UsageBatch, at: UnixMillis, may_report: impl Fn(&Account, &str) -> bool) {
         let (node, accounts) = (&batch.node, self.totals.accounts().len());
+        self.mark_current(batch.epoch, at);
         self.set_fault(batch, at);
         batch.lost.iter().for_each(|chain| self.abandon(node, *chain, at));
         for record in &batch.records {
@@ -160,10 +165,33 @@ impl Ledger {
         }
     }
 
+    /// Returns the gap up to `at` if the servers were recovered into `epoch` since the last upload.
+    pub fn recovery_gap(&self, epoch: u64, at: UnixMillis) -> Option<UsageGap> {
+        let (_, from) = self.current_at.filter(|(known, _)| *known != epoch)?;
+        Some(UsageGap { node: None, from, to: at.max(from), cause: GapCause::Recovery })
+    }
+
+    pub(crate) fn mark_current(&mut self, epoch: u64, at: UnixMillis) {
+        if let Some(gap) = self.recovery_gap(epoch, at) {
+            self.push_gap(gap);
+        }
+        self.current_at = Some((epoch, at));
+    }
+
+    /// Opens the gap of an old agent from `since`, or else ends it at `at`.
+    pub(crate) fn set_old_agent(&mut self, node: &NodeName, since: Option<UnixMillis>, at: UnixMillis) {
+        if let Some(since) = since {
+            self.old_agents.entry(node.clone()).or_insert(since);
+        } else if let Some(since) = self.old_agents.remove(node) {
+            self.declare(node, since, at, GapCause::OldAgent);
+        }
+    }
+
     /// Drops the old positions of nodes that have left the mesh.
     pub(crate) fn forget_nodes(&mut self, at: UnixMillis, exists: impl Fn(&NodeName) -> bool) {
-        let known = self.chains.keys().map(|(node, _)| node).chain(self.faults.keys());
+        let known = self.chains.keys().map(|(node, _)| node).chain(self.faults.keys()).chain(self.old_agents.keys());
         for node in BTreeSet::from_iter(known.filter(|node| !exists(node)).cloned()) {
+            self.set_old_agent(&node, None, at);
             if let Some(fault) = self.faults.remove(&node) {
                 self.declare(&node, fault.since, at, GapCause::DiskFailure);
             }
@@ -245,10 +273,15 @@ impl Ledger {
     fn declare(&mut self, node: &NodeName, from: UnixMillis, to: UnixMillis, cause: GapCause) {
         // The clock may have stepped back in between.
         let (from, to) = (from.min(to), from.max(to));
-        let gaps = self.gaps.entry(node.clone()).or_default();
+        self.push_gap(UsageGap { node: Some(node.clone()), from, to, cause });
+    }
+
+    fn push_gap(&mut self, gap: UsageGap) {
+        let UsageGap { from, to, cause, .. } = gap;
+        let gaps = self.gaps.entry(gap.node.clone()).or_default();
         match gaps.back_mut() {
             Some(last) if last.cause == cause && (last.from..=last.to).contains(&from) => last.to = last.to.max(to),
-            _ => gaps.push_back(UsageGap { node: node.clone(), from, to, cause }),
+            _ => gaps.push_back(gap),
         }
         if gaps.len() > GAPS_PER_NODE_MAX
             && let (Some(oldest), Some(next)) = (gaps.pop_front(), gaps.front_mut())

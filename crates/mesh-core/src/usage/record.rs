@@ -56,8 +56,8 @@ pub struct VerifiedRecord {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct UsageGap {
-    /// The node.
-    pub node: NodeName,
+    /// The node, unless it is unknown.
+    pub node: Option<NodeName>,
     /// The start.
     pub from: UnixMillis,
     /// The end.
@@ -79,8 +79,12 @@ pub enum GapCause {
     Rejected,
     /// The agent cannot write its journal. The gap closes if it can again before it stops.
     DiskFailure,
-    /// The node is unreachable, or its agent is too old. The gap closes when it reports.
+    /// The node is unreachable, or has not reported yet. The gap closes when it reports.
     NotReporting,
+    /// The node's agent is too old to meter.
+    OldAgent,
+    /// The servers were recovered from an earlier state, which lacks the hosts that joined later.
+    Recovery,
 }
 
 impl std::fmt::Display for UsageGap {
@@ -90,9 +94,12 @@ impl std::fmt::Display for UsageGap {
             GapCause::RecordsLost => "records were deleted or damaged",
             GapCause::Rejected => "the node may not report it, or the ledger is full",
             GapCause::DiskFailure => "the agent cannot write its journal",
-            GapCause::NotReporting => "the agent is unreachable or too old to meter",
+            GapCause::NotReporting => "the agent has not reported it yet",
+            GapCause::OldAgent => "the agent is too old to meter",
+            GapCause::Recovery => "the servers were recovered from an earlier state",
         };
-        write!(f, "usage on {} from {} to {} may be missing: {cause}", self.node, self.from, self.to)
+        let node = self.node.as_ref().map_or("hosts that joined", NodeName::as_str);
+        write!(f, "usage on {node} from {} to {} may be missing: {cause}", self.from, self.to)
     }
 }
 

@@ -107,7 +107,7 @@ fn old_periods_expire_and_their_records_are_not_added_again() {
     }
     assert_eq!((totals(&ledger).len(), ledger.chains.len()), (62 + 25, 41));
     assert!(ledger.is_balanced() && ledger.expired.requests > 0);
-    assert_eq!(ledger.gaps[&node()].len(), 1, "adjacent gaps are joined");
+    assert_eq!(ledger.gaps[&Some(node())].len(), 1, "adjacent gaps are joined");
     add(&mut ledger, record(700, 1, start().plus(700 * DAY_MS)));
     assert_eq!(ledger.added.requests, 8_000);
     let stored: Ledger = rmp_serde::from_slice(&rmp_serde::to_vec_named(&ledger).unwrap()).unwrap();
@@ -135,9 +135,38 @@ fn every_loss_is_declared() {
         let mut ledger = Ledger::default();
         add(&mut ledger, record(1, 1, start()));
         ledger.add(&batch, later, |_, row| row.starts_with("web"));
-        let causes = Vec::from_iter(ledger.gaps[&node()].iter().map(|gap| gap.cause));
+        let causes = Vec::from_iter(ledger.gaps[&Some(node())].iter().map(|gap| gap.cause));
         assert_eq!((causes, ledger.added.requests), (vec![cause], added), "case {index}");
     }
+}
+
+#[test]
+fn old_agents_and_recoveries_leave_gaps() {
+    let (mut ledger, at) = (Ledger::default(), |ms| start().plus(ms));
+    ledger.set_old_agent(&node(), Some(at(1)), at(2));
+    ledger.set_old_agent(&node(), Some(at(3)), at(4));
+    ledger.forget_nodes(at(5), |_| false);
+    for (number, epoch) in [(1, 1), (2, 7), (3, 7)] {
+        ledger.add(&UsageBatch { epoch, ..batch(record(1, number, start())) }, at(10 * number), |_, _| true);
+    }
+    let gaps = Vec::from_iter(ledger.gaps.values().flatten().map(|gap| (gap.from, gap.to, gap.cause)));
+    assert_eq!(gaps, [(at(10), at(20), GapCause::Recovery), (at(1), at(5), GapCause::OldAgent)]);
+    let stored: Ledger = rmp_serde::from_slice(&rmp_serde::to_vec_named(&ledger).unwrap()).unwrap();
+    assert_eq!(stored, ledger);
+}
+
+#[test]
+fn million_invented_tenants_keep_the_ledger_bounded() {
+    let mut ledger = Ledger::default();
+    for number in 1..=1_000 {
+        let rows = (0..1_000).map(|tenant| (format!("web\t{number}-{tenant}\t2xx"), requests(1)));
+        let mut next = record(1, number, start());
+        next.record.usage = UsageTable::from(vec![(account(start()), imbl::OrdMap::from_iter(rows))]);
+        add(&mut ledger, next);
+    }
+    assert_eq!(ledger.totals.metered(Month).requests, 1_000_000);
+    assert_eq!(ledger.totals.rows().count(), 2 * (ROWS_MAX + 1));
+    assert!(rmp_serde::to_vec_named(&ledger).unwrap().len() < 4 << 20);
 }
 
 #[test]

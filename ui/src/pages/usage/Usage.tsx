@@ -126,7 +126,7 @@ function Gaps({ gaps }: { gaps: Schema['UsageGap'][] }) {
         rowKey={(gap) => JSON.stringify(gap)}
         empty={null}
         columns={[
-          { title: 'Host', cell: (gap) => gap.node },
+          { title: 'Host', cell: (gap) => gap.node ?? 'Any that joined in this time' },
           { title: 'From', cell: (gap) => dateTime(gap.from) },
           { title: 'To', cell: (gap) => dateTime(gap.to) },
           { title: 'Cause', cell: (gap) => words(gap.cause) },

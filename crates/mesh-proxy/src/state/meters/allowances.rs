@@ -155,3 +155,61 @@ impl Allowances {
         &mut accounts[index].1
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::policy::{CalendarUnit, LimitKey, Mode, Origin, QuotaAmount};
+
+    use super::*;
+
+    fn quota(per: CalendarUnit) -> UsageQuota {
+        UsageQuota {
+            service: "orders".parse().unwrap(),
+            name: "free".parse().unwrap(),
+            key: vec![LimitKey::User],
+            claims: [].into(),
+            limit: QuotaAmount { count: 10, unit: QuotaUnit::Requests },
+            per,
+            mode: Mode::Enforce,
+            fails_closed: false,
+            origin: Origin { file: "orders.toml".into(), line: 1 },
+        }
+    }
+
+    /// Uses one request, and returns how many are left.
+    fn spend(all: &mut Allowances, quota: &UsageQuota, row: &str, now: UnixMillis) -> u64 {
+        let allowance = all.of(quota, row, now);
+        allowance.charge(1);
+        allowance.settle(1);
+        allowance.limit_and_remaining(quota).1
+    }
+
+    #[test]
+    fn usage_and_grants_end_with_their_period() {
+        for period in ["2028-02-28", "2028-02", "2028-12"].map(|text| text.parse::<Period>().unwrap()) {
+            let (mut all, quota) = (Allowances::default(), quota(period.unit()));
+            let (last, next) = (UnixMillis(period.end().0 - 1), period.end());
+            let balance = QuotaBalance { used: 12, granted: 5 };
+            let reply = vec![(Account::of_quota(&quota, last), vec![("a\t".to_owned(), balance)])];
+            all.update(&reply);
+            // The clock steps back once.
+            let left = [period.start(), last, next, last].map(|now| spend(&mut all, &quota, "a\t", now));
+            assert_eq!(left, [2, 1, 9, 0], "{period}");
+            let taken = Vec::from_iter(all.take(next).rows().map(|(.., counts)| counts.requests));
+            assert_eq!((taken, all.balances().len()), (vec![3, 1], 1));
+            all.update(&reply);
+            assert_eq!(spend(&mut all, &quota, "a\t", next), 8, "a late reply is for the old period");
+        }
+    }
+
+    #[test]
+    fn million_invented_tenants_keep_the_allowances_bounded() {
+        let (mut all, quota, now) = (Allowances::default(), quota(CalendarUnit::Day), UnixMillis(0));
+        for tenant in 0..1_000_000 {
+            spend(&mut all, &quota, &format!("{tenant}\t"), now);
+        }
+        assert_eq!(all.balances()[0].1.len(), ROWS_MAX + 1);
+        assert_eq!(all.take(now).rows().map(|(.., counts)| counts.requests).sum::<u64>(), 1_000_000);
+        assert_eq!(spend(&mut all, &quota, "0\t", now), 8, "a known tenant keeps its allowance");
+    }
+}
