@@ -96,16 +96,32 @@ def client_command(workload: Workload, port: str, host: str) -> list[str]:
 
 
 def measure(
-    command: list[str], seconds: float, requests: int | None, proxy_cpu: Callable[[], float]
+    command: list[str],
+    warmup: float,
+    seconds: float,
+    requests: int | None,
+    proxy_cpu: Callable[[], float],
 ) -> dict[str, Any]:
-    """Sends `requests`, or else load for `seconds`. Returns a record of run.py without latency."""
-    limit = f"--requests={requests}" if requests else f"--duration={round(seconds * 1000)}ms"
-    before = proxy_cpu()
-    done = subprocess.run([*command, limit], capture_output=True, text=True, timeout=seconds + 60)
-    cpu = proxy_cpu() - before
-    found = re.search(r"([\d.]+) req/s.*? (\d+) succeeded, (\d+) failed", done.stdout, re.S)
+    """Sends `requests`, or else load for `seconds`. Returns a record of run.py without latency.
+
+    The warm-up uses the same connections, because some peers make a handshake for each of them.
+    """
+    limits = [f"--warm-up-time={warmup * 1000:.0f}ms", f"--duration={seconds * 1000:.0f}ms"]
+    if requests:
+        limits = [f"--requests={requests}"]
+    command = ["timeout", str(warmup + seconds + 60), *command, *limits]
+    output, start, end = "", proxy_cpu(), None
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
+        for line in client.stdout or ():
+            output += line
+            if line.startswith("Main benchmark duration is started"):
+                start = proxy_cpu()
+            elif line.startswith("Main benchmark duration is over"):
+                end = proxy_cpu()
+    cpu = (end or proxy_cpu()) - start
+    found = re.search(r"([\d.]+) req/s.*? (\d+) succeeded, (\d+) failed", output, re.S)
     if not found or found[2] == "0":
-        return {"failed": (done.stderr + done.stdout)[-1000:]}
+        return {"failed": output[-1000:]}
     ok = int(found[2])
     return {
         "ok": ok,

@@ -217,8 +217,7 @@ def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     warmup = warmup_of(a, args)
     if test in realistic.WORKLOADS:
         cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + realistic.client_command(realistic.WORKLOADS[test], port, f"svc-{peer.services // 2}.mesh")
-        if a.warmup: realistic.measure(cmd, a.warmup, None, lambda: 0)
-        return realistic.measure(cmd, d, requests, lambda: cpu_of(peer.pids))
+        return realistic.measure(cmd, a.warmup, d, requests, lambda: cpu_of(peer.pids))
     cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + [MB] + args.split() + ["--target", f"127.0.0.1:{port}", "--duration", str(d), "--warmup", str(warmup),
         "--host", host or f"svc-{peer.services // 2}.mesh", "--pids", ",".join(peer.pids) or "0", "--other", str(a.be_pid)] + (["--requests", str(requests)] if requests else []) + extra.split()
     spin = []
