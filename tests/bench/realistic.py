@@ -30,6 +30,11 @@ WORKLOADS = {
     "real_h2_16k": Workload("HTTP/2 GET, 16 KiB", "h2", 16),
 }
 CONCURRENCY = {"http": ["--h1", "-c64"], "h2": ["-c4", "-m32"]}
+SUMMARY = re.compile(
+    r"(?P<done>\d+) done,.* (?P<errored>\d+) errored.*\n"
+    r".* (?P<s3>\d+) 3xx, (?P<s4>\d+) 4xx, (?P<s5>\d+) 5xx\n"
+    r"traffic: \S+ \((?P<bytes>\d+)\) total"
+)
 FILES = Path(__file__).resolve().parent / "state/backend"
 
 
@@ -119,15 +124,20 @@ def measure(
             elif line.startswith("Main benchmark duration is over"):
                 end = proxy_cpu()
     cpu = (end or proxy_cpu()) - start
-    found = re.search(r"([\d.]+) req/s.*? (\d+) succeeded, (\d+) failed", output, re.S)
-    if not found or found[2] == "0":
+    found = SUMMARY.search(output)
+    if not found:
         return {"failed": output[-1000:]}
-    ok = int(found[2])
+    # h2load ignores a status line without a reason phrase, which HAProxy sends after an HTTP/2 hop,
+    # and counts the request as failed. Error pages are smaller than any expected body.
+    non2xx = sum(int(found[name]) for name in ("s3", "s4", "s5"))
+    ok = int(found["done"]) - int(found["errored"]) - non2xx
+    if ok <= 0 or int(found["bytes"]) < ok * 1000:
+        return {"failed": output[-1000:]}
     return {
         "ok": ok,
-        "errors": int(found[3]),
-        "non2xx": 0,
-        "rps": float(found[1]),
+        "errors": int(found["errored"]),
+        "non2xx": non2xx,
+        "rps": ok / seconds,
         "rps_core": ok / cpu if cpu else None,
         "cpu_100k": cpu / ok * 1e5,
         **dict.fromkeys(("p50", "p90", "p99", "sw_req")),
