@@ -2724,10 +2724,12 @@ export interface components {
          *     - `records_lost`: Records were deleted or damaged before the servers received them.
          *     - `rejected`: The node may not report this usage, or the ledger is full.
          *     - `disk_failure`: The agent cannot write its journal. The gap closes if it can again before it stops.
-         *     - `not_reporting`: The node is unreachable, or its agent is too old. The gap closes when it reports.
+         *     - `not_reporting`: The node is unreachable, or has not reported yet. The gap closes when it reports.
+         *     - `old_agent`: The node's agent is too old to meter.
+         *     - `recovery`: The servers were recovered from an earlier state, which lacks the hosts that joined later.
          * @enum {string}
          */
-        GapCause: "unclean_stop" | "records_lost" | "rejected" | "disk_failure" | "not_reporting";
+        GapCause: "unclean_stop" | "records_lost" | "rejected" | "disk_failure" | "not_reporting" | "old_agent" | "recovery";
         /** @description A request to raise one allowance until its period ends. */
         GrantQuotaRequest: {
             /** @description The additional amount. */
@@ -5318,9 +5320,9 @@ export interface components {
             fix: string;
             /**
              * @description `duplicate_agent`, `clock_skew`, `unreachable_host`, `rejected_registration`, `no_endpoint`,
-             *     `empty_subset`, `failing_requests`, `missing_secret`, `site_no_gateway`,
-             *     `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring` or
-             *     `site_order_failing`. Later releases may add kinds.
+             *     `empty_subset`, `failing_requests`, `missing_secret`, `source_failing`, `site_no_gateway`,
+             *     `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring`,
+             *     `site_order_failing` or `metering_failing`. Later releases may add kinds.
              */
             kind: string;
             /** @description What is wrong and why, for people to read. */
@@ -5438,8 +5440,8 @@ export interface components {
             cause: components["schemas"]["GapCause"];
             /** @description The start. */
             from: components["schemas"]["Millis"];
-            /** @description The node. */
-            node: components["schemas"]["Name"];
+            /** @description The node, unless it is unknown. */
+            node: components["schemas"]["Name"] | null;
             /** @description The end. */
             to: components["schemas"]["Millis"];
         };
