@@ -233,7 +233,9 @@ def test_script_and_alias_checks_run_on_an_agent(cluster):
     cluster.add_host("checked", "".join(file.read_text() for file in files))
     cluster.processes.wait_until(
         "the script and its alias pass",
-        lambda: any(it["name"] == "aliased" and it["healthy"] for it in cluster.query("services")),
+        lambda: any(
+            it["service"] == "aliased" and it["healthy"] for it in cluster.query("services")
+        ),
     )
 
 
