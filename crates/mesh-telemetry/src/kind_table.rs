@@ -73,6 +73,8 @@ pub struct KindEntry {
     revision: Revision,
     caller: SpiffeId,
     kind: RequestKind,
+    /// How often the kind was folded because the caller's share was used up.
+    folds: usize,
     undecided: Vec<Arc<Condition>>,
     without_facts: u32,
     /// Counts by the results of `undecided`, one bit for each.
@@ -86,7 +88,8 @@ impl KindTable {
     pub fn count(
         &mut self, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers,
     ) -> Option<&mut KindEntry> {
-        let position = self.find(sample).or_else(|| self.find_by_shape(sample, matchers))?;
+        let seed = self.seed(sample);
+        let position = self.find(seed, sample).or_else(|| self.find_by_shape(seed, sample, matchers))?;
         let entry = self.entries.get_mut(position)?;
         if !entry.undecided.is_empty() {
             return Some(entry);
@@ -110,33 +113,59 @@ impl KindTable {
         self.entries.into_iter().flat_map(move |entry| entry.rows(now))
     }
 
-    fn hash(&self, sample: &KindSample<'_>) -> u64 {
+    /// Hashes what all lookups for one request have in common.
+    fn seed(&self, sample: &KindSample<'_>) -> u64 {
         let caller = match sample.caller.as_service() {
             Some((_, service)) => service.as_str(),
             None => sample.caller.as_node().map_or("", |node| node.as_str()),
         };
         let mut hasher = self.hasher.build_hasher();
-        for text in [sample.service.as_str(), caller, sample.method, sample.path] {
+        for text in [sample.service.as_str(), caller, sample.method] {
             hasher.write(text.as_bytes());
         }
         hasher.finish()
     }
 
-    fn find(&self, sample: &KindSample<'_>) -> Option<usize> {
-        let is_match = |at: usize| self.entries.get(at).is_some_and(|entry| entry.is_for(sample));
-        self.index.find(self.hash(sample), |(_, at)| is_match(*at)).map(|(_, at)| *at)
+    fn hash(&self, seed: u64, path: &str) -> u64 {
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(path.as_bytes());
+        hasher.finish() ^ seed
     }
 
-    fn find_by_shape(&mut self, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers) -> Option<usize> {
+    fn find(&self, seed: u64, sample: &KindSample<'_>) -> Option<usize> {
+        let is_match = |at: usize| self.entries.get(at).is_some_and(|entry| entry.is_for(sample));
+        self.index.find(self.hash(seed, sample.path), |(_, at)| is_match(*at)).map(|(_, at)| *at)
+    }
+
+    fn find_by_shape(&mut self, seed: u64, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers) -> Option<usize> {
+        if sample.path.is_empty() {
+            return self.admit(sample, matchers);
+        }
         let mut path = std::mem::take(&mut self.shape);
         path.clear();
-        if !sample.path.is_empty() {
-            shape::write(sample.path, &mut path);
-        }
-        let sample = KindSample { path: &path, ..*sample };
-        let position = self.find(&sample).or_else(|| self.admit(&sample, matchers));
+        shape::write(sample.path, &mut path);
+        let position = (self.find(seed, &KindSample { path: &path, ..*sample }))
+            .or_else(|| self.find_folded(seed, sample, &mut path))
+            .or_else(|| {
+                path.clear();
+                shape::write(sample.path, &mut path);
+                self.admit(&KindSample { path: &path, ..*sample }, matchers)
+            });
         self.shape = path;
         position
+    }
+
+    /// Finds the entry that `admit` would fold `path` into, without allocating. Most requests end
+    /// here if their paths contain names, which are not masked.
+    fn find_folded(&self, seed: u64, sample: &KindSample<'_>, path: &mut String) -> Option<usize> {
+        for folds in 1..RequestKind::FOLDS {
+            if shape::truncate_in_place(path, RequestKind::FOLDS - 1 - folds)
+                && let Some(position) = self.find(seed, &KindSample { path: path.as_str(), ..*sample })
+            {
+                return (self.entries.get(position)?.folds >= folds).then_some(position);
+            }
+        }
+        None
     }
 
     /// Finds or creates the most specific entry that the caller's share has room for.
@@ -147,16 +176,20 @@ impl KindTable {
         let target = RecordTarget { service: sample.service.clone(), stage: sample.stage.clone() };
         let used = self.targets.get(&target).and_then(|one| one.entries_by_caller.get(sample.caller));
         let (used, free) = (used.copied().unwrap_or(0), ENTRIES_MAX - self.entries.len());
+        let is_valid = kind.is_valid();
         for level in 0..=RequestKind::FOLDS {
             let kind = kind.fold(level);
             let folded = KindSample { method: &kind.method, path: &kind.path, ..*sample };
-            if let Some(position) = self.find(&folded) {
+            let seed = self.seed(&folded);
+            if let Some(position) = self.find(seed, &folded) {
                 return Some(position);
             }
-            if used < kinds_per_caller(free, level) {
-                let (hash, position) = (self.hash(&folded), self.entries.len());
+            // The servers would discard an invalid kind, such as one with a very long method.
+            if used < kinds_per_caller(free, level) && (kind.is_valid() || level == RequestKind::FOLDS) {
+                let (hash, position) = (self.hash(seed, folded.path), self.entries.len());
                 self.index.insert_unique(hash, (hash, position), |(hash, _)| *hash);
-                self.push(target, kind, sample, matchers);
+                let folds = if is_valid { level } else { 0 };
+                self.push(target, (kind, folds), sample, matchers);
                 return Some(position);
             }
         }
@@ -165,7 +198,7 @@ impl KindTable {
     }
 
     fn push(
-        &mut self, target: RecordTarget, kind: RequestKind, sample: &KindSample<'_>,
+        &mut self, target: RecordTarget, (kind, folds): (RequestKind, usize), sample: &KindSample<'_>,
         compile: &dyn Fn() -> Matchers,
     ) {
         let (caller, revision) = (sample.caller.clone(), sample.revision);
@@ -188,7 +221,7 @@ impl KindTable {
             undecided.insert(fact, Arc::clone(shared));
         }
         let (undecided, combinations) = (undecided.into_values().collect(), Vec::new());
-        self.entries.push(KindEntry { target, revision, caller, kind, undecided, without_facts: 0, combinations });
+        self.entries.push(KindEntry { target, revision, caller, kind, folds, undecided, without_facts: 0, combinations });
     }
 }
 
@@ -248,28 +281,32 @@ mod tests {
         let access = compile::access(&state, &service).unwrap();
         let [early, crawler, late] = ["early", "crawler", "late"].map(|one| state.service_id(&name(one)).unwrap());
         let mut table = KindTable::default();
-        let mut count = |caller: &SpiffeId, path: &str| {
+        let mut count = |caller: &SpiffeId, method: &str, path: &str| {
             let sample = KindSample {
                 service: &service,
                 stage: &DecisionStage::Access,
                 revision: access.revision,
                 caller,
-                method: "GET",
+                method,
                 path,
                 ambiguous: false,
                 denied: false,
             };
             table.count(&sample, &|| Matchers::for_access(&access, None, &ProxyOptions::DEFAULT));
         };
-        count(&early, "/close/7");
+        count(&early, &"M".repeat(40), "/long");
+        // This has the shape of a folded path, but must not absorb the next one.
+        count(&early, "GET", "/close/a%2Fb");
+        count(&early, "GET", "/close/7");
         for number in 0..1_000_000 {
             // Two digits in a segment are too few to be masked.
-            count(&crawler, &format!("/a{}/b{}/c{}", number % 100, number / 100 % 100, number / 10_000));
+            count(&crawler, "GET", &format!("/a{}/b{}/c{}", number % 100, number / 100 % 100, number / 10_000));
         }
-        count(&late, "/close/8");
+        count(&late, "GET", "/close/8");
         assert!(!table.has_overflowed() && table.entries.len() < 2_000);
         let rows: Vec<_> = table.into_rows(START).collect();
-        assert_eq!(rows.iter().map(|row| row.counts.since(START)).sum::<u64>(), 1_000_002);
+        assert_eq!(rows.iter().map(|row| row.counts.since(START)).sum::<u64>(), 1_000_004);
+        assert!(rows.iter().all(|row| row.kind.is_valid()));
         let rare = rows.iter().filter(|row| &*row.kind.path == "/close/{id}");
         assert_eq!(rare.map(|row| &row.caller).collect::<Vec<_>>(), [&early, &late]);
     }

@@ -142,11 +142,10 @@ fn known_hosts(state: &MeshState, targets: &[RecordTarget]) -> BTreeSet<NodeName
         targets.map(|target| &target.service).collect()
     };
     let (called, hosted) = (services(true), services(false));
-    let decides = |node: &&NodeName| {
-        state.instances_on(node).any(|instance| {
-            hosted.contains(&instance.spec.service)
-                || instance.spec.upstreams.iter().any(|upstream| called.contains(upstream))
-        })
-    };
-    state.nodes.keys().filter(decides).cloned().collect()
+    let instances = state.services.keys().flat_map(|name| state.instances(name));
+    let deciding = instances.filter(|instance| {
+        hosted.contains(&instance.spec.service)
+            || instance.spec.upstreams.iter().any(|upstream| called.contains(upstream))
+    });
+    deciding.map(|instance| instance.node.clone()).collect()
 }

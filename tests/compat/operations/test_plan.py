@@ -35,6 +35,9 @@ def allow(service, caller="web"):
     return f'[[allow.{service}]]\nname = "main"\nfrom = ["{caller}"]\n'
 
 
+IDLE = '[service.idle]\nprotocol = "http"\n' + allow("idle")
+
+
 @pytest.fixture(scope="module")
 def cluster(processes, binaries):
     return Cluster(processes, binaries, servers=3)
@@ -45,7 +48,7 @@ def web(cluster, application):
     web, billing = Caller("web", "orders", "db"), Caller("billing", "orders")
     cluster.apply("orders", ORDERS)
     cluster.apply("db", allow("db"))
-    cluster.apply("idle", '[service.idle]\nprotocol = "http"\n' + allow("idle"))
+    cluster.apply("idle", IDLE)
     cluster.add_host("app-1", "".join(instance(s, application) for s in ("orders", "db", "idle")))
     cluster.add_host("web-1", web.instance + billing.instance)
     for caller, service in ((web, "orders"), (web, "db"), (billing, "orders")):
@@ -96,6 +99,8 @@ def test_breaking_change_names_the_requests_and_exits_with_1(cluster):
         ("patterns", '[[deny."ord*"]]\nfrom = ["bill*"]', 1, "billing -> orders"),
         ("db", allow("db", "other"), 1, "web -> db  TCP"),
         ("idle", allow("idle", "other"), 1, "The effect is unknown"),
+        ("idle", IDLE + '[[service.idle.route]]\nto = [{ service = "orders" }]', 1, "is unknown"),
+        ("db", "[service.db]\nproxy_protocol = true\n" + allow("db"), 1, "hint: if the change"),
         ("new", allow("new"), 0, "No requests are on record for new"),
     ],
     ids=lambda value: str(value)[-12:],
@@ -103,6 +108,35 @@ def test_breaking_change_names_the_requests_and_exits_with_1(cluster):
 def test_verdicts(cluster, name, policy, code, expected):
     found, text = plan(cluster, name, policy)
     assert found == code and expected in text
+
+
+ROLLOUT = """[service.orders.subset]
+v1 = { meta = { version = "1" } }
+v2 = { meta = { version = "2" } }
+
+[rollout.orders]
+from = "v1"
+to = "v2"
+steps = ["50%", "100%"]
+every = "5m"
+gates = ["errors < 1%"]
+"""
+NOT_REPLAYED = {
+    "rollout.orders": ROLLOUT,
+    "quota.orders": '[[quota.orders]]\nname = "q"\nrequests = "1/day"',
+    "meter.orders": '[[meter.orders]]\nname = "m"',
+    "scale.orders": '[scale.orders]\nmin = 1\nmax = 2\ntarget = { rate = "20/s" }',
+    "timeout": '[[service.orders.route]]\ntimeout = "1s"\nto = [{ service = "orders" }]',
+    "upgrades": '[[deny.orders]]\nfrom = ["*"]\nhttp = [{ path = "/admin" }]',
+}
+
+
+@pytest.mark.parametrize("subject", NOT_REPLAYED)
+def test_change_that_is_not_replayed_is_not_called_harmless(cluster, subject):
+    code, text = plan(cluster, "orders", ORDERS + NOT_REPLAYED[subject])
+    assert code == 0 and "Services affected: orders" in text and "app-1, web-1" in text
+    assert subject in text.split("Not replayed:")[1]
+    assert "does not cover the whole change" in text
 
 
 def test_watch_is_audited_and_settles_nothing_that_it_did_not_see(cluster):

@@ -115,15 +115,25 @@ fn conclusion(plan: &PlanResponse) -> String {
         PlanVerdict::Breaks => red(&format!("{} would fail.", recorded(breaks))),
         PlanVerdict::MayBreak => red(&format!("{} may fail.", recorded(may_break))),
         PlanVerdict::Unknown => red("The effect is unknown: the change restricts requests that are not on record."),
+        PlanVerdict::Passes if !plan.not_replayed.is_empty() => {
+            "The replay found no failure, but it does not cover the whole change.".to_owned()
+        }
         PlanVerdict::Passes if plan.replay.targets.is_empty() => "No access or routing decision changes.".to_owned(),
         PlanVerdict::Passes if total(plan, |one| one.requests) == 0 => "There are no requests to replay.".to_owned(),
-        PlanVerdict::Passes => green("No recorded request would fail."),
+        PlanVerdict::Passes if !plan.coverage.gaps.is_empty() || plan.replay.targets.iter().any(|one| one.requests == 0) => {
+            "No recorded request would fail, but the record is incomplete.".to_owned()
+        }
+        PlanVerdict::Passes => {
+            let period = coarse(plan.coverage.to.since(plan.coverage.from));
+            green(&format!("No recorded request would fail. The record covers {period}."))
+        }
     }
 }
 
 /// Says how to go on after a plan that does not pass.
 pub(super) fn hint(plan: &PlanResponse, has_watched: bool, wants_file: bool) -> String {
-    let watch = match plan.verdict == PlanVerdict::MayBreak && !has_watched {
+    let can_settle = plan.replay.flips.iter().any(|flip| flip.impact == FlipImpact::Breaks && flip.is_watchable());
+    let watch = match plan.verdict == PlanVerdict::MayBreak && can_settle && !has_watched {
         true => "--watch 10m evaluates the files on live requests; ",
         false => "",
     };

@@ -137,6 +137,16 @@ pub struct RequestFlip {
     pub last_seen: UnixMillis,
 }
 
+impl RequestFlip {
+    pub(crate) const CHANGED_SETTING: &str = "the change to ";
+    pub(crate) const DESTINATION: &str = "the destination and its rules";
+
+    /// Returns whether the flip depends on a part of the request, which a watch can evaluate.
+    pub fn is_watchable(&self) -> bool {
+        (self.depends_on.iter()).any(|one| !one.starts_with(Self::CHANGED_SETTING) && one != Self::DESTINATION)
+    }
+}
+
 /// How the outcome of a request changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::decider::{Decider, options};
 use crate::compile::{self, EdgeIndex, Touched};
 use crate::name::{NodeName, ServiceName};
-use crate::policy::{Origin, Site};
+use crate::policy::{ChangeAction, Mode, ObjectChange, Origin, Protocol, Site};
 use crate::recording::{DecisionStage, PolicyWatch, RecordTarget};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
@@ -53,15 +53,28 @@ impl PolicyComparison {
         comparison
     }
 
+    /// Adds the services of those `changes` that take effect outside of rules and routes.
+    pub fn add_tables(&mut self, changes: &[ObjectChange]) {
+        for ObjectChange { id, service, action, fields, .. } in changes {
+            let is_replayed = match id.split('.').next().unwrap_or_default() {
+                "rollout" | "quota" | "scale" | "meter" => false,
+                "external" => *action != ChangeAction::Change,
+                "site" => !fields.iter().any(|field| field.path == "client_rate"),
+                _ => continue,
+            };
+            self.services.extend(service.clone());
+            self.not_replayed.extend((!is_replayed).then(|| format!("the settings of {id}")));
+        }
+    }
+
     /// Returns the hosts that run an affected service or declare it as an upstream.
     pub fn hosts(&self) -> BTreeSet<NodeName> {
-        let is_affected = |node: &&NodeName| {
-            self.before.instances_on(node).any(|instance| {
-                let mut services = instance.spec.upstreams.iter().chain([&instance.spec.service]);
-                services.any(|service| self.services.contains(service))
-            })
-        };
-        self.before.nodes.keys().filter(is_affected).cloned().collect()
+        let instances = self.before.services.keys().flat_map(|name| self.before.instances(name));
+        let affected = instances.filter(|instance| {
+            let mut services = instance.spec.upstreams.iter().chain([&instance.spec.service]);
+            services.any(|service| self.services.contains(service))
+        });
+        affected.map(|instance| instance.node.clone()).collect()
     }
 
     /// Returns the targets whose decisions change.
@@ -95,6 +108,7 @@ impl PolicyComparison {
         let setting = first_changed([
             (old.protocol.unwrap_or_default() != new.protocol.unwrap_or_default(), "protocol"),
             (old.outside.is_some() != new.outside.is_some(), "[external]"),
+            (old_options.proxy_protocol != new_options.proxy_protocol, "proxy_protocol"),
             (old_options.users != new_options.users, "user"),
             (issuers(edges.0, before) != issuers(edges.1, after), "[issuer]"),
             (old_options.authorize != new_options.authorize, "authorize"),
@@ -107,10 +121,15 @@ impl PolicyComparison {
         }
         let loses_members = (old_subsets.iter().zip(&new_subsets))
             .any(|(old, new)| old.iter().any(|subset| !new.contains(subset)));
+        let loses_upgrades = limits_upgrades(&new_access)
+            && (!limits_upgrades(&old_access)
+                || old_options.upgrades.iter().any(|one| !new_options.upgrades.contains(one)));
         let not_replayed = [
             (new_access.limits.iter().any(|one| !old_access.limits.contains(one)), "rate limits"),
             (new.fault.is_some() && old.fault != new.fault, "fault injection"),
-            (new.timeout_ms < old.timeout_ms, "shorter timeout"),
+            (shortens_timeout(&old, &new), "shorter timeout"),
+            (old_options.max_header_kib != new_options.max_header_kib, "header size limit"),
+            (loses_upgrades, "non-WebSocket upgrades"),
             (loses_members, "subset membership"),
         ];
         let not_replayed = not_replayed.into_iter().filter(|(differs, _)| *differs);
@@ -149,6 +168,23 @@ impl PolicyComparison {
             self.decisions.push(ChangedDecision { target, before, after, setting });
         }
     }
+}
+
+/// Returns whether the rules permit only WebSockets and the protocols in `upgrades`.
+fn limits_upgrades(access: &ServiceAccess) -> bool {
+    access.protocol == Some(Protocol::Http)
+        && access.rules.iter().any(|rule| rule.mode == Mode::Enforce && !rule.http.is_empty())
+}
+
+fn shortens_timeout(old: &ServiceRoutes, new: &ServiceRoutes) -> bool {
+    new.timeout_ms < old.timeout_ms
+        || old.routes.iter().chain(&new.routes).any(|route| {
+            let timeout_ms = |all: &ServiceRoutes| {
+                let same = all.routes.iter().find(|other| other.matches == route.matches);
+                same.map_or(all.timeout_ms, |same| same.timeout_ms)
+            };
+            timeout_ms(new) < timeout_ms(old)
+        })
 }
 
 fn first_changed<const N: usize>(keys: [(bool, &'static str); N]) -> Option<&'static str> {

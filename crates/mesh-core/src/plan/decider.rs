@@ -1,6 +1,7 @@
 //! One decision of one policy version, evaluated on recorded kinds instead of requests.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use crate::compile::{self, site_routes};
 use crate::identity::SpiffeId;
@@ -137,12 +138,23 @@ impl Decider {
         let passes_by_default = !self.default.action.fails();
         self.may_pass()
             && (lacks(next, self, true)
+                || !next.destinations().is_subset(&self.destinations())
                 || next.default.action.fails() && (passes_by_default || lacks(self, next, false)))
     }
 
     /// Returns whether any request at all can pass.
     pub(super) fn may_pass(&self) -> bool {
         !self.default.action.fails() || self.enforced().any(|(_, action)| !action.fails())
+    }
+
+    /// Returns the services that requests are sent to, each of which has its own access rules.
+    fn destinations(&self) -> BTreeSet<&ServiceName> {
+        let actions = self.enforced().map(|(_, action)| action).chain([&self.default.action]);
+        let backends = actions.flat_map(|action| match action {
+            Action::Route(route) => route.backends.as_slice(),
+            Action::Allow | Action::Fail => &[],
+        });
+        backends.map(|(service, ..)| service).collect()
     }
 
     fn enforced(&self) -> impl Iterator<Item = (&Matcher, &Action)> {

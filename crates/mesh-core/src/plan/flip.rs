@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::decider::{Action, Branch, Decider, Effect, Forwarding};
-use crate::api::FlipImpact;
+use crate::api::{FlipImpact, RequestFlip};
 use crate::compile;
 use crate::identity::SpiffeId;
 use crate::name::{ServiceName, SubsetName};
@@ -53,7 +53,7 @@ pub(super) fn compare(
                 flip.impact = FlipImpact::Breaks;
                 flip.after += &reason;
                 if !is_certain || failed.is_some() {
-                    flip.depends_on.insert("the destination and its rules".to_owned());
+                    flip.depends_on.insert(RequestFlip::DESTINATION.to_owned());
                 }
             }
         }

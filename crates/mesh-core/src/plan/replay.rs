@@ -45,7 +45,8 @@ pub fn replay(
     for decision in decisions {
         let target = &decision.target;
         let is_external = before.policy.services.get(&target.service).is_some_and(|s| s.external.is_some());
-        let is_deployed = is_external || before.instances(&target.service).next().is_some();
+        let is_deployed = is_external
+            || before.instances(&target.service).next().is_some();
         let narrows = decision.before.may_be_narrowed_by(&decision.after)
             || decision.setting.is_some() && decision.before.may_pass();
         let mut summary = TargetReplay::new(target.clone(), is_deployed && narrows);
@@ -56,6 +57,9 @@ pub fn replay(
                 (&a.kind.path, &a.kind.method) == (&b.kind.path, &b.kind.method)
             };
             for line in replayed.chunk_by(is_same_line) {
+                if (options.is_overdue)() {
+                    return None;
+                }
                 for (flip, (kind, requests, last_seen)) in count(line, options, &mut summary) {
                     replay.unlisted_flips += u64::from(!is_visible);
                     replay.flips.extend(is_visible.then(|| RequestFlip {
@@ -107,7 +111,7 @@ fn replay_caller<'a>(
 
 /// Amends `flip`, given that any request may fail because `setting` changes.
 fn under_changed_setting(flip: Option<Flip>, before: &[Branch<'_>], setting: &str) -> Option<Flip> {
-    let depends_on = [format!("the change to {setting}")].into();
+    let depends_on = [format!("{}{setting}", RequestFlip::CHANGED_SETTING)].into();
     match (flip, before.iter().find(|branch| !branch.effect.action.fails())) {
         (Some(flip), _) if flip.impact == FlipImpact::Breaks => Some(flip),
         (flip, None) => flip.map(|flip| Flip { depends_on, ..flip }),
@@ -152,7 +156,7 @@ impl ReplayedKind<'_> {
     fn refines(&self, other: &Self) -> bool {
         self.is_definite()
             && self.kind.ambiguous == other.kind.ambiguous
-            && !other.kind.facts.iter().any(|fact| self.kind.facts.contains(&fact.negate()))
+            && !other.kind.facts.iter().any(|fact| self.kind.facts.binary_search(&fact.negate()).is_ok())
     }
 }
 

@@ -19,16 +19,17 @@ pub const BYTES_MAX: usize = 200;
 pub fn write(path: &str, out: &mut String) {
     let mut rest = Some(path.strip_prefix('/').unwrap_or(path));
     while let Some(text) = rest {
-        // Most segments are short lowercase words, which need only this one scan.
+        // Most segments are numbers or short lowercase words, which need only one scan.
+        let digits = text.bytes().take_while(u8::is_ascii_digit).count();
         let letters = text.bytes().take_while(u8::is_ascii_lowercase).count();
-        let others = text.bytes().skip(letters).take_while(|byte| *byte != b'/').count();
-        let (segment, tail) = text.split_at_checked(letters + others).unwrap_or((text, ""));
+        let others = text.bytes().skip(digits + letters).take_while(|byte| *byte != b'/').count();
+        let (segment, tail) = text.split_at_checked(digits + letters + others).unwrap_or((text, ""));
         rest = tail.strip_prefix('/');
-        let is_word = others == 0 && letters < TOKEN_BYTES_MIN;
-        let is_id = !is_word && looks_like_id(segment) && !is_grpc_method(path, segment);
+        let is_simple = others == 0 && letters < TOKEN_BYTES_MIN;
+        let is_id = if is_simple { digits > 0 } else { looks_like_id(segment) && !is_grpc_method(path, segment) };
         let kept = if is_id { ID } else { segment };
         // Deny rules also match other interpretations, which a mask would hide.
-        let can_split = !is_word
+        let can_split = !is_simple
             && segment.bytes().any(|byte| matches!(byte, b'%' | b';'))
             && [";", "%2F", "%5C", "%3B", "%25"].iter().any(|text| segment.contains(text));
         out.push('/');
@@ -54,10 +55,18 @@ fn is_grpc_method(path: &str, segment: &str) -> bool {
 
 /// Keeps the first `segments` segments of `shape`.
 pub(crate) fn truncate(shape: &str, segments: usize) -> Box<str> {
-    match shape.match_indices('/').nth(segments).and_then(|(at, _)| shape.get(..=at)) {
-        Some(start) => [start, REST].concat().into(),
-        None => shape.into(),
-    }
+    let mut shape = shape.to_owned();
+    truncate_in_place(&mut shape, segments);
+    shape.into()
+}
+
+/// Keeps the first `segments` segments of `shape`, and returns whether it had more.
+pub fn truncate_in_place(shape: &mut String, segments: usize) -> bool {
+    let mut slashes = shape.bytes().enumerate().filter(|(_, byte)| *byte == b'/');
+    let Some((at, _)) = slashes.nth(segments) else { return false };
+    shape.truncate(at + 1);
+    shape.push_str(REST);
+    true
 }
 
 /// Returns whether `matcher` matches `path`. A deny rule matches `broadly`.

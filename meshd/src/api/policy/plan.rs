@@ -31,6 +31,8 @@ use crate::api::request::ApiRequest;
 
 /// The maximum size of the candidate rules and routes that are sent to an agent.
 const WATCH_BYTES_MAX: usize = 2 << 20;
+/// A gap of up to this many milliseconds never changes the verdict, however short the record is.
+const TOLERATED_GAP_MS: u64 = 600_000;
 
 /// A valid change that has not been applied.
 struct Candidate {
@@ -116,7 +118,8 @@ async fn prepare(
         let changes = policy::diff(replaced, &change.files);
         let (version, revision, warnings) = (state.policy.version, state.revision, change.warnings);
         let dry_run = ApplyResponse { version, revision, added, changed, removed, warnings, confirm_until: None };
-        let comparison = PolicyComparison::new(MeshState::clone(&state), next);
+        let mut comparison = PolicyComparison::new(MeshState::clone(&state), next);
+        comparison.add_tables(&changes);
         Ok(Candidate { state, dry_run, changes, comparison })
     };
     run_queued(request, work).await
@@ -135,17 +138,39 @@ fn planning_principal(principal: &Principal) -> Principal {
 }
 
 fn verdict(replay: &Replay, coverage: &RecordCoverage) -> PlanVerdict {
-    let has_silent_host = coverage.gaps.iter().any(|gap| gap.silent);
+    let gap_ms_max = (coverage.to.since(coverage.from) / 2).max(TOLERATED_GAP_MS);
+    let lacks_host = coverage.gaps.iter().any(|gap| gap.silent || gap.missing_ms > gap_ms_max);
     let verdicts = replay.targets.iter().map(|target| {
         if target.breaks > 0 {
             PlanVerdict::Breaks
         } else if target.may_break > 0 {
             PlanVerdict::MayBreak
-        } else if target.restricts && (target.requests == 0 || has_silent_host) {
+        } else if target.restricts && (target.requests == 0 || lacks_host) {
             PlanVerdict::Unknown
         } else {
             PlanVerdict::Passes
         }
     });
     verdicts.min().unwrap_or(PlanVerdict::Passes)
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::api::{RecordGap, TargetReplay};
+    use mesh_core::recording::{DAY_MS, DecisionStage};
+    use mesh_core::testing::{START, name};
+
+    use super::*;
+
+    #[test]
+    fn a_restriction_is_unknown_if_a_host_missed_most_of_the_period() {
+        let target = RecordTarget { service: name("orders"), stage: DecisionStage::Access };
+        let target = TargetReplay { target, restricts: true, requests: 1, breaks: 0, may_break: 0, other_flips: 0, settled: 0 };
+        let replay = Replay { targets: vec![target], ..Replay::default() };
+        for (days, expected) in [(1, PlanVerdict::Passes), (34, PlanVerdict::Unknown)] {
+            let gaps = vec![RecordGap { node: name("a"), missing_ms: days * DAY_MS, silent: false }];
+            let coverage = RecordCoverage { from: START, to: START.plus(35 * DAY_MS), gaps };
+            assert_eq!(verdict(&replay, &coverage), expected);
+        }
+    }
 }

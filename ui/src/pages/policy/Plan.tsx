@@ -89,7 +89,8 @@ export function Plan({ plan }: { plan: PlanResponse }) {
   );
 }
 
-function conclusion({ verdict, replay: { targets } }: PlanResponse): [Tone, string] {
+function conclusion({ verdict, replay, coverage, not_replayed }: PlanResponse): [Tone, string] {
+  const { targets } = replay;
   const total = (key: 'breaks' | 'may_break') =>
     plural(
       targets.reduce((sum, target) => sum + target[key], 0),
@@ -99,9 +100,13 @@ function conclusion({ verdict, replay: { targets } }: PlanResponse): [Tone, stri
   if (verdict === 'may_break') return ['warn', `${total('may_break')} may fail.`];
   if (verdict === 'unknown')
     return ['warn', 'The effect is unknown: the change restricts requests that are not on record.'];
+  if (not_replayed.length)
+    return ['warn', 'The replay found no failure, but it does not cover the whole change.'];
   if (!targets.length) return ['neutral', 'No access or routing decision changes.'];
   if (targets.every(({ requests }) => !requests))
     return ['neutral', 'There are no requests to replay.'];
+  if (coverage.gaps.length || targets.some(({ requests }) => !requests))
+    return ['warn', 'No recorded request would fail, but the record is incomplete.'];
   return ['good', 'No recorded request would fail.'];
 }
 
