@@ -47,6 +47,8 @@ test('usage is charted, grouped and downloaded', async ({ page }) => {
   await expect(totals).toContainText(/catalog.*api.*web.*EUR/, { timeout: 60_000 });
   await expect(card(page, 'Bytes per day')).toContainText('catalog/api');
   await expect(card(page, 'Quotas')).toContainText(/identity=web.*of 100,000/);
+  await page.getByLabel('Meter').selectOption('catalog/api');
+  await expect(page.getByRole('main')).toContainText(/mesh usage .*--meter api/);
   await page.getByLabel('Group by').selectOption('status');
   await expect(totals).toContainText('2xx');
   const download = page.waitForEvent('download');

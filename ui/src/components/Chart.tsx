@@ -79,7 +79,9 @@ export function Chart(props: Props) {
             </span>
           );
         })}
-        {hoveredAt !== undefined && <span class="push">{(props.daily ? utcDate : time)(hoveredAt)}</span>}
+        {hoveredAt !== undefined && (
+          <span class="push">{(props.daily ? utcDate : time)(hoveredAt)}</span>
+        )}
       </figcaption>
     </figure>
   );
@@ -94,7 +96,9 @@ function options(props: () => Props, onHover: (index: number | null) => void) {
   const token = (name: string) => style.getPropertyValue(`--${name}`);
   const axis = { stroke: token('muted'), font: `11px ${token('font')}`, ticks: { show: false } };
   const timeLabel = (seconds: number, step: number) =>
-    props().daily ? utcDate(seconds * 1000).slice(5) : time(seconds * 1000).slice(0, step < 60 ? 8 : 5);
+    props().daily
+      ? utcDate(seconds * 1000).slice(5)
+      : time(seconds * 1000).slice(0, step < 60 ? 8 : 5);
   return {
     padding: [16, 28, 0, 0],
     legend: { show: false },

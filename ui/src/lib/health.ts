@@ -21,7 +21,11 @@ export function serviceHealth(service: Schema['ServiceSummary'] | undefined, sta
   return { tone: 'good', label: 'Healthy' };
 }
 
-export function hostHealth(node: Schema['Node'], agent?: Schema['AgentStatus'], group?: string): Health {
+export function hostHealth(
+  node: Schema['Node'],
+  agent?: Schema['AgentStatus'],
+  group?: string,
+): Health {
   if (group && isAbsent(node, agent)) return { tone: 'neutral', label: 'Vanished' };
   if (node.liveness === 'gone') return { tone: 'bad', label: 'Gone' };
   if (node.liveness === 'suspect') return { tone: 'warn', label: 'Suspect' };
@@ -44,7 +48,10 @@ export const ENDPOINT_HEALTH: Record<Schema['EndpointState'], Health> = {
 };
 
 /** An endpoint without a port is a pool that starts an instance for the next request. */
-export function endpointHealth({ state, port }: Pick<Schema['Endpoint'], 'state' | 'port'>): Health {
+export function endpointHealth({
+  state,
+  port,
+}: Pick<Schema['Endpoint'], 'state' | 'port'>): Health {
   return port === 0 ? { tone: 'neutral', label: 'Scaled to zero' } : ENDPOINT_HEALTH[state];
 }
 
@@ -55,6 +62,11 @@ export function isBehind(agent: Schema['AgentStatus']): boolean {
 
 /** Returns whether a kind of diagnosed problem breaks traffic already, or only will. */
 export function problemTone(kind: string): 'bad' | 'warn' {
-  const warnings = ['site_certificate_expiring', 'site_order_failing', 'source_failing', 'metering_failing'];
+  const warnings = [
+    'site_certificate_expiring',
+    'site_order_failing',
+    'source_failing',
+    'metering_failing',
+  ];
   return warnings.includes(kind) ? 'warn' : 'bad';
 }

@@ -29,7 +29,8 @@ function health(row: Row): Health {
     return { tone: 'warn', label: 'Maintenance' };
   if ('mesh-pool' in spec.meta && !spec.port && spec.health === 'passing')
     return { tone: 'neutral', label: 'Pool' };
-  if (spec.checks.drained?.output === 'scaling down') return { tone: 'neutral', label: 'Scaling down' };
+  if (spec.checks.drained?.output === 'scaling down')
+    return { tone: 'neutral', label: 'Scaling down' };
   return ENDPOINT_HEALTH[endpoint?.state ?? (spec.health === 'passing' ? 'healthy' : spec.health)];
 }
 

@@ -8,7 +8,9 @@ import { join, resolve } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 
-export const BIN = resolve(process.env.MESH_BIN ?? join(import.meta.dirname, '../../../target/debug'));
+export const BIN = resolve(
+  process.env.MESH_BIN ?? join(import.meta.dirname, '../../../target/debug'),
+);
 const DEADLINE_MS = 60_000;
 const LINK = /http:\/\/\S+#\/login\?code=[0-9a-f]+(?=\n)/g;
 

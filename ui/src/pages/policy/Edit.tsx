@@ -80,7 +80,11 @@ function Workspace({ file, policy }: { file: string; policy: ActivePolicy }) {
               >
                 Discard
               </button>
-              <button type="button" class="button" onClick={() => download(name, text, 'application/toml')}>
+              <button
+                type="button"
+                class="button"
+                onClick={() => download(name, text, 'application/toml')}
+              >
                 Download
               </button>
               {canWrite && (

@@ -20,7 +20,9 @@ export function Quotas() {
   const matches = useFilter();
   if (query.data?.length === 0) return null;
   const rows = (query.data ?? [])
-    .flatMap((quota) => (quota.keys.length ? quota.keys : [UNUSED]).map((key): Allowance => ({ ...quota, ...key })))
+    .flatMap((quota) =>
+      (quota.keys.length ? quota.keys : [UNUSED]).map((key): Allowance => ({ ...quota, ...key })),
+    )
     .filter((row) => matches(row.service, row.name, keyText(row)));
   return (
     <Card title="Quotas" hint="In the current day or month">
@@ -37,7 +39,11 @@ export function Quotas() {
               { title: 'Key', cell: (row) => keyText(row) || NONE },
               { title: 'Status', sort: share, cell: (row) => <Status {...health(row)} /> },
               { title: 'Used', numeric: true, sort: (row) => row.used, cell: usedText },
-              { title: 'Mode', secondary: true, cell: (row) => (row.enforced ? 'Enforce' : 'Audit') },
+              {
+                title: 'Mode',
+                secondary: true,
+                cell: (row) => (row.enforced ? 'Enforce' : 'Audit'),
+              },
               { title: 'Resets', secondary: true, cell: (row) => <Ago at={row.resets_at} /> },
             ]}
           />
@@ -48,7 +54,9 @@ export function Quotas() {
 }
 
 function keyText({ key }: Allowance): string {
-  return Object.entries(key).map((entry) => entry.join('=')).join(', ');
+  return Object.entries(key)
+    .map((entry) => entry.join('='))
+    .join(', ');
 }
 
 function share({ used, limit, granted }: Allowance): number {

@@ -14,18 +14,26 @@ import { NONE, bytes, count, dateTime, plural, words } from '../../lib/format';
 import { replace, useParam, withParams } from '../../lib/router';
 import { ServiceLink } from '../../widgets/names';
 import { Quotas } from './Quotas';
-import { UsageCharts } from './UsageCharts';
+import { UsageCharts, meterName } from './UsageCharts';
 
 type Row = Schema['UsageRow'];
 
 /** As many as the ledger keeps. */
 const MONTHS = 25;
-const FORMATS = [['csv', 'CSV'], ['focus', 'FOCUS'], ['cloudevents', 'CloudEvents']] as const;
+const FORMATS = [
+  ['csv', 'CSV'],
+  ['focus', 'FOCUS'],
+  ['cloudevents', 'CloudEvents'],
+] as const;
 
 export function Usage() {
   const period = useParam('period') || monthsAgo(0);
   const by = useParam('by');
-  const selection = { from: period, through: period, by: by ? [by] : undefined };
+  const chosen = useParam('meter');
+  const [service, meter] = chosen ? chosen.split('/') : [];
+  const month = { from: period, through: period };
+  const meters = useQuery(period, 'traffic', () => post('/v1/usage', { ...month, by: [] }));
+  const selection = { ...month, service, meter, by: by ? [by] : undefined };
   const query = useQuery(JSON.stringify(selection), 'traffic', () => post('/v1/usage', selection));
   const save = useAction(async (format: Schema['UsageFormat']) => {
     const file = await post('/v1/usage/export', { query: selection, format });
@@ -34,13 +42,34 @@ export function Usage() {
   const gaps = query.data?.gaps ?? [];
   const months = Array.from({ length: MONTHS }, (_, index) => monthsAgo(index));
   return (
-    <Page title="Usage" description="Metered requests, bytes and cost. Days and months are in UTC." command={mesh('usage', [], { period, by })}>
+    <Page
+      title="Usage"
+      description="Metered requests, bytes and cost. Days and months are in UTC."
+      command={mesh('usage', service ? [service] : [], { meter, period, by })}
+    >
       <div class="row">
         <Choice label="Month" param="period" value={period} options={months} />
-        <Choice label="Group by" param="by" value={by} options={['', ...(query.data?.keys ?? [])]} />
+        <Choice
+          label="Meter"
+          param="meter"
+          value={chosen}
+          options={['', ...(meters.data?.rows.map(meterName) ?? [])]}
+        />
+        <Choice
+          label="Group by"
+          param="by"
+          value={by}
+          options={['', ...(query.data?.keys ?? [])]}
+        />
         <div class="row push">
           {FORMATS.map(([format, label]) => (
-            <button key={format} type="button" class="button" disabled={save.pending} onClick={() => save.run(format)}>
+            <button
+              key={format}
+              type="button"
+              class="button"
+              disabled={save.pending}
+              onClick={() => save.run(format)}
+            >
               Download {label}
             </button>
           ))}
@@ -48,9 +77,11 @@ export function Usage() {
       </div>
       {save.error && <Notice tone="bad">{save.error.message}</Notice>}
       {gaps.length > 0 && (
-        <Notice tone="warn">The totals may be too low. See the {plural(gaps.length, 'gap')} below.</Notice>
+        <Notice tone="warn">
+          The totals may be too low. See the {plural(gaps.length, 'gap')} below.
+        </Notice>
       )}
-      {Boolean(query.data?.rows.length) && <UsageCharts period={period} />}
+      {Boolean(query.data?.rows.length) && <UsageCharts selection={selection} />}
       <Card title="Totals" actions={<Filter label="Filter usage" />}>
         <Loaded query={query}>{(report) => <Totals {...report} />}</Loaded>
       </Card>
@@ -62,16 +93,23 @@ export function Usage() {
 
 function monthsAgo(months: number): string {
   const today = new Date(now());
-  return new Date(Date.UTC(today.getUTCFullYear(), today.getUTCMonth() - months)).toISOString().slice(0, 7);
+  return new Date(Date.UTC(today.getUTCFullYear(), today.getUTCMonth() - months))
+    .toISOString()
+    .slice(0, 7);
 }
 
 function Choice(props: { label: string; param: string; value: string; options: string[] }) {
   const { label, param, value, options } = props;
   return (
     <Field label={label}>
-      <select value={value} onChange={(event) => replace(withParams({ [param]: event.currentTarget.value }))}>
+      <select
+        value={value}
+        onChange={(event) => replace(withParams({ [param]: event.currentTarget.value }))}
+      >
         {[...new Set([...options, value])].map((option) => (
-          <option key={option} value={option}>{option || 'All keys'}</option>
+          <option key={option} value={option}>
+            {option || (param === 'by' ? 'All keys' : 'All')}
+          </option>
         ))}
       </select>
     </Field>
@@ -80,7 +118,11 @@ function Choice(props: { label: string; param: string; value: string; options: s
 
 function Totals({ rows, by }: Schema['UsageReport']) {
   const matches = useFilter();
-  const amount = (title: string, value: (row: Row) => number, format = count): Column<Row> | false =>
+  const amount = (
+    title: string,
+    value: (row: Row) => number,
+    format = count,
+  ): Column<Row> | false =>
     rows.some(value) && { title, numeric: true, sort: value, cell: (row) => format(value(row)) };
   return (
     <Table
@@ -88,7 +130,9 @@ function Totals({ rows, by }: Schema['UsageReport']) {
       rows={rows.filter((row) => matches(row.service, row.meter, ...Object.values(row.key)))}
       rowKey={(row) => JSON.stringify([row.service, row.meter, row.key, row.currency])}
       empty={
-        rows.length ? <Empty icon="usage" title="No usage matches" /> : (
+        rows.length ? (
+          <Empty icon="usage" title="No usage matches" />
+        ) : (
           <Empty icon="usage" title="No usage in this period">
             A <code>[[meter.SERVICE]]</code> table in the policy counts the requests to a service.
           </Empty>

@@ -23,19 +23,28 @@ const DAY_MS = 86_400_000;
 /** The number of colors for series. */
 const METERS_MAX = 6;
 const PANELS: Panel[] = [
-  { title: 'Requests and connections per day', value: (row) => row.requests + row.connections, format: count },
+  {
+    title: 'Requests and connections per day',
+    value: (row) => row.requests + row.connections,
+    format: count,
+  },
   { title: 'Bytes per day', value: (row) => row.request_bytes + row.response_bytes, format: bytes },
 ];
 
-export function UsageCharts({ period }: { period: string }) {
-  const query = useQuery(period, 'traffic', () => post('/v1/usage', { from: period, through: period, per: 'day', by: [] }));
+export function UsageCharts({ selection }: { selection: Schema['UsageQuery'] }) {
+  const daily: Schema['UsageQuery'] = { ...selection, per: 'day', by: [] };
+  const query = useQuery(JSON.stringify(daily), 'traffic', () => post('/v1/usage', daily));
   // Daily totals expire before monthly ones.
   if (query.error?.status === 400) return <Notice>{query.error.message}</Notice>;
   const meters = new Set(query.data?.rows.map(meterName)).size;
   return (
     <div class="columns">
       {PANELS.map((panel) => (
-        <Card key={panel.title} title={panel.title} hint={meters > METERS_MAX && `Top ${METERS_MAX} of ${meters} meters`}>
+        <Card
+          key={panel.title}
+          title={panel.title}
+          hint={meters > METERS_MAX && `Top ${METERS_MAX} of ${meters} meters`}
+        >
           <Loaded query={query}>{(report) => <DailyChart {...panel} report={report} />}</Loaded>
         </Card>
       ))}
@@ -57,9 +66,11 @@ function DailyChart({ title, value, format, report }: Panel & { report: Schema['
       total: sum(rows),
       values: times.map((at) => sum(rows.filter((row) => row.period === utcDate(at)))),
     }));
-  return <Chart daily title={title} times={times} lines={lines} marks={[]} format={format} floor={10} />;
+  return (
+    <Chart daily title={title} times={times} lines={lines} marks={[]} format={format} floor={10} />
+  );
 }
 
-function meterName({ service, meter }: Row): string {
+export function meterName({ service, meter }: Row): string {
   return `${service}/${meter}`;
 }
