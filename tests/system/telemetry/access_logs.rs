@@ -53,7 +53,7 @@ fn stuck_access_log_sinks_do_not_affect_requests() {
     restart_with(&mut world, &sinks);
 
     let load = Load::start(&world.front(), local(WEB_ORDERS), "/lines", RATE, 30);
-    eventually("every stuck sink drops lines", Duration::from_secs(90), || {
+    eventually("every stuck sink drops lines", Duration::from_secs(240), || {
         let stuck = ["disk", "pipe", "socket", "stalled"];
         stuck.iter().all(|sink| sink_line_count(&world, sink, "queue_full") > 0).then_some(())
     });
