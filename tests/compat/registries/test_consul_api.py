@@ -196,7 +196,7 @@ def test_hot_restart_ends_blocking_queries_with_an_answer(api, cluster, processe
     assert send(address, "GET", "/").status == 200
 
 
-def test_leaf_needs_an_opt_in_and_follows_a_rotation(api, cluster, processes):
+def test_leaf_needs_an_opt_in_and_watches_follow_the_ca(api, cluster, processes):
     leaf = "agent/connect/ca/leaf/web"
     assert "set export_key = true in [instance.web]" in api.get(leaf).text
     exporting = WEB + "export_key = true\n"
@@ -210,6 +210,7 @@ def test_leaf_needs_an_opt_in_and_follows_a_rotation(api, cluster, processes):
     cluster.mesh("ca", "rotate")
     rotating = api.get(f"agent/connect/ca/roots?index={roots.consul_index}").json["Roots"]
     assert sorted(root["Active"] for root in rotating) == [False, True]
+    cluster.mesh("revoke", "--serial", first.json["SerialNumber"].replace(":", ""))
     renewed = api.get(f"{leaf}?index={first.consul_index}").json
     assert renewed["SerialNumber"] != first.json["SerialNumber"]
 

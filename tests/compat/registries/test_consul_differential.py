@@ -44,7 +44,8 @@ STEPS = [
     [(REGISTER, SECOND), ("agent/check/register", TTL | {"ID": "beat", "ServiceID": "web"})],
     [("agent/check/warn/service:web/a?note=slow+disk", None), ("agent/check/fail/beat", None)],
     [("agent/check/update/beat", {"Status": "passing", "Output": "fine"})],
-    [(REGISTER, SECOND | {"Tags": ["v3"]})],
+    # Not the tags, because Consul would leave the old ones on the check that it keeps.
+    [(REGISTER, SECOND | {"Meta": {"version": "3"}})],
     [("agent/service/maintenance/web?enable=true&reason=disk", None)],
     [("agent/service/maintenance/web?enable=false", None)],
     [("agent/check/deregister/beat", None), ("agent/check/register", TTL | {"ServiceID": "web"})],

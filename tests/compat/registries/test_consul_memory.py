@@ -41,7 +41,9 @@ def test_one_change_wakes_a_thousand_queries(tmp_path, binaries, services):
         for host in range(HOSTS):
             cluster.add_host(f"host-{host}", instances(services, "old"))
         count = HOSTS * INSTANCES_PER_HOST // services
-        processes.wait_until("all are listed", lambda: len(api.addresses("s0")) == count)
+        processes.wait_until(
+            "all are listed", lambda: len(api.get("health/service/s0").json) == count
+        )
         paths = [f"health/service/s{n}" for n in range(services)]
         paths = [f"/v1/{path}?index={api.get(path).consul_index}" for path in paths]
         loaded = mebibytes(pid, "VmRSS")
