@@ -55,7 +55,7 @@ pub struct HostsArgs {
     /// Remove a host when one has been spare for this long [default: never]
     #[arg(long, env = "MESH_SCALE_HOSTS_SHRINK_AFTER", value_parser = parse_duration, value_name = "TIME")]
     shrink_after: Option<Duration>,
-    /// How long a drained host stays after its pools have emptied
+    /// How long a drained host stays after other hosts have replaced its instances
     #[arg(long, env = "MESH_SCALE_HOSTS_DRAIN", default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
     drain: Duration,
     /// How long hosts may take to join or leave before the program is asked again

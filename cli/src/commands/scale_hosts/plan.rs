@@ -21,8 +21,8 @@ pub(super) struct Capacity {
     is_settled: bool,
     /// The host with the fewest running instances.
     idlest: Option<NodeName>,
-    /// The host that is being removed, and how many instances it still runs.
-    leaving: Option<(NodeName, u32)>,
+    /// The host that is being removed. Draining leaves its instances running.
+    leaving: Option<NodeName>,
 }
 
 /// The next thing to do.
@@ -79,7 +79,7 @@ impl Capacity {
             parked,
             is_settled: is_settled && needed.is_some(),
             idlest: hosts(Alive).map(|host| &host.node).min_by_key(|node| load(node)).cloned(),
-            leaving: hosts(Leaving).next().map(|host| (host.node.clone(), load(&host.node))),
+            leaving: hosts(Leaving).next().map(|host| host.node.clone()),
         }
     }
 }
@@ -121,14 +121,13 @@ impl Planner {
 
     fn candidate(&self, args: &HostsArgs, capacity: &Capacity) -> Option<(Step, Duration)> {
         let is_short = capacity.wanted > capacity.present;
-        if let Some((node, running)) = &capacity.leaving
+        if let Some(node) = &capacity.leaving
             && self.removed.as_ref().is_none_or(|(removed, _)| removed != node)
         {
             if is_short || args.shrink_after.is_none() {
                 return Some((Step::Undrain(node.clone()), Duration::ZERO));
             }
-            let is_empty = *running == 0 && capacity.is_settled;
-            return is_empty.then(|| (Step::Remove(node.clone()), args.drain));
+            return capacity.is_settled.then(|| (Step::Remove(node.clone()), args.drain));
         }
         if is_short {
             let is_new = self.grown.is_none_or(|(hosts, _)| capacity.wanted > hosts);
@@ -210,13 +209,13 @@ mod tests {
     }
 
     #[test]
-    fn shrinking_is_opt_in_and_needs_data_and_an_empty_host() {
+    fn shrinking_is_opt_in_and_needs_data_and_replacements() {
         let flags = "--shrink-after 5m";
         assert_eq!(steps("", 900, |_| capacity(3, 1)), []);
         assert_eq!(steps(flags, 900, |_| Capacity { is_settled: false, ..capacity(3, 1) }), []);
         assert_eq!(steps(flags, 300, |_| capacity(3, 1)), [(300, Step::Drain(node()))]);
-        let leaving = |wanted, running| Capacity { leaving: Some((node(), running)), ..capacity(2, wanted) };
-        assert_eq!(steps(flags, 500, |at| leaving(1, u32::from(at < 50))), [(80, Step::Remove(node()))]);
-        assert_eq!(steps(flags, 0, |_| leaving(3, 0)), [(0, Step::Undrain(node()))]);
+        let leaving = |wanted, is_settled| Capacity { leaving: Some(node()), is_settled, ..capacity(2, wanted) };
+        assert_eq!(steps(flags, 500, |at| leaving(1, at >= 50)), [(80, Step::Remove(node()))]);
+        assert_eq!(steps(flags, 0, |_| leaving(3, true)), [(0, Step::Undrain(node()))]);
     }
 }
