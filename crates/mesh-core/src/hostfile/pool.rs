@@ -22,7 +22,7 @@ use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, string};
 const POOL: Keys = Keys {
     known: &[
         "service", "unit", "ports", "start_timeout", "drain_timeout", "weight", "address", "user",
-        "meta", "upstreams", "check", "plaintext", "metrics",
+        "meta", "upstreams", "check", "plaintext", "metrics", "tags",
     ],
     reserved: &[],
 };
@@ -219,7 +219,7 @@ fn template(
         weight: weight.unwrap_or(InstanceSpec::WEIGHT),
         address: address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         user: table.get("user").and_then(|v| instance::user(reader, v)),
-        meta: table.get("meta").map(|v| meta(reader, v)).unwrap_or_default(),
+        meta: meta(reader, table),
         upstreams: upstreams.unwrap_or_default(),
         checks,
         origin: reader.origin(&table.span),
@@ -254,8 +254,10 @@ fn slot_checks(
     (checks, InstanceOptions { checks: options, ..InstanceOptions::default() })
 }
 
-fn meta(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Meta {
-    let (meta, max) = (reader.meta(value), META_KEYS_MAX - 2);
+fn meta(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Meta {
+    let Some(value) = table.get("meta").or_else(|| table.get("tags")) else { return Meta::new() };
+    let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
+    let (meta, max) = (super::consul::with_tags(reader, table, meta), META_KEYS_MAX - 2);
     if meta.len() > max || meta.contains_key(POOL_KEY) || meta.contains_key(WAKE_KEY) {
         let message = format!("the agent sets {POOL_KEY} and {WAKE_KEY} in a pool's meta, expected at most {max} other keys");
         reader.error(value.span(), message);
