@@ -268,8 +268,18 @@ const KEYS: [Key; 34] = [
         "[\"80\"]",
         "Ports on service virtual IPs to leave to other programs",
     ),
-    Key::new("consul_http", Kind::Text, "\"127.0.0.1:8500\"", "Loopback listener for Consul's HTTP API [default: off]"),
-    Key::new("consul_instance_port", Kind::Number, "7381", "Port of the instance addresses that Consul's HTTP API returns"),
+    Key::new(
+        "consul_http",
+        Kind::Text,
+        "\"127.0.0.1:8500\"",
+        "Loopback listener for Consul's HTTP API [default: off]",
+    ),
+    Key::new(
+        "consul_instance_port",
+        Kind::Number,
+        "7381",
+        "Port of the instance addresses that Consul's HTTP API returns",
+    ),
     Key::new("zone", Kind::Text, "\"rack-1\"", "Zone of this host, for locality-aware routing"),
     Key::new(
         "ca_bundle",
@@ -298,7 +308,12 @@ const KEYS: [Key; 34] = [
         "File with headers for the collector, such as authorization: Bearer ...",
     ),
     Key::new("otlp.timeout", Kind::Text, "\"10s\"", "Timeout for exporting one batch"),
-    Key::new("source", Kind::TextOrTables(&sources::KEYS), "\"off\"", "Registry sources: off, or one table per source in the file"),
+    Key::new(
+        "source",
+        Kind::TextOrTables(&sources::KEYS),
+        "\"off\"",
+        "Registry sources: off, or one table per source in the file",
+    ),
     Key::new("log", Kind::Text, "\"info\"", "Log filter"),
     Key::new("log_format", Kind::Text, "\"text\"", "Log format: text or json"),
     Key::new(
@@ -384,7 +399,19 @@ impl ConfigReader<'_> {
 
     fn extended(&mut self, ca_bundle: &Path) -> ExtendedConfig {
         let expected = "a port from 1 to 65535 such as";
-        ExtendedConfig { sources: sources::read(&mut self.0, ca_bundle), consul_http: self.0.value("consul_http", "a loopback address and port, or \"\" for none, such as", loopback).flatten(), consul_instance_port: self.0.value("consul_instance_port", expected, port), advertise_port: self.0.value("advertise_port", expected, port) }
+        ExtendedConfig {
+            sources: sources::read(&mut self.0, ca_bundle),
+            consul_http: self
+                .0
+                .value(
+                    "consul_http",
+                    "a loopback address and port, or \"\" for none, such as",
+                    loopback,
+                )
+                .flatten(),
+            consul_instance_port: self.0.value("consul_instance_port", expected, port),
+            advertise_port: self.0.value("advertise_port", expected, port),
+        }
     }
 
     fn servers(&mut self) -> Option<Vec<String>> {

@@ -23,8 +23,8 @@ mod run;
 pub mod error;
 
 mod gateway;
-mod sources;
 mod generation;
+mod sources;
 
 pub mod hot_restart;
 

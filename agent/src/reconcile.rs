@@ -122,7 +122,8 @@ impl LocalPublisher {
         let bridges = options.iter().filter_map(|(id, of)| Some((id.clone(), of.bridge.clone()?)));
         self.config_store.publish_bridges(bridges.collect());
         let gateways = gateways(&host, &options);
-        self.config_store.publish_local(&pools::with_stopped_slots(hosted(&host, &gateways, &health), &options));
+        self.config_store
+            .publish_local(&pools::with_stopped_slots(hosted(&host, &gateways, &health), &options));
         self.config_store.publish_gateways(gateways);
         self.status_registry.update(|status| {
             status.instances = lines(&host, &health);

@@ -193,7 +193,11 @@ impl AgentParts {
             plaintext_flows: Arc::default(),
             cache: Mutex::new(Some((cache, config_store.load()))),
             config_store,
-            pools: Pools::open(&config.data_dir, callers.cgroup_root(), status_registry.status().generation),
+            pools: Pools::open(
+                &config.data_dir,
+                callers.cgroup_root(),
+                status_registry.status().generation,
+            ),
             callers: Arc::new(callers),
             names: Arc::new(NameTracker::open(&config.data_dir)),
             config,

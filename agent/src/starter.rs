@@ -68,7 +68,9 @@ pub fn socket_path() -> PathBuf {
 ///
 /// # Errors
 /// Returns `StarterError`.
-pub async fn request(socket: &Path, action: Action, pool: &str, port: u16) -> Result<(), StarterError> {
+pub async fn request(
+    socket: &Path, action: Action, pool: &str, port: u16,
+) -> Result<(), StarterError> {
     let line = format!("{} {pool} {port}\n", action.verb());
     let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange(socket, &line))
         .await

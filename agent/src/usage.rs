@@ -72,14 +72,27 @@ impl HostUsage {
             config_store.meters().allowances().update(&balances);
         }
         let (progress, changed, has_unsent) = Default::default();
-        Arc::new(Self { directory, config_store, started_at: clock(), clock, progress, changed, has_unsent })
+        Arc::new(Self {
+            directory,
+            config_store,
+            started_at: clock(),
+            clock,
+            progress,
+            changed,
+            has_unsent,
+        })
     }
 
     /// Runs until `stop`, which must come after the proxy's last request.
-    pub(crate) async fn run(self: Arc<Self>, store: IdentityStore, clients: Arc<ApiClients>, stop: CancellationToken) {
-        let (mut config_changes, has_records) = (self.config_store.changed(), self.directory.0.exists());
+    pub(crate) async fn run(
+        self: Arc<Self>, store: IdentityStore, clients: Arc<ApiClients>, stop: CancellationToken,
+    ) {
+        let (mut config_changes, has_records) =
+            (self.config_store.changed(), self.directory.0.exists());
         while !has_records && self.metered().is_empty() {
-            let Some(Ok(())) = stop.run_until_cancelled(config_changes.changed()).await else { return };
+            let Some(Ok(())) = stop.run_until_cancelled(config_changes.changed()).await else {
+                return;
+            };
         }
         let node = self.config_store.load().host.node.clone();
         let key = match store.node_key() {
@@ -96,7 +109,8 @@ impl HostUsage {
             loop {
                 let was_open = self.progress().has_open_chain;
                 let is_uploaded = uploader.upload().await;
-                self.has_unsent.send_replace(was_open || !is_uploaded || self.progress().has_open_chain);
+                self.has_unsent
+                    .send_replace(was_open || !is_uploaded || self.progress().has_open_chain);
                 let pause = if is_uploaded { SCAN_EVERY } else { UPLOAD_RETRY };
                 let _timed_out = timeout(pause, self.changed.notified()).await;
             }
@@ -155,16 +169,25 @@ impl HostUsage {
         }
     }
 
-    fn tick(&self, writer: &mut UsageWriter, time: std::ops::Range<UnixMillis>, uptime: Duration, is_stopping: bool) {
+    fn tick(
+        &self, writer: &mut UsageWriter, time: std::ops::Range<UnixMillis>, uptime: Duration,
+        is_stopping: bool,
+    ) {
         let (meters, metered) = (self.config_store.meters(), self.metered());
         let has_quotas = metered.iter().any(|metering| !metering.quotas.is_empty());
         let usage = meters.take(time.start);
-        let is_leaving = self.progress().leave_requested_at.is_some_and(|at| at.elapsed() < LEAVE_WITHIN);
+        let is_leaving =
+            self.progress().leave_requested_at.is_some_and(|at| at.elapsed() < LEAVE_WITHIN);
         let is_last = is_stopping || is_leaving || metered.is_empty() && usage.is_empty();
         let has_news = writer.write(usage, time.end, uptime, is_last);
         let report = has_quotas.then(|| writer.quota_report());
         let mut progress = self.progress();
-        *progress = WriterProgress { report, fault: writer.fault.clone(), has_open_chain: !is_last, ..*progress };
+        *progress = WriterProgress {
+            report,
+            fault: writer.fault.clone(),
+            has_open_chain: !is_last,
+            ..*progress
+        };
         drop(progress);
         if has_news {
             self.changed.notify_one();
@@ -181,7 +204,10 @@ impl HostUsage {
     fn metered(&self) -> Vec<Arc<Metering>> {
         let config = self.config_store.load_active();
         let all = config.options.all().filter_map(|options| options.metering.clone());
-        all.filter(|metering| metering.service().is_some_and(|of| config.snapshot.rules(of).is_some())).collect()
+        all.filter(|metering| {
+            metering.service().is_some_and(|of| config.snapshot.rules(of).is_some())
+        })
+        .collect()
     }
 
     fn progress(&self) -> MutexGuard<'_, WriterProgress> {

@@ -16,25 +16,25 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 pub use crate::commands::diff_files::DiffTargetArgs;
+pub use crate::commands::exec::ExecArgs;
 pub use crate::commands::export::ExportArgs;
 pub use crate::commands::fmt::FmtArgs;
-pub use crate::commands::test::TestArgs;
-pub use crate::commands::exec::ExecArgs;
 pub use crate::commands::group::args::{GroupCommand, GroupJoinArgs, GroupSetArgs, GroupTokenArgs};
-pub use crate::commands::quota::{QuotaCommand, QuotaGrantArgs};
-pub use crate::commands::usage::UsageArgs;
+pub use crate::commands::import::args::ImportCommand;
 pub use crate::commands::key::{KeyCommand, KeyCreateArgs, KeyRevokeArgs};
 pub use crate::commands::leave::LeaveArgs;
-pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
 pub use crate::commands::plan::PlanArgs;
-pub use crate::commands::suggest::SuggestArgs;
+pub use crate::commands::quota::{QuotaCommand, QuotaGrantArgs};
+pub use crate::commands::rollout::{RolloutCommand, RolloutTarget};
+pub use crate::commands::scale::ScaleCommand;
 pub use crate::commands::secret::{SecretCommand, SecretSetArgs};
 pub use crate::commands::setup::SetupArgs;
-pub use crate::commands::scale::ScaleCommand;
 pub use crate::commands::site::SiteCommand;
-pub use crate::commands::import::args::ImportCommand;
 pub use crate::commands::sources::SourcesArgs;
+pub use crate::commands::suggest::SuggestArgs;
+pub use crate::commands::test::TestArgs;
 pub use crate::commands::ui::UiArgs;
+pub use crate::commands::usage::UsageArgs;
 pub use crate::commands::user::UserCommand;
 pub use crate::commands::why::args::WhyRequestArgs;
 pub use crate::compat::args::*;
@@ -322,10 +322,13 @@ Examples:
     /// Suggest allow rules from recorded requests, and list unused rules
     Suggest(SuggestArgs),
     /// Validate policy and service files without a server
-    #[command(name = "lint", after_help = "\
+    #[command(
+        name = "lint",
+        after_help = "\
 Examples:
   mesh lint policy/
-  mesh lint /etc/mesh/services.d")]
+  mesh lint /etc/mesh/services.d"
+    )]
     LintFiles {
         /// Files or directories, or - for standard input
         #[arg(required = true, value_name = "PATH")]

@@ -3,11 +3,13 @@
 use clap::CommandFactory;
 
 use crate::args::{Cli, Command};
-use crate::commands::{quota, usage, plan, suggest, diff_files, export, fmt, schema, test, import, group, sources, 
+use crate::commands::{
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
-    doctor, edges, events, exec, get, init, intercept, join, key, leave, lint, log, login, logins,
-    logout, man, members, net, node, proxy, revoke, rollback, secret, server, service, services,
-    setup, show, site, slow, snapshot, stat, status, tap, token, top, ui, user, version, wait, why,
+    diff_files, doctor, edges, events, exec, export, fmt, get, group, import, init, intercept,
+    join, key, leave, lint, log, login, logins, logout, man, members, net, node, plan, proxy,
+    quota, revoke, rollback, schema, secret, server, service, services, setup, show, site, slow,
+    snapshot, sources, stat, status, suggest, tap, test, token, top, ui, usage, user, version,
+    wait, why,
 };
 use crate::context::Context;
 use crate::error::CliError;

@@ -17,8 +17,8 @@ mod history;
 mod latest;
 pub(crate) mod notifier;
 pub(crate) mod options;
-mod rollouts;
 mod queue;
+mod rollouts;
 mod stream;
 mod subscribers;
 #[cfg(test)]

@@ -60,7 +60,8 @@ impl Recording {
         self.add(from, report);
         let (Ok(body), peers) = (body, other_servers(node)) else { return };
         // A server that misses the report notices that from the number of the next one.
-        join_all(peers.iter().map(|peer| node.call(peer, REPORT_CALL, body.clone(), FORWARD_MAX))).await;
+        join_all(peers.iter().map(|peer| node.call(peer, REPORT_CALL, body.clone(), FORWARD_MAX)))
+            .await;
     }
 
     /// Handles an RPC from another server, if it belongs to this module.
@@ -70,7 +71,9 @@ impl Recording {
                 self.add(from, report);
                 Bytes::new()
             })),
-            PAGE_CALL => Some(decode_rpc(body).and_then(|cursor| write(&self.lock().page(&cursor)))),
+            PAGE_CALL => {
+                Some(decode_rpc(body).and_then(|cursor| write(&self.lock().page(&cursor))))
+            }
             _ => None,
         }
     }

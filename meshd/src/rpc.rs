@@ -9,8 +9,8 @@ use mesh_raft::{AppHandler, Node};
 
 use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::quota::{self, QuotaAllocator};
-use crate::controllers::scale::{self, Autoscaler};
 use crate::controllers::rollouts::{self, RolloutController};
+use crate::controllers::scale::{self, Autoscaler};
 use crate::distribution::{Distributor, acks, delivery};
 use crate::flows::{self, Flows};
 use crate::liveness::{self, LivenessTracker};

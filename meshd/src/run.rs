@@ -28,8 +28,8 @@ use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::backups::{self, Backups};
 use crate::controllers::ca_rotation::{self, CaController};
 use crate::controllers::quota::{self, QuotaAllocator};
-use crate::controllers::scale::{self, Autoscaler};
 use crate::controllers::rollouts::RolloutController;
+use crate::controllers::scale::{self, Autoscaler};
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::DataDir;
 use crate::distribution::{
@@ -293,7 +293,11 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
     });
     let credentials = Arc::new(credentials);
     let autoscaler = Autoscaler::new(node.clone(), &deps.registry);
-    let rollouts = Arc::new(RolloutController::new(node.clone(), Arc::clone(&liveness.agents), Arc::clone(&autoscaler)));
+    let rollouts = Arc::new(RolloutController::new(
+        node.clone(),
+        Arc::clone(&liveness.agents),
+        Arc::clone(&autoscaler),
+    ));
     let distributor = Arc::new(Distributor {
         node: node.clone(),
         cache: ResourceCache::default(),
@@ -403,7 +407,10 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks
         .spawn("leases", liveness::run(Arc::clone(&server.liveness), on_lead, tasks.stop_signal()));
     tasks.spawn("autopilot", autopilot::run(Arc::clone(&server.autopilot), tasks.stop_signal()));
-    tasks.spawn("trials", auto_rollback::run(node(), Arc::clone(&server.rollouts), tasks.stop_signal()));
+    tasks.spawn(
+        "trials",
+        auto_rollback::run(node(), Arc::clone(&server.rollouts), tasks.stop_signal()),
+    );
     tasks.spawn("scale", scale::run(Arc::clone(&server.autoscaler), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
     tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));

@@ -177,7 +177,9 @@ fn setting_keys(table: &toml::Table) -> Vec<String> {
         };
         for (inner, value) in section {
             match value.as_table() {
-                Some(named) if key == "access_log" || key == "source" => keys.extend(named.keys().cloned()),
+                Some(named) if key == "access_log" || key == "source" => {
+                    keys.extend(named.keys().cloned())
+                }
                 _ => keys.push(format!("{key}.{inner}")),
             }
         }

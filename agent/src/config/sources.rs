@@ -30,12 +30,25 @@ const DNS_PORT: u16 = 53;
 /// How to reach one registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SourceConfig {
-    Consul { access: RegistryAccess, datacenter: Option<String> },
-    Kubernetes { access: RegistryAccess },
+    Consul {
+        access: RegistryAccess,
+        datacenter: Option<String>,
+    },
+    Kubernetes {
+        access: RegistryAccess,
+    },
     /// Without `servers`, those of /etc/resolv.conf are used.
-    Dns { servers: Vec<SocketAddr> },
-    File { path: PathBuf, interval: Duration },
-    Url { access: RegistryAccess, interval: Duration },
+    Dns {
+        servers: Vec<SocketAddr>,
+    },
+    File {
+        path: PathBuf,
+        interval: Duration,
+    },
+    Url {
+        access: RegistryAccess,
+        interval: Duration,
+    },
 }
 
 pub(super) fn read(

@@ -98,5 +98,9 @@ impl Catalog {
 }
 
 pub(super) fn target_of(CatalogInstance { node, spec }: &CatalogInstance) -> InstanceTarget {
-    InstanceTarget { service: spec.service.clone(), node: node.name.clone(), instance: spec.id.clone() }
+    InstanceTarget {
+        service: spec.service.clone(),
+        node: node.name.clone(),
+        instance: spec.id.clone(),
+    }
 }

@@ -70,9 +70,10 @@ pub(super) fn node_checks(node: &CatalogNode) -> Vec<CheckView<'static>> {
         Liveness::Gone => (CRITICAL, "Agent not live or unreachable"),
     };
     let label = CheckLabel::new("serfHealth".to_owned(), "Serf Health Status");
-    let drained = node.drained.clone().map(|reason| {
-        maintenance("_node_maintenance".to_owned(), "Node Maintenance Mode", reason)
-    });
+    let drained = node
+        .drained
+        .clone()
+        .map(|reason| maintenance("_node_maintenance".to_owned(), "Node Maintenance Mode", reason));
     drained.into_iter().chain([CheckView { label, kind: "", status, output }]).collect()
 }
 
@@ -80,7 +81,8 @@ pub(super) fn node_checks(node: &CatalogNode) -> Vec<CheckView<'static>> {
 /// without any, and all of them pass only if the instance is healthy.
 pub(super) fn service_checks(spec: &InstanceSpec) -> Vec<CheckView<'_>> {
     let (id, out) = (service_id(spec), spec.out());
-    let own = spec.checks.iter().filter(|(name, _)| ![MAINTENANCE, DRAINED].contains(&name.as_str()));
+    let own =
+        spec.checks.iter().filter(|(name, _)| ![MAINTENANCE, DRAINED].contains(&name.as_str()));
     let count = own.clone().count();
     let numbered = |index| CheckLabel::numbered(spec.service.as_str(), &id, index, count);
     let mut checks = Vec::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mesh_core::catalog::KeyHash;
+use mesh_core::catalog::{KeyHash, POOL_KEY};
 use mesh_core::hash::sha256;
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::ServiceName;
@@ -47,7 +47,9 @@ impl CertificateReader {
                 }
                 return Ok(Reply { index: Some(index), ..value.into() });
             }
-            self.stop.run_until_cancelled(sleep_until(deadline.min(Instant::now() + POLL_EVERY))).await;
+            self.stop
+                .run_until_cancelled(sleep_until(deadline.min(Instant::now() + POLL_EVERY)))
+                .await;
         }
     }
 
@@ -63,7 +65,8 @@ impl CertificateReader {
     }
 
     fn roots(&self) -> Result<Value, ConsulError> {
-        let active = self.deps.catalog.borrow().as_ref().ok_or_else(no_catalog)?.summary.active_root;
+        let active =
+            self.deps.catalog.borrow().as_ref().ok_or_else(no_catalog)?.summary.active_root;
         let trust = self.deps.identities.trust();
         let bundle = trust.bundle();
         let roots = bundle.roots.iter().map(|root| {
@@ -106,16 +109,22 @@ impl CertificateReader {
         let (allowed, others): (Vec<&InstanceFile>, Vec<_>) = (host.instances.values())
             .map(|declared| &declared.file)
             .filter(|file| file.service == *service && (file.unit.is_some() || file.user.is_some()))
+            .filter(|file| options.get(&file.id).is_none_or(|options| options.calls_as.is_none()))
             .partition(|file| options.get(&file.id).is_some_and(|options| options.export_key));
         let lacking = others.into_iter().find(|file| {
             !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
         });
         match lacking {
+            Some(file) if file.meta.contains_key(POOL_KEY) => Err(ConsulError::Denied(format!(
+                "{service} has a pool on this host, and a pool cannot read its private key"
+            ))),
             Some(file) => Err(ConsulError::Denied(format!(
                 "the leaf includes a private key: set export_key = true in [instance.{}] to allow it",
                 file.id
             ))),
-            None if allowed.is_empty() => Err(ConsulError::Denied(format!("{service} has left this host"))),
+            None if allowed.is_empty() => {
+                Err(ConsulError::Denied(format!("{service} has left this host")))
+            }
             None => Ok(()),
         }
     }

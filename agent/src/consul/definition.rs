@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use http::Uri;
 use http::uri::Authority;
-use mesh_core::catalog::InstanceSpec;
+use mesh_core::catalog::{InstanceSpec, POOL_KEY, WAKE_KEY};
 use mesh_core::consul::labels;
 use mesh_core::hostfile::{CheckFile, CheckKind, CheckOptions};
 use mesh_core::policy::Meta;
@@ -58,12 +58,16 @@ pub(super) fn service(body: &[u8]) -> Result<ServiceDefinition, ConsulError> {
     let Some(name) = fields.take::<String>("Name")? else { return invalid("Missing service name") };
     let id = fields.take("ID")?.unwrap_or_else(|| name.clone());
     let mut meta: Meta = fields.take("Meta")?.unwrap_or_default();
-    if let Some(key) = meta.keys().find(|key| key.starts_with(labels::PREFIX)) {
+    let is_reserved =
+        |key: &str| key.starts_with(labels::PREFIX) || [POOL_KEY, WAKE_KEY].contains(&key);
+    if let Some(key) = meta.keys().find(|key| is_reserved(key)) {
         return invalid(format!("Invalid Service Meta: the key {key:?} is reserved"));
     }
     let tags: Vec<String> = fields.take("Tags")?.unwrap_or_default();
     if let Some(text) = tags.iter().chain([&id]).find(|text| !labels::is_tag(text)) {
-        return invalid(format!("Invalid tag or ID {text:?}, expected non-empty text without control characters"));
+        return invalid(format!(
+            "Invalid tag or ID {text:?}, expected non-empty text without control characters"
+        ));
     }
     labels::put(&mut meta, labels::TAGS, &tags);
     labels::put(&mut meta, labels::ID, &[&id]);
@@ -87,7 +91,8 @@ pub(super) fn service(body: &[u8]) -> Result<ServiceDefinition, ConsulError> {
 pub(super) fn service_check(body: &[u8]) -> Result<(String, CheckDefinition), ConsulError> {
     let mut fields = JsonFields::parse(body)?;
     let Some(name) = fields.take::<String>("Name")? else { return invalid("Missing check name") };
-    let (id, service_id) = (fields.take("ID")?.unwrap_or_else(|| name.clone()), fields.take("ServiceID")?);
+    let (id, service_id) =
+        (fields.take("ID")?.unwrap_or_else(|| name.clone()), fields.take("ServiceID")?);
     let check = check(fields, CheckLabel { id, name, ..CheckLabel::default() })?;
     match service_id {
         Some(service_id) => Ok((service_id, check)),
@@ -105,9 +110,13 @@ pub(super) fn check_update(body: &[u8]) -> Result<ProbeResult, ConsulError> {
 
 pub(super) fn check_result(status: &str, output: &str) -> Result<ProbeResult, ConsulError> {
     match status {
-        PASSING | CRITICAL => Ok(ProbeResult { good: status == PASSING, output: output.to_owned() }),
+        PASSING | CRITICAL => {
+            Ok(ProbeResult { good: status == PASSING, output: output.to_owned() })
+        }
         WARNING => Ok(ProbeResult { good: true, output: format!("{WARNING_MARK} {output}") }),
-        _ => invalid(format!("Invalid check status: {status:?}, expected passing, warning or critical")),
+        _ => invalid(format!(
+            "Invalid check status: {status:?}, expected passing, warning or critical"
+        )),
     }
 }
 
@@ -126,7 +135,9 @@ fn check(mut fields: JsonFields, default: CheckLabel) -> Result<CheckDefinition,
     let (kind, host) = check_kind(&mut fields, &mut options)?;
     let interval_ms = fields.duration("Interval")?.unwrap_or(0);
     if kind.is_tried() != (interval_ms > 0) {
-        return invalid("Invalid check: Interval must be > 0 for HTTP, TCP and GRPC checks, and absent for TTL checks");
+        return invalid(
+            "Invalid check: Interval must be > 0 for HTTP, TCP and GRPC checks, and absent for TTL checks",
+        );
     }
     let check = CheckFile {
         kind,
@@ -155,7 +166,8 @@ fn check_kind(
         }
         _ => return invalid("Invalid check: expected exactly one of TTL, HTTP, TCP and GRPC"),
     };
-    let Some((host, Ok(port))) = target.rsplit_once(':').map(|(host, port)| (host, port.parse())) else {
+    let Some((host, Ok(port))) = target.rsplit_once(':').map(|(host, port)| (host, port.parse()))
+    else {
         return invalid(format!("Invalid check: the target is {target:?}, expected host:port"));
     };
     options.port = Some(port);
@@ -169,7 +181,9 @@ fn http_check(
     let uri: Uri = url.parse().unwrap_or_default();
     let authority = uri.authority().filter(|it: &&Authority| !it.as_str().contains('@'));
     let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), authority) else {
-        return invalid("Invalid check: HTTP must be an http:// or https:// URL without credentials");
+        return invalid(
+            "Invalid check: HTTP must be an http:// or https:// URL without credentials",
+        );
     };
     if fields.take::<String>("Method")?.is_some_and(|method| !method.eq_ignore_ascii_case("GET")) {
         return invalid("Invalid check: a Method other than GET is not supported");
@@ -218,7 +232,9 @@ impl JsonFields {
         let nanoseconds = value.as_u64().map(|ns| ns.div_ceil(1_000_000));
         match value.as_str().and_then(parse_duration).or(nanoseconds) {
             Some(ms) => Ok(Some(ms).filter(|ms| *ms > 0)),
-            None => invalid(format!("Request decode failed: {key} is {value}, expected a duration such as \"10s\"")),
+            None => invalid(format!(
+                "Request decode failed: {key} is {value}, expected a duration such as \"10s\""
+            )),
         }
     }
 
@@ -226,7 +242,9 @@ impl JsonFields {
     fn finish(mut self, no_effect: &[&str]) -> Result<(), ConsulError> {
         no_effect.iter().for_each(|key| drop(self.0.remove(&fold_key(key))));
         match self.0.values().next() {
-            Some((key, _)) => invalid(format!("Request decode failed: the field {key:?} is not supported: remove it")),
+            Some((key, _)) => invalid(format!(
+                "Request decode failed: the field {key:?} is not supported: remove it"
+            )),
             None => Ok(()),
         }
     }
@@ -254,7 +272,9 @@ mod tests {
     use super::*;
 
     fn with_check(check: &str) -> Result<CheckDefinition, ConsulError> {
-        let body = format!(r#"{{"name":"pg","id":"pg/a","PORT":1,"enable_tag_override":true,"Proxy":null,"check":{{{check}}}}}"#);
+        let body = format!(
+            r#"{{"name":"pg","id":"pg/a","PORT":1,"enable_tag_override":true,"Proxy":null,"check":{{{check}}}}}"#
+        );
         service(body.as_bytes()).map(|mut service| service.checks.remove(0))
     }
 

@@ -53,7 +53,9 @@ pub(super) fn agent_service(spec: &InstanceSpec, address: SocketAddr) -> Value {
 }
 
 /// Returns a service as `/v1/health/service` shows it.
-pub(super) fn service(spec: &InstanceSpec, address: SocketAddr, is_connect: bool, index: u64) -> Value {
+pub(super) fn service(
+    spec: &InstanceSpec, address: SocketAddr, is_connect: bool, index: u64,
+) -> Value {
     let mut service = agent_service(spec, address);
     service["Proxy"] = json!({ "MeshGateway": {}, "Expose": {} });
     service["Connect"] = if is_connect { json!({ "Native": true }) } else { json!({}) };
@@ -67,7 +69,17 @@ pub(super) fn catalog_entry(mut node: Value, mut service: Value) -> Value {
     node["NodeMeta"] = node.as_object_mut().and_then(|node| node.remove("Meta")).into();
     node["ServiceKind"] = "".into();
     node["ServiceName"] = service["Service"].take();
-    for key in ["ID", "Tags", "Address", "Port", "Meta", "Weights", "EnableTagOverride", "Proxy", "Connect"] {
+    for key in [
+        "ID",
+        "Tags",
+        "Address",
+        "Port",
+        "Meta",
+        "Weights",
+        "EnableTagOverride",
+        "Proxy",
+        "Connect",
+    ] {
         node[format!("Service{key}")] = service[key].take();
     }
     node

@@ -58,7 +58,8 @@ impl CatalogQuery {
 
     fn service(&self) -> Option<&str> {
         use Listing::{Health, Instances, ServiceChecks};
-        matches!(self.listing, Instances { .. } | Health { .. } | ServiceChecks).then_some(&self.name)
+        matches!(self.listing, Instances { .. } | Health { .. } | ServiceChecks)
+            .then_some(&self.name)
     }
 
     fn matches_node(&self, node: &CatalogNode) -> bool {
@@ -101,7 +102,9 @@ impl ScopedQuery<'_> {
 
     /// Returns whether the scope may hide results.
     pub(super) fn is_filtered(&self) -> bool {
-        self.query.service().map_or(*self.scope != CatalogScope::All, |name| !self.scope.contains(name))
+        self.query
+            .service()
+            .map_or(*self.scope != CatalogScope::All, |name| !self.scope.contains(name))
     }
 
     pub(super) fn render(&self) -> serde_json::Result<Vec<u8>> {
@@ -113,9 +116,12 @@ impl ScopedQuery<'_> {
             Listing::Services => serde_json::to_vec(&self.tags_by_service()),
             Listing::Nodes => array(nodes),
             Listing::Node => {
-                let entry = |one: ListedInstance<'_>| (service_id(&one.2.spec), self.service(one, false));
+                let entry =
+                    |one: ListedInstance<'_>| (service_id(&one.2.spec), self.service(one, false));
                 let services: BTreeMap<_, _> = self.instances().map(entry).collect();
-                serde_json::to_vec(&nodes.next().map(|node| json!({ "Node": node, "Services": services })))
+                serde_json::to_vec(
+                    &nodes.next().map(|node| json!({ "Node": node, "Services": services })),
+                )
             }
             Listing::Instances { is_connect } => array(self.instances().map(|one| {
                 let node = json::node(&one.2.node, self.datacenter, one.0);
@@ -128,7 +134,10 @@ impl ScopedQuery<'_> {
             Listing::NodeChecks => array(self.all_checks(index)),
             Listing::ChecksInState => {
                 let state = self.query.name.as_str();
-                array(self.all_checks(index).filter(|check| state == "any" || check["Status"] == state))
+                array(
+                    self.all_checks(index)
+                        .filter(|check| state == "any" || check["Status"] == state),
+                )
             }
         }
     }
@@ -139,7 +148,10 @@ impl ScopedQuery<'_> {
             Some(name) => &mut all.get_key_value(name).into_iter(),
             None => &mut all.iter(),
         };
-        named.filter(|(name, _)| self.scope.contains(name.as_str())).map(|(_, one)| &**one).collect()
+        named
+            .filter(|(name, _)| self.scope.contains(name.as_str()))
+            .map(|(_, one)| &**one)
+            .collect()
     }
 
     fn instances(&self) -> impl Iterator<Item = ListedInstance<'_>> {
@@ -159,7 +171,9 @@ impl ScopedQuery<'_> {
     fn tags_by_service(&self) -> BTreeMap<&str, BTreeSet<String>> {
         let mut tags = BTreeMap::<_, BTreeSet<_>>::new();
         for (_, _, CatalogInstance { spec, .. }) in self.instances() {
-            tags.entry(spec.service.as_str()).or_default().extend(labels::get(&spec.meta, labels::TAGS));
+            tags.entry(spec.service.as_str())
+                .or_default()
+                .extend(labels::get(&spec.meta, labels::TAGS));
         }
         tags
     }

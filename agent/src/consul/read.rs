@@ -42,7 +42,8 @@ impl CatalogReader {
         let (seen, wait) = params.blocking()?;
         let mut changes = self.deps.catalog.clone();
         let changed = changes.wait_for(|catalog| {
-            !scoped(&self.deps, catalog.as_deref(), caller, &query).is_ok_and(|it| it.index() == seen)
+            !scoped(&self.deps, catalog.as_deref(), caller, &query)
+                .is_ok_and(|it| it.index() == seen)
         });
         self.stop.run_until_cancelled(timeout(wait, async { drop(changed.await) })).await;
         if params.has("consistent") && !self.deps.is_connected() {
@@ -53,7 +54,8 @@ impl CatalogReader {
         let catalog = changes.borrow().clone();
         let (deps, caller) = (Arc::clone(&self.deps), caller.clone());
         let mut bodies = Arc::clone(&self.bodies).lock_owned().await;
-        let render = move || bodies.reply(&caller, &scoped(&deps, catalog.as_deref(), &caller, &query)?);
+        let render =
+            move || bodies.reply(&caller, &scoped(&deps, catalog.as_deref(), &caller, &query)?);
         spawn_blocking(render).await.map_err(|error| ConsulError::Failed(error.to_string()))?
     }
 }
@@ -63,7 +65,8 @@ pub(super) fn no_catalog() -> ConsulError {
 }
 
 fn scoped<'a>(
-    deps: &'a ConsulDeps, catalog: Option<&'a Catalog>, caller: &ServiceName, query: &'a CatalogQuery,
+    deps: &'a ConsulDeps, catalog: Option<&'a Catalog>, caller: &ServiceName,
+    query: &'a CatalogQuery,
 ) -> Result<ScopedQuery<'a>, ConsulError> {
     let catalog = catalog.ok_or_else(no_catalog)?;
     let scope = catalog.summary.readers.get(caller).ok_or_else(|| {
@@ -83,7 +86,9 @@ struct BodyCache {
 }
 
 impl BodyCache {
-    fn reply(&mut self, caller: &ServiceName, query: &ScopedQuery<'_>) -> Result<Reply, ConsulError> {
+    fn reply(
+        &mut self, caller: &ServiceName, query: &ScopedQuery<'_>,
+    ) -> Result<Reply, ConsulError> {
         let (key, wanted) = ((caller.clone(), query.query.clone()), query.index());
         let cached = self.entries.remove(&key);
         self.bytes -= cached.as_ref().map_or(0, |(_, body)| key.1.size() + body.len());

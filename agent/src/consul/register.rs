@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mesh_core::catalog::InstanceSpec;
 use mesh_core::consul::labels;
-use mesh_core::hostfile::InstanceFile;
+use mesh_core::hostfile::{InstanceFile, InstanceOptions};
 use mesh_core::limits::{CHECKS_PER_INSTANCE_MAX, OUT_REASON_BYTES_MAX};
 use mesh_core::name::{InstanceId, ServiceName};
 use tokio::net::lookup_host;
@@ -46,7 +46,8 @@ impl RegistrationWriter {
         &self, caller: &ServiceName, service: ServiceDefinition, replace_checks: bool,
     ) -> Result<(), ConsulError> {
         if service.name != caller.as_str() {
-            let message = format!("this process belongs to {caller}, and cannot register {:?}", service.name);
+            let message =
+                format!("this process belongs to {caller}, and cannot register {:?}", service.name);
             return Err(ConsulError::Denied(message));
         }
         let address = local_address(service.address.as_deref()).await?;
@@ -61,7 +62,9 @@ impl RegistrationWriter {
         self.store(file, if replace_checks { Vec::new() } else { kept }, service.checks).await
     }
 
-    pub(super) async fn deregister(&self, caller: &ServiceName, id: &str) -> Result<(), ConsulError> {
+    pub(super) async fn deregister(
+        &self, caller: &ServiceName, id: &str,
+    ) -> Result<(), ConsulError> {
         let _writing = self.writing.lock().await;
         let Some(spec) = self.find_service(caller, id)? else { return Ok(()) };
         let instance = self.stored(&spec.id)?.0.id;
@@ -81,7 +84,9 @@ impl RegistrationWriter {
         self.store(file, kept, added).await
     }
 
-    pub(super) async fn deregister_check(&self, caller: &ServiceName, id: &str) -> Result<(), ConsulError> {
+    pub(super) async fn deregister_check(
+        &self, caller: &ServiceName, id: &str,
+    ) -> Result<(), ConsulError> {
         let _writing = self.writing.lock().await;
         let Some((instance, _)) = self.find_check(caller, id) else { return Ok(()) };
         let (file, mut kept) = self.stored(&instance)?;
@@ -95,20 +100,27 @@ impl RegistrationWriter {
         match self.find_check(caller, id) {
             Some((instance, true)) => self.update_ttl(instance, result).await,
             // Clients register again when they see this text.
-            Some(_) | None => Err(ConsulError::Failed(format!("CheckID {id:?} does not have associated TTL"))),
+            Some(_) | None => {
+                Err(ConsulError::Failed(format!("CheckID {id:?} does not have associated TTL")))
+            }
         }
     }
 
     pub(super) async fn set_maintenance(
         &self, caller: &ServiceName, id: &str, reason: Option<&str>,
     ) -> Result<(), ConsulError> {
-        if reason.is_some_and(|it| it.len() > OUT_REASON_BYTES_MAX || it.contains(char::is_control)) {
-            return invalid(format!("Invalid reason, expected one line of at most {OUT_REASON_BYTES_MAX} bytes"));
+        if reason.is_some_and(|it| it.len() > OUT_REASON_BYTES_MAX || it.contains(char::is_control))
+        {
+            return invalid(format!(
+                "Invalid reason, expected one line of at most {OUT_REASON_BYTES_MAX} bytes"
+            ));
         }
         let missing = || ConsulError::NotFound(format!("No service registered with ID {id:?}"));
         let name = self.find_service(caller, id)?.ok_or_else(missing)?.id;
         let change = OutOfServiceChange::Maintenance(reason.map(str::to_owned));
-        ask(&self.deps.commands, |reply| HostCommand::Change { name, change, reply }).await.map(drop)
+        ask(&self.deps.commands, |reply| HostCommand::Change { name, change, reply })
+            .await
+            .map(drop)
     }
 
     /// Applies `DeregisterCriticalServiceAfter`. Never returns.
@@ -146,9 +158,14 @@ impl RegistrationWriter {
         for check in added {
             match self.find_check(&file.service, &check.label.id) {
                 Some((owner, _)) if owner != instance => {
-                    return invalid(format!("Invalid check: CheckID {:?} belongs to {owner}", check.label.id));
+                    return invalid(format!(
+                        "Invalid check: CheckID {:?} belongs to {owner}",
+                        check.label.id
+                    ));
                 }
-                Some((_, false)) | None if check.is_ttl() => initial_status.clone_from(&check.status),
+                Some((_, false)) | None if check.is_ttl() => {
+                    initial_status.clone_from(&check.status)
+                }
                 Some(_) | None => {}
             }
             match checks.iter_mut().find(|old| old.label.id == check.label.id) {
@@ -170,37 +187,52 @@ impl RegistrationWriter {
         let files: Vec<_> = checks.iter().map(|one| one.check.clone()).collect();
         let (names, mut health) = (with_names(&files), self.deps.health.clone());
         let started = health.wait_for(|report| {
-            report.get(instance).is_some_and(|of| names.iter().all(|(name, _)| of.checks.contains_key(name)))
+            report
+                .get(instance)
+                .is_some_and(|of| names.iter().all(|(name, _)| of.checks.contains_key(name)))
         });
         drop(timeout(STEP_TIMEOUT, started).await);
     }
 
-    async fn update_ttl(&self, instance: InstanceId, tried: ProbeResult) -> Result<(), ConsulError> {
-        ask(&self.deps.health_updates, |reply| HealthUpdate { instances: vec![instance], tried, reply }).await
+    async fn update_ttl(
+        &self, instance: InstanceId, tried: ProbeResult,
+    ) -> Result<(), ConsulError> {
+        ask(&self.deps.health_updates, |reply| HealthUpdate {
+            instances: vec![instance],
+            tried,
+            reply,
+        })
+        .await
     }
 
-    fn find_service(&self, caller: &ServiceName, id: &str) -> Result<Option<InstanceSpec>, ConsulError> {
+    fn find_service(
+        &self, caller: &ServiceName, id: &str,
+    ) -> Result<Option<InstanceSpec>, ConsulError> {
         match local::instances(&self.deps).into_iter().find(|(spec, _)| service_id(spec) == id) {
-            Some((spec, _)) if spec.service != *caller => {
-                Err(ConsulError::Denied(format!("the ID {id:?} belongs to a service other than {caller}")))
-            }
+            Some((spec, _)) if spec.service != *caller => Err(ConsulError::Denied(format!(
+                "the ID {id:?} belongs to a service other than {caller}"
+            ))),
             found => Ok(found.map(|(spec, _)| spec)),
         }
     }
 
     /// Returns the instance of `caller` that has the check `id`, and whether it is a TTL check.
     fn find_check(&self, caller: &ServiceName, id: &str) -> Option<(InstanceId, bool)> {
-        local::instances(&self.deps).iter().filter(|(spec, _)| spec.service == *caller).find_map(|(spec, _)| {
-            let check = service_checks(spec).into_iter().find(|check| check.label.id == id)?;
-            Some((spec.id.clone(), check.kind == "ttl"))
-        })
+        local::instances(&self.deps).iter().filter(|(spec, _)| spec.service == *caller).find_map(
+            |(spec, _)| {
+                let check = service_checks(spec).into_iter().find(|check| check.label.id == id)?;
+                Some((spec.id.clone(), check.kind == "ttl"))
+            },
+        )
     }
 
     /// Returns an instance and its checks, unless an operator declared it.
     fn stored(&self, id: &InstanceId) -> Result<(InstanceFile, Vec<CheckDefinition>), ConsulError> {
         let file = self.deps.host.borrow().instances.get(id).map(|declared| declared.file.clone());
         let file = file.filter(|file| file.meta.contains_key(labels::ID)).ok_or_else(|| {
-            ConsulError::Denied(format!("instance.{id} is declared in a service file: change it there, or use another ID"))
+            ConsulError::Denied(format!(
+                "instance.{id} is declared in a service file: change it there, or use another ID"
+            ))
         })?;
         let checks = registration::stored_checks(&file, self.deps.options.borrow().get(id));
         Ok((file, checks))
@@ -211,15 +243,25 @@ impl RegistrationWriter {
         if host.instances.contains_key(&new.id) {
             return invalid(format!("instance.{} already exists: use another ID", new.id));
         }
-        if host.instances.values().filter(|one| one.file.service == new.service).count() > INSTANCES_MAX {
-            return invalid(format!("{} already has {INSTANCES_MAX} instances on this host: deregister some", new.service));
+        if host.instances.values().filter(|one| one.file.service == new.service).count()
+            > INSTANCES_MAX
+        {
+            return invalid(format!(
+                "{} already has {INSTANCES_MAX} instances on this host: deregister some",
+                new.service
+            ));
         }
         Ok(())
     }
 
-    async fn check_targets(&self, caller: &ServiceName, checks: &[CheckDefinition]) -> Result<(), ConsulError> {
+    async fn check_targets(
+        &self, caller: &ServiceName, checks: &[CheckDefinition],
+    ) -> Result<(), ConsulError> {
         if checks.len() > CHECKS_PER_INSTANCE_MAX {
-            return invalid(format!("Invalid service: {} checks, expected at most {CHECKS_PER_INSTANCE_MAX}", checks.len()));
+            return invalid(format!(
+                "Invalid service: {} checks, expected at most {CHECKS_PER_INSTANCE_MAX}",
+                checks.len()
+            ));
         }
         for check in checks {
             local_address(check.host.as_deref()).await?;
@@ -229,16 +271,35 @@ impl RegistrationWriter {
     }
 
     fn check_port(&self, caller: &ServiceName, port: u16) -> Result<(), ConsulError> {
-        let is_taken = self.deps.host.borrow().instances.values().any(|declared| {
-            let file = &declared.file;
-            let mut listeners = file.upstreams.iter().filter_map(|upstream| upstream.listen);
-            (file.port == port && file.service != *caller) || listeners.any(|one| one.port() == port)
+        let (all_options, none) = (self.deps.options.borrow().clone(), InstanceOptions::default());
+        let is_taken = self.deps.host.borrow().instances.iter().any(|(id, declared)| {
+            let (file, options) = (&declared.file, all_options.get(id).unwrap_or(&none));
+            is_agent_port(file, options, port)
+                || (file.service != *caller && is_application_port(file, options, port))
         });
         if is_taken || self.deps.agent_ports.contains(&port) {
-            return Err(ConsulError::Denied(format!("port {port} belongs to the agent or to another service")));
+            return Err(ConsulError::Denied(format!(
+                "port {port} belongs to the agent, a pool or another service"
+            )));
         }
         Ok(())
     }
+}
+
+/// Returns whether the agent listens on `port` for an instance, or keeps it for a slot of its pool.
+fn is_agent_port(file: &InstanceFile, options: &InstanceOptions, port: u16) -> bool {
+    let upstreams = file.upstreams.iter().filter_map(|upstream| upstream.listen.as_ref());
+    let gateway =
+        options.gateway.iter().flat_map(|of| of.tcp.iter().chain(&of.http).chain(&of.https));
+    upstreams.chain(gateway).any(|listener| listener.port() == port)
+        || options.pool.as_ref().is_some_and(|pool| pool.ports.contains(&port))
+}
+
+/// Returns whether an instance serves requests, metrics or health checks on `port`.
+fn is_application_port(file: &InstanceFile, options: &InstanceOptions, port: u16) -> bool {
+    file.port == port
+        || file.metrics.as_ref().is_some_and(|metrics| metrics.port == port)
+        || options.checks.values().any(|check| check.port == Some(port))
 }
 
 /// Sends a command to another task of the agent, and waits for its reply.
@@ -251,7 +312,9 @@ async fn ask<C, T>(
         result.await.ok()
     };
     let result = timeout(STEP_TIMEOUT, exchange).await.ok().flatten();
-    result.unwrap_or_else(|| Err("the agent is busy or restarting: try again".to_owned())).map_err(ConsulError::Failed)
+    result
+        .unwrap_or_else(|| Err("the agent is busy or restarting: try again".to_owned()))
+        .map_err(ConsulError::Failed)
 }
 
 /// Resolves `host`, by default loopback, to an address of this host. IPv4 is preferred.
@@ -260,7 +323,9 @@ async fn local_address(host: Option<&str>) -> Result<IpAddr, ConsulError> {
     let resolved = timeout(STEP_TIMEOUT, lookup_host((host, 0))).await.ok().and_then(Result::ok);
     let addresses = resolved.into_iter().flatten().map(|address| address.ip().to_canonical());
     addresses.filter(|ip| is_own(*ip)).min().ok_or_else(|| {
-        ConsulError::Invalid(format!("Invalid service address {host:?}, expected an address of this host"))
+        ConsulError::Invalid(format!(
+            "Invalid service address {host:?}, expected an address of this host"
+        ))
     })
 }
 

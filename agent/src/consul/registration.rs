@@ -45,7 +45,9 @@ pub(super) fn instance_file(
 }
 
 /// Returns the checks that `print` stored.
-pub(super) fn stored_checks(file: &InstanceFile, options: Option<&InstanceOptions>) -> Vec<CheckDefinition> {
+pub(super) fn stored_checks(
+    file: &InstanceFile, options: Option<&InstanceOptions>,
+) -> Vec<CheckDefinition> {
     let named = with_names(&file.checks).into_iter().enumerate();
     named
         .map(|(index, (name, check))| CheckDefinition {
@@ -59,7 +61,9 @@ pub(super) fn stored_checks(file: &InstanceFile, options: Option<&InstanceOption
 }
 
 /// Returns a valid host file for `file` with exactly these `checks`.
-pub(super) fn print(mut file: InstanceFile, checks: &[CheckDefinition]) -> Result<String, ConsulError> {
+pub(super) fn print(
+    mut file: InstanceFile, checks: &[CheckDefinition],
+) -> Result<String, ConsulError> {
     // The mesh applies a TTL update to all TTL checks of an instance.
     if checks.iter().filter(|check| check.is_ttl()).count() > 1 {
         return invalid("Invalid check: more than one TTL check per service is not supported");

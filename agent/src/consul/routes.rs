@@ -75,7 +75,9 @@ const ROUTES: &[(&str, ConsulRoute)] = {
 };
 
 /// Returns the operation and the variable part of `path`.
-pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<(ConsulRoute, &'a str), ConsulError> {
+pub(super) fn find<'a>(
+    method: &Method, path: &'a str,
+) -> Result<(ConsulRoute, &'a str), ConsulError> {
     let path = path.strip_prefix("/v1/").unwrap_or_default();
     for &(pattern, route) in ROUTES {
         let (prefix, variable) = pattern.split_once(':').unwrap_or((pattern, ""));

@@ -68,7 +68,8 @@ pub(crate) async fn serve(listener: TcpListener, deps: ConsulDeps, stop: Cancell
                 let client = ConsulClient::identify(&api.deps.callers, &stream);
                 let service = client.as_ref().ok().map(|client| client.service.clone());
                 let slot = if service.is_some() { &identified } else { &denied }.admit(service);
-                let serving = Box::pin(serve_connection(Arc::clone(&api), stream, client, stop.clone()));
+                let serving =
+                    Box::pin(serve_connection(Arc::clone(&api), stream, client, stop.clone()));
                 connections.spawn(async move { slot.run(serving).await });
             }
             Err(error) => {
@@ -79,7 +80,8 @@ pub(crate) async fn serve(listener: TcpListener, deps: ConsulDeps, stop: Cancell
             }
         }
     }
-    let _ = timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
+    let _ =
+        timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
     connections.shutdown().await;
 }
 
@@ -93,7 +95,9 @@ async fn serve_connection(
             Ok(client) => api.handle(client, request).await,
             Err(error) => Err(error.clone()),
         };
-        Ok::<_, Infallible>(result.map_or_else(|error| error_response(&error), |reply| api.response(reply)))
+        Ok::<_, Infallible>(
+            result.map_or_else(|error| error_response(&error), |reply| api.response(reply)),
+        )
     });
     let mut connection = pin!(
         http1::Builder::new()
@@ -120,15 +124,21 @@ impl ConsulClient {
     fn identify(callers: &Callers, stream: &TcpStream) -> Result<Self, ConsulError> {
         match callers.identify_inline(stream) {
             Caller::Service(service) => {
-                let rules = callers.rules().iter().filter(|rule| rule.service == service).cloned().collect();
+                let rules = callers
+                    .rules()
+                    .iter()
+                    .filter(|rule| rule.service == service)
+                    .cloned()
+                    .collect();
                 Ok(Self { service, rules })
             }
             Caller::Other { uid } => Err(ConsulError::Denied(format!(
                 "this process (uid {uid}) belongs to no service: name its unit or user in a service file"
             ))),
-            Caller::Unknown { reason } => {
-                Err(ConsulError::Denied(format!("cannot identify this process ({})", reason.as_str())))
-            }
+            Caller::Unknown { reason } => Err(ConsulError::Denied(format!(
+                "cannot identify this process ({})",
+                reason.as_str()
+            ))),
         }
     }
 
@@ -137,7 +147,10 @@ impl ConsulClient {
         if !self.rules.is_empty() && self.rules.iter().all(|rule| current.contains(rule)) {
             return Ok(());
         }
-        Err(ConsulError::Denied(format!("the unit or user of {} has changed: connect again", self.service)))
+        Err(ConsulError::Denied(format!(
+            "the unit or user of {} has changed: connect again",
+            self.service
+        )))
     }
 }
 
@@ -149,13 +162,18 @@ struct ConsulApi {
 }
 
 impl ConsulApi {
-    async fn handle(&self, client: &ConsulClient, request: Request<Incoming>) -> Result<Reply, ConsulError> {
+    async fn handle(
+        &self, client: &ConsulClient, request: Request<Incoming>,
+    ) -> Result<Reply, ConsulError> {
         // This stops DNS rebinding, and a reverse proxy that passes on an outsider's request.
-        if request.headers().contains_key(header::HOST) && !crate::admin::is_local(request.headers()) {
+        if request.headers().contains_key(header::HOST)
+            && !crate::admin::is_local(request.headers())
+        {
             let message = "the Host header must be localhost or a loopback address";
             return Err(ConsulError::Denied(message.to_owned()));
         }
-        if ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name)) {
+        if ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name))
+        {
             return Err(ConsulError::Denied("a proxy has forwarded this request".to_owned()));
         }
         let path = decode(request.uri().path())?;
@@ -185,18 +203,24 @@ impl ConsulApi {
         let deps = &*self.deps;
         let value = match route {
             ReadRoute::List(listing) => {
-                return self.catalog.read(caller, CatalogQuery::new(listing, name, params)?, params).await;
+                return self
+                    .catalog
+                    .read(caller, CatalogQuery::new(listing, name, params)?, params)
+                    .await;
             }
             ReadRoute::Roots => return self.certificates.read(None, params).await,
             ReadRoute::Leaf if name == caller.as_str() => {
                 return self.certificates.read(Some(caller), params).await;
             }
             ReadRoute::Leaf => {
-                return Err(ConsulError::Denied(format!("this process belongs to {caller}, not to {name:?}")));
+                return Err(ConsulError::Denied(format!(
+                    "this process belongs to {caller}, not to {name:?}"
+                )));
             }
             ReadRoute::Datacenters => json!([deps.identity.datacenter]),
             ReadRoute::Leader => {
-                let leader = deps.catalog.borrow().as_ref().and_then(|it| it.summary.leader.clone());
+                let leader =
+                    deps.catalog.borrow().as_ref().and_then(|it| it.summary.leader.clone());
                 json!(leader.filter(|_| deps.is_connected()).unwrap_or_default())
             }
             ReadRoute::Peers => {
@@ -206,7 +230,9 @@ impl ConsulApi {
             ReadRoute::LocalServices => local::services(deps, caller),
             ReadRoute::LocalService => {
                 let found = local::services(deps, caller).get(name).cloned();
-                found.ok_or_else(|| ConsulError::NotFound(format!("unknown service ID: {}", name.escape_debug())))?
+                found.ok_or_else(|| {
+                    ConsulError::NotFound(format!("unknown service ID: {}", name.escape_debug()))
+                })?
             }
             ReadRoute::LocalChecks => local::checks(deps, caller),
         };
@@ -223,16 +249,24 @@ impl ConsulApi {
                 writer.register(caller, definition::service(body)?, replace_checks).await
             }
             WriteRoute::Deregister => writer.deregister(caller, id).await,
-            WriteRoute::Maintenance if params.get("enable").is_none() => invalid("Missing value for enable"),
+            WriteRoute::Maintenance if params.get("enable").is_none() => {
+                invalid("Missing value for enable")
+            }
             WriteRoute::Maintenance => {
-                let reason = params.flag("enable")?.then(|| params.get("reason").unwrap_or_default());
+                let reason =
+                    params.flag("enable")?.then(|| params.get("reason").unwrap_or_default());
                 writer.set_maintenance(caller, id, reason).await
             }
-            WriteRoute::RegisterCheck => writer.register_check(caller, definition::service_check(body)?).await,
+            WriteRoute::RegisterCheck => {
+                writer.register_check(caller, definition::service_check(body)?).await
+            }
             WriteRoute::DeregisterCheck => writer.deregister_check(caller, id).await,
-            WriteRoute::UpdateCheck => writer.update_check(caller, id, definition::check_update(body)?).await,
+            WriteRoute::UpdateCheck => {
+                writer.update_check(caller, id, definition::check_update(body)?).await
+            }
             WriteRoute::SetStatus(status) => {
-                let result = definition::check_result(status, params.get("note").unwrap_or_default())?;
+                let result =
+                    definition::check_result(status, params.get("note").unwrap_or_default())?;
                 writer.update_check(caller, id, result).await
             }
         }
@@ -261,7 +295,9 @@ impl ConsulApi {
 async fn read_body(body: Incoming) -> Result<Bytes, ConsulError> {
     match timeout(BODY_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ConsulError::TooLarge(BODY_BYTES_MAX)),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            Err(ConsulError::TooLarge(BODY_BYTES_MAX))
+        }
         Ok(Err(_)) | Err(_) => invalid("Request decode failed: the body is incomplete"),
     }
 }

@@ -46,7 +46,8 @@ pub(crate) async fn sync_catalog(
     clients: Arc<ApiClients>, connected: watch::Receiver<u64>, data_dir: PathBuf,
     catalog: CatalogSender, stop: CancellationToken,
 ) {
-    let (addresses_path, catalog_path) = (data_dir.join(ADDRESSES_FILE), data_dir.join(CATALOG_FILE));
+    let (addresses_path, catalog_path) =
+        (data_dir.join(ADDRESSES_FILE), data_dir.join(CATALOG_FILE));
     tokio::join!(
         follow_servers(&clients, connected, &addresses_path, &catalog, &stop),
         save_changes(&catalog_path, catalog.subscribe(), &stop),
@@ -54,8 +55,8 @@ pub(crate) async fn sync_catalog(
 }
 
 async fn follow_servers(
-    clients: &ApiClients, mut connected: watch::Receiver<u64>, path: &Path, catalog: &CatalogSender,
-    stop: &CancellationToken,
+    clients: &ApiClients, mut connected: watch::Receiver<u64>, path: &Path,
+    catalog: &CatalogSender, stop: &CancellationToken,
 ) {
     // Read it again, because another process may have assigned addresses in a failed hot restart.
     let owned_path = path.to_owned();
@@ -100,7 +101,8 @@ async fn fetch(
     clients: &ApiClients, held: Option<&Catalog>, may_block: bool,
 ) -> Result<((Revision, CatalogSummary), CatalogPage), String> {
     let index = held.map_or(Revision::ZERO, |held| held.revision);
-    let waiting = ReadOptions { consistency: Consistency::Default, wait: Some(Wait { index, wait: WAIT }) };
+    let waiting =
+        ReadOptions { consistency: Consistency::Default, wait: Some(Wait { index, wait: WAIT }) };
     // A consistent read is right even if its revision is lower, as after joining another mesh.
     let options = if may_block { waiting } else { ReadOptions::consistent() };
     let summary = clients.current().catalog_summary(options).await;
@@ -109,7 +111,8 @@ async fn fetch(
     if may_block && summary.revision < index {
         return lags();
     }
-    let (mut missing, mut changed) = (Catalog::outdated(held, &summary.value), CatalogPage::default());
+    let (mut missing, mut changed) =
+        (Catalog::outdated(held, &summary.value), CatalogPage::default());
     while !missing.is_empty() {
         let services = missing.iter().take(NAMES_PER_REQUEST).cloned().collect();
         let page = clients.current().catalog_page(&CatalogRequest { services }).await;
@@ -160,7 +163,9 @@ async fn save_changes(
     }
 }
 
-async fn save<T: Serialize + Send + Sync + 'static>(path: &Path, value: Arc<T>) -> Result<(), String> {
+async fn save<T: Serialize + Send + Sync + 'static>(
+    path: &Path, value: Arc<T>,
+) -> Result<(), String> {
     let path = path.to_owned();
     let write = move || {
         let bytes = msgpack::to_vec(&*value).map_err(|error| Chain(&error).to_string())?;

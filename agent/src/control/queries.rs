@@ -124,7 +124,8 @@ impl QueryContext {
             AgentQuery::Report => responder.send_json(&self.report().report()).await,
             AgentQuery::Slow(filter) => responder.send_json(&self.viewer.slow(&filter)).await,
             AgentQuery::SyncRecording(watches) => {
-                let failure = self.recording.sync(watches).await.err().map(|error| error.to_string());
+                let failure =
+                    self.recording.sync(watches).await.err().map(|error| error.to_string());
                 responder.send_part(failure.map_or(ResponsePart::End, ResponsePart::Failed)).await;
             }
             AgentQuery::UsageChain(chain) => match self.usage.read_chain(chain).await {

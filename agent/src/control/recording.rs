@@ -71,7 +71,9 @@ impl RecordingUploader {
         };
         let _: Option<()> = shutdown.run_until_cancelled(periodically).await;
         if !matches!(timeout(LAST_UPLOAD_MAX, self.sync(Vec::new())).await, Ok(Ok(()))) {
-            tracing::info!("the latest recorded requests were not uploaded; `mesh plan` shows the gap");
+            tracing::info!(
+                "the latest recorded requests were not uploaded; `mesh plan` shows the gap"
+            );
         }
     }
 

@@ -95,7 +95,10 @@ pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
 /// passed them, and the pool itself has none.
 fn unknown_health(declared: &DeclaredInstance) -> HealthChange {
     let is_pooled = declared.file.meta.contains_key(mesh_core::catalog::POOL_KEY);
-    HealthChange { health: if is_pooled { Health::Passing } else { Health::Critical }, checks: BTreeMap::new() }
+    HealthChange {
+        health: if is_pooled { Health::Passing } else { Health::Critical },
+        checks: BTreeMap::new(),
+    }
 }
 
 /// The dependencies of the registration task.

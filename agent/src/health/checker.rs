@@ -140,7 +140,8 @@ impl Checker {
             let (state, updated_at) = match last_results.get(&name) {
                 Some((status, updated_at)) => (CheckState::Restored(status.clone()), *updated_at),
                 None if declared.file.is_slot() => {
-                    let status = CheckStatus { passing: true, output: "passed at startup".to_owned() };
+                    let status =
+                        CheckStatus { passing: true, output: "passed at startup".to_owned() };
                     (CheckState::Known { status, opposite_streak: 0 }, None)
                 }
                 None => (CheckState::Unknown, None),

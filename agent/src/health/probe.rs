@@ -43,11 +43,13 @@ impl ProbeTarget {
 
 /// Probes each check of `declared` once, and returns the output of the first that fails.
 pub(crate) async fn probe_all(
-    declared: &Arc<DeclaredInstance>, options: &mesh_core::hostfile::InstanceOptions, cgroup_root: Option<&Arc<PathBuf>>,
+    declared: &Arc<DeclaredInstance>, options: &mesh_core::hostfile::InstanceOptions,
+    cgroup_root: Option<&Arc<PathBuf>>,
 ) -> Result<(), String> {
     for (index, check) in declared.file.checks.iter().enumerate() {
         let options = options.checks.get(&index).cloned().unwrap_or_default();
-        let target = ProbeTarget { declared: declared.clone(), cgroup_root: cgroup_root.cloned(), options };
+        let target =
+            ProbeTarget { declared: declared.clone(), cgroup_root: cgroup_root.cloned(), options };
         let result = probe(check, &target).await;
         if !result.good {
             return Err(result.output);

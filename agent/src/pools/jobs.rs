@@ -46,7 +46,9 @@ impl SlotJob {
             SlotPhase::Draining => self.drain().await,
             SlotPhase::Stopping => self.stop().await,
         };
-        result.map_err(|error| format!("{unit} {error}")).inspect_err(|error| tracing::warn!("{error}"))
+        result
+            .map_err(|error| format!("{unit} {error}"))
+            .inspect_err(|error| tracing::warn!("{error}"))
     }
 
     /// Sends the requests that `gate` holds to this slot once it passes its checks.
@@ -90,20 +92,33 @@ impl SlotJob {
     async fn wait_for_exit(&self) {
         let root = self.deps.pools.cgroup_root.as_ref();
         let cgroup = root.and_then(|root| slot_cgroup(root, &self.pool, self.slot.file.port));
-        let is_gone = |path: &Path| matches!(path.try_exists(), Ok(false)) && path.parent().is_some_and(Path::exists);
+        let is_gone = |path: &Path| {
+            matches!(path.try_exists(), Ok(false)) && path.parent().is_some_and(Path::exists)
+        };
         let mut gone_for = Duration::ZERO;
         while gone_for < EXIT_GRACE {
             sleep(PROBE_PAUSE_MAX).await;
-            gone_for = if cgroup.as_deref().is_some_and(is_gone) { gone_for + PROBE_PAUSE_MAX } else { Duration::ZERO };
+            gone_for = if cgroup.as_deref().is_some_and(is_gone) {
+                gone_for + PROBE_PAUSE_MAX
+            } else {
+                Duration::ZERO
+            };
         }
     }
 
     async fn probe_until_ready(&self) -> Result<(), String> {
-        let (started_at, limit) = (Instant::now(), Duration::from_millis(self.pool.start_timeout_ms));
+        let (started_at, limit) =
+            (Instant::now(), Duration::from_millis(self.pool.start_timeout_ms));
         let (file, out) = (self.slot.file.clone(), OutOfServiceReason::default());
-        let declared = Arc::new(DeclaredInstance { source: file.origin.file.clone().into(), file, exec: Exec::Refused, out });
+        let declared = Arc::new(DeclaredInstance {
+            source: file.origin.file.clone().into(),
+            file,
+            exec: Exec::Refused,
+            out,
+        });
         let cgroup_root = self.deps.pools.cgroup_root.as_ref();
-        while let Err(output) = health::probe_all(&declared, &self.slot.options, cgroup_root).await {
+        while let Err(output) = health::probe_all(&declared, &self.slot.options, cgroup_root).await
+        {
             if started_at.elapsed() >= limit {
                 return Err(format!("did not pass its checks within {limit:?}: {output}"));
             }
@@ -118,8 +133,11 @@ impl SlotJob {
         if self.is_resumed && !self.is_listening().await {
             return Ok(());
         }
-        let (id, limit) = (self.slot.file.id.clone(), Duration::from_millis(self.pool.start_timeout_ms));
-        let is_critical = |report: &Arc<Report>| report.get(&id).is_some_and(|one| one.health == Health::Critical);
+        let (id, limit) =
+            (self.slot.file.id.clone(), Duration::from_millis(self.pool.start_timeout_ms));
+        let is_critical = |report: &Arc<Report>| {
+            report.get(&id).is_some_and(|one| one.health == Health::Critical)
+        };
         while self.deps.health.wait_for(is_critical).await.is_ok() {
             let recovery = self.deps.health.wait_for(|report| !is_critical(report));
             let has_recovered = timeout(limit, recovery).await.is_ok();
@@ -133,7 +151,10 @@ impl SlotJob {
     /// Waits for the servers without a deadline: until they tell the callers, it keeps serving.
     async fn drain(&mut self) -> Result<(), String> {
         let id = &self.slot.file.id;
-        let marked = self.deps.host.wait_for(|host| host.instances.get(id).is_none_or(|one| !one.out.is_none()));
+        let marked = self
+            .deps
+            .host
+            .wait_for(|host| host.instances.get(id).is_none_or(|one| !one.out.is_none()));
         let is_marked = marked.await.is_ok();
         if is_marked {
             // The gate redirects the requests of any caller that has not confirmed.
@@ -168,7 +189,13 @@ impl SlotJob {
     }
 
     async fn request(&self, action: Action) -> Result<(), StarterError> {
-        starter::request(&starter::socket_path(), action, self.pool.name.as_str(), self.slot.file.port).await
+        starter::request(
+            &starter::socket_path(),
+            action,
+            self.pool.name.as_str(),
+            self.slot.file.port,
+        )
+        .await
     }
 
     /// A listener with a full backlog lets the attempt time out.

@@ -104,7 +104,8 @@ impl PoolManager {
         let health = self.deps.health.borrow_and_update().clone();
         let mut table = pools.lock();
         self.update_declarations(&mut table);
-        let mut taken: BTreeSet<SocketAddr> = host.instances.values().map(|one| one.address()).collect();
+        let mut taken: BTreeSet<SocketAddr> =
+            host.instances.values().map(|one| one.address()).collect();
         taken.extend(table.values().flat_map(occupied));
         let (mut view, mut gates) = (SlotView::default(), BTreeMap::new());
         for (name, pool) in table.iter_mut() {
@@ -112,10 +113,12 @@ impl PoolManager {
                 pool.slots.add_to_view(name, false, &mut view);
                 continue;
             };
-            let mut slots: Vec<_> = spec.ports.clone().filter_map(|port| Some((spec.slot_id(port)?, port))).collect();
+            let mut slots: Vec<_> =
+                spec.ports.clone().filter_map(|port| Some((spec.slot_id(port)?, port))).collect();
             slots.retain(|(id, _)| host.instances.get(id).is_none_or(|one| one.file.is_slot()));
             let ports = slots.iter().map(|(_, port)| *port);
-            let usable: Vec<u16> = ports.filter(|port| !taken.contains(&address(&spec, *port))).collect();
+            let usable: Vec<u16> =
+                ports.filter(|port| !taken.contains(&address(&spec, *port))).collect();
             let is_in_service = host.instances.get(name).is_some_and(|own| own.out.is_none());
             let wakes = advance(pool, &spec, &usable, &health, is_in_service);
             pool.slots.add_to_view(name, wakes, &mut view);
@@ -127,7 +130,11 @@ impl PoolManager {
         self.update_jobs(&table);
         send_if_changed(&pools.view, view);
         send_if_changed(&self.stored, to_stored(&table));
-        table.values().filter(|pool| pool.spec.is_some()).filter_map(|pool| pool.slots.deadline()).min()
+        table
+            .values()
+            .filter(|pool| pool.spec.is_some())
+            .filter_map(|pool| pool.slots.deadline())
+            .min()
     }
 
     /// The starter cannot stop a slot that is no longer declared. A removed pool's slots are
@@ -135,7 +142,9 @@ impl PoolManager {
     fn update_declarations(&mut self, table: &mut PoolTable) {
         let options = self.deps.options.borrow_and_update().clone();
         for spec in options.values().filter_map(|options| options.pool.as_ref()) {
-            table.entry(spec.name.clone()).or_insert_with(|| self.deps.pools.new_pool(StoredPool::default()));
+            table
+                .entry(spec.name.clone())
+                .or_insert_with(|| self.deps.pools.new_pool(StoredPool::default()));
         }
         table.retain(|name, pool| {
             let spec = options.get(name).and_then(|options| options.pool.clone());
@@ -159,7 +168,9 @@ impl PoolManager {
         for (name, pool) in table {
             for (port, phase) in &pool.slots.stored.phases {
                 let key = (name.clone(), *port, *phase);
-                let handle = pool.spec.as_ref().and_then(|spec| previous.remove(&key).or_else(|| self.spawn(spec, *port, *phase)));
+                let handle = pool.spec.as_ref().and_then(|spec| {
+                    previous.remove(&key).or_else(|| self.spawn(spec, *port, *phase))
+                });
                 self.handles.extend(handle.map(|handle| (key, handle)));
             }
         }
@@ -172,16 +183,26 @@ impl PoolManager {
     }
 
     fn job(&self, pool: &Arc<Pool>, port: u16, phase: SlotPhase) -> Option<SlotJob> {
-        let is_resumed = self.stored.borrow().get(&pool.name).and_then(|of| of.phases.get(&port)) == Some(&phase);
-        Some(SlotJob { deps: self.deps.clone(), pool: pool.clone(), slot: pool.slot(port)?, is_resumed })
+        let is_resumed = self.stored.borrow().get(&pool.name).and_then(|of| of.phases.get(&port))
+            == Some(&phase);
+        Some(SlotJob {
+            deps: self.deps.clone(),
+            pool: pool.clone(),
+            slot: pool.slot(port)?,
+            is_resumed,
+        })
     }
 }
 
 /// Plans the slots of `pool` and updates its gate. Returns whether callers may send to the pool
 /// when the service has no instance.
-fn advance(pool: &mut ManagedPool, spec: &Pool, usable: &[u16], health: &Report, is_in_service: bool) -> bool {
+fn advance(
+    pool: &mut ManagedPool, spec: &Pool, usable: &[u16], health: &Report, is_in_service: bool,
+) -> bool {
     let ManagedPool { slots, gate, .. } = pool;
-    let passing = |ports: Vec<u16>| ports.into_iter().filter(|port| passes(spec, *port, health)).collect::<Vec<_>>();
+    let passing = |ports: Vec<u16>| {
+        ports.into_iter().filter(|port| passes(spec, *port, health)).collect::<Vec<_>>()
+    };
     pool.capacity = usable.len() + slots.stored.phases.len();
     if gate.is_holding() {
         slots.wake();
@@ -192,7 +213,11 @@ fn advance(pool: &mut ManagedPool, spec: &Pool, usable: &[u16], health: &Report,
     let can_serve = !ready.is_empty() || (serving.is_empty() && !slots.is_backing_off());
     let wakes = slots.stored.wake && is_in_service && can_serve;
     gate.set_targets(GateTargets {
-        running: serving.into_iter().chain(slots.ports(SlotPhase::Draining)).map(|port| address(spec, port)).collect(),
+        running: serving
+            .into_iter()
+            .chain(slots.ports(SlotPhase::Draining))
+            .map(|port| address(spec, port))
+            .collect(),
         ready: ready.iter().map(|port| address(spec, *port)).collect(),
         holds: wakes || !slots.ports(SlotPhase::Starting).is_empty(),
     });
@@ -208,7 +233,12 @@ fn passes(pool: &Pool, port: u16, health: &Report) -> bool {
 }
 
 fn occupied(pool: &ManagedPool) -> Vec<SocketAddr> {
-    pool.slots.stored.phases.keys().filter_map(|port| Some(address(pool.spec.as_ref()?, *port))).collect()
+    pool.slots
+        .stored
+        .phases
+        .keys()
+        .filter_map(|port| Some(address(pool.spec.as_ref()?, *port)))
+        .collect()
 }
 
 fn address(pool: &Pool, port: u16) -> SocketAddr {

@@ -26,7 +26,8 @@ impl LoadSampler {
     /// Returns the CPU time that `ports` used since the last call, unless some of it is unknown.
     /// The time that an instance needed to start is not counted.
     fn take_cpu_us(&mut self, root: Option<&Path>, pool: &Pool, ports: &[u16]) -> Option<u64> {
-        let readings = ports.iter().filter_map(|port| Some((*port, read_cpu_us(root?, pool, *port)?)));
+        let readings =
+            ports.iter().filter_map(|port| Some((*port, read_cpu_us(root?, pool, *port)?)));
         let before = std::mem::replace(&mut self.cpu_us, readings.collect());
         let used = self.cpu_us.iter().filter_map(|(port, now)| now.checked_sub(*before.get(port)?));
         (self.cpu_us.len() == ports.len()).then(|| used.sum())
@@ -41,7 +42,11 @@ impl ReportSource for Pools {
 
     fn on_reply(&self, reply: &LeaderReply1) {
         for assignment in &reply.pools {
-            if self.lock().get_mut(&assignment.pool).is_some_and(|pool| pool.slots.assign(assignment)) {
+            if self
+                .lock()
+                .get_mut(&assignment.pool)
+                .is_some_and(|pool| pool.slots.assign(assignment))
+            {
                 self.changed.notify_one();
             }
         }
@@ -52,7 +57,8 @@ fn sample(pool: &mut ManagedPool, cgroup_root: Option<&Path>) -> Option<PoolRepo
     let ManagedPool { spec, slots, gate, ready, capacity, sampler, .. } = pool;
     let spec = spec.as_ref()?;
     let elapsed = std::mem::replace(&mut sampler.sampled_at, Instant::now()).elapsed();
-    let milli_per_second = |total: f64| (total * 1000.0 / elapsed.as_secs_f64().max(0.1)).ceil() as u64;
+    let milli_per_second =
+        |total: f64| (total * 1000.0 / elapsed.as_secs_f64().max(0.1)).ceil() as u64;
     let load = gate.take_load();
     let cpu_us = sampler.take_cpu_us(cgroup_root, spec, &slots.ports(SlotPhase::Serving));
     Some(PoolReport1 {
@@ -92,7 +98,8 @@ mod tests {
         let cgroup = root.path().join("system.slice/system-a.slice/a@1.service");
         std::fs::create_dir_all(&cgroup).unwrap();
         for (usage, want) in [(500, 0), (800, 300), (10, 0)] {
-            std::fs::write(cgroup.join("cpu.stat"), format!("usage_usec {usage}\nuser_usec 1\n")).unwrap();
+            std::fs::write(cgroup.join("cpu.stat"), format!("usage_usec {usage}\nuser_usec 1\n"))
+                .unwrap();
             assert_eq!(sampler.take_cpu_us(Some(root.path()), &pool, &[1]), Some(want));
         }
         assert_eq!(sampler.take_cpu_us(Some(root.path()), &pool, &[1, 2]), None);

@@ -66,7 +66,8 @@ impl PoolSlots {
     /// Applies the leader's assignment, and returns whether it changed anything.
     pub(super) fn assign(&mut self, assignment: &PoolAssignment1) -> bool {
         let new = (assignment.instances as usize, assignment.wake);
-        let applies = assignment.version == self.version && new != (self.stored.wanted, self.stored.wake);
+        let applies =
+            assignment.version == self.version && new != (self.stored.wanted, self.stored.wake);
         if applies {
             (self.stored.wanted, self.stored.wake) = new;
         }
@@ -139,14 +140,19 @@ impl PoolSlots {
             Some(last) if last.is_backing_off => last.backoff,
             Some(last) => (last.backoff * 2).min(BACKOFF_MAX),
         };
-        self.failure = Some(StartFailure { port, error, backoff, is_backing_off: true, until: now + backoff });
+        self.failure =
+            Some(StartFailure { port, error, backoff, is_backing_off: true, until: now + backoff });
         self.version += 1;
     }
 
     fn expire_failure(&mut self, now: Instant) {
         let Some(failure) = self.failure.take_if(|failure| failure.until <= now) else { return };
         if failure.is_backing_off {
-            self.failure = Some(StartFailure { is_backing_off: false, until: now + FAILURE_RETENTION, ..failure });
+            self.failure = Some(StartFailure {
+                is_backing_off: false,
+                until: now + FAILURE_RETENTION,
+                ..failure
+            });
             self.version += 1;
         }
     }
@@ -178,7 +184,8 @@ mod tests {
         slots.plan(PORTS, PORTS, Instant::now());
         assert_eq!(slots.ports(Draining), [2]);
         slots.wake();
-        let late = PoolAssignment1 { pool: "a".parse().unwrap(), version: 7, instances: 0, wake: true };
+        let late =
+            PoolAssignment1 { pool: "a".parse().unwrap(), version: 7, instances: 0, wake: true };
         assert!(!slots.assign(&late));
         slots.plan(PORTS, PORTS, Instant::now());
         assert_eq!(slots.stored.phases, [(2, Serving)].into());

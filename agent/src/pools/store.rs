@@ -39,7 +39,11 @@ pub(super) fn load(path: &Path) -> StoredPools {
         Err(error) => Err(Chain(&error).to_string()),
     };
     loaded
-        .inspect_err(|error| tracing::error!("cannot load the state of the pools, so their instances start anew: {error}"))
+        .inspect_err(|error| {
+            tracing::error!(
+                "cannot load the state of the pools, so their instances start anew: {error}"
+            )
+        })
         .unwrap_or_default()
 }
 

@@ -17,10 +17,16 @@ pub(super) fn with_stopped_slots(mut hosted: Hosted, options: &HostOptions) -> H
     for pool in options.values().filter_map(|options| options.pool.as_ref()) {
         let Some(own) = hosted.get_mut(&pool.name) else { continue };
         Arc::make_mut(own).health = Health::Draining;
-        let blank = HostedInstance { upstreams: Vec::new(), dials: Vec::new(), ..HostedInstance::clone(own) };
+        let blank = HostedInstance {
+            upstreams: Vec::new(),
+            dials: Vec::new(),
+            ..HostedInstance::clone(own)
+        };
         for (id, port) in pool.ports.clone().filter_map(|port| Some((pool.slot_id(port)?, port))) {
             let address = SocketAddr::new(blank.address.ip(), port);
-            hosted.entry(id.clone()).or_insert_with(|| Arc::new(HostedInstance { id, address, ..blank.clone() }));
+            hosted
+                .entry(id.clone())
+                .or_insert_with(|| Arc::new(HostedInstance { id, address, ..blank.clone() }));
         }
     }
     hosted

@@ -74,7 +74,14 @@ impl Loader {
         let socket_dir = data_dir.join("services");
         let (services_dir, last_good) = (services_dir.to_owned(), LastGoodFiles::new(data_dir));
         let out_of_service = OutOfServiceStore::open(data_dir);
-        Self { services_dir, socket_dir, last_good, out_of_service, loaded: BTreeMap::new(), slots: watch::channel(SlotView::default()).1 }
+        Self {
+            services_dir,
+            socket_dir,
+            last_good,
+            out_of_service,
+            loaded: BTreeMap::new(),
+            slots: watch::channel(SlotView::default()).1,
+        }
     }
 
     /// Sets the cgroup v2 mount point, which is used to detect that a drained unit has restarted.
@@ -128,8 +135,13 @@ impl Loader {
         let conflicts =
             state.identity_problems(&self.options(&state), &crate::accounts::user_ids());
         state.problems.extend(conflicts);
-        let overlaps = hostfile::pool_overlaps(self.loaded.values().flat_map(|file| &file.instances));
-        state.problems.extend(overlaps.into_iter().map(|(origin, message)| HostProblem { file: origin.file, message }));
+        let overlaps =
+            hostfile::pool_overlaps(self.loaded.values().flat_map(|file| &file.instances));
+        state.problems.extend(
+            overlaps
+                .into_iter()
+                .map(|(origin, message)| HostProblem { file: origin.file, message }),
+        );
         state.problems.truncate(PROBLEMS_MAX);
         state
     }
@@ -179,7 +191,9 @@ impl Loader {
             Ok(Some((stamp, exec, bytes))) => match parse(path, &bytes, last_valid) {
                 Ok(instances) => {
                     if in_services_dir {
-                        let has_commands = instances.iter().any(|one| runs_commands(&one.file) || one.options.pool.is_some());
+                        let has_commands = instances
+                            .iter()
+                            .any(|one| runs_commands(&one.file) || one.options.pool.is_some());
                         self.last_good.put(path, &bytes, has_commands && exec == Exec::Allowed);
                     }
                     LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() }
@@ -252,7 +266,10 @@ impl Loader {
         })?;
         if let Some(pool) = files.iter().find_map(|one| one.options.pool.as_ref()) {
             let dir = self.services_dir.display();
-            return Err(format!("pool.{} starts units, so root must declare it in a file in {dir}", pool.name));
+            return Err(format!(
+                "pool.{} starts units, so root must declare it in a file in {dir}",
+                pool.name
+            ));
         }
         if files.is_empty() {
             return Err("request declares no instance, expected [instance.NAME]".to_owned());

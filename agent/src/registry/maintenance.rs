@@ -144,12 +144,16 @@ impl HostState {
     /// # Errors
     /// Fails if there is neither, listing the declared instances.
     pub fn meant(&self, name: &InstanceId) -> Result<Vec<InstanceId>, String> {
-        let is_in_pool = |file: &InstanceFile| file.meta.get(mesh_core::catalog::POOL_KEY).is_some_and(|pool| pool == name.as_str());
+        let is_in_pool = |file: &InstanceFile| {
+            file.meta.get(mesh_core::catalog::POOL_KEY).is_some_and(|pool| pool == name.as_str())
+        };
         if self.instances.get(name).is_some_and(|one| !is_in_pool(&one.file)) {
             return Ok(vec![name.clone()]);
         }
-        let of_service =
-            self.instances.values().filter(|one| one.file.service.as_str() == name.as_str() || is_in_pool(&one.file));
+        let of_service = self
+            .instances
+            .values()
+            .filter(|one| one.file.service.as_str() == name.as_str() || is_in_pool(&one.file));
         let matched: Vec<InstanceId> =
             of_service.map(|declared| declared.file.id.clone()).collect();
         if !matched.is_empty() {

@@ -28,7 +28,9 @@ impl SlotView {
     }
 
     /// Adds the state of a pool or slot to `declared`, and returns the pool's problem.
-    pub(super) fn apply(&self, definition: &InstanceDefinition, declared: &mut DeclaredInstance) -> Option<HostProblem> {
+    pub(super) fn apply(
+        &self, definition: &InstanceDefinition, declared: &mut DeclaredInstance,
+    ) -> Option<HostProblem> {
         let id = &definition.file.id;
         if definition.options.slot_of.is_some() && self.draining.contains(id.as_str()) {
             declared.out.drained = Some(SCALING_DOWN.to_owned());
@@ -39,7 +41,9 @@ impl SlotView {
         }
         let error = match declared.exec {
             Exec::Allowed => self.errors.get(id)?.as_str(),
-            Exec::Refused => "units are started only from files that are owned and writable by root alone",
+            Exec::Refused => {
+                "units are started only from files that are owned and writable by root alone"
+            }
         };
         Some(problem(&declared.source, format!("pool.{id}: {error}")))
     }

@@ -278,7 +278,11 @@ fn start(host: &Host) -> Running {
     let node = ca.source(&ca.node_id("web-7"));
     let clients = ApiClients::new(node, ca.trust(), vec!["127.0.0.1:1".to_owned()], &[]).unwrap();
     let service = SocketService {
-        usage: crate::usage::HostUsage::open(&socket.with_extension("data"), ConfigStore::new(mesh_proxy::testing::empty()), Arc::new(mesh_net::clock::now)),
+        usage: crate::usage::HostUsage::open(
+            &socket.with_extension("data"),
+            ConfigStore::new(mesh_proxy::testing::empty()),
+            Arc::new(mesh_net::clock::now),
+        ),
         commands,
         host,
         status_registry: board,

@@ -129,7 +129,11 @@ impl RunningAgent {
         });
         let metrics_source = admin.clone();
         let renderer = MetricsRenderer::new(move |accept| metrics_source.render_metrics(accept));
-        let usage = crate::usage::HostUsage::open(&parts.config.data_dir, parts.config_store.clone(), parts.clock.clone());
+        let usage = crate::usage::HostUsage::open(
+            &parts.config.data_dir,
+            parts.config_store.clone(),
+            parts.clock.clone(),
+        );
         let deps = parts.proxy(telemetry, renderer, stop_proxy.clone(), listeners.clone());
         let mut proxy = mesh_proxy::start_with_auth(deps, parts.auth.clone()).await?;
         parts.status_registry.update(|status| status.listening = true);
@@ -144,7 +148,11 @@ impl RunningAgent {
         let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
         let query_context = QueryContext {
             usage: usage.clone(),
-            recording: RecordingUploader::new(proxy.viewer(), parts.clients.clone(), parts.clock.clone()),
+            recording: RecordingUploader::new(
+                proxy.viewer(),
+                parts.clients.clone(),
+                parts.clock.clone(),
+            ),
             admin: admin.clone(),
             viewer: proxy.viewer(),
             settings,

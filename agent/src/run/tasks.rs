@@ -274,7 +274,9 @@ impl AgentParts {
         if self.extended.consul_http.is_some() {
             let (clients, connected) = (self.clients.clone(), channels.connected.subscribe());
             let (data_dir, catalog) = (self.config.data_dir.clone(), channels.catalog.clone());
-            group.spawn("catalog", |stop| crate::consul::sync_catalog(clients, connected, data_dir, catalog, stop));
+            group.spawn("catalog", |stop| {
+                crate::consul::sync_catalog(clients, connected, data_dir, catalog, stop)
+            });
         }
         let gateway = GatewayDeps {
             node: self.enrolled.host.node.clone(),

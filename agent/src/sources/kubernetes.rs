@@ -175,7 +175,8 @@ fn listing(mut slices: Vec<&EndpointSlice>, port: Option<&str>) -> Result<Listin
             let is_ready = conditions.ready.unwrap_or(true);
             // The API defines no meaning for further addresses.
             let Some(address) = addresses.first() else { continue };
-            if is_ready || (conditions.terminating, conditions.serving) == (Some(true), Some(true)) {
+            if is_ready || (conditions.terminating, conditions.serving) == (Some(true), Some(true))
+            {
                 let zone = zone.as_ref().and_then(|zone| zone.parse().ok());
                 let found = endpoint(address, port)?;
                 listing.push(DiscoveredEndpoint { backup: !is_ready, zone, ..found });

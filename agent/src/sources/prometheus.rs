@@ -79,6 +79,9 @@ fn read_file(path: &Path) -> Result<Vec<ScrapeTargets>, SourceError> {
     let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     serde_json::from_slice(json).map_err(|error| {
         let example = r#"[{"targets": ["10.0.0.7:80"]}]"#;
-        SourceError::Listing(format!("{}: {error}; expected JSON such as {example}", path.display()))
+        SourceError::Listing(format!(
+            "{}: {error}; expected JSON such as {example}",
+            path.display()
+        ))
     })
 }

@@ -85,7 +85,9 @@ impl RegistrySource {
             Self::Consul(client, datacenter) => {
                 drive(ConsulWatcher::new(client, datacenter.as_deref(), query)?, publish).await
             }
-            Self::Kubernetes(client) => drive(KubernetesWatcher::new(client, query)?, publish).await,
+            Self::Kubernetes(client) => {
+                drive(KubernetesWatcher::new(client, query)?, publish).await
+            }
             Self::Dns(servers) => drive(DnsWatcher::new(servers, query)?, publish).await,
             Self::Targets(document, interval) => {
                 drive(TargetWatcher::new(document, *interval, query)?, publish).await

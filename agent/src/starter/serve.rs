@@ -65,7 +65,8 @@ fn parse_request(line: &[u8]) -> Option<(Action, InstanceId, u16)> {
 
 /// A file that is rejected does not affect the pools of other files.
 fn find_pool(dir: &Path, name: &InstanceId) -> Result<Arc<Pool>, String> {
-    let paths = service_files(dir).map_err(|error| format!("cannot use {}: {error}", dir.display()))?;
+    let paths =
+        service_files(dir).map_err(|error| format!("cannot use {}: {error}", dir.display()))?;
     let (mut found, mut skipped) = (Vec::new(), Vec::new());
     for path in paths {
         match read_pools(&path) {
@@ -124,7 +125,8 @@ fn is_trusted(meta: &Metadata, is_ancestor: bool) -> bool {
 }
 
 fn systemctl(action: Action, unit: &str) -> Result<(), String> {
-    let output = Command::new("systemctl").args([action.verb(), "--", unit]).stdin(Stdio::null()).output();
+    let output =
+        Command::new("systemctl").args([action.verb(), "--", unit]).stdin(Stdio::null()).output();
     let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
     if output.status.success() {
         return Ok(());
@@ -149,7 +151,8 @@ mod tests {
     fn declare() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("orders.toml");
-        let text = "[pool.orders]\nservice = 'orders'\nunit = 'orders@.service'\nports = '8101-8102'";
+        let text =
+            "[pool.orders]\nservice = 'orders'\nunit = 'orders@.service'\nports = '8101-8102'";
         fs::write(&file, text).unwrap();
         chmod(dir.path(), 0o755);
         chmod(&file, 0o644);
@@ -176,7 +179,9 @@ mod tests {
 
     #[test]
     fn files_that_others_can_change_declare_nothing() {
-        for (dir_mode, file_mode) in [(0o755, 0o664), (0o755, 0o646), (0o775, 0o644), (0o1777, 0o644)] {
+        for (dir_mode, file_mode) in
+            [(0o755, 0o664), (0o755, 0o646), (0o775, 0o644), (0o1777, 0o644)]
+        {
             let (dir, file) = declare();
             chmod(dir.path(), dir_mode);
             chmod(&file, file_mode);

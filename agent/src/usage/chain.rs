@@ -46,10 +46,13 @@ struct JournalEntry {
 
 impl ChainFile {
     /// Starts a chain after all existing ones.
-    pub(super) fn create(directory: &UsageDirectory, signer: &Signer, now: UnixMillis) -> io::Result<Self> {
+    pub(super) fn create(
+        directory: &UsageDirectory, signer: &Signer, now: UnixMillis,
+    ) -> io::Result<Self> {
         DirBuilder::new().recursive(true).mode(0o700).create(&directory.0)?;
         let chains = directory.chains()?;
-        let chain = chains.keys().next_back().map_or(0, |newest| newest.saturating_add(1)).max(now.0);
+        let chain =
+            chains.keys().next_back().map_or(0, |newest| newest.saturating_add(1)).max(now.0);
         let records = private().create_new(true).open(directory.records(chain))?;
         let opened = records.lock().and_then(|()| Self::new(directory, signer, chain, records));
         let mut file = opened.inspect_err(|_| drop(fs::remove_file(directory.records(chain))))?;
@@ -60,7 +63,9 @@ impl ChainFile {
     }
 
     /// Ends `chain` with the usage in its journal and with a gap, if its writer has died.
-    pub(super) fn recover(directory: &UsageDirectory, signer: &Signer, chain: ChainId, now: UnixMillis) -> io::Result<()> {
+    pub(super) fn recover(
+        directory: &UsageDirectory, signer: &Signer, chain: ChainId, now: UnixMillis,
+    ) -> io::Result<()> {
         if !directory.journal(chain).exists() {
             return Ok(());
         }
@@ -79,12 +84,15 @@ impl ChainFile {
             // Unless the journal goes on, the writer may have died among the parts of one seal.
             to = last.from;
             let (number, previous) = (last.number.saturating_add(1), Some(hash));
-            file.next = UsageRecord { number, previous, from: last.to, is_last: last.is_last, ..file.next };
+            file.next =
+                UsageRecord { number, previous, from: last.to, is_last: last.is_last, ..file.next };
         }
         // A damaged record keeps its number, because the servers may have added it.
         file.next.number = file.next.number.max(lines.len() as u64 + 1);
         let mut usage = UsageTable::default();
-        for line in BufReader::new(File::open(directory.journal(chain))?.take(BYTES_MAX)).split(b'\n') {
+        for line in
+            BufReader::new(File::open(directory.journal(chain))?.take(BYTES_MAX)).split(b'\n')
+        {
             let entry = serde_json::from_slice::<JournalEntry>(&line?).ok();
             let Some(entry) = entry.filter(|entry| entry.number >= file.next.number) else { break };
             usage.merge(&entry.usage);
@@ -110,7 +118,9 @@ impl ChainFile {
     }
 
     /// Signs `usage`, which must include all of the journal, for the next `flush`.
-    pub(super) fn seal(&mut self, signer: &Signer, usage: &UsageTable, to: UnixMillis, is_last: bool) -> io::Result<()> {
+    pub(super) fn seal(
+        &mut self, signer: &Signer, usage: &UsageTable, to: UnixMillis, is_last: bool,
+    ) -> io::Result<()> {
         let (mut next, mut lines) = (self.next.clone(), String::new());
         let mut parts = usage.split(RECORD_BYTES).into_iter().peekable();
         while let Some(usage) = parts.next() {
@@ -118,7 +128,12 @@ impl ChainFile {
             let record = UsageRecord { to, is_last, usage, ..next.clone() };
             let (line, hash) = mesh_net::usage::sign(&record, &signer.key)?;
             lines.push_str(&line);
-            next = UsageRecord { number: next.number.saturating_add(1), previous: Some(hash), follows: None, ..next };
+            next = UsageRecord {
+                number: next.number.saturating_add(1),
+                previous: Some(hash),
+                follows: None,
+                ..next
+            };
         }
         self.next = UsageRecord { from: to, is_last, ..next };
         self.unwritten.push_str(&lines);
@@ -145,7 +160,9 @@ impl ChainFile {
         self.append(UsageTable::default(), self.next.from)
     }
 
-    fn new(directory: &UsageDirectory, signer: &Signer, chain: ChainId, records: File) -> io::Result<Self> {
+    fn new(
+        directory: &UsageDirectory, signer: &Signer, chain: ChainId, records: File,
+    ) -> io::Result<Self> {
         let next = UsageRecord {
             node: signer.node.clone(),
             chain,
@@ -159,7 +176,14 @@ impl ChainFile {
             usage: UsageTable::default(),
         };
         let journal = private().create(true).append(true).open(directory.journal(chain))?;
-        Ok(Self { directory: directory.clone(), records, journal, bytes: 0, unwritten: String::new(), next })
+        Ok(Self {
+            directory: directory.clone(),
+            records,
+            journal,
+            bytes: 0,
+            unwritten: String::new(),
+            next,
+        })
     }
 
     /// Returns whether someone has deleted or replaced the file of records.

@@ -41,7 +41,9 @@ impl UsageDirectory {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name();
-            if let Some(chain) = name.to_str().and_then(|name| name.strip_suffix(".records")?.parse().ok()) {
+            if let Some(chain) =
+                name.to_str().and_then(|name| name.strip_suffix(".records")?.parse().ok())
+            {
                 chains.insert(chain, entry.metadata()?.len());
             }
         }
@@ -50,7 +52,9 @@ impl UsageDirectory {
 
     /// Reads whole lines from `offset` until it has about `bytes`, and returns them with the next
     /// offset. They are synced first, so that the servers never have a record that the disk lacks.
-    pub(super) fn read_lines(&self, chain: ChainId, offset: u64, bytes: u64) -> io::Result<(Vec<String>, u64)> {
+    pub(super) fn read_lines(
+        &self, chain: ChainId, offset: u64, bytes: u64,
+    ) -> io::Result<(Vec<String>, u64)> {
         let mut reader = BufReader::new(File::open(self.records(chain))?);
         let (mut lines, mut end) = (Vec::new(), reader.seek(SeekFrom::Start(offset))?);
         while end - offset < bytes {
@@ -76,12 +80,15 @@ impl UsageDirectory {
     }
 
     /// Deletes the oldest chains that are beyond the limits.
-    pub(super) fn expire(&self, now: UnixMillis, is_uploaded: impl Fn(ChainId) -> bool) -> io::Result<()> {
+    pub(super) fn expire(
+        &self, now: UnixMillis, is_uploaded: impl Fn(ChainId) -> bool,
+    ) -> io::Result<()> {
         let chains = self.chains()?;
         let (mut bytes, mut count) = (chains.values().sum::<u64>(), chains.len());
         for (chain, size) in chains {
             let is_old = count > CHAINS_MAX || now.since(UnixMillis(chain)) > KEPT_MS;
-            if (bytes > BYTES_MAX || is_old && is_uploaded(chain)) && !self.journal(chain).exists() {
+            if (bytes > BYTES_MAX || is_old && is_uploaded(chain)) && !self.journal(chain).exists()
+            {
                 fs::remove_file(self.records(chain))?;
                 fs::write(self.0.join("expired"), chain.max(self.newest_expired()).to_string())?;
                 (bytes, count) = (bytes - size, count - 1);
@@ -103,6 +110,9 @@ impl UsageDirectory {
     }
 
     fn newest_expired(&self) -> ChainId {
-        fs::read_to_string(self.0.join("expired")).ok().and_then(|text| text.parse().ok()).unwrap_or(0)
+        fs::read_to_string(self.0.join("expired"))
+            .ok()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0)
     }
 }

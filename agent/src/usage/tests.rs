@@ -20,9 +20,16 @@ struct Host {
 impl Host {
     fn new() -> Self {
         let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap();
-        let signer = Signer { node: "n-1".parse().unwrap(), key: pair.to_pkcs8v1().unwrap().as_ref().to_vec() };
+        let signer = Signer {
+            node: "n-1".parse().unwrap(),
+            key: pair.to_pkcs8v1().unwrap().as_ref().to_vec(),
+        };
         let home = tempfile::tempdir().unwrap();
-        Self { directory: UsageDirectory(home.path().join("usage")), signer: signer.into(), _home: home }
+        Self {
+            directory: UsageDirectory(home.path().join("usage")),
+            signer: signer.into(),
+            _home: home,
+        }
     }
 
     fn writer(&self) -> UsageWriter {
@@ -36,7 +43,15 @@ impl Host {
             ChainFile::recover(&self.directory, &self.signer, chain, START.plus(60_000)).unwrap();
             let (lines, _) = self.directory.read_lines(chain, 0, u64::MAX).unwrap();
             let records = lines.iter().map(|line| mesh_net::usage::verify(line)).collect();
-            let batch = UsageBatch { epoch: 1, node: node.clone(), started_at: START, fault: None, lost: Vec::new(), chain, records };
+            let batch = UsageBatch {
+                epoch: 1,
+                node: node.clone(),
+                started_at: START,
+                fault: None,
+                lost: Vec::new(),
+                chain,
+                records,
+            };
             ledger.add(&batch, START, |_, _| true);
         }
         (ledger.added.requests, ledger.gaps.values().flatten().count())
@@ -52,7 +67,9 @@ fn write(writer: &mut UsageWriter, ms: u64, callers: u64, is_last: bool) {
         kind: AccountKind::Meter(None),
     };
     let mut usage = UsageTable::default();
-    (0..callers).for_each(|caller| usage.add(&account, &format!("{caller}\t2xx"), [1, 0, 0, 0, 0, 0].into()));
+    (0..callers).for_each(|caller| {
+        usage.add(&account, &format!("{caller}\t2xx"), [1, 0, 0, 0, 0, 0].into())
+    });
     writer.write(usage, START.plus(ms), Duration::from_millis(ms), is_last);
 }
 
@@ -78,7 +95,11 @@ fn power_loss_at_any_point_of_a_seal_counts_the_journal_once() {
         fs::remove_file(&paths[0]).unwrap();
         fs::write(&paths[0], &after[..records_bytes]).unwrap();
         fs::write(&paths[1], &journal[..journal_bytes]).unwrap();
-        assert_eq!([host.billed(), host.billed()], [(requests, 1); 2], "{records_bytes}, {journal_bytes}");
+        assert_eq!(
+            [host.billed(), host.billed()],
+            [(requests, 1); 2],
+            "{records_bytes}, {journal_bytes}"
+        );
     }
 }
 

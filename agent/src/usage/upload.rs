@@ -30,7 +30,9 @@ pub(super) struct Uploader {
 }
 
 impl Uploader {
-    pub(super) fn new(usage: Arc<HostUsage>, signer: Arc<Signer>, clients: Arc<ApiClients>) -> Self {
+    pub(super) fn new(
+        usage: Arc<HostUsage>, signer: Arc<Signer>, clients: Arc<ApiClients>,
+    ) -> Self {
         let (epoch, positions, offsets, reported_fault, is_failing) = Default::default();
         Self { usage, signer, clients, epoch, positions, offsets, reported_fault, is_failing }
     }
@@ -75,7 +77,13 @@ impl Uploader {
         let tidy = move || {
             let expired = directory.expire(now, |chain| positions.of(chain) == u64::MAX);
             let recover = |chain| ChainFile::recover(&directory, &signer, chain, now);
-            for error in directory.chains()?.into_keys().map(recover).chain([expired]).filter_map(Result::err) {
+            for error in directory
+                .chains()?
+                .into_keys()
+                .map(recover)
+                .chain([expired])
+                .filter_map(Result::err)
+            {
                 static THROTTLE: LogThrottle = LogThrottle::per_minute(1);
                 if let Some(suppressed) = THROTTLE.allow() {
                     tracing::warn!(%error, suppressed, "cannot recover or delete old usage records yet");
@@ -88,7 +96,8 @@ impl Uploader {
 
     /// Sends the next lines of `chain`, and returns whether there were any.
     async fn send_next(&mut self, chain: ChainId, size: u64) -> io::Result<bool> {
-        let (offset, position) = (self.offsets.get(&chain).copied().unwrap_or(0), self.positions.of(chain));
+        let (offset, position) =
+            (self.offsets.get(&chain).copied().unwrap_or(0), self.positions.of(chain));
         if offset >= size || position == u64::MAX {
             return Ok(false);
         }
@@ -113,7 +122,8 @@ impl Uploader {
     }
 
     async fn send(&mut self, upload: UsageUpload) -> io::Result<()> {
-        self.positions = self.clients.current().upload_usage(&upload).await.map_err(io::Error::other)?;
+        self.positions =
+            self.clients.current().upload_usage(&upload).await.map_err(io::Error::other)?;
         self.reported_fault = upload.fault;
         Ok(())
     }

@@ -36,12 +36,24 @@ pub(super) struct UsageWriter {
 impl UsageWriter {
     pub(super) fn new(directory: UsageDirectory, signer: Arc<Signer>, now: UnixMillis) -> Self {
         let (chain, unsealed, created_at, sealed_at, synced_at, fault) = Default::default();
-        Self { directory, signer, chain, unsealed, written_to: now, created_at, sealed_at, synced_at, fault }
+        Self {
+            directory,
+            signer,
+            chain,
+            unsealed,
+            written_to: now,
+            created_at,
+            sealed_at,
+            synced_at,
+            fault,
+        }
     }
 
     /// Stores the `usage` up to `now`, and ends the chain if it `is_last`. Returns whether there is
     /// something new for the servers.
-    pub(super) fn write(&mut self, usage: UsageTable, now: UnixMillis, uptime: Duration, is_last: bool) -> bool {
+    pub(super) fn write(
+        &mut self, usage: UsageTable, now: UnixMillis, uptime: Duration, is_last: bool,
+    ) -> bool {
         if self.chain.take_if(|chain| chain.is_unlinked()).is_some() {
             // Recovery seals the old journal, or else the servers declare a gap.
             self.unsealed = UsageTable::default();
@@ -55,7 +67,9 @@ impl UsageWriter {
             Err(_) if self.fault.is_some() => false,
             Err(error) => {
                 let message = format!("cannot write to {}: {error}", self.directory.0.display());
-                tracing::error!("usage is kept in memory, and is lost if the agent stops: {message}");
+                tracing::error!(
+                    "usage is kept in memory, and is lost if the agent stops: {message}"
+                );
                 self.fault = Some(JournalFault { since: self.written_to, message });
                 true
             }
@@ -65,12 +79,15 @@ impl UsageWriter {
     /// Returns the quota usage that the next record will hold.
     pub(super) fn quota_report(&self) -> QuotaReport {
         let Some(ChainFile { next, .. }) = &self.chain else { return QuotaReport::default() };
-        let parts = self.unsealed.filter(|account| !account.is_meter()).split(QuotaReport::UNSEALED_BYTES);
+        let parts =
+            self.unsealed.filter(|account| !account.is_meter()).split(QuotaReport::UNSEALED_BYTES);
         let unsealed = parts.into_iter().next().unwrap_or_default();
         QuotaReport { record: (next.chain, next.number), unsealed, wanted: Vec::new() }
     }
 
-    fn store(&mut self, usage: UsageTable, now: UnixMillis, uptime: Duration, is_last: bool) -> io::Result<bool> {
+    fn store(
+        &mut self, usage: UsageTable, now: UnixMillis, uptime: Duration, is_last: bool,
+    ) -> io::Result<bool> {
         if let Some(chain) = self.chain.as_mut().filter(|chain| chain.has_unwritten()) {
             chain.flush()?;
         }
@@ -83,14 +100,16 @@ impl UsageWriter {
                 none.insert(ChainFile::create(&self.directory, &self.signer, self.written_to)?)
             }
         };
-        let ends = is_last || uptime - self.created_at >= CHAIN_AGE_MAX || chain.bytes >= CHAIN_BYTES_MAX;
+        let ends =
+            is_last || uptime - self.created_at >= CHAIN_AGE_MAX || chain.bytes >= CHAIN_BYTES_MAX;
         let is_due = uptime - self.sealed_at >= (uptime / 10).clamp(SEAL_EVERY_MIN, SEAL_EVERY_MAX)
             || self.unsealed.bytes() >= RECORD_BYTES
             // The journal is incomplete.
             || self.fault.is_some();
         if ends || chain.bytes == 0 || is_due && !self.unsealed.is_empty() {
             chain.seal(&self.signer, &self.unsealed, now, ends)?;
-            (self.unsealed, self.sealed_at, self.synced_at) = (UsageTable::default(), uptime, uptime);
+            (self.unsealed, self.sealed_at, self.synced_at) =
+                (UsageTable::default(), uptime, uptime);
             chain.flush()?;
             if ends {
                 // Start the next chain at once, so that a crash always leaves a journal.

@@ -8,17 +8,36 @@ use clap::{Arg, Command};
 /// The headings of `mesh --help` and their commands. clap has no headings for subcommands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Getting started", &["dev", "setup", "init", "join"]),
-    ("Services and hosts", &["services", "service", "scale", "sources", "adopt", "import", "intercept", "agent", "leave"]),
+    (
+        "Services and hosts",
+        &[
+            "services",
+            "service",
+            "scale",
+            "sources",
+            "adopt",
+            "import",
+            "intercept",
+            "agent",
+            "leave",
+        ],
+    ),
     (
         "Policy",
-        &["plan", "apply", "lint", "fmt", "test", "schema", "export", "get", "delete", "log", "show", "diff", "rollback", "confirm", "rollout", "wait"],
+        &[
+            "plan", "apply", "lint", "fmt", "test", "schema", "export", "get", "delete", "log",
+            "show", "diff", "rollback", "confirm", "rollout", "wait",
+        ],
     ),
     ("Gateway and end users", &["site", "secret", "key", "user"]),
     ("Traffic", &["ui", "top", "edges", "stat", "tap", "slow", "denied"]),
     ("Billing", &["usage", "quota"]),
     ("Troubleshooting", &["status", "doctor", "why", "exec", "proxy", "events", "debug"]),
     ("Cluster", &["server", "node", "group", "snapshot"]),
-    ("Security", &["access", "suggest", "token", "login", "logout", "logins", "ca", "revoke", "audit"]),
+    (
+        "Security",
+        &["access", "suggest", "token", "login", "logout", "logins", "ca", "revoke", "audit"],
+    ),
     ("Other", &["net", "completions", "man"]),
 ];
 

@@ -72,7 +72,8 @@ pub(crate) async fn run(context: &Context, args: DiffTargetArgs) -> Result<(), C
     reject_duplicates(&local.policy)?;
     let mut active = fetch_source(context, None, args.source.as_deref()).await?;
     let given: BTreeSet<&String> = local.policy.iter().map(|file| &file.name).collect();
-    let kept = active.files.extract_if(.., |(name, _)| !args.prune && !given.contains(name)).count();
+    let kept =
+        active.files.extract_if(.., |(name, _)| !args.prune && !given.contains(name)).count();
     let replaced = active.files.iter().map(|(name, source)| text::parse(name, source));
     let replaced: Vec<_> = replaced.collect::<Result<_, _>>().map_err(CliError::Files)?;
     let changes = policy::diff(&replaced, &local.policy);

@@ -44,7 +44,8 @@ pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<(), CliEr
         return Err(CliError::Refused(format!("policy v{version} has no source {source:?}")));
     }
     prepare(&dir).map_err(|error| CliError::file("export to", &dir, error))?;
-    let (files, skipped): (Vec<_>, Vec<_>) = files.into_iter().partition(|(name, _)| is_plain(name));
+    let (files, skipped): (Vec<_>, Vec<_>) =
+        files.into_iter().partition(|(name, _)| is_plain(name));
     for (name, text) in &files {
         let path = dir.join(name);
         create(&path, text).map_err(|error| CliError::file("write", &path, error))?;
@@ -102,7 +103,8 @@ fn prepare(dir: &Path) -> io::Result<()> {
 /// Returns whether applying a directory would read the file `name`. Another user chose the name, so
 /// it must not leave the directory or be something like `.git/config`.
 fn is_plain(name: &str) -> bool {
-    name.ends_with(".toml") && name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'))
+    name.ends_with(".toml")
+        && name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'))
 }
 
 fn create(path: &Path, text: &str) -> io::Result<()> {

@@ -37,7 +37,13 @@ pub(crate) fn run(context: &Context, paths: &[PathBuf], for_github: bool) -> Res
         warnings: &checked.warnings,
     };
     let ok = report.ok;
-    context.output.show(&report, || if for_github { annotations(&checked) } else { format_lint_result(&checked, report.objects) })?;
+    context.output.show(&report, || {
+        if for_github {
+            annotations(&checked)
+        } else {
+            format_lint_result(&checked, report.objects)
+        }
+    })?;
     if ok { Ok(()) } else { Err(CliError::No) }
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
-use mesh_core::api::{ApplyRequest, PlanRequest, PlanVerdict, PlannedChange, PolicyWatchRequest, ScopedApplyRequest};
+use mesh_core::api::{
+    ApplyRequest, PlanRequest, PlanVerdict, PlannedChange, PolicyWatchRequest, ScopedApplyRequest,
+};
 use mesh_core::recording::{PolicyWatch, RETENTION_MS};
 use mesh_core::time::UnixMillis;
 use mesh_net::client::{Client, ClientError};
@@ -83,7 +85,8 @@ pub(crate) async fn run(context: &Context, args: PlanArgs) -> Result<(), CliErro
         None => None,
     };
     let since_seconds = Some(whole_seconds("since", args.since));
-    let request = PlanRequest { change: PlannedChange::Apply(apply.clone()), since_seconds, watched_since };
+    let request =
+        PlanRequest { change: PlannedChange::Apply(apply.clone()), since_seconds, watched_since };
     let plan = client.plan_policy(&request).await.map_err(explain)?;
     context.output.show(&plan, || render::plan(&plan))?;
     if plan.verdict != PlanVerdict::Passes && !args.accept {

@@ -67,7 +67,8 @@ pub(crate) async fn run(context: &Context, command: QuotaCommand) -> Result<(), 
         }
         QuotaCommand::Grant(QuotaGrantArgs { quota: (service, name), amount, key, replace }) => {
             let done = format!("granted {amount} more of {service}/{name} until its period ends");
-            let request = GrantQuotaRequest { service, name, key: unique_keys(key)?, amount, replace };
+            let request =
+                GrantQuotaRequest { service, name, key: unique_keys(key)?, amount, replace };
             let written = context.client()?.grant_quota(&request).await?;
             context.output.show(&written, || done)
         }

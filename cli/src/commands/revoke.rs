@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
-use mesh_net::client::Client;
 use mesh_core::api::RevokeRequest;
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::SpiffeId;
-use mesh_core::name::{GroupName, TokenId, NodeName, OperatorName};
+use mesh_core::name::{GroupName, NodeName, OperatorName, TokenId};
 use mesh_core::trust::{Revoked, serials_of};
+use mesh_net::client::Client;
 
 use super::print_committed;
 use crate::context::Context;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
-use mesh_core::api::{ApplyResponse, PolicyGatesRequest, RolloutList, RolloutRequest, RolloutStatus};
+use mesh_core::api::{
+    ApplyResponse, PolicyGatesRequest, RolloutList, RolloutRequest, RolloutStatus,
+};
 use mesh_core::name::ServiceName;
 use mesh_core::rollout::{Gate, RolloutAction};
 use mesh_net::client::Client;
@@ -53,7 +55,9 @@ pub enum RolloutCommand {
     #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_RESUME_MESSAGE")))]
     Resume(RolloutTarget),
     /// Approve the next step, and take it now
-    #[command(after_help = "Examples:\n  mesh rollout promote orders\n  mesh rollout promote orders --full")]
+    #[command(
+        after_help = "Examples:\n  mesh rollout promote orders\n  mesh rollout promote orders --full"
+    )]
     #[non_exhaustive]
     #[command(mut_arg("message", |arg| arg.env("MESH_ROLLOUT_PROMOTE_MESSAGE")))]
     Promote {
@@ -113,7 +117,10 @@ pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<()
     let written = client.change_rollout(&request).await?;
     let after = client.rollouts().await.ok().and_then(|list| find(list, &request.service).ok());
     context.output.show(&written, || {
-        after.map_or_else(|| format!("rollout.{} is changed", request.service), |of| render::headline(&of))
+        after.map_or_else(
+            || format!("rollout.{} is changed", request.service),
+            |of| render::headline(&of),
+        )
     })
 }
 
@@ -121,7 +128,9 @@ pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<()
 pub(super) async fn check_gates(client: &Client, gates: &[Gate]) -> Result<(), CliError> {
     let (count, max) = (gates.len(), Gate::COUNT_MAX);
     if count > max {
-        return Err(CliError::Usage(format!("--gate is given {count} times, expected at most {max}")));
+        return Err(CliError::Usage(format!(
+            "--gate is given {count} times, expected at most {max}"
+        )));
     }
     if count > 0 {
         client.rollouts().await?;
@@ -137,7 +146,8 @@ pub(super) async fn set_gates(
         return Ok(());
     }
     let version = applied.version;
-    let request = PolicyGatesRequest { version, gates: gates.iter().map(Gate::to_string).collect() };
+    let request =
+        PolicyGatesRequest { version, gates: gates.iter().map(Gate::to_string).collect() };
     client.set_policy_gates(&request).await.inspect_err(|_| {
         note(&format!("v{version} is active without gates; `mesh confirm --undo` rolls it back"));
     })?;

@@ -99,8 +99,12 @@ pub(crate) async fn run(context: &Context, command: ScaleCommand) -> Result<(), 
             detail.subsets.first().ok_or_else(|| not_scaled(&service))?;
             context.output.show(&detail, || render::why(&detail, now()))
         }
-        ScaleCommand::Set { service, instances, duration } => suspend(context, &service, Some(instances), duration).await,
-        ScaleCommand::Pause { service, duration } => suspend(context, &service, None, duration).await,
+        ScaleCommand::Set { service, instances, duration } => {
+            suspend(context, &service, Some(instances), duration).await
+        }
+        ScaleCommand::Pause { service, duration } => {
+            suspend(context, &service, None, duration).await
+        }
         ScaleCommand::Resume { service } => {
             let response = context.client()?.resume_scaling(&service).await?;
             print_committed(context, response, &format!("resumed autoscaling of {service}"))
@@ -119,7 +123,8 @@ async fn suspend(
         Some(instances) => format!("set {service} to {}", count(instances as usize, "instance")),
         None => format!("paused autoscaling of {service}"),
     };
-    let until = duration_ms.map_or(format!("`mesh scale resume {service}`"), |ms| now().plus(ms).to_string());
+    let until = duration_ms
+        .map_or(format!("`mesh scale resume {service}`"), |ms| now().plus(ms).to_string());
     print_committed(context, response, &format!("{what} until {until}"))
 }
 

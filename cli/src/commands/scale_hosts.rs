@@ -127,16 +127,23 @@ async fn adjust(
     Ok(())
 }
 
-async fn set_drain(client: &Client, args: &HostsArgs, node: &NodeName, drained: bool) -> Result<(), CliError> {
+async fn set_drain(
+    client: &Client, args: &HostsArgs, node: &NodeName, drained: bool,
+) -> Result<(), CliError> {
     note(&format!("{} {node}", if drained { "draining" } else { "returning to service:" }));
-    match client.drain_group_host(&args.group, &GroupDrainRequest { node: node.clone(), drained }).await {
+    match client
+        .drain_group_host(&args.group, &GroupDrainRequest { node: node.clone(), drained })
+        .await
+    {
         // The host may have left in the meantime.
         Err(error) if !error.has_code("not_found") => Err(error.into()),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-async fn call_program(args: &HostsArgs, hosts: u32, remove: Option<&GroupHost>) -> Result<(), CliError> {
+async fn call_program(
+    args: &HostsArgs, hosts: u32, remove: Option<&GroupHost>,
+) -> Result<(), CliError> {
     let mut words = vec![args.group.to_string(), hosts.to_string()];
     words.extend(remove.map(|host| host.node.to_string()));
     words.extend(remove.and_then(|host| host.address).map(|address| address.to_string()));

@@ -31,7 +31,8 @@ pub(crate) async fn run(context: &Context, args: SourcesArgs) -> Result<(), CliE
 
 fn render(sources: &[SourceInfo], args: &SourcesArgs) -> String {
     if sources.is_empty() {
-        return "no service has a registry source; set source in an [external.NAME] table".to_owned();
+        return "no service has a registry source; set source in an [external.NAME] table"
+            .to_owned();
     }
     let table = if args.endpoints {
         let headers = ["SERVICE", "ENDPOINT", "WEIGHT", "ZONE", "ROLE"];

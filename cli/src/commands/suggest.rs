@@ -38,7 +38,8 @@ pub(crate) async fn run(context: &Context, args: SuggestArgs) -> Result<(), CliE
     let SuggestArgs { service, since, unused } = args;
     let request = SuggestRequest { service, since_seconds: Some(whole_seconds("since", since)) };
     let response = context.client()?.suggest_rules(&request).await?;
-    let start = format!("{} to {}", quantity(response.suggestion.requests, "request"), request.service);
+    let start =
+        format!("{} to {}", quantity(response.suggestion.requests, "request"), request.service);
     let basis = coverage_lines(&format!("Based on {start}"), &response.coverage);
     if response.suggestion.requests == 0 {
         let start = format!("no requests to {} are on record", request.service);

@@ -68,7 +68,8 @@ pub(crate) fn run(context: &Context, args: TestArgs) -> Result<(), CliError> {
         }));
     }
     if results.is_empty() {
-        let text = "the files have no tests: add a [[test.SERVICE]] table with name, from and expect";
+        let text =
+            "the files have no tests: add a [[test.SERVICE]] table with name, from and expect";
         return Err(CliError::Refused(text.to_owned()));
     }
     let failed = results.iter().filter(|result| result.failure.is_some()).count();

@@ -2,7 +2,9 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mesh_core::api::{UsageChain, UsageExportRequest, UsageFormat, UsageQuery, UsageReport, UsageRow};
+use mesh_core::api::{
+    UsageChain, UsageExportRequest, UsageFormat, UsageQuery, UsageReport, UsageRow,
+};
 use mesh_core::name::{NodeName, RuleName, ServiceName};
 use mesh_core::policy::CalendarUnit;
 use mesh_core::time::UnixMillis;
@@ -85,19 +87,26 @@ enum FileFormat {
 
 /// `mesh usage`.
 pub(crate) async fn run(context: &Context, args: UsageArgs) -> Result<(), CliError> {
-    let UsageArgs { command, service, meter, period, from, through, per, mut by, key, format } = args;
+    let UsageArgs { command, service, meter, period, from, through, per, mut by, key, format } =
+        args;
     // Rows are always grouped by these.
     by.iter_mut().for_each(|by| by.retain(|key| key != "meter" && key != "service"));
     let (from, through) = (period.or(from), period.or(through));
     let query = UsageQuery { service, meter, from, through, per, by, filter: unique_keys(key)? };
     match (command, format) {
-        (Some(UsageCommand::Verify { node }), None) if query == UsageQuery::default() => verify(context, node).await,
-        (Some(_), _) => Err(CliError::Usage("verify checks all usage, and only --node restricts it".to_owned())),
+        (Some(UsageCommand::Verify { node }), None) if query == UsageQuery::default() => {
+            verify(context, node).await
+        }
+        (Some(_), _) => {
+            Err(CliError::Usage("verify checks all usage, and only --node restricts it".to_owned()))
+        }
         (None, None) => show(context, context.output, &query).await,
         (None, Some(FileFormat::Json)) => show(context, Output::new(Format::Json), &query).await,
         (None, Some(FileFormat::Csv)) => export(context, query, UsageFormat::Csv).await,
         (None, Some(FileFormat::Focus)) => export(context, query, UsageFormat::Focus).await,
-        (None, Some(FileFormat::Cloudevents)) => export(context, query, UsageFormat::CloudEvents).await,
+        (None, Some(FileFormat::Cloudevents)) => {
+            export(context, query, UsageFormat::CloudEvents).await
+        }
     }
 }
 
@@ -141,7 +150,10 @@ async fn verify(context: &Context, only: Option<NodeName>) -> Result<(), CliErro
     let result = json!({ "verified": verified, "expired": expired, "problems": problems, "gaps": ledger.gaps });
     context.output.show(&result, || {
         let mut lines = Vec::from_iter(problems.iter().map(|problem| sanitize(problem)));
-        lines.push(format!("records verified: {verified}, no longer kept: {expired}, problems: {}", problems.len()));
+        lines.push(format!(
+            "records verified: {verified}, no longer kept: {expired}, problems: {}",
+            problems.len()
+        ));
         lines.join("\n")
     })?;
     warn_of(&ledger.gaps);
@@ -157,9 +169,12 @@ fn warn_of(gaps: &[UsageGap]) {
 }
 
 fn render(report: &UsageReport) -> String {
-    let [first, last] = [report.from, UnixMillis(report.to.0.saturating_sub(1))].map(|at| Period::containing(CalendarUnit::Day, at));
+    let [first, last] = [report.from, UnixMillis(report.to.0.saturating_sub(1))]
+        .map(|at| Period::containing(CalendarUnit::Day, at));
     if report.rows.is_empty() {
-        return format!("no usage from {first} through {last}; only services with a [[meter.NAME]] table are counted");
+        return format!(
+            "no usage from {first} through {last}; only services with a [[meter.NAME]] table are counted"
+        );
     }
     let (mut headers, mut rows) = (Vec::new(), vec![Vec::new(); report.rows.len()]);
     // A column without any value is left out.
@@ -167,7 +182,9 @@ fn render(report: &UsageReport) -> String {
         if report.rows.iter().any(|row| cell(row).is_some()) {
             headers.push(header.to_uppercase());
             for (cells, row) in rows.iter_mut().zip(&report.rows) {
-                cells.push(cell(row).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned()));
+                cells.push(
+                    cell(row).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned()),
+                );
             }
         }
     };

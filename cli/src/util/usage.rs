@@ -9,11 +9,15 @@ pub(crate) fn parse_key(text: &str) -> Result<(String, String), &'static str> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-pub(crate) fn unique_keys(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, CliError> {
+pub(crate) fn unique_keys(
+    pairs: Vec<(String, String)>,
+) -> Result<BTreeMap<String, String>, CliError> {
     let mut keys = BTreeMap::new();
     for (key, value) in pairs {
         if keys.insert(key.clone(), value).is_some() {
-            return Err(CliError::Usage(format!("--key has {key:?} twice, expected one value per key")));
+            return Err(CliError::Usage(format!(
+                "--key has {key:?} twice, expected one value per key"
+            )));
         }
     }
     Ok(keys)

@@ -148,7 +148,9 @@ fn inline_keys(text: &str, now: UnixMillis) -> Option<KeySet> {
 fn describe(error: &FetchError) -> String {
     match error {
         FetchError::CaBundle(cause) => {
-            format!("{cause}; install ca-certificates on the servers, or set SSL_CERT_FILE for meshd")
+            format!(
+                "{cause}; install ca-certificates on the servers, or set SSL_CERT_FILE for meshd"
+            )
         }
         _ => error.with_causes(),
     }

@@ -164,7 +164,11 @@ impl CompiledRule {
     pub fn conditions(&self) -> Option<&ConditionalSource> {
         self.from.iter().find_map(|source| match source {
             Source::Conditional(conditions) => Some(&**conditions),
-            Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Spiffe(_) => None,
+            Source::Any
+            | Source::Service { .. }
+            | Source::Pattern { .. }
+            | Source::Node(_)
+            | Source::Spiffe(_) => None,
         })
     }
 }
@@ -220,9 +224,11 @@ fn rule_matches_if(
         Source::Conditional(conditions) => {
             conditions.from.iter().any(is_caller) && holds(conditions)
         }
-        Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Spiffe(_) => {
-            is_caller(source)
-        }
+        Source::Any
+        | Source::Service { .. }
+        | Source::Pattern { .. }
+        | Source::Node(_)
+        | Source::Spiffe(_) => is_caller(source),
     };
     let by_caller = rule.from.iter().any(is_match);
     by_caller && (rule.http.is_empty() || http_matches(rule, request, cover))
@@ -262,7 +268,11 @@ pub(crate) fn source_matches(
         Source::Spiffe(id) => return id == caller,
         // Denying `*` denies every identity, even one that another rule allows by its SPIFFE ID.
         Source::Any | Source::Conditional(_) if deny => return true,
-        Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Conditional(_) => {}
+        Source::Any
+        | Source::Service { .. }
+        | Source::Pattern { .. }
+        | Source::Node(_)
+        | Source::Conditional(_) => {}
     }
     if caller.trust_domain != *trust_domain {
         return false;

@@ -23,8 +23,8 @@ mod series;
 mod server;
 mod services;
 mod sites;
-mod usage;
 mod sources;
+mod usage;
 
 pub use auth::*;
 pub use ca::*;
@@ -40,9 +40,9 @@ pub use nodes::*;
 pub use plan::*;
 pub use policy::*;
 pub use proxy::*;
+pub use rollouts::*;
 pub use routes::*;
 pub use rules::*;
-pub use rollouts::*;
 pub use scale::*;
 pub use secrets::*;
 use serde::{Deserialize, Serialize};
@@ -50,8 +50,8 @@ pub use series::*;
 pub use server::*;
 pub use services::*;
 pub use sites::*;
-pub use usage::*;
 pub use sources::*;
+pub use usage::*;
 
 #[doc(hidden)]
 pub use crate::compat::api_aliases::*;

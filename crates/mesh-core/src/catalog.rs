@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 pub use crate::compat::catalog_aliases::*;
 use crate::limits;
 use crate::name::{InstanceId, NodeName, ServiceName, ZoneName};
-use crate::tomltext::Meta;
 use crate::revision::Revision;
 use crate::time::UnixMillis;
+use crate::tomltext::Meta;
 
 /// A host with an agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ mod groups;
 mod outcome;
 mod scale;
 mod secrets;
-mod usage;
 mod sources;
+mod usage;
 
 use std::collections::BTreeMap;
 
@@ -18,9 +18,9 @@ pub use groups::GroupChange1;
 pub use outcome::{Outcome, Rejected};
 pub use scale::ScaleChange1;
 pub use secrets::SecretChange1;
-pub use usage::UsageChange1;
-pub use sources::{SourceReport, SourceResult, SyncSources1};
 use serde::{Deserialize, Serialize};
+pub use sources::{SourceReport, SourceResult, SyncSources1};
+pub use usage::UsageChange1;
 
 #[doc(hidden)]
 pub use crate::catalog::HealthChange;
@@ -198,7 +198,8 @@ impl CommandKind {
             | Self::WatchPolicy1 { .. }
             | Self::RequestMaintenance1 { .. }
             | Self::ChangeRollout1(_)
-            | Self::ChangeSecrets1(_) | Self::ChangeUsage1(_)
+            | Self::ChangeSecrets1(_)
+            | Self::ChangeUsage1(_)
             | Self::ChangeGroup1(..)
             | Self::ChangeScale1(..)
             | Self::SyncSources1(_)
@@ -267,7 +268,9 @@ pub fn may_propose(principal: &Principal, kind: &CommandKind) -> bool {
             kind => may_propose(principal, kind),
         },
         CommandKind::ChangeRollout1(change) => match &**change {
-            RolloutChange1::Act { service, .. } => is_server || trust::may_write(principal, service),
+            RolloutChange1::Act { service, .. } => {
+                is_server || trust::may_write(principal, service)
+            }
             RolloutChange1::GateTrial(_) => trust::permits(principal, WritePolicy),
             RolloutChange1::FailTrial { .. } => is_server,
         },

@@ -8,16 +8,16 @@
 mod affected;
 mod downgrade;
 mod edge;
-mod metering;
 mod idle_pools;
+mod metering;
 mod rollout;
 
 use std::net::SocketAddr;
 
 pub use affected::{Touched, touched};
-pub use metering::MeteringIndex;
 pub use edge::EdgeIndex;
 pub(crate) use edge::site_routes;
+pub use metering::MeteringIndex;
 
 use crate::catalog::{Health, Instance, Liveness};
 use crate::name::{ServiceName, SubsetName};
@@ -150,7 +150,8 @@ fn compile_route(
 pub fn endpoints(state: &MeshState, service: &ServiceName) -> ServiceEndpoints {
     let policy = state.policy.services.get(service).and_then(|entry| entry.service.as_ref());
     let listening = state.instances(service).filter(|instance| !instance.spec.is_client_only());
-    let mut endpoints: Vec<Endpoint> = listening.filter_map(|one| to_endpoint(state, policy, one)).collect();
+    let mut endpoints: Vec<Endpoint> =
+        listening.filter_map(|one| to_endpoint(state, policy, one)).collect();
     idle_pools::add(state, service, &mut endpoints);
     ServiceEndpoints {
         service: service.clone(),

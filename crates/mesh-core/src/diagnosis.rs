@@ -150,13 +150,19 @@ pub fn diagnose(
 /// Returns the problems of sites, secrets, registry sources and metering.
 pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProblem> {
     let of_sites = state.sites().flat_map(|site| sites::problems(state, site, now));
-    of_sites.chain(secrets::problems(state)).chain(sources::problems(state, now)).chain(usage::problems(state.ledger())).collect()
+    of_sites
+        .chain(secrets::problems(state))
+        .chain(sources::problems(state, now))
+        .chain(usage::problems(state.ledger()))
+        .collect()
 }
 
 /// Returns whether `service` has a pool or an endpoint in any state. A client-only instance is
 /// neither.
 fn has_endpoints(state: &MeshState, service: &ServiceName) -> bool {
-    state.instances(service).any(|instance| !instance.spec.is_client_only() || instance.spec.is_pool())
+    state
+        .instances(service)
+        .any(|instance| !instance.spec.is_client_only() || instance.spec.is_pool())
 }
 
 /// Returns the services that instances list in `upstreams`, except on nodes that are gone.

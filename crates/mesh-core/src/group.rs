@@ -217,7 +217,9 @@ impl JwtJoinRule {
         let mut texts = texts.chain(&self.jwks_url).chain(&self.jwks);
         let bytes: usize = texts.clone().map(String::len).sum();
         if bytes > JWT_RULE_BYTES_MAX {
-            Err(format!("the JWT settings have {bytes} bytes, expected at most {JWT_RULE_BYTES_MAX}"))
+            Err(format!(
+                "the JWT settings have {bytes} bytes, expected at most {JWT_RULE_BYTES_MAX}"
+            ))
         } else if texts.any(String::is_empty) {
             Err("the issuer, the audience, claims and keys must not be empty".to_owned())
         } else if self.claims.keys().all(|name| name == "iss" || name == "aud") {

@@ -171,7 +171,10 @@ pub fn parse_definitions_bytes(
 /// # Errors
 /// Fails like `parse_definitions_bytes`.
 pub fn parse_pools(name: &str, bytes: &[u8]) -> Result<Vec<Arc<Pool>>, Vec<Diagnostic>> {
-    Ok(parse_definitions_bytes(name, bytes)?.into_iter().filter_map(|one| one.options.pool).collect())
+    Ok(parse_definitions_bytes(name, bytes)?
+        .into_iter()
+        .filter_map(|one| one.options.pool)
+        .collect())
 }
 
 /// Like `parse_definitions`, but returns the instances without their `InstanceOptions`.

@@ -40,8 +40,8 @@ pub mod policy;
 
 pub mod unit;
 
-pub mod hostfile;
 pub mod group;
+pub mod hostfile;
 
 pub mod intercept;
 

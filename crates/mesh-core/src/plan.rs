@@ -3,8 +3,8 @@
 //! Both policies are compiled as they are for agents. An answer is definite only if it holds for
 //! every request that a recorded kind can stand for.
 
-mod coverage;
 mod comparison;
+mod coverage;
 mod decider;
 mod flip;
 mod replay;
@@ -12,8 +12,8 @@ mod suggest;
 #[cfg(test)]
 mod tests;
 
-pub use coverage::RecordedPeriods;
 pub use comparison::PolicyComparison;
+pub use coverage::RecordedPeriods;
 pub use replay::{ReplayOptions, replay};
 pub use suggest::suggest;
 

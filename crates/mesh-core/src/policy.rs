@@ -35,22 +35,24 @@ mod user;
 pub mod text;
 
 pub use assertion::PolicyTest;
-pub use diff::{ChangeAction, FieldChange, ObjectChange, diff};
-pub use shared::{Defaults, PatternRule};
 pub use balance::{Balance, Balancer, HashKey, Locality};
-pub(crate) use cors::origin;
 pub use consul::ConsulPolicy;
+pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
-pub use external::{DiscoveredEndpoint, Discovery, SourceQuery, SyncStatus, External, ExternalHost, ExternalTls, InvalidExternalHost, is_host_local};
+pub use diff::{ChangeAction, FieldChange, ObjectChange, diff};
 pub use extension::{CheckContext, ExtensionKind, PolicyTable, TableScope};
+pub use external::{
+    DiscoveredEndpoint, Discovery, External, ExternalHost, ExternalTls, InvalidExternalHost,
+    SourceQuery, SyncStatus, is_host_local,
+};
 pub use fault::{Abort, Bandwidth, Delay, Fault, InvalidShare, Percent, Throttle};
-pub use metering::{CalendarUnit, Meter, Metering, Price, QuotaAmount, QuotaUnit, UsageQuota};
 pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
 pub use matcher::{
     HeaderMatch, HttpMatch, HttpRequest, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
 };
 pub(crate) use matcher::{header_name, strip_segment_prefix};
+pub use metering::{CalendarUnit, Meter, Metering, Price, QuotaAmount, QuotaUnit, UsageQuota};
 pub use options::{ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_protocol};
 pub use pattern::Pattern;
 pub use rate_limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
@@ -60,9 +62,10 @@ pub use route_action::{
     DirectResponse, HeaderChanges, Mirror, Redirect, Respond, Rewrite, RouteActions, Scheme,
 };
 pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
-use serde::{Deserialize, Serialize};
 pub use scale::{ScalePolicy, ScaleTarget};
+use serde::{Deserialize, Serialize};
 pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
+pub use shared::{Defaults, PatternRule};
 pub use site::{AcmeChallenge, AcmeProvider, Site, SiteLogin, SiteMode};
 pub(crate) use stripped_headers::strip_reason;
 pub use stripped_headers::{is_forwarding_header, stripped_header_warnings};
@@ -188,14 +191,19 @@ impl PolicyObject {
             | Self::External(_)
             | Self::Options(_)
             | Self::Issuer(_)
-            | Self::Acme(_) | Self::Extension(_) => &[],
+            | Self::Acme(_)
+            | Self::Extension(_) => &[],
         }
     }
 
     /// Returns whether the object needs feature level [`ProxyOptions::LEVEL`].
     pub fn needs_level_4(&self) -> bool {
         match self {
-            Self::Options(_) | Self::Site(_) | Self::Issuer(_) | Self::Acme(_) | Self::Extension(_) => true,
+            Self::Options(_)
+            | Self::Site(_)
+            | Self::Issuer(_)
+            | Self::Acme(_)
+            | Self::Extension(_) => true,
             Self::External(external) => external.needs_level_4(),
             Self::Service(policy) => {
                 policy.routes.iter().any(|route| route.secrets().next().is_some())

@@ -19,11 +19,11 @@ use crate::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use crate::path::Spellings;
 use crate::policy::{AccessMode, HttpMatch, Mode, Origin, Rate, RouteMatch, RuleId, Source};
 pub use crate::policy::{
-    Balance, Balancer, Bandwidth, Circuit, Cors, DirectResponse, DiscoveredEndpoint, Discovery, ExternalHost, ExternalTls,
-    Fallback, Fault, FieldChanges, HashKey, Hedge, LimitId, LimitKey, LimitScope, Locality, Mirror,
-    OnLoss, Outlier, Percent, Protocol, ProxyOptions, Redirect, Resilience, Respond, Retry,
-    RetryOn, Rewrite, RouteActions, RuleKind, ServiceOptions, is_forwarding_header, is_host_local,
-    is_http_upgrade, is_upgrade_protocol, preflight,
+    Balance, Balancer, Bandwidth, Circuit, Cors, DirectResponse, DiscoveredEndpoint, Discovery,
+    ExternalHost, ExternalTls, Fallback, Fault, FieldChanges, HashKey, Hedge, LimitId, LimitKey,
+    LimitScope, Locality, Mirror, OnLoss, Outlier, Percent, Protocol, ProxyOptions, Redirect,
+    Resilience, Respond, Retry, RetryOn, Rewrite, RouteActions, RuleKind, ServiceOptions,
+    is_forwarding_header, is_host_local, is_http_upgrade, is_upgrade_protocol, preflight,
 };
 use crate::revision::Revision;
 use crate::trust::Bundle;

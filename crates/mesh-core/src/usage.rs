@@ -13,8 +13,12 @@ mod table;
 pub use balance::{QuotaBalance, QuotaReply, QuotaReport, UnsealedUsage};
 pub use ledger::{ChainHead, JournalFault, Ledger, UsageBatch};
 pub use period::Period;
-pub use record::{ChainId, GapCause, StoredChain, UsageGap, UsageRecord, VerifiedRecord, audit_chain};
-pub use table::{Account, AccountKind, ROWS_MAX, SEPARATOR, UsageCounts, UsageTable, overflow_row, push_value};
+pub use record::{
+    ChainId, GapCause, StoredChain, UsageGap, UsageRecord, VerifiedRecord, audit_chain,
+};
+pub use table::{
+    Account, AccountKind, ROWS_MAX, SEPARATOR, UsageCounts, UsageTable, overflow_row, push_value,
+};
 
 #[cfg(test)]
 mod tests;

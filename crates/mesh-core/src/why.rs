@@ -13,12 +13,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub use assertion::TestRunner;
-pub use origins::ORIGIN_NOTE_PREFIX;
 pub use explain::{
     ExplainError, ExplainQuery, ExplainResponse, ExplainStage, ExplainTarget, ExplainUrl,
     ExplainUser, explain,
 };
 use normalize::NormalizedRequest;
+pub use origins::ORIGIN_NOTE_PREFIX;
 use route_actions::HeaderValues;
 use serde::{Deserialize, Serialize};
 use user::Requester;
@@ -463,8 +463,9 @@ fn backend(
 ) -> Option<WhyBackend> {
     let rules = compile::access(state, &service)?;
     let routes = compile::routes(state, &service)?;
-    let (outside, tls) =
-        routes.outside.map_or_else(Default::default, |outside| (ExternalHost::expand(&outside.hosts), outside.tls));
+    let (outside, tls) = routes.outside.map_or_else(Default::default, |outside| {
+        (ExternalHost::expand(&outside.hosts), outside.tls)
+    });
     let is_trusted =
         Inspector::new(Some(&rules), None, options(state, &service)).trusts_proxy(sent.caller);
     let mut headers = sent.http.map(|http| http.headers.to_vec()).unwrap_or_default();

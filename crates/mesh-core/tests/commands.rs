@@ -178,7 +178,11 @@ fn samples() -> Vec<(&'static str, Principal, CommandKind)> {
             CommandKind::TapDenied1(TapDenied1 { why: "may not look at orders".to_owned() }),
         ),
         ("set_access_1", admin(), CommandKind::SetAccess1 { mode: AccessMode::Enforce }),
-        ("watch_policy_1", admin(), CommandKind::WatchPolicy1 { services: vec![name("web")], seconds: 600 }),
+        (
+            "watch_policy_1",
+            admin(),
+            CommandKind::WatchPolicy1 { services: vec![name("web")], seconds: 600 },
+        ),
         ("leave_node_1", agent("n-1"), CommandKind::LeaveNode1(name("n-1"))),
         (
             "request_maintenance_1",
@@ -247,9 +251,21 @@ fn source_sample() -> CommandKind {
     world.policy("db.toml", "[external.db]\nsource = { name = 'consul', service = 'db' }\n");
     let query = &world.state.discovery(&name("db")).unwrap().query;
     let listed = vec![mesh_core::policy::DiscoveredEndpoint::new(name("10.0.0.7:5432"))];
-    let results = [SourceResult::Listed(listed), SourceResult::Unchanged, SourceResult::Failed("timeout".into())];
-    let report = |result| SourceReport { service: name("db"), query: query.clone(), kind: "consul".into(), result };
-    CommandKind::SyncSources1(SyncSources1 { node: name("n-1"), reports: results.map(report).into() })
+    let results = [
+        SourceResult::Listed(listed),
+        SourceResult::Unchanged,
+        SourceResult::Failed("timeout".into()),
+    ];
+    let report = |result| SourceReport {
+        service: name("db"),
+        query: query.clone(),
+        kind: "consul".into(),
+        result,
+    };
+    CommandKind::SyncSources1(SyncSources1 {
+        node: name("n-1"),
+        reports: results.map(report).into(),
+    })
 }
 
 fn usage_samples() -> [(&'static str, Principal, CommandKind); 3] {
@@ -266,10 +282,15 @@ fn usage_samples() -> [(&'static str, Principal, CommandKind); 3] {
         "records": [null, { "record": record, "hash": key(2), "key": key(3) }],
     } });
     let quota = account(json!({ "quota": "bytes" }));
-    let grant = json!({ "Grant": { "account": quota, "row": "db\t", "amount": 9, "replace": true } });
+    let grant =
+        json!({ "Grant": { "account": quota, "row": "db\t", "amount": 9, "replace": true } });
     let kind = |change: Value| CommandKind::ChangeUsage1(serde_json::from_value(change).unwrap());
     let old_agent = json!({ "SetOldAgent": { "node": "n-1", "since": 5 } });
-    [("change_usage_1-old_agent", Principal::Server(name("ctl-1")), kind(old_agent)), ("change_usage_1-add", Principal::Node(name("n-1")), kind(add)), ("change_usage_1-grant", admin(), kind(grant))]
+    [
+        ("change_usage_1-old_agent", Principal::Server(name("ctl-1")), kind(old_agent)),
+        ("change_usage_1-add", Principal::Node(name("n-1")), kind(add)),
+        ("change_usage_1-grant", admin(), kind(grant)),
+    ]
 }
 
 fn rollout_samples() -> [(&'static str, Principal, CommandKind); 3] {
@@ -306,7 +327,11 @@ fn scale_samples() -> [(&'static str, Principal, CommandKind); 3] {
     use mesh_core::command::ScaleChange1::{Override, Record, Resume};
     let of_web = |change| CommandKind::ChangeScale1(name("web"), change);
     [
-        ("change_scale_1-override", admin(), of_web(Override { instances: Some(3), until: Some(START) })),
+        (
+            "change_scale_1-override",
+            admin(),
+            of_web(Override { instances: Some(3), until: Some(START) }),
+        ),
         ("change_scale_1-resume", admin(), of_web(Resume)),
         ("change_scale_1-record", server(), of_web(Record("1 -> 2 instances".into()))),
     ]

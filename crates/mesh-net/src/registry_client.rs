@@ -9,9 +9,9 @@ use std::time::Duration;
 
 pub use reqwest::Url;
 use reqwest::{Client, StatusCode};
-use rustls::{ClientConfig, RootCertStore};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
 use serde::de::DeserializeOwned;
 
 use crate::files::{FileError, read_bounded};

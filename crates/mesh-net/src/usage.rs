@@ -9,7 +9,8 @@ use std::io;
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair, UnparsedPublicKey,
+    ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair,
+    UnparsedPublicKey,
 };
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -24,10 +25,12 @@ use crate::hash::sha256;
 /// Fails if the key is not an ECDSA P-256 key.
 pub fn sign(record: &UsageRecord, pkcs8: &[u8]) -> io::Result<(String, KeyHash)> {
     let json = serde_json::to_string(record)?;
-    let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8).map_err(io::Error::other)?;
+    let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8)
+        .map_err(io::Error::other)?;
     let key = pair.public_key().as_der().map_err(io::Error::other)?;
     let signature = pair.sign(&SystemRandom::new(), json.as_bytes()).map_err(io::Error::other)?;
-    let (key, signature) = (BASE64_STANDARD.encode(key.as_ref()), BASE64_STANDARD.encode(signature));
+    let (key, signature) =
+        (BASE64_STANDARD.encode(key.as_ref()), BASE64_STANDARD.encode(signature));
     Ok((format!("{key} {signature} {json}\n"), KeyHash(sha256(json.as_bytes()))))
 }
 
@@ -42,7 +45,9 @@ pub fn verify(line: &str) -> Option<VerifiedRecord> {
     let mut parts = line.splitn(3, ' ');
     let key = BASE64_STANDARD.decode(parts.next()?).ok()?;
     let signature = BASE64_STANDARD.decode(parts.next()?).ok()?;
-    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &key).verify(parts.next()?.as_bytes(), &signature).ok()?;
+    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &key)
+        .verify(parts.next()?.as_bytes(), &signature)
+        .ok()?;
     let (record, hash) = parse(line)?;
     Some(VerifiedRecord { record, hash, key: KeyHash(sha256(&key)) })
 }

@@ -213,7 +213,10 @@ impl Worker {
             recorder.sent_at = Instant::now();
         }
         let mut usage = None;
-        if let Some(metering) = &options.metering && admission.is_ok() && !annotations.is_mirror {
+        if let Some(metering) = &options.metering
+            && admission.is_ok()
+            && !annotations.is_mirror
+        {
             let (http, is_retry) = (Some(&*policy_view), annotations.is_retry);
             match (UsageSubject { metering, snapshot, service, peer, http, is_retry }).admit(self) {
                 Ok(admitted) => usage.insert(admitted).count_request(&mut request.body),
@@ -470,8 +473,10 @@ fn align_with_policy_view(
         let reason = format!("the agent has not received all settings of {service} yet");
         return Err(AuthFailure::AuthzUnavailable { service: hook.service.clone(), reason }.into());
     }
-    let inspects_headers =
-        access.looks_at_headers() || !access.limits.is_empty() || options.authorize.is_some() || options.metering.as_ref().is_some_and(|it| it.header_names().next().is_some());
+    let inspects_headers = access.looks_at_headers()
+        || !access.limits.is_empty()
+        || options.authorize.is_some()
+        || options.metering.as_ref().is_some_and(|it| it.header_names().next().is_some());
     if !inspects_headers && context.upgrade.is_empty() && !policy_view.needs_spelling_check() {
         return Ok(());
     }

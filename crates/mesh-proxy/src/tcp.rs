@@ -101,7 +101,8 @@ impl StreamEnd {
 /// Relays between `caller` and `callee`, with half-close, until both finish or a timeout expires.
 /// Bytes are added to `flow_counters` as they pass.
 pub(crate) fn copy<A: RelayEnd, B: RelayEnd>(
-    caller: A, callee: B, settings: (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
+    caller: A, callee: B, settings: (StreamTimeouts, Option<Arc<FlowCounters>>),
+    close: &CloseSignal,
 ) -> impl Future<Output = (RelayedBytes, StreamEnd)> {
     copy_metered(caller, callee, None, settings, close)
 }

@@ -89,7 +89,8 @@ impl KindTable {
         &mut self, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers,
     ) -> Option<&mut KindEntry> {
         let seed = self.seed(sample);
-        let position = self.find(seed, sample).or_else(|| self.find_by_shape(seed, sample, matchers))?;
+        let position =
+            self.find(seed, sample).or_else(|| self.find_by_shape(seed, sample, matchers))?;
         let entry = self.entries.get_mut(position)?;
         if !entry.undecided.is_empty() {
             return Some(entry);
@@ -137,7 +138,9 @@ impl KindTable {
         self.index.find(self.hash(seed, sample.path), |(_, at)| is_match(*at)).map(|(_, at)| *at)
     }
 
-    fn find_by_shape(&mut self, seed: u64, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers) -> Option<usize> {
+    fn find_by_shape(
+        &mut self, seed: u64, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers,
+    ) -> Option<usize> {
         if sample.path.is_empty() {
             return self.admit(sample, matchers);
         }
@@ -160,7 +163,8 @@ impl KindTable {
     fn find_folded(&self, seed: u64, sample: &KindSample<'_>, path: &mut String) -> Option<usize> {
         for folds in 1..RequestKind::FOLDS {
             if shape::truncate_in_place(path, RequestKind::FOLDS - 1 - folds)
-                && let Some(position) = self.find(seed, &KindSample { path: path.as_str(), ..*sample })
+                && let Some(position) =
+                    self.find(seed, &KindSample { path: path.as_str(), ..*sample })
             {
                 return (self.entries.get(position)?.folds >= folds).then_some(position);
             }
@@ -172,9 +176,16 @@ impl KindTable {
     #[cold]
     fn admit(&mut self, sample: &KindSample<'_>, matchers: &dyn Fn() -> Matchers) -> Option<usize> {
         let KindSample { method, path, ambiguous, denied, .. } = *sample;
-        let kind = RequestKind { path: path.into(), method: method.into(), ambiguous, denied, facts: Vec::new() };
+        let kind = RequestKind {
+            path: path.into(),
+            method: method.into(),
+            ambiguous,
+            denied,
+            facts: Vec::new(),
+        };
         let target = RecordTarget { service: sample.service.clone(), stage: sample.stage.clone() };
-        let used = self.targets.get(&target).and_then(|one| one.entries_by_caller.get(sample.caller));
+        let used =
+            self.targets.get(&target).and_then(|one| one.entries_by_caller.get(sample.caller));
         let (used, free) = (used.copied().unwrap_or(0), ENTRIES_MAX - self.entries.len());
         let is_valid = kind.is_valid();
         for level in 0..=RequestKind::FOLDS {
@@ -185,7 +196,9 @@ impl KindTable {
                 return Some(position);
             }
             // The servers would discard an invalid kind, such as one with a very long method.
-            if used < kinds_per_caller(free, level) && (kind.is_valid() || level == RequestKind::FOLDS) {
+            if used < kinds_per_caller(free, level)
+                && (kind.is_valid() || level == RequestKind::FOLDS)
+            {
                 let (hash, position) = (self.hash(seed, folded.path), self.entries.len());
                 self.index.insert_unique(hash, (hash, position), |(hash, _)| *hash);
                 let folds = if is_valid { level } else { 0 };
@@ -198,8 +211,8 @@ impl KindTable {
     }
 
     fn push(
-        &mut self, target: RecordTarget, (kind, folds): (RequestKind, usize), sample: &KindSample<'_>,
-        compile: &dyn Fn() -> Matchers,
+        &mut self, target: RecordTarget, (kind, folds): (RequestKind, usize),
+        sample: &KindSample<'_>, compile: &dyn Fn() -> Matchers,
     ) {
         let (caller, revision) = (sample.caller.clone(), sample.revision);
         let state = self.targets.entry(target.clone()).or_default();
@@ -217,11 +230,21 @@ impl KindTable {
                 break;
             }
             let fact = condition.fact(true);
-            let shared = state.conditions.entry(fact).or_insert_with(|| Arc::new(condition.clone()));
+            let shared =
+                state.conditions.entry(fact).or_insert_with(|| Arc::new(condition.clone()));
             undecided.insert(fact, Arc::clone(shared));
         }
         let (undecided, combinations) = (undecided.into_values().collect(), Vec::new());
-        self.entries.push(KindEntry { target, revision, caller, kind, folds, undecided, without_facts: 0, combinations });
+        self.entries.push(KindEntry {
+            target,
+            revision,
+            caller,
+            kind,
+            folds,
+            undecided,
+            without_facts: 0,
+            combinations,
+        });
     }
 }
 
@@ -229,7 +252,8 @@ impl KindEntry {
     /// Counts `request` with the results of the conditions that its kind does not decide.
     pub fn count(&mut self, request: &ObservedRequest<'_>) {
         let results = self.undecided.iter().rev();
-        let results = results.fold(0, |bits, condition| bits << 1 | u64::from(condition.holds(request)));
+        let results =
+            results.fold(0, |bits, condition| bits << 1 | u64::from(condition.holds(request)));
         if let Some((_, count)) = self.combinations.iter_mut().find(|(bits, _)| *bits == results) {
             *count = count.saturating_add(1);
         } else if self.combinations.len() < COMBINATIONS_MAX {
@@ -252,9 +276,13 @@ impl KindEntry {
     fn rows(&self, now: UnixMillis) -> Vec<RecordedRow> {
         let with_facts = self.combinations.iter().map(|(bits, count)| {
             let conditions = self.undecided.iter().enumerate();
-            (conditions.map(|(at, condition)| condition.fact(bits >> at & 1 == 1)).collect(), *count)
+            (
+                conditions.map(|(at, condition)| condition.fact(bits >> at & 1 == 1)).collect(),
+                *count,
+            )
         });
-        let all = with_facts.chain((self.without_facts > 0).then(|| (Vec::new(), self.without_facts)));
+        let all =
+            with_facts.chain((self.without_facts > 0).then(|| (Vec::new(), self.without_facts)));
         all.map(|(facts, count)| RecordedRow {
             target: self.target.clone(),
             caller: self.caller.clone(),
@@ -279,7 +307,8 @@ mod tests {
     fn a_million_paths_stay_bounded_and_leave_rare_callers_exact() {
         let (state, service) = (World::new().state, name("orders"));
         let access = compile::access(&state, &service).unwrap();
-        let [early, crawler, late] = ["early", "crawler", "late"].map(|one| state.service_id(&name(one)).unwrap());
+        let [early, crawler, late] =
+            ["early", "crawler", "late"].map(|one| state.service_id(&name(one)).unwrap());
         let mut table = KindTable::default();
         let mut count = |caller: &SpiffeId, method: &str, path: &str| {
             let sample = KindSample {
@@ -300,7 +329,11 @@ mod tests {
         count(&early, "GET", "/close/7");
         for number in 0..1_000_000 {
             // Two digits in a segment are too few to be masked.
-            count(&crawler, "GET", &format!("/a{}/b{}/c{}", number % 100, number / 100 % 100, number / 10_000));
+            count(
+                &crawler,
+                "GET",
+                &format!("/a{}/b{}/c{}", number % 100, number / 100 % 100, number / 10_000),
+            );
         }
         count(&late, "GET", "/close/8");
         assert!(!table.has_overflowed() && table.entries.len() < 2_000);

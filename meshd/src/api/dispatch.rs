@@ -10,10 +10,9 @@ use mesh_net::metrics::MetricsResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
-    usage,
     BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, keys,
     live, logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules,
-    scrape, secrets, series, servers, sites, sources, tokens,
+    scrape, secrets, series, servers, sites, sources, tokens, usage,
 };
 use super::{group_join, groups};
 use crate::distribution::{self, Caller};
@@ -38,7 +37,9 @@ pub(super) async fn dispatch(
         | RouteId::Tokens
         | RouteId::Logins
         | RouteId::Audit
-        | RouteId::OwnInstances | RouteId::OwnSources | RouteId::CatalogSummary
+        | RouteId::OwnInstances
+        | RouteId::OwnSources
+        | RouteId::CatalogSummary
         | RouteId::Nodes
         | RouteId::Node
         | RouteId::Services

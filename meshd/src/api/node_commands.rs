@@ -25,10 +25,11 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     let weighted = state.with_rollout_weights([&query.to]);
-    let mut response = why_without_header_values(&weighted, &query).map_err(|error| match error {
-        WhyError::NotInitialised => Failure::not_initialised(),
-        WhyError::Path(_) => Failure::field("http.path", error.to_string()),
-    })?;
+    let mut response =
+        why_without_header_values(&weighted, &query).map_err(|error| match error {
+            WhyError::NotInitialised => Failure::not_initialised(),
+            WhyError::Path(_) => Failure::field("http.path", error.to_string()),
+        })?;
     super::rollouts::annotate(&state, &mut response);
     HandlerResponse::json(&response, state.revision)
 }

@@ -417,7 +417,9 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Fai
         });
     let tables = state.policy_objects().filter(|one| matches!(one, PolicyObject::Extension(_)));
     objects.extend(tables.filter(|table| table.service() == name).cloned());
-    objects.extend(state.pattern_rules(name).into_iter().map(|(rule, _)| PolicyObject::from(rule.clone())));
+    objects.extend(
+        state.pattern_rules(name).into_iter().map(|(rule, _)| PolicyObject::from(rule.clone())),
+    );
     objects.extend(state.defaults().cloned().map(PolicyObject::from));
     let sites = state.sites().filter(|site| site.gateway == *name);
     objects.extend(sites.map(|site| PolicyObject::Site(Box::new(site.clone()))));

@@ -53,7 +53,8 @@ pub(super) async fn suggest(request: &ApiRequest) -> Result<HandlerResponse, Fai
     let target = RecordTarget { service: service.clone(), stage: DecisionStage::Access };
     let (history, coverage) = fresh_record(request, &state, &[target], since).await?;
     let revision = state.revision;
-    let work = move || in_time(|is_overdue| plan::suggest(&state, &history, &service, since, is_overdue));
+    let work =
+        move || in_time(|is_overdue| plan::suggest(&state, &history, &service, since, is_overdue));
     let suggestion = run_queued(request, work).await?;
     HandlerResponse::json(&SuggestResponse { suggestion, coverage }, revision)
 }
@@ -73,7 +74,9 @@ pub(super) fn period_start(seconds: Option<u64>) -> Result<UnixMillis, Failure> 
 pub(super) fn in_time<T>(work: impl FnOnce(&dyn Fn() -> bool) -> Option<T>) -> Result<T, Failure> {
     let started = Instant::now();
     work(&|| started.elapsed() > REPLAY_MAX).ok_or_else(|| {
-        let text = format!("the replay took more than {REPLAY_MAX:?}: choose a shorter period or a smaller change");
+        let text = format!(
+            "the replay took more than {REPLAY_MAX:?}: choose a shorter period or a smaller change"
+        );
         Failure::new(FailureKind::TooLarge, "too_large", text)
     })
 }
@@ -105,7 +108,11 @@ pub(super) async fn sync_agents(
     }
     let router = &request.server.queries;
     let _permit = router.dispatcher.acquire_permit(&request.principal).map_err(|error| {
-        Failure::new(FailureKind::TooManyRequests, super::diagnostics::TOO_MANY_QUERIES, error.to_string())
+        Failure::new(
+            FailureKind::TooManyRequests,
+            super::diagnostics::TOO_MANY_QUERIES,
+            error.to_string(),
+        )
     })?;
     let ask = |node: NodeName| {
         let own = watches.iter().filter(|watch| may_decide(state, &node, &watch.target));

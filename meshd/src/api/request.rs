@@ -299,7 +299,9 @@ pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
     allowed.extend((spec.id == RouteId::Edges).then_some("series"));
     allowed.extend((spec.id == RouteId::Series).then_some("by"));
     allowed.extend((spec.id == RouteId::Live).then_some("wait"));
-    allowed.extend(matches!(spec.id, RouteId::Secrets | RouteId::Keys | RouteId::Quotas).then_some("service"));
+    allowed.extend(
+        matches!(spec.id, RouteId::Secrets | RouteId::Keys | RouteId::Quotas).then_some("service"),
+    );
     allowed
 }
 
@@ -345,7 +347,10 @@ fn path_parameter(pattern: &str, path: &str) -> Option<String> {
 
 /// Returns the maximum body size of a route, in bytes.
 fn body_max(id: RouteId) -> usize {
-    if matches!(id, RouteId::ApplyPolicy | RouteId::LintPolicy | RouteId::PlanPolicy | RouteId::WatchPolicy) {
+    if matches!(
+        id,
+        RouteId::ApplyPolicy | RouteId::LintPolicy | RouteId::PlanPolicy | RouteId::WatchPolicy
+    ) {
         // Leave headroom for JSON escaping of newlines and quotes. The texts themselves are
         // measured later.
         POLICY_APPLY_BYTES_MAX * 3 / 2

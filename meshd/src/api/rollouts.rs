@@ -85,7 +85,10 @@ fn check_destination(
     if state.usable_instances(service, subset) > 0 {
         return Ok(());
     }
-    Err(Rejected::Rollout(format!("{service} has no healthy instance in {subset}: start one first")).into())
+    Err(Rejected::Rollout(format!(
+        "{service} has no healthy instance in {subset}: start one first"
+    ))
+    .into())
 }
 
 fn check_level(request: &ApiRequest) -> Result<(), Failure> {

@@ -34,7 +34,8 @@ pub(super) async fn detail(request: &ApiRequest) -> Result<HandlerResponse, Fail
         let text = format!("{service} is not among the services of {}", request.principal);
         return Err(Failure::new(FailureKind::NotFound, "not_found", text));
     }
-    let mut detail = ask(request, DETAIL, &service, || request.server.autoscaler.detail(&service)).await?;
+    let mut detail =
+        ask(request, DETAIL, &service, || request.server.autoscaler.detail(&service)).await?;
     let state = request.server.node.state();
     detail.events = events(&state, &service);
     HandlerResponse::json(&detail, state.revision)
@@ -44,10 +45,16 @@ pub(super) async fn set_override(request: &ApiRequest) -> Result<HandlerResponse
     let ScaleOverrideRequest { instances, duration_ms } = request.json()?;
     let max = ScalePolicy::INSTANCES_MAX;
     if let Some(count) = instances.filter(|count| *count > max) {
-        return Err(Failure::field("instances", format!("instances is {count}, expected 0 to {max}")));
+        return Err(Failure::field(
+            "instances",
+            format!("instances is {count}, expected 0 to {max}"),
+        ));
     }
     if duration_ms.is_some_and(|ms| !(1000..=OVERRIDE_MS_MAX).contains(&ms)) {
-        return Err(Failure::field("duration_ms", "the duration is out of range, expected 1s to 365d"));
+        return Err(Failure::field(
+            "duration_ms",
+            "the duration is out of range, expected 1s to 365d",
+        ));
     }
     let until = duration_ms.map(|ms| clock::now().plus(ms));
     change(request, ScaleChange1::Override { instances, until }).await
@@ -72,7 +79,8 @@ async fn change(request: &ApiRequest, change: ScaleChange1) -> Result<HandlerRes
 }
 
 async fn ask<R: DeserializeOwned>(
-    request: &ApiRequest, call: &'static str, query: &(impl Serialize + Sync), local: impl FnOnce() -> R + Send,
+    request: &ApiRequest, call: &'static str, query: &(impl Serialize + Sync),
+    local: impl FnOnce() -> R + Send,
 ) -> Result<R, Failure> {
     let node = &request.server.node;
     // The leader may not know the call yet, and nothing can be scaled.
@@ -84,9 +92,13 @@ async fn ask<R: DeserializeOwned>(
 }
 
 fn events(state: &MeshState, service: &ServiceName) -> Vec<Event> {
-    let entries = state.audit_log(AuditScope::Nodes).into_iter().flat_map(|log| log.entries.values().rev());
-    let own = entries.filter(|entry| entry.what == ScaleChange1::RECORD_ACTION && entry.target == service.as_str());
-    let mut events: Vec<Event> = own.take(EVENTS_MAX).map(|entry| StateEvent::Audited(entry.clone()).event()).collect();
+    let entries =
+        state.audit_log(AuditScope::Nodes).into_iter().flat_map(|log| log.entries.values().rev());
+    let own = entries.filter(|entry| {
+        entry.what == ScaleChange1::RECORD_ACTION && entry.target == service.as_str()
+    });
+    let mut events: Vec<Event> =
+        own.take(EVENTS_MAX).map(|entry| StateEvent::Audited(entry.clone()).event()).collect();
     events.reverse();
     events
 }

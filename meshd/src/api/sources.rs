@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::api::{
-    SourceAssignment, SourceInfo, SourceReportRequest, WriteResponse,
-};
+use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest, WriteResponse};
 use mesh_core::command::{CommandKind, SourceReport, SourceResult, SyncSources1};
 use mesh_core::diagnosis::source_state;
 use mesh_core::name::{NodeName, ServiceName};

@@ -13,7 +13,9 @@ use mesh_core::policy::{CalendarUnit, LimitKey, UsageQuota};
 use mesh_core::query::AgentQuery;
 use mesh_core::state::ClusterState;
 use mesh_core::trust::{Principal, may_write};
-use mesh_core::usage::{Account, ChainId, SEPARATOR, StoredChain, UsageBatch, VerifiedRecord, audit_chain};
+use mesh_core::usage::{
+    Account, ChainId, SEPARATOR, StoredChain, UsageBatch, VerifiedRecord, audit_chain,
+};
 use mesh_net::clock;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -42,7 +44,10 @@ impl From<ReportError> for Failure {
 }
 
 pub(super) async fn query(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    with_report(request, request.json()?, |state, _, report| HandlerResponse::json(report, state.revision)).await
+    with_report(request, request.json()?, |state, _, report| {
+        HandlerResponse::json(report, state.revision)
+    })
+    .await
 }
 
 pub(super) async fn export(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -53,7 +58,8 @@ pub(super) async fn export(request: &ApiRequest) -> Result<HandlerResponse, Fail
         UsageFormat::CloudEvents => Some(CalendarUnit::Day),
     });
     let render = move |state: &ClusterState, query: &UsageQuery, report: &UsageReport| {
-        let trust_domain = &state.mesh.as_ref().ok_or_else(Failure::not_initialised)?.trust_domain.to_string();
+        let trust_domain =
+            &state.mesh.as_ref().ok_or_else(Failure::not_initialised)?.trust_domain.to_string();
         let exporter = Exporter { report, filter: &query.filter, trust_domain, now: clock::now() };
         HandlerResponse::json(&exporter.export(format)?, state.revision)
     };
@@ -62,7 +68,9 @@ pub(super) async fn export(request: &ApiRequest) -> Result<HandlerResponse, Fail
 
 async fn with_report(
     request: &ApiRequest, query: UsageQuery,
-    render: impl FnOnce(&ClusterState, &UsageQuery, &UsageReport) -> Result<HandlerResponse, Failure> + Send + 'static,
+    render: impl FnOnce(&ClusterState, &UsageQuery, &UsageReport) -> Result<HandlerResponse, Failure>
+    + Send
+    + 'static,
 ) -> Result<HandlerResponse, Failure> {
     let principal = request.principal.clone();
     check_visible(&principal, query.service.as_ref())?;
@@ -71,7 +79,8 @@ async fn with_report(
     let compute = move || {
         let _permit = permit;
         let is_selected = |service: &ServiceName| {
-            is_visible(&principal, service) && query.service.as_ref().is_none_or(|only| only == service)
+            is_visible(&principal, service)
+                && query.service.as_ref().is_none_or(|only| only == service)
         };
         let mut report = report::report(state.ledger(), &query, now, is_selected)?;
         report.gaps = report::gaps(&state, now, is_selected);
@@ -84,21 +93,31 @@ async fn with_report(
 pub(super) async fn upload(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let UsageUpload { epoch, started_at, mut fault, lost, chain, lines } = request.json()?;
     if lines.len().max(lost.len()) > UPLOAD_ITEMS_MAX {
-        return Err(Failure::field("lines", format!("expected at most {UPLOAD_ITEMS_MAX} lines and lost chains")));
+        return Err(Failure::field(
+            "lines",
+            format!("expected at most {UPLOAD_ITEMS_MAX} lines and lost chains"),
+        ));
     }
     if let Some(fault) = &mut fault {
         fault.message = fault.message.chars().take(FAULT_CHARS_MAX).collect();
     }
     let (node, state) = (calling_node(request)?, request.server.node.cluster_state());
     let sender = node.clone();
-    let verify = move || Vec::from_iter(lines.iter().map(|line| verify_line(&state, &sender, chain, line)));
+    let verify =
+        move || Vec::from_iter(lines.iter().map(|line| verify_line(&state, &sender, chain, line)));
     let records = spawn_blocking(verify).await?;
     let batch = UsageBatch { epoch, node: node.clone(), started_at, fault, lost, chain, records };
-    request.propose(CommandKind::ChangeUsage1(Box::new(UsageChange1::Add(batch)))).await?.revision()?;
+    request
+        .propose(CommandKind::ChangeUsage1(Box::new(UsageChange1::Add(batch))))
+        .await?
+        .revision()?;
     let state = current_state(request).await?;
     let chains = || state.ledger().chains_of(&node);
     let positions = UsagePositions {
-        open: chains().filter(|(_, head)| !head.is_closed).map(|(id, head)| (id, head.number)).collect(),
+        open: chains()
+            .filter(|(_, head)| !head.is_closed)
+            .map(|(id, head)| (id, head.number))
+            .collect(),
         closed: chains().filter(|(_, head)| head.is_closed).map(|(id, _)| id).collect(),
         forgotten: state.ledger().forgotten.get(&node).copied().unwrap_or(0),
     };
@@ -106,7 +125,9 @@ pub(super) async fn upload(request: &ApiRequest) -> Result<HandlerResponse, Fail
 }
 
 /// Returns the record in `line` if it belongs to `chain` and `node` signed it.
-fn verify_line(state: &ClusterState, node: &NodeName, chain: ChainId, line: &str) -> Option<VerifiedRecord> {
+fn verify_line(
+    state: &ClusterState, node: &NodeName, chain: ChainId, line: &str,
+) -> Option<VerifiedRecord> {
     // The keys differ if the host has joined again.
     let first_key = state.ledger().chains.get(&(node.clone(), chain)).map(|head| head.key);
     let keys = [first_key, state.nodes.get(node).map(|node| node.key)];
@@ -118,9 +139,14 @@ fn verify_line(state: &ClusterState, node: &NodeName, chain: ChainId, line: &str
 pub(super) async fn chains(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = current_state(request).await?;
     let list = move || {
-        let chains = state.ledger().chains.keys().cloned().map(|(node, chain)| UsageChain { node, chain });
-        let (balanced, gaps) = (state.ledger().is_balanced(), report::gaps(&state, clock::now(), |_| true));
-        HandlerResponse::json(&UsageChains { balanced, chains: chains.collect(), gaps }, state.revision)
+        let chains =
+            state.ledger().chains.keys().cloned().map(|(node, chain)| UsageChain { node, chain });
+        let (balanced, gaps) =
+            (state.ledger().is_balanced(), report::gaps(&state, clock::now(), |_| true));
+        HandlerResponse::json(
+            &UsageChains { balanced, chains: chains.collect(), gaps },
+            state.revision,
+        )
     };
     spawn_blocking(list).await?
 }
@@ -137,29 +163,40 @@ pub(super) async fn verify(request: &ApiRequest) -> Result<HandlerResponse, Fail
     };
     let audit = move || {
         let problem = match &stored {
-            Ok(StoredChain::Text(text)) => audit_chain(&head, text.lines().map(|line| verify_line(&state, &node, chain, line))),
+            Ok(StoredChain::Text(text)) => {
+                audit_chain(&head, text.lines().map(|line| verify_line(&state, &node, chain, line)))
+            }
             Ok(StoredChain::Missing) => Some("the file is missing".to_owned()),
             Ok(StoredChain::Expired) => None,
             Err(error) => Some(format!("cannot be read: {error}")),
         };
         let expired = stored == Ok(StoredChain::Expired);
-        HandlerResponse::json(&ChainAudit { records: head.number, expired, problem }, state.revision)
+        HandlerResponse::json(
+            &ChainAudit { records: head.number, expired, problem },
+            state.revision,
+        )
     };
     spawn_blocking(audit).await?
 }
 
-async fn fetch_chain(request: &ApiRequest, node: &NodeName, chain: ChainId) -> Result<StoredChain, String> {
+async fn fetch_chain(
+    request: &ApiRequest, node: &NodeName, chain: ChainId,
+) -> Result<StoredChain, String> {
     let queries = &request.server.queries;
-    let _permit = queries.dispatcher.acquire_permit(&request.principal).map_err(|error| error.to_string())?;
+    let _permit =
+        queries.dispatcher.acquire_permit(&request.principal).map_err(|error| error.to_string())?;
     let bytes = query::fetch_document(queries, node, AgentQuery::UsageChain(chain)).await;
-    serde_json::from_slice(&bytes.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+    serde_json::from_slice(&bytes.map_err(|error| error.to_string())?)
+        .map_err(|error| error.to_string())
 }
 
 pub(super) async fn list_quotas(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     check_visible(&request.principal, request.query.service.as_ref())?;
     let permit = REPORT_PERMITS.acquire().await;
     let state = current_state(request).await?;
-    let listed = Vec::from_iter(state.tables::<UsageQuota>().filter(|quota| is_listed(request, &quota.service)).cloned());
+    let listed = Vec::from_iter(
+        state.tables::<UsageQuota>().filter(|quota| is_listed(request, &quota.service)).cloned(),
+    );
     let list = move || {
         let _permit = permit;
         let all = listed.iter().map(|quota| quotas::status(state.ledger(), quota, clock::now()));
@@ -176,16 +213,28 @@ pub(super) async fn grant(request: &ApiRequest) -> Result<HandlerResponse, Failu
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     let state = current_state(request).await?;
-    let quota = state.tables::<UsageQuota>().find(|quota| quota.service == service && quota.name == name);
+    let quota =
+        state.tables::<UsageQuota>().find(|quota| quota.service == service && quota.name == name);
     let quota = quota.ok_or_else(|| Failure::not_found("quota", format!("{service}/{name}")))?;
     if amount.unit != quota.limit.unit && amount.count > 0 {
-        let text = format!("{id} counts {}, expected an amount such as {}", quota.limit.unit.as_str(), quota.limit);
+        let text = format!(
+            "{id} counts {}, expected an amount such as {}",
+            quota.limit.unit.as_str(),
+            quota.limit
+        );
         return Err(Failure::field("amount", text));
     }
-    let (account, names) = (Account::of_quota(quota, clock::now()), Vec::from_iter(quota.key.iter().map(LimitKey::to_string)));
-    let row: Option<String> = names.iter().map(|name| Some(format!("{}{SEPARATOR}", key.get(name)?))).collect();
-    let Some(row) = row.filter(|row| key.len() == names.len() && account.is_well_formed(row)) else {
-        let text = format!("{id} has the keys {names:?}, expected one value for each, as `mesh quota list` shows it");
+    let (account, names) = (
+        Account::of_quota(quota, clock::now()),
+        Vec::from_iter(quota.key.iter().map(LimitKey::to_string)),
+    );
+    let row: Option<String> =
+        names.iter().map(|name| Some(format!("{}{SEPARATOR}", key.get(name)?))).collect();
+    let Some(row) = row.filter(|row| key.len() == names.len() && account.is_well_formed(row))
+    else {
+        let text = format!(
+            "{id} has the keys {names:?}, expected one value for each, as `mesh quota list` shows it"
+        );
         return Err(Failure::field("key", text));
     };
     let change = UsageChange1::Grant { account, row, amount: amount.count, replace };
@@ -200,8 +249,14 @@ pub(super) fn is_event_visible(principal: &Principal, event: &Event) -> bool {
 }
 
 fn check_visible(principal: &Principal, service: Option<&ServiceName>) -> Result<(), Failure> {
-    let Some(service) = service.filter(|service| !is_visible(principal, service)) else { return Ok(()) };
-    Err(Failure::new(FailureKind::Forbidden, "forbidden", format!("{principal} may not see the usage of {service}")))
+    let Some(service) = service.filter(|service| !is_visible(principal, service)) else {
+        return Ok(());
+    };
+    Err(Failure::new(
+        FailureKind::Forbidden,
+        "forbidden",
+        format!("{principal} may not see the usage of {service}"),
+    ))
 }
 
 /// Returns a state with every completed write, because a bill must not come from a stale server.

@@ -20,7 +20,9 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`.
-pub(crate) async fn run(node: Node, rollouts: Arc<RolloutController>, mut stop: Stop) -> Result<(), Infallible> {
+pub(crate) async fn run(
+    node: Node, rollouts: Arc<RolloutController>, mut stop: Stop,
+) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(POLL_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

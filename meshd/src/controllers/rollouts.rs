@@ -72,7 +72,9 @@ impl RolloutController {
         }
         for change in self.due_changes() {
             let kind = CommandKind::ChangeRollout1(Box::new(change));
-            if let Err(error) = self.node.propose_as_leader(self.principal(), kind, PROPOSE_MAX).await {
+            if let Err(error) =
+                self.node.propose_as_leader(self.principal(), kind, PROPOSE_MAX).await
+            {
                 return tracing::warn!(%error, "cannot change a rollout yet");
             }
         }
@@ -107,13 +109,16 @@ impl RolloutController {
         let mut changes = Vec::from_iter(table.trial.as_ref().and_then(|of| of.failure(&state)));
         for record in state.rollouts().values().filter(|record| !record.phase.is_final()) {
             let progress = table.progress(record, now);
-            let (action, reason) = match progress.decide(record, self.capacity(&state, record), now) {
+            let (action, reason) = match progress.decide(record, self.capacity(&state, record), now)
+            {
                 NextMove::Advance if record.step == 0 => {
                     (Some(RolloutAction::Promote), "the canary is healthy".to_owned())
                 }
                 NextMove::Advance => (Some(RolloutAction::Promote), "the gates passed".to_owned()),
                 NextMove::RollBack(reason) => (Some(RolloutAction::Abort), reason),
-                NextMove::Wait(wait) if progress.has_stalled(record, now) => (None, wait.to_string()),
+                NextMove::Wait(wait) if progress.has_stalled(record, now) => {
+                    (None, wait.to_string())
+                }
                 NextMove::Wait(_) => continue,
             };
             changes.push(RolloutChange1::Act {
@@ -130,7 +135,9 @@ impl RolloutController {
     fn capacity(&self, state: &MeshState, record: &RolloutRecord) -> Capacity {
         let spec = &record.spec;
         let endpoints = compile::endpoints(state, &spec.service).endpoints;
-        let usable = |subset| endpoints.iter().filter(move |one| one.state.usable() && one.subsets.contains(subset));
+        let usable = |subset| {
+            endpoints.iter().filter(move |one| one.state.usable() && one.subsets.contains(subset))
+        };
         Capacity {
             stable: usable(&spec.from).count(),
             // A pool at zero has not shown that the new version starts.
@@ -185,7 +192,11 @@ impl ReportSink for RolloutController {
                     || callers.may_call(&state, &ids, service))
             {
                 let sums = Comparison { canary: counts.counts.canary, ..Comparison::default() };
-                trial.services.entry(service.clone()).or_default().add(&gated.gates.gates, &sums, now);
+                trial.services.entry(service.clone()).or_default().add(
+                    &gated.gates.gates,
+                    &sums,
+                    now,
+                );
             }
         }
     }

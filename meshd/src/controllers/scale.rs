@@ -65,12 +65,24 @@ impl Autoscaler {
     }
 
     pub(crate) fn list(&self) -> ScaleList {
-        ScaleList { services: self.lock().services.values().flat_map(ServiceScaler::status).cloned().collect() }
+        ScaleList {
+            services: self
+                .lock()
+                .services
+                .values()
+                .flat_map(ServiceScaler::status)
+                .cloned()
+                .collect(),
+        }
     }
 
     /// Leaves out the events, which every server has.
     pub(crate) fn detail(&self, service: &ServiceName) -> ScaleDetail {
-        let found = self.lock().services.get(service).map(|scaler| (scaler.status().to_vec(), scaler.history()));
+        let found = self
+            .lock()
+            .services
+            .get(service)
+            .map(|scaler| (scaler.status().to_vec(), scaler.history()));
         let (subsets, history) = found.unwrap_or_default();
         ScaleDetail { subsets, history, events: Vec::new() }
     }
@@ -86,7 +98,10 @@ impl Autoscaler {
         let ScaleTable { policy_version, policies, services, .. } = &mut *self.lock();
         let version = (state.revision.epoch, state.policy.version);
         if std::mem::replace(policy_version, version) != version {
-            *policies = state.tables::<ScalePolicy>().map(|table| (table.service.clone(), table.clone())).collect();
+            *policies = state
+                .tables::<ScalePolicy>()
+                .map(|table| (table.service.clone(), table.clone()))
+                .collect();
         }
         if !self.node.is_leader() {
             services.clear();

@@ -31,7 +31,8 @@ pub(super) fn substitute(state: &ClusterState, key: &ResourceKey, level: u32) ->
 /// Makes a new stream resend routes whose form depends on the agent's level, which may have changed.
 pub(super) fn resend(state: &ClusterState, held: &mut HeldRevisions) {
     for (key, revision) in held {
-        if matches!(key, ResourceKey::Routes(name) if state.rollouts_behind(name).next().is_some()) {
+        if matches!(key, ResourceKey::Routes(name) if state.rollouts_behind(name).next().is_some())
+        {
             *revision = Revision::ZERO;
         }
     }

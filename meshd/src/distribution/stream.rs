@@ -25,8 +25,8 @@ use mesh_core::resource::{Resource, ResourceKey};
 use mesh_core::revision::Revision;
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{
-    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, LeaderReply1, LeaderReport1, Left1, NodeRecord1, Redirect1,
-    ServerHello1, Servers1, Shares1, ToAgent, ToServer,
+    AgentHello1, Batch1, Demands1, Drain1, Drained1, Goodbye1, LeaderReply1, LeaderReport1, Left1,
+    NodeRecord1, Redirect1, ServerHello1, Servers1, Shares1, ToAgent, ToServer,
 };
 use mesh_net::clock;
 use mesh_net::log_throttle::LogThrottle;
@@ -404,7 +404,14 @@ impl<'a> AgentStream<'a> {
 
     /// Sends `query`, or fails it if the agent is too old to decode it.
     async fn send_query(&self, writer: &mut MessageWriter, query: ToAgent) -> Result<(), String> {
-        if let ToAgent::Ask(QueryV1 { id, question: AgentQuery::Maintenance { .. } | AgentQuery::UsageChain(_) | AgentQuery::SyncRecording(_), .. }) = &query
+        if let ToAgent::Ask(QueryV1 {
+            id,
+            question:
+                AgentQuery::Maintenance { .. }
+                | AgentQuery::UsageChain(_)
+                | AgentQuery::SyncRecording(_),
+            ..
+        }) = &query
             && self.caller.level < MAINTENANCE_LEVEL
         {
             let reason = "the agent is too old for this request: upgrade it, or run `mesh service maintenance` on its host";
@@ -465,7 +472,11 @@ impl<'a> AgentStream<'a> {
             .filter_map(|update| {
                 let mut options = options::to_send(state, &update.key, level).cloned();
                 super::rollouts::add_options(state, &update.key, level, &mut options);
-                options = self.distributor.edges.index(state).metering.extend(&update.key, level, options);
+                options = self.distributor.edges.index(state).metering.extend(
+                    &update.key,
+                    level,
+                    options,
+                );
                 options
             })
             .collect();
@@ -506,8 +517,15 @@ impl<'a> AgentStream<'a> {
 
     fn frame(&self, state: &ClusterState, update: &Piece) -> Option<Bytes> {
         let weighted = super::rollouts::substitute(state, &update.key, self.caller.level);
-        let denying = self.distributor.edges.index(state).metering.substitute(state, &update.key, self.caller.level);
-        match denying.or(weighted).or_else(|| options::substitute(state, &update.key, self.caller.level)) {
+        let denying = self.distributor.edges.index(state).metering.substitute(
+            state,
+            &update.key,
+            self.caller.level,
+        );
+        match denying
+            .or(weighted)
+            .or_else(|| options::substitute(state, &update.key, self.caller.level))
+        {
             Some(resource) => mesh_net::stream::encode(&ToAgent::Resource(resource)).ok(),
             None => {
                 self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)
@@ -580,7 +598,8 @@ impl<'a> AgentStream<'a> {
         let Caller { node, level, .. } = self.caller;
         let is_open = *level < mesh_core::policy::ProxyOptions::LEVEL && {
             let index = self.distributor.edges.index(state);
-            let should_meter = |key: &_| super::usage_gaps::should_meter(state, &index.metering, node, key);
+            let should_meter =
+                |key: &_| super::usage_gaps::should_meter(state, &index.metering, node, key);
             lock(&self.held_revisions).keys().any(should_meter)
         };
         if is_open != state.ledger().old_agents.contains_key(node) {
@@ -591,7 +610,12 @@ impl<'a> AgentStream<'a> {
     async fn declare_usage_gaps(&self) -> Infallible {
         loop {
             let is_open = self.usage_gap.take().await;
-            Box::pin(super::usage_gaps::declare(&self.distributor.node, &self.caller.node, is_open)).await;
+            Box::pin(super::usage_gaps::declare(
+                &self.distributor.node,
+                &self.caller.node,
+                is_open,
+            ))
+            .await;
         }
     }
 

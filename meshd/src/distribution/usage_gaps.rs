@@ -20,10 +20,16 @@ const PAUSE: Duration = Duration::from_secs(5);
 const NOTICED_WITHIN_MS: u64 = 10_000;
 
 /// Returns whether the agent of `node` is expected to count usage, given that it holds `key`.
-pub(super) fn should_meter(state: &MeshState, index: &MeteringIndex, node: &NodeName, key: &ResourceKey) -> bool {
+pub(super) fn should_meter(
+    state: &MeshState, index: &MeteringIndex, node: &NodeName, key: &ResourceKey,
+) -> bool {
     index.of(key).and_then(|metering| metering.meters.first()).is_some_and(|meter| {
         state.is_host(node, &meter.service)
-            || state.policy.services.get(&meter.service).is_some_and(|entry| entry.external.is_some())
+            || state
+                .policy
+                .services
+                .get(&meter.service)
+                .is_some_and(|entry| entry.external.is_some())
     })
 }
 

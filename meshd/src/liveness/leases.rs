@@ -213,11 +213,12 @@ fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState
         leases.recent_expiries.iter().filter(|at| now.tick.since(**at) < rules.ttl).count();
     let (mut total, mut silent) = (recently_gone, recently_gone);
     // A group that loses some hosts is scaling in. One that loses all may be cut off.
-    let is_heard = |node: &Node| {
-        leases.last(node).is_some_and(|at| now.tick.since(at) < rules.heartbeat * 2)
-    };
-    let members = state.nodes.values().filter_map(|node| Some((node, leases.groups.group_of(&node.name)?)));
-    let heard_groups: BTreeSet<_> = members.filter(|(node, _)| is_heard(node)).map(|(_, group)| group).collect();
+    let is_heard =
+        |node: &Node| leases.last(node).is_some_and(|at| now.tick.since(at) < rules.heartbeat * 2);
+    let members =
+        state.nodes.values().filter_map(|node| Some((node, leases.groups.group_of(&node.name)?)));
+    let heard_groups: BTreeSet<_> =
+        members.filter(|(node, _)| is_heard(node)).map(|(_, group)| group).collect();
     for node in state.nodes.values() {
         let is_silent = match node.liveness {
             Liveness::Gone => continue,
@@ -227,7 +228,8 @@ fn is_mass_failure(rules: Rules, now: Moment, leases: &Leases, state: &MeshState
             Liveness::Alive => silence(rules, now, leases, node) >= rules.heartbeat * 2,
         };
         total += 1;
-        let is_expected = leases.groups.group_of(&node.name).is_some_and(|group| heard_groups.contains(group));
+        let is_expected =
+            leases.groups.group_of(&node.name).is_some_and(|group| heard_groups.contains(group));
         silent += usize::from(is_silent && !is_expected);
     }
     total >= GUARD_NODES_MIN && silent * 100 >= total * GUARD_PERCENT

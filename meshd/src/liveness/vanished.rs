@@ -33,7 +33,9 @@ impl VanishedHosts {
             for host in group.members.keys() {
                 let wait_ms = match state.nodes.get(host).map(|node| node.liveness) {
                     Some(Liveness::Alive | Liveness::Suspect) => continue,
-                    Some(Liveness::Gone) => group.settings.forget_after_seconds.saturating_mul(1000),
+                    Some(Liveness::Gone) => {
+                        group.settings.forget_after_seconds.saturating_mul(1000)
+                    }
                     None => ADMISSION_MS,
                 };
                 let since = known.get(host).copied().unwrap_or(now);
@@ -74,7 +76,10 @@ mod tests {
         assert_eq!(due_at(99, Liveness::Suspect), []);
         assert_eq!(due_at(100, Liveness::Alive), []);
         assert_eq!(due_at(159, Liveness::Alive), []);
-        assert_eq!(due_at(160, Liveness::Alive), [GroupChange1::Forget(vec![lost]).of(name("web"))]);
+        assert_eq!(
+            due_at(160, Liveness::Alive),
+            [GroupChange1::Forget(vec![lost]).of(name("web"))]
+        );
     }
 
     #[test]
@@ -82,10 +87,13 @@ mod tests {
         let mut world = GroupWorld::new(20);
         let nodes: Vec<_> = (0..20).map(|number| world.join_machine(number)).collect();
         let now = Moment { tick: Tick(60_000), wall: world.now.plus(600_000) };
-        for (heard, expected) in [(10, Liveness::Gone), (1, Liveness::Gone), (0, Liveness::Suspect)] {
+        for (heard, expected) in [(10, Liveness::Gone), (1, Liveness::Gone), (0, Liveness::Suspect)]
+        {
             let mut leases = Leases::new(Tick(0));
             leases.groups = world.state.groups().clone();
-            leases.last_heartbeats.extend(nodes[..heard].iter().map(|node| (node.clone(), now.tick)));
+            leases
+                .last_heartbeats
+                .extend(nodes[..heard].iter().map(|node| (node.clone(), now.tick)));
             let rules = Rules { heartbeat: 3_000, ttl: 10_000 };
             let changes = liveness_changes(rules, now, &leases, &world.state).unwrap();
             assert_eq!(Vec::from_iter(changes.nodes.into_values()), vec![expected; 20 - heard]);

@@ -59,7 +59,8 @@ impl Default for RecordTable {
 impl RecordTable {
     /// Returns what `hosts` have reported of the time between `since` and `now`.
     pub(crate) fn coverage(
-        &self, state: &MeshState, hosts: &BTreeSet<NodeName>, (since, now): (UnixMillis, UnixMillis),
+        &self, state: &MeshState, hosts: &BTreeSet<NodeName>,
+        (since, now): (UnixMillis, UnixMillis),
     ) -> RecordCoverage {
         let starts = self.hosts.values().filter_map(|host| Some(host.periods.span()?.0));
         let (from, nothing) = (starts.min().unwrap_or(now).max(since), RecordedPeriods::default());
@@ -67,7 +68,11 @@ impl RecordTable {
             let periods = self.hosts.get(name).map_or(&nothing, |host| &host.periods);
             let missing_ms = periods.missing_ms(from.max(state.nodes.get(name)?.enrolled_at), now);
             let silent = periods.span().is_none_or(|(_, end)| now.since(end) > SILENT_AFTER_MS);
-            (silent || missing_ms >= GAP_MS_MIN).then(|| RecordGap { node: name.clone(), missing_ms, silent })
+            (silent || missing_ms >= GAP_MS_MIN).then(|| RecordGap {
+                node: name.clone(),
+                missing_ms,
+                silent,
+            })
         });
         let mut gaps: Vec<_> = gaps.collect();
         gaps.sort_by_key(|gap| std::cmp::Reverse(gap.missing_ms));
@@ -114,10 +119,15 @@ impl RecordTable {
                 let periods = hosts.map(|(name, host)| (name.clone(), host.periods.clone()));
                 let periods: Vec<_> = periods.take(PAGE_ITEMS_MAX).collect();
                 let next = periods.last().map(|(name, _)| PageCursor::Periods(Some(name.clone())));
-                RecordPage { periods, rows: Vec::new(), next: next.or(Some(PageCursor::Rows(None))) }
+                RecordPage {
+                    periods,
+                    rows: Vec::new(),
+                    next: next.or(Some(PageCursor::Rows(None))),
+                }
             }
             PageCursor::Rows(after) => {
-                let rows: Vec<_> = self.history.rows_after(after.as_deref()).take(PAGE_ITEMS_MAX).collect();
+                let rows: Vec<_> =
+                    self.history.rows_after(after.as_deref()).take(PAGE_ITEMS_MAX).collect();
                 let next = rows.last().map(|row| PageCursor::Rows(Some(Box::new(row.clone()))));
                 RecordPage { periods: Vec::new(), rows, next }
             }
@@ -126,7 +136,9 @@ impl RecordTable {
 }
 
 /// Removes from `report` what the agent of `node` cannot have seen.
-pub(super) fn sanitize(state: &MeshState, node: &NodeName, report: &mut RecordingReport, now: UnixMillis) {
+pub(super) fn sanitize(
+    state: &MeshState, node: &NodeName, report: &mut RecordingReport, now: UnixMillis,
+) {
     let record = state.nodes.get(node);
     report.from = report.from.max(record.map_or(now, |record| record.enrolled_at));
     report.rows.retain_mut(|RecordedRow { target, caller, kind, counts }| {
@@ -138,7 +150,9 @@ pub(super) fn sanitize(state: &MeshState, node: &NodeName, report: &mut Recordin
         };
         let policy = state.policy.services.get(&target.service);
         let may_report = match target.stage {
-            DecisionStage::Access if policy.is_some_and(|one| one.external.is_some()) => is_local_caller,
+            DecisionStage::Access if policy.is_some_and(|one| one.external.is_some()) => {
+                is_local_caller
+            }
             DecisionStage::Access | DecisionStage::Site(_) => may_host(&target.service),
             DecisionStage::Route => is_local_caller && state.has_service(&target.service),
         };
@@ -182,18 +196,29 @@ mod tests {
     #[test]
     fn a_repeated_report_counts_once_and_a_missed_one_is_a_gap() {
         let mut table = RecordTable::default();
-        let in_sequence = [1, 1, 3].map(|number| table.add(name("b"), report(number, DecisionStage::Access)));
+        let in_sequence =
+            [1, 1, 3].map(|number| table.add(name("b"), report(number, DecisionStage::Access)));
         assert_eq!(in_sequence, [true, true, false]);
         assert_eq!(table.history.rows_after(None).next().unwrap().counts.since(START), 2);
-        let coverage = table.coverage(&mesh(), &[name("a"), name("b")].into(), (START, START.plus(4 * MINUTE_MS)));
-        let gaps: Vec<_> = coverage.gaps.iter().map(|gap| (gap.node.as_str(), gap.missing_ms, gap.silent)).collect();
+        let coverage = table.coverage(
+            &mesh(),
+            &[name("a"), name("b")].into(),
+            (START, START.plus(4 * MINUTE_MS)),
+        );
+        let gaps: Vec<_> = coverage
+            .gaps
+            .iter()
+            .map(|gap| (gap.node.as_str(), gap.missing_ms, gap.silent))
+            .collect();
         assert_eq!(gaps, [("a", 3 * MINUTE_MS, true), ("b", MINUTE_MS, false)]);
     }
 
     #[test]
     fn a_node_reports_only_its_own_decisions() {
         use DecisionStage::{Access, Route};
-        for (node, stage, kept) in [("a", Route, 1), ("a", Access, 0), ("b", Route, 0), ("b", Access, 1)] {
+        for (node, stage, kept) in
+            [("a", Route, 1), ("a", Access, 0), ("b", Route, 0), ("b", Access, 1)]
+        {
             let mut report = report(1, stage);
             sanitize(&mesh(), &name(node), &mut report, START);
             assert_eq!(report.rows.len(), kept, "{node}");

@@ -11,7 +11,8 @@ use super::report::ReportError;
 
 /// How long after its end a period's events are final, in milliseconds.
 const FINAL_AFTER_MS: u64 = 3_600_000;
-const COUNT_COLUMNS: [&str; 6] = ["requests", "retries", "connections", "request_bytes", "response_bytes", "duration_ms"];
+const COUNT_COLUMNS: [&str; 6] =
+    ["requests", "retries", "connections", "request_bytes", "response_bytes", "duration_ms"];
 
 /// A report, and what else its file depends on.
 pub(crate) struct Exporter<'a> {
@@ -27,10 +28,18 @@ impl Exporter<'_> {
         let (suffix, content_type, text) = match format {
             UsageFormat::Csv => ("csv", "text/csv", self.csv()),
             UsageFormat::Focus => ("focus.csv", "text/csv", self.focus()?),
-            UsageFormat::CloudEvents => ("json", "application/cloudevents-batch+json", self.events()),
+            UsageFormat::CloudEvents => {
+                ("json", "application/cloudevents-batch+json", self.events())
+            }
         };
-        let file_name = format!("usage-{}.{suffix}", Period::containing(CalendarUnit::Day, self.report.from));
-        Ok(UsageExport { file_name, content_type: content_type.to_owned(), text, gaps: self.report.gaps.clone() })
+        let file_name =
+            format!("usage-{}.{suffix}", Period::containing(CalendarUnit::Day, self.report.from));
+        Ok(UsageExport {
+            file_name,
+            content_type: content_type.to_owned(),
+            text,
+            gaps: self.report.gaps.clone(),
+        })
     }
 
     /// Returns the start and the exclusive end of the time that `row` covers.
@@ -45,9 +54,21 @@ impl Exporter<'_> {
         let mut text = csv_line(names.chain(COUNT_COLUMNS).chain(["cost", "currency"]));
         for row in &self.report.rows {
             let (start, end) = self.time_of(row);
-            let mut cells = vec![start.to_string(), end.to_string(), row.service.to_string(), row.meter.to_string()];
+            let mut cells = vec![
+                start.to_string(),
+                end.to_string(),
+                row.service.to_string(),
+                row.meter.to_string(),
+            ];
             cells.extend(by.clone().map(|key| row.key.get(key).cloned().unwrap_or_default()));
-            let counts = [row.requests, row.retries, row.connections, row.request_bytes, row.response_bytes, row.duration_ms];
+            let counts = [
+                row.requests,
+                row.retries,
+                row.connections,
+                row.request_bytes,
+                row.response_bytes,
+                row.duration_ms,
+            ];
             cells.extend(counts.map(|count| count.to_string()));
             cells.extend([&row.cost, &row.currency].map(|cell| cell.clone().unwrap_or_default()));
             text.push_str(&csv_line(cells));
@@ -64,17 +85,27 @@ impl Exporter<'_> {
             (&["ChargePeriodStart"], &|row| self.time_of(row).0.to_string()),
             (&["ChargePeriodEnd"], &|row| self.time_of(row).1.to_string()),
             (&["BillingAccountId", "BillingAccountName"], &|_| self.trust_domain.to_owned()),
-            (&["InvoiceIssuerName", "ProviderName", "PublisherName"], &|_| self.trust_domain.to_owned()),
-            (&["SubAccountId", "SubAccountName"], &|row| row.key.get("identity").cloned().unwrap_or_default()),
+            (&["InvoiceIssuerName", "ProviderName", "PublisherName"], &|_| {
+                self.trust_domain.to_owned()
+            }),
+            (&["SubAccountId", "SubAccountName"], &|row| {
+                row.key.get("identity").cloned().unwrap_or_default()
+            }),
             (&["ServiceName"], &|row| row.service.to_string()),
             (&["ServiceCategory"], &|_| "Other".to_owned()),
             (&["ChargeCategory"], &|_| "Usage".to_owned()),
             (&["ChargeClass"], &|_| String::new()),
             (&["ChargeFrequency"], &|_| "Usage-Based".to_owned()),
             (&["ChargeDescription"], &|row| format!("meter.{}/{}", row.service, row.meter)),
-            (&["ConsumedQuantity", "PricingQuantity"], &|row| format!("{}.0", row.requests.saturating_add(row.connections))),
-            (&["ConsumedUnit", "PricingUnit"], &|row| if row.connections > 0 { "Connections" } else { "Requests" }.to_owned()),
-            (&["BilledCost", "ContractedCost", "EffectiveCost", "ListCost"], &|row| row.cost.clone().unwrap_or_default()),
+            (&["ConsumedQuantity", "PricingQuantity"], &|row| {
+                format!("{}.0", row.requests.saturating_add(row.connections))
+            }),
+            (&["ConsumedUnit", "PricingUnit"], &|row| {
+                if row.connections > 0 { "Connections" } else { "Requests" }.to_owned()
+            }),
+            (&["BilledCost", "ContractedCost", "EffectiveCost", "ListCost"], &|row| {
+                row.cost.clone().unwrap_or_default()
+            }),
             (&["BillingCurrency"], &|row| row.currency.clone().unwrap_or_default()),
             (&["Tags"], &|row| escape::json(&json!(row.key).to_string()).replace(';', "\\u003b")),
             (&["x_RequestBytes"], &|row| row.request_bytes.to_string()),
@@ -85,7 +116,9 @@ impl Exporter<'_> {
             if row.cost.is_none() {
                 return Err(ReportError::Unpriced(format!("{}/{}", row.service, row.meter)));
             }
-            text.push_str(&csv_line(columns.iter().flat_map(|(names, cell)| vec![cell(row); names.len()])));
+            text.push_str(&csv_line(
+                columns.iter().flat_map(|(names, cell)| vec![cell(row); names.len()]),
+            ));
         }
         Ok(text)
     }
@@ -100,7 +133,16 @@ impl Exporter<'_> {
     fn event(&self, row: &UsageRow) -> Value {
         let (start, end) = self.time_of(row);
         let is_final = self.now >= end.plus(FINAL_AFTER_MS);
-        let about = json!([start, end, row.service, row.meter, row.key, self.filter, row.currency, (!is_final).then_some(row)]);
+        let about = json!([
+            start,
+            end,
+            row.service,
+            row.meter,
+            row.key,
+            self.filter,
+            row.currency,
+            (!is_final).then_some(row)
+        ]);
         let values = self.report.by.iter().filter_map(|key| row.key.get(key).map(String::as_str));
         let subject = Vec::from_iter(values).join("/");
         json!({

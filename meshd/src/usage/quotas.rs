@@ -51,7 +51,9 @@ impl ReportSink for QuotaBalancer {
 /// Returns the state of `quota` in the period of `now`.
 pub(crate) fn status(ledger: &Ledger, quota: &UsageQuota, now: UnixMillis) -> QuotaStatus {
     let (account, unit) = (Account::of_quota(quota, now), quota.limit.unit);
-    let mut rows = BTreeSet::from_iter(ledger.totals.accounts().get(&account).into_iter().flat_map(OrdMap::keys));
+    let mut rows = BTreeSet::from_iter(
+        ledger.totals.accounts().get(&account).into_iter().flat_map(OrdMap::keys),
+    );
     let grants = ledger.grants.range((account.clone(), String::new())..).map(|(key, _)| key);
     rows.extend(grants.take_while(|(of, _)| *of == account).map(|(_, row)| row));
     let mut keys = Vec::from_iter(rows.into_iter().map(|row| QuotaKeyStatus {
@@ -78,21 +80,39 @@ pub(crate) fn events(before: &Ledger, state: &ClusterState, now: UnixMillis) -> 
     let (ledger, mut events) = (state.ledger(), Vec::new());
     let mut push = |what: &str, subject: String, text: String| {
         let (what, by) = (what.to_owned(), "mesh".to_owned());
-        events.push(Event { at: state.clock, revision: Some(state.revision), what, subject, by, text });
+        events.push(Event {
+            at: state.clock,
+            revision: Some(state.revision),
+            what,
+            subject,
+            by,
+            text,
+        });
     };
     for (node, _, fault) in changed(&before.faults, &ledger.faults) {
         push("usage_journal_failed", node.to_string(), fault.message.clone());
     }
     for (node, old, new) in changed(&before.gaps, &ledger.gaps) {
-        for gap in new.iter().filter(|gap| old.is_none_or(|old| old.iter().all(|known| known.from != gap.from))) {
-            push("usage_gap", node.as_ref().map_or("mesh", NodeName::as_str).to_owned(), gap.to_string());
+        for gap in new
+            .iter()
+            .filter(|gap| old.is_none_or(|old| old.iter().all(|known| known.from != gap.from)))
+        {
+            push(
+                "usage_gap",
+                node.as_ref().map_or("mesh", NodeName::as_str).to_owned(),
+                gap.to_string(),
+            );
         }
     }
-    for ((account, row), _, amount) in changed(&before.grants, &ledger.grants).take(EVENTS_AT_ONCE_MAX) {
+    for ((account, row), _, amount) in
+        changed(&before.grants, &ledger.grants).take(EVENTS_AT_ONCE_MAX)
+    {
         let text = format!("{amount} more in {}", describe_row(account, row));
         push("quota_granted", format!("quota.{}/{}", account.service, account.name), text);
     }
-    if changed(before.totals.accounts(), ledger.totals.accounts()).any(|(account, ..)| !account.is_meter()) {
+    if changed(before.totals.accounts(), ledger.totals.accounts())
+        .any(|(account, ..)| !account.is_meter())
+    {
         for quota in state.tables::<UsageQuota>() {
             for (what, text) in crossings(before, ledger, quota, now) {
                 push(what, quota.id(), text);
@@ -102,33 +122,49 @@ pub(crate) fn events(before: &Ledger, state: &ClusterState, now: UnixMillis) -> 
     events
 }
 
-fn crossings(before: &Ledger, ledger: &Ledger, quota: &UsageQuota, now: UnixMillis) -> Vec<(&'static str, String)> {
+fn crossings(
+    before: &Ledger, ledger: &Ledger, quota: &UsageQuota, now: UnixMillis,
+) -> Vec<(&'static str, String)> {
     let (account, unit, empty) = (Account::of_quota(quota, now), quota.limit.unit, OrdMap::new());
-    let [old, new] = [before, ledger].map(|of| of.totals.accounts().get(&account).unwrap_or(&empty));
+    let [old, new] =
+        [before, ledger].map(|of| of.totals.accounts().get(&account).unwrap_or(&empty));
     let mut found = Vec::new();
     for (row, old, new) in changed(old, new) {
         let limit = quota.limit.count.saturating_add(ledger.granted(&account, row));
         for (percent, what) in THRESHOLDS {
             let reaches = |used: u64| u128::from(used) * 100 >= u128::from(limit) * percent;
             if reaches(new.amount(unit)) && !old.is_some_and(|old| reaches(old.amount(unit))) {
-                found.push((what, format!("{percent}% of {limit} {} used in {}", unit.as_str(), describe_row(&account, row))));
+                found.push((
+                    what,
+                    format!(
+                        "{percent}% of {limit} {} used in {}",
+                        unit.as_str(),
+                        describe_row(&account, row)
+                    ),
+                ));
             }
         }
     }
     if found.len() > EVENTS_AT_ONCE_MAX {
         let more = found.split_off(EVENTS_AT_ONCE_MAX).len();
-        found.push(("quota_warning", format!("{more} more thresholds reached: see `mesh quota list`")));
+        found.push((
+            "quota_warning",
+            format!("{more} more thresholds reached: see `mesh quota list`"),
+        ));
     }
     found
 }
 
 fn describe_row(account: &Account, row: &str) -> String {
-    let labels: String = account.labels(row).map(|(name, value)| format!(", {name}={value}")).collect();
+    let labels: String =
+        account.labels(row).map(|(name, value)| format!(", {name}={value}")).collect();
     format!("{}{labels}", account.period)
 }
 
 /// Returns the key, the old value and the new value of each entry that was added or updated.
-fn changed<'a, K: Ord, V: PartialEq>(old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>) -> impl Iterator<Item = (&'a K, Option<&'a V>, &'a V)> {
+fn changed<'a, K: Ord, V: PartialEq>(
+    old: &'a OrdMap<K, V>, new: &'a OrdMap<K, V>,
+) -> impl Iterator<Item = (&'a K, Option<&'a V>, &'a V)> {
     old.diff(new).filter_map(|item| match item {
         DiffItem::Add(key, new) => Some((key, None, new)),
         DiffItem::Update { old: (key, old), new: (_, new) } => Some((key, Some(old), new)),

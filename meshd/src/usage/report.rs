@@ -8,7 +8,9 @@ use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::policy::{CalendarUnit, LimitKey, Meter, Price, QuotaUnit};
 use mesh_core::state::ClusterState;
 use mesh_core::time::UnixMillis;
-use mesh_core::usage::{Account, AccountKind, GapCause, Ledger, Period, SEPARATOR, UsageCounts, UsageGap};
+use mesh_core::usage::{
+    Account, AccountKind, GapCause, Ledger, Period, SEPARATOR, UsageCounts, UsageGap,
+};
 
 const REPORT_ROWS_MAX: usize = 100_000;
 const GROUP_KEYS_MAX: usize = 64;
@@ -27,9 +29,13 @@ pub(crate) enum ReportError {
     MonthsExpired(Period),
     #[error("no selected meter has the key {0:?}, expected one of: {1}")]
     UnknownKey(String, String),
-    #[error("the report has more than {REPORT_ROWS_MAX} rows or {GROUP_KEYS_MAX} keys: select a service, a shorter period or fewer keys")]
+    #[error(
+        "the report has more than {REPORT_ROWS_MAX} rows or {GROUP_KEYS_MAX} keys: select a service, a shorter period or fewer keys"
+    )]
     TooLarge,
-    #[error("meter.{0} has usage without a price, which FOCUS requires: select a priced meter, or export CSV")]
+    #[error(
+        "meter.{0} has usage without a price, which FOCUS requires: select a priced meter, or export CSV"
+    )]
     Unpriced(String),
 }
 
@@ -61,11 +67,18 @@ pub(crate) fn report(
         let period = query.per.map(|unit| Period::containing(unit, account.period.start()));
         for (row, counts) in rows {
             let value = |key: &String| {
-                names.iter().zip(row.split(SEPARATOR)).find(|(name, _)| *name == key).map_or("", |(_, value)| value)
+                names
+                    .iter()
+                    .zip(row.split(SEPARATOR))
+                    .find(|(name, _)| *name == key)
+                    .map_or("", |(_, value)| value)
             };
             if query.filter.iter().all(|(key, wanted)| value(key) == wanted) {
-                let (values, currency) = (Vec::from_iter(by.iter().map(value)), price.map(|price| &price.currency));
-                let (sum, total) = groups.entry((period, &account.service, &account.name, values, currency)).or_default();
+                let (values, currency) =
+                    (Vec::from_iter(by.iter().map(value)), price.map(|price| &price.currency));
+                let (sum, total) = groups
+                    .entry((period, &account.service, &account.name, values, currency))
+                    .or_default();
                 sum.add(*counts);
                 *total = total.saturating_add(price.map_or(0, |price| cost(price, counts)));
             }
@@ -74,25 +87,31 @@ pub(crate) fn report(
             }
         }
     }
-    let rows = groups.into_iter().map(|((period, service, meter, values, currency), (sum, cost))| UsageRow {
-        period,
-        service: service.clone(),
-        meter: meter.clone(),
-        key: by.iter().cloned().zip(values.into_iter().map(str::to_owned)).collect(),
-        requests: sum.requests,
-        retries: sum.retries,
-        connections: sum.connections,
-        request_bytes: sum.request_bytes,
-        response_bytes: sum.response_bytes,
-        duration_ms: sum.duration_us / 1000,
-        cost: currency.map(|_| Price::format(cost.saturating_add(COST_SCALE / 2) / COST_SCALE)),
-        currency: currency.cloned(),
-    });
+    let rows =
+        groups.into_iter().map(|((period, service, meter, values, currency), (sum, cost))| {
+            UsageRow {
+                period,
+                service: service.clone(),
+                meter: meter.clone(),
+                key: by.iter().cloned().zip(values.into_iter().map(str::to_owned)).collect(),
+                requests: sum.requests,
+                retries: sum.retries,
+                connections: sum.connections,
+                request_bytes: sum.request_bytes,
+                response_bytes: sum.response_bytes,
+                duration_ms: sum.duration_us / 1000,
+                cost: currency
+                    .map(|_| Price::format(cost.saturating_add(COST_SCALE / 2) / COST_SCALE)),
+                currency: currency.cloned(),
+            }
+        });
     Ok(UsageReport { rows: rows.collect(), from, to, by, keys, gaps: Vec::new() })
 }
 
 /// Returns the start and the end of the query's time, and which totals cover it exactly.
-fn time_range(ledger: &Ledger, query: &UsageQuery, now: UnixMillis) -> Result<(UnixMillis, UnixMillis, CalendarUnit), ReportError> {
+fn time_range(
+    ledger: &Ledger, query: &UsageQuery, now: UnixMillis,
+) -> Result<(UnixMillis, UnixMillis, CalendarUnit), ReportError> {
     let month_of = |at| Period::containing(CalendarUnit::Month, at);
     let last = query.through.unwrap_or_else(|| month_of(now));
     let first = query.from.unwrap_or_else(|| last.month());
@@ -100,9 +119,15 @@ fn time_range(ledger: &Ledger, query: &UsageQuery, now: UnixMillis) -> Result<(U
     if from >= to {
         return Err(ReportError::Reversed(first, last));
     }
-    let needs_days = query.per == Some(CalendarUnit::Day) || [from, to].iter().any(|at| month_of(*at).start() != *at);
+    let needs_days = query.per == Some(CalendarUnit::Day)
+        || [from, to].iter().any(|at| month_of(*at).start() != *at);
     let unit = if needs_days { CalendarUnit::Day } else { CalendarUnit::Month };
-    match ledger.kept_from.get(&unit).filter(|kept| from < **kept).map(|kept| Period::containing(unit, *kept)) {
+    match ledger
+        .kept_from
+        .get(&unit)
+        .filter(|kept| from < **kept)
+        .map(|kept| Period::containing(unit, *kept))
+    {
         Some(kept) if needs_days => Err(ReportError::DaysExpired(kept)),
         Some(kept) => Err(ReportError::MonthsExpired(kept)),
         None => Ok((from, to, unit)),
@@ -124,17 +149,32 @@ fn cost(price: &Price, counts: &UsageCounts) -> u128 {
     let part = |unit, price: u64, per: u128| {
         (u128::from(counts.amount(unit)) * u128::from(price)).saturating_mul(COST_SCALE / per)
     };
-    part(QuotaUnit::Requests, price.million_requests, 1_000_000).saturating_add(part(QuotaUnit::Bytes, price.gib, 1 << 30))
+    part(QuotaUnit::Requests, price.million_requests, 1_000_000).saturating_add(part(
+        QuotaUnit::Bytes,
+        price.gib,
+        1 << 30,
+    ))
 }
 
 /// Returns the gaps that can affect the selected services: the declared ones, and those that are
 /// still open at `now`.
-pub(crate) fn gaps(state: &ClusterState, now: UnixMillis, is_selected: impl Fn(&ServiceName) -> bool) -> Vec<UsageGap> {
+pub(crate) fn gaps(
+    state: &ClusterState, now: UnixMillis, is_selected: impl Fn(&ServiceName) -> bool,
+) -> Vec<UsageGap> {
     let ledger = state.ledger();
-    let open = |node: &NodeName, from: UnixMillis, cause| UsageGap { node: Some(node.clone()), from, to: now.max(from), cause };
+    let open = |node: &NodeName, from: UnixMillis, cause| UsageGap {
+        node: Some(node.clone()),
+        from,
+        to: now.max(from),
+        cause,
+    };
     let mut gaps = Vec::from_iter(ledger.gaps.values().flatten().cloned());
-    gaps.extend(ledger.faults.iter().map(|(node, fault)| open(node, fault.since, GapCause::DiskFailure)));
-    gaps.extend(ledger.old_agents.iter().map(|(node, since)| open(node, *since, GapCause::OldAgent)));
+    gaps.extend(
+        ledger.faults.iter().map(|(node, fault)| open(node, fault.since, GapCause::DiskFailure)),
+    );
+    gaps.extend(
+        ledger.old_agents.iter().map(|(node, since)| open(node, *since, GapCause::OldAgent)),
+    );
     gaps.extend(ledger.recovery_gap(state.revision.epoch, now));
     for ((node, _), head) in ledger.chains.iter().filter(|(_, head)| !head.is_closed) {
         if state.nodes.get(node).is_none_or(|node| node.liveness != Liveness::Alive) {
@@ -144,11 +184,20 @@ pub(crate) fn gaps(state: &ClusterState, now: UnixMillis, is_selected: impl Fn(&
     let metered = state.tables::<Meter>().map(|meter| &meter.service);
     let mut services = BTreeSet::from_iter(metered.filter(|service| is_selected(service)));
     for node in state.nodes.values().filter(|node| ledger.chains_of(&node.name).next().is_none()) {
-        if !ledger.old_agents.contains_key(&node.name) && services.iter().any(|service| state.is_host(&node.name, service)) {
+        if !ledger.old_agents.contains_key(&node.name)
+            && services.iter().any(|service| state.is_host(&node.name, service))
+        {
             gaps.push(open(&node.name, node.enrolled_at, GapCause::NotReporting));
         }
     }
-    services.extend(ledger.totals.accounts().keys().map(|account| &account.service).filter(|service| is_selected(service)));
+    services.extend(
+        ledger
+            .totals
+            .accounts()
+            .keys()
+            .map(|account| &account.service)
+            .filter(|service| is_selected(service)),
+    );
     gaps.retain(|UsageGap { node, .. }| {
         let known = node.as_ref().filter(|node| state.nodes.contains_key(*node));
         services.iter().any(|service| known.is_none_or(|node| state.may_meter(node, service)))

@@ -21,9 +21,17 @@ fn report_of(entries: &[(u64, u64, u64)]) -> UsageReport {
             service: "orders".parse().unwrap(),
             name: "api".parse().unwrap(),
             key: vec![LimitKey::Identity],
-            kind: AccountKind::Meter(Some(Price { currency: "EUR".into(), million_requests: price, gib: price })),
+            kind: AccountKind::Meter(Some(Price {
+                currency: "EUR".into(),
+                million_requests: price,
+                gib: price,
+            })),
         };
-        ledger.totals.add(&account, &format!("web\t{}xx", index + 1), [requests, 7, 0, bytes, 0, 0].into());
+        ledger.totals.add(
+            &account,
+            &format!("web\t{}xx", index + 1),
+            [requests, 7, 0, bytes, 0, 0].into(),
+        );
     }
     report(&ledger, &UsageQuery::default(), month().start(), |_| true).unwrap()
 }
@@ -42,15 +50,25 @@ fn costs_are_exact_and_rounded_once() {
 fn expired_days_are_an_error_and_not_a_short_total() {
     let mut ledger = Ledger::default();
     ledger.kept_from.insert(CalendarUnit::Day, month().end());
-    let run = |per| report(&ledger, &UsageQuery { per, ..UsageQuery::default() }, month().start(), |_| true);
+    let run = |per| {
+        report(&ledger, &UsageQuery { per, ..UsageQuery::default() }, month().start(), |_| true)
+    };
     assert!(run(None).is_ok());
-    assert_eq!(run(Some(CalendarUnit::Day)), Err(ReportError::DaysExpired("2028-03-01".parse().unwrap())));
+    assert_eq!(
+        run(Some(CalendarUnit::Day)),
+        Err(ReportError::DaysExpired("2028-03-01".parse().unwrap()))
+    );
 }
 
 #[test]
 fn final_event_keeps_its_id_when_late_usage_arrives() {
     let id = |requests, now: UnixMillis| {
-        let exporter = Exporter { report: &report_of(&[(1, requests, 0)]), filter: &[].into(), trust_domain: "mesh", now };
+        let exporter = Exporter {
+            report: &report_of(&[(1, requests, 0)]),
+            filter: &[].into(),
+            trust_domain: "mesh",
+            now,
+        };
         let text = exporter.export(UsageFormat::CloudEvents).unwrap().text;
         serde_json::from_str::<serde_json::Value>(&text).unwrap()[0]["id"].clone()
     };

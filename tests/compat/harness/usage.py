@@ -94,4 +94,5 @@ class MeteredShop:
                 "the ledger is complete",
                 lambda: total(self.cluster) >= expected and self.gap_causes() == [*causes],
             )
-        assert (total(self.cluster), self.gap_causes()) == (expected, [*causes])
+        found = total(self.cluster), self.gap_causes()
+        assert found == (expected, [*causes]), f"{found}, expected {expected} and {causes}"

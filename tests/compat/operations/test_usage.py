@@ -83,8 +83,10 @@ def web(cluster, processes, application):
     caller = Caller("web", *ports, "vendor", "down")
     cluster.add_host("client", caller.instance)
     # A denied request shows that the service is ready, and is not counted.
-    for name in ports.keys() - {"db"}:
+    for name in ports.keys() - {"db", "rpc"}:
         caller.wait_for(processes, 403, name, {"x-probe": "1"})
+    denied = grpc.StatusCode.PERMISSION_DENIED
+    processes.wait_until("gRPC works", lambda: caller.call_grpc("rpc", {"x-probe": "1"}) == denied)
     for path, body in [("/v2/a", "x" * 100), ("/missing", None), ("/flaky", None)]:
         caller.call("orders", path, {"x-mesh-retry": "1", "x-mesh-mirror": "1"}, body)
     caller.call("vendor")

@@ -24,7 +24,12 @@ pub(super) struct PoolFault {
 pub(super) async fn faults(services_dir: &Path) -> Vec<PoolFault> {
     let entries = std::fs::read_dir(services_dir).into_iter().flatten().flatten();
     let pools: Vec<_> = entries
-        .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.ends_with(".toml") && !name.starts_with('.')))
+        .filter(|entry| {
+            entry
+                .file_name()
+                .to_str()
+                .is_some_and(|name| name.ends_with(".toml") && !name.starts_with('.'))
+        })
         .filter_map(|entry| read_bounded(&entry.path(), POLICY_FILE_BYTES_MAX as u64).ok())
         .flat_map(|bytes| parse_pools("", &bytes).unwrap_or_default())
         .collect();
@@ -43,18 +48,30 @@ pub(super) async fn faults(services_dir: &Path) -> Vec<PoolFault> {
 
 async fn missing_unit(pool: &Pool) -> Option<PoolFault> {
     let mut command = Command::new("systemctl");
-    command.args(["show", "--property=LoadState", "--value", "--"]).arg(pool.unit_name(*pool.ports.start())?);
+    command
+        .args(["show", "--property=LoadState", "--value", "--"])
+        .arg(pool.unit_name(*pool.ports.start())?);
     let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, command.kill_on_drop(true).output()).await;
     let output = output.ok().and_then(Result::ok).filter(|output| output.status.success());
     let state = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
     let unit = pool.template_name();
     let (cause, fix) = match state.as_deref() {
         Some("loaded") => return None,
-        Some("not-found") => ("does not exist".to_owned(), format!("create /etc/systemd/system/{unit} and run `systemctl daemon-reload`")),
+        Some("not-found") => (
+            "does not exist".to_owned(),
+            format!("create /etc/systemd/system/{unit} and run `systemctl daemon-reload`"),
+        ),
         Some(state) => (format!("cannot be loaded ({state})"), format!("systemctl cat '{unit}'")),
-        None => ("cannot be looked up".to_owned(), "pools need systemd: check that `systemctl status` works".to_owned()),
+        None => (
+            "cannot be looked up".to_owned(),
+            "pools need systemd: check that `systemctl status` works".to_owned(),
+        ),
     };
-    Some(PoolFault { is_fatal: true, message: format!("pool.{}: unit {unit} {cause}", pool.name), fix })
+    Some(PoolFault {
+        is_fatal: true,
+        message: format!("pool.{}: unit {unit} {cause}", pool.name),
+        fix,
+    })
 }
 
 fn ephemeral_ports(pool: &Pool) -> Option<PoolFault> {

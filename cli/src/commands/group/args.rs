@@ -96,7 +96,13 @@ pub struct GroupSetArgs {
     #[arg(long, env = "MESH_GROUP_SET_JWKS_URL", value_name = "URL", requires = "issuer")]
     pub(super) jwks_url: Option<String>,
     /// File with the issuer's public keys, for servers that cannot reach it
-    #[arg(long, env = "MESH_GROUP_SET_JWKS_FILE", value_name = "FILE", requires = "issuer", conflicts_with = "jwks_url")]
+    #[arg(
+        long,
+        env = "MESH_GROUP_SET_JWKS_FILE",
+        value_name = "FILE",
+        requires = "issuer",
+        conflicts_with = "jwks_url"
+    )]
     pub(super) jwks_file: Option<PathBuf>,
     /// Stop admitting hosts by JWT
     #[arg(long, env = "MESH_GROUP_SET_NO_JWT", value_parser = FalseyValueParser::new(), conflicts_with = "issuer")]
@@ -148,7 +154,12 @@ pub struct GroupJoinArgs {
     #[arg(long, env = "MESH_GROUP_JOIN_JWT_FILE", value_name = "FILE")]
     pub(super) jwt_file: Option<PathBuf>,
     /// Program that prints this host's JWT; it is run without a shell or arguments
-    #[arg(long, env = "MESH_GROUP_JOIN_JWT_COMMAND", value_name = "PROGRAM", conflicts_with = "jwt_file")]
+    #[arg(
+        long,
+        env = "MESH_GROUP_JOIN_JWT_COMMAND",
+        value_name = "PROGRAM",
+        conflicts_with = "jwt_file"
+    )]
     pub(super) jwt_command: Option<String>,
     /// Hash of the mesh's root certificate, from `mesh group show`; required with a JWT
     #[arg(long, env = "MESH_GROUP_JOIN_CA_PIN", value_name = "HASH")]

@@ -56,7 +56,11 @@ pub(super) async fn run(context: &Context, args: GroupJoinArgs) -> Result<(), Cl
         return report(context, &args, &node, false);
     }
 
-    let servers = context.addresses().iter().map(|server| parse_server(server)).collect::<Result<Vec<_>, _>>()?;
+    let servers = context
+        .addresses()
+        .iter()
+        .map(|server| parse_server(server))
+        .collect::<Result<Vec<_>, _>>()?;
     let (credential, ca) = credential(context, &args).await?;
     let client = ClientBuilder::new(&servers).trust(Trust::Pin(ca)).build()?;
     [&args.config, &args.token_out].into_iter().try_for_each(|path| make_parent(path))?;
@@ -73,11 +77,18 @@ pub(super) async fn run(context: &Context, args: GroupJoinArgs) -> Result<(), Cl
     }
     if data_dir.join("identity").exists() {
         // Services that were added over the socket stay.
-        empty_dir(&data_dir, &["services"]).map_err(|error| CliError::file("empty", &data_dir, error))?;
+        empty_dir(&data_dir, &["services"])
+            .map_err(|error| CliError::file("empty", &data_dir, error))?;
     }
     let (config, token_out) = (args.config.clone(), args.token_out.clone());
-    let files = JoinArgs { servers, node: None, address: args.address, config, token_out, force: true };
-    write_files(&files, &JoinToken { kind: TokenKind::JoinNode, id, secret, ca }, &node, &existing)?;
+    let files =
+        JoinArgs { servers, node: None, address: args.address, config, token_out, force: true };
+    write_files(
+        &files,
+        &JoinToken { kind: TokenKind::JoinNode, id, secret, ca },
+        &node,
+        &existing,
+    )?;
     if is_packaged {
         // The agent is ordered after the unit that runs this command, so waiting would deadlock.
         systemctl(&["start", "--no-block", "mesh-agent"]).await?;
@@ -97,7 +108,9 @@ async fn connected_node(socket: &Path, can_stop: bool) -> Result<Option<NodeName
 }
 
 /// Returns the token or JWT, and the hash of the root that the servers must have.
-async fn credential(context: &Context, args: &GroupJoinArgs) -> Result<(String, [u8; 32]), CliError> {
+async fn credential(
+    context: &Context, args: &GroupJoinArgs,
+) -> Result<(String, [u8; 32]), CliError> {
     let pin = args.ca_pin.map(|pin| pin.0);
     let jwt = match (&args.jwt_file, &args.jwt_command) {
         (Some(path), _) => read_text(path)?,
@@ -153,7 +166,10 @@ async fn ask_to_join(
                 sleep(RETRY_DELAY).await;
             }
             ErrorKind::Unavailable | ErrorKind::Unknown => return Err(CliError::Unavailable(text)),
-            ErrorKind::Invalid | ErrorKind::Forbidden | ErrorKind::NotFound | ErrorKind::Conflict => {
+            ErrorKind::Invalid
+            | ErrorKind::Forbidden
+            | ErrorKind::NotFound
+            | ErrorKind::Conflict => {
                 return Err(CliError::Refused(text));
             }
         }
@@ -169,7 +185,9 @@ async fn stop_agent() -> Result<(), CliError> {
     }
 }
 
-fn report(context: &Context, args: &GroupJoinArgs, node: &NodeName, joined: bool) -> Result<(), CliError> {
+fn report(
+    context: &Context, args: &GroupJoinArgs, node: &NodeName, joined: bool,
+) -> Result<(), CliError> {
     let group = &args.group;
     let value = serde_json::json!({ "group": group, "node": node, "joined": joined });
     context.output.show(&value, || match joined {

@@ -41,7 +41,9 @@ pub(super) fn details(group: &GroupInfo, now: UnixMillis) -> String {
             ("JWT audience", rule.audience.clone()),
             ("JWT ID claim", rule.id_claim.clone()),
         ]);
-        fields.extend(rule.claims.iter().map(|(name, value)| ("JWT claim", format!("{name}={value}"))));
+        fields.extend(
+            rule.claims.iter().map(|(name, value)| ("JWT claim", format!("{name}={value}"))),
+        );
     }
     let lines = fields.iter().map(|(name, value)| format!("{name:<14}{}", sanitize(value)));
     let mut parts = vec![lines.collect::<Vec<_>>().join("\n")];

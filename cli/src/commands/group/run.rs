@@ -75,7 +75,8 @@ async fn set(context: &Context, args: GroupSetArgs) -> Result<(), CliError> {
     };
     if !args.service.is_empty() {
         let hosts = current.as_ref().map_or(0, members);
-        let lost = settings.policy.services.iter().filter(|old| hosts > 0 && !args.service.contains(old));
+        let lost =
+            settings.policy.services.iter().filter(|old| hosts > 0 && !args.service.contains(old));
         let warn = |old| format!("this takes {old} off the list of {}", count(hosts, "host"));
         confirm_impact(&lost.map(warn).collect::<Vec<_>>(), args.yes)?;
         settings.policy.services = args.service;
@@ -111,7 +112,14 @@ fn jwt_rule(args: &GroupSetArgs) -> Result<Option<JwtJoinRule>, CliError> {
     }
     let id_claim = args.id_claim.clone().unwrap_or_else(|| "sub".to_owned());
     let jwks = args.jwks_file.as_deref().map(read_text).transpose()?;
-    Ok(Some(JwtJoinRule { issuer, audience, claims, id_claim, jwks_url: args.jwks_url.clone(), jwks }))
+    Ok(Some(JwtJoinRule {
+        issuer,
+        audience,
+        claims,
+        id_claim,
+        jwks_url: args.jwks_url.clone(),
+        jwks,
+    }))
 }
 
 async fn create_token(context: &Context, args: GroupTokenArgs) -> Result<(), CliError> {

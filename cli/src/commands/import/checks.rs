@@ -45,7 +45,9 @@ impl CheckedInstance<'_> {
             self.probe(&mut check).map(|probe| [probe, schedule(&mut check)].concat())
         };
         if pairs.is_none() {
-            check.skip("expected a valid HTTP, TCP, plaintext gRPC, script, TTL or local alias check");
+            check.skip(
+                "expected a valid HTTP, TCP, plaintext gRPC, script, TTL or local alias check",
+            );
         }
         Some(section(&format!("[[instance.{}.check]]", self.id), pairs?))
     }
@@ -69,9 +71,13 @@ impl CheckedInstance<'_> {
             (vec![("grpc", if service.is_empty() { json!(true) } else { json!(service) })], url)
         };
         let host = url.host_str()?.trim_matches(['[', ']']);
-        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         if self.address.map_or(!is_loopback, |address| address != host) {
-            check.note(format!("will probe {} instead of {host}", self.address.unwrap_or("127.0.0.1")));
+            check.note(format!(
+                "will probe {} instead of {host}",
+                self.address.unwrap_or("127.0.0.1")
+            ));
         }
         let port = url.port_or_known_default().filter(|port| Some(*port) != self.port);
         pairs.push(("port", json!(port)));

@@ -56,7 +56,9 @@ impl FileDraft {
 }
 
 /// Formats a table without its empty values.
-pub(super) fn section<'a>(header: &str, pairs: impl IntoIterator<Item = (&'a str, Value)>) -> String {
+pub(super) fn section<'a>(
+    header: &str, pairs: impl IntoIterator<Item = (&'a str, Value)>,
+) -> String {
     let lines: String = pairs.into_iter().filter_map(|(key, value)| pair(key, value)).collect();
     format!("\n{header}\n{lines}")
 }

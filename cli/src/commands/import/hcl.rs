@@ -168,8 +168,14 @@ mod tests {
     fn parses_the_syntax_of_consul_files() {
         for (text, expected) in [
             ("a { b {} }", json!({ "a": { "b": {} } })),
-            ("a = [{ b { c = 1.5, d = true } },]", json!({ "a": [{ "b": { "c": 1.5, "d": true } }] })),
-            ("a { b = 1 } # c\r\n/* d */ a { b = 2 } // e", json!({ "a": [{ "b": 1 }, { "b": 2 }] })),
+            (
+                "a = [{ b { c = 1.5, d = true } },]",
+                json!({ "a": [{ "b": { "c": 1.5, "d": true } }] }),
+            ),
+            (
+                "a { b = 1 } # c\r\n/* d */ a { b = 2 } // e",
+                json!({ "a": [{ "b": 1 }, { "b": 2 }] }),
+            ),
             (r#"a "b" { "c.d" = "http://\"é" }"#, json!({ "a": { "b": { "c.d": "http://\"é" } } })),
             ("a = <<-EOT\n   b\n  EOT\nc = -1", json!({ "a": " b\n", "c": -1 })),
         ] {
@@ -180,7 +186,8 @@ mod tests {
     #[test]
     fn errors_name_the_line() {
         let (lists, labels) = (format!("a = {}", "[".repeat(99_999)), "a ".repeat(99_999));
-        for text in ["a {", "}", "a = b", "a = \"b", "a = [1 2]", "/*", "a b = 1", &lists, &labels] {
+        for text in ["a {", "}", "a = b", "a = \"b", "a = [1 2]", "/*", "a b = 1", &lists, &labels]
+        {
             assert!(parse(&format!("z = 1\n{text}")).unwrap_err().ends_with("at line 2"), "{text}");
         }
     }

@@ -47,8 +47,13 @@ pub(super) fn merge_sidecars(services: BTreeMap<String, ConsulService>) -> Vec<C
         match instances.iter_mut().find(is_destination) {
             // The file's `sidecar_service` and its registration in the catalog are the same proxy.
             Some(ConsulInstance { proxy: Some(_), id, .. })
-                if proxy.place.contains(&format!("{id}-sidecar-proxy,")) => proxy.discard(),
-            Some(ConsulInstance { proxy: Some(_), .. }) => proxy.skip("its service has another proxy"),
+                if proxy.place.contains(&format!("{id}-sidecar-proxy,")) =>
+            {
+                proxy.discard()
+            }
+            Some(ConsulInstance { proxy: Some(_), .. }) => {
+                proxy.skip("its service has another proxy")
+            }
             Some(instance) => instance.proxy = Some(proxy),
             None => proxy.skip("its service is not registered on this node"),
         }
@@ -60,7 +65,8 @@ pub(super) fn merge_sidecars(services: BTreeMap<String, ConsulService>) -> Vec<C
 pub(super) fn scale_weights(mut instances: Vec<&mut ConsulInstance>) {
     instances.sort_by(|a, b| a.service.name.cmp(&b.service.name));
     for replicas in instances.chunk_by_mut(|a, b| a.service.name == b.service.name) {
-        let heaviest = replicas.iter().map(|it| it.weight).fold(WEIGHT_MAX / WEIGHT_DEFAULT, u64::max);
+        let heaviest =
+            replicas.iter().map(|it| it.weight).fold(WEIGHT_MAX / WEIGHT_DEFAULT, u64::max);
         for instance in replicas {
             instance.weight = (instance.weight * WEIGHT_MAX / heaviest).max(1);
         }
@@ -115,7 +121,8 @@ impl ConsulInstance {
             upstreams.extend(all.filter_map(|entry| upstream(entry, services)));
         }
         let service = services.get(&self.service.name);
-        let pairs = [("service", json!(service)), ("port", json!(port)), ("upstreams", json!(upstreams))];
+        let pairs =
+            [("service", json!(service)), ("port", json!(port)), ("upstreams", json!(upstreams))];
         if !file.add("the instance", &section(&format!("[instance.{id}]"), pairs)) {
             return;
         }

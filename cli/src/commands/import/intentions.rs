@@ -27,7 +27,10 @@ enum IntentionVerdict {
     Allow,
     Deny,
     /// Requests that match one of `allow` and none of `deny`. An empty `allow` matches all.
-    Http { allow: Vec<Value>, deny: Vec<Value> },
+    Http {
+        allow: Vec<Value>,
+        deny: Vec<Value>,
+    },
 }
 
 use IntentionVerdict::{Allow, Deny, Http};

@@ -55,7 +55,9 @@ impl Inventory {
         self.add_intentions(get(client, &["connect", "intentions"], &[]).await?);
         for kind in KINDS.split_whitespace() {
             let entries = match get(client, &["config", kind], &[]).await {
-                Err(RegistryError::Status(_, text)) if text.contains("invalid config entry kind") => {
+                Err(RegistryError::Status(_, text))
+                    if text.contains("invalid config entry kind") =>
+                {
                     continue;
                 }
                 entries => entries?,
@@ -98,9 +100,11 @@ impl Inventory {
         let keys = get(client, &["kv", ""], &[("keys", ""), ("separator", "/")]).await;
         let queries = get(client, &["query"], &[]).await;
         let datacenters = get(client, &["catalog", "datacenters"], &[]).await;
-        for (place, found, expected) in
-            [("KV store", keys, 0), ("prepared queries", queries, 0), ("other datacenters", datacenters, 1)]
-        {
+        for (place, found, expected) in [
+            ("KV store", keys, 0),
+            ("prepared queries", queries, 0),
+            ("other datacenters", datacenters, 1),
+        ] {
             match found.map(into_list) {
                 Ok(all) if all.len() <= expected => {}
                 Err(RegistryError::Status(status, _)) if status == 404 => {}
@@ -129,7 +133,10 @@ impl Inventory {
         service.insert("Checks".to_owned(), checks.into());
         // Consul derives these from the address.
         service.remove("TaggedAddresses");
-        self.add_service(node, ConsulEntry::new(format!("node {node}"), service.into(), &self.notes));
+        self.add_service(
+            node,
+            ConsulEntry::new(format!("node {node}"), service.into(), &self.notes),
+        );
     }
 
     /// Converts the list that all versions serve into the config entries of Consul 1.9.
@@ -162,7 +169,8 @@ impl Inventory {
             } else {
                 node_name = document.text("node_name").or(node_name);
                 self.datacenter = document.text("datacenter").or(self.datacenter.take());
-                services.extend(["service", "services"].iter().flat_map(|key| document.children(key)));
+                services
+                    .extend(["service", "services"].iter().flat_map(|key| document.children(key)));
                 checks.extend(["check", "checks"].iter().flat_map(|key| document.children(key)));
                 let entries = document.child("config_entries").children("bootstrap");
                 entries.into_iter().for_each(|entry| self.add_bootstrap(entry));
@@ -174,7 +182,9 @@ impl Inventory {
         for mut check in checks {
             match check.text("ServiceID").and_then(|id| self.nodes.get_mut(node)?.get_mut(&id)) {
                 Some(service) => service.checks.push(check),
-                None => check.skip("it belongs to no service, and the mesh has no node-level checks"),
+                None => {
+                    check.skip("it belongs to no service, and the mesh has no node-level checks")
+                }
             }
         }
         Ok(())
@@ -197,7 +207,8 @@ impl Inventory {
                     self.notes.add(&place, "skipped: not a .json or .hcl file");
                     continue;
                 }
-                let value = parse_file(&file).map_err(|why| CliError::file("import", &file, why))?;
+                let value =
+                    parse_file(&file).map_err(|why| CliError::file("import", &file, why))?;
                 let entry = |value| ConsulEntry::new(place.clone(), value, &self.notes);
                 documents.extend(into_list(value).into_iter().map(entry));
             }
@@ -271,7 +282,8 @@ fn list_files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
 }
 
 fn parse_file(path: &Path) -> Result<Value, String> {
-    let bytes = read_bounded(path, DOCUMENT_BYTES_MAX as u64).map_err(|it| Chain(&it).to_string())?;
+    let bytes =
+        read_bounded(path, DOCUMENT_BYTES_MAX as u64).map_err(|it| Chain(&it).to_string())?;
     let text = str::from_utf8(&bytes).map_err(|_| "it is not UTF-8: convert it with iconv")?;
     let text = text.trim_start_matches('\u{feff}');
     if text.trim_start().starts_with(['{', '[']) {

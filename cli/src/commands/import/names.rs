@@ -35,7 +35,8 @@ impl NameMap {
         let stem = Some(stem.trim_matches('-')).filter(|it| !it.is_empty()).unwrap_or("unnamed");
         let numbered = (2_u64..).map(|number| format!("{stem}-{number}"));
         let mut candidates = [original, stem].map(str::to_owned).into_iter().chain(numbered);
-        let name = candidates.find(|it| is_valid(it) && !self.taken.contains(it)).unwrap_or_default();
+        let name =
+            candidates.find(|it| is_valid(it) && !self.taken.contains(it)).unwrap_or_default();
         if name != original {
             self.notes.add(&format!("{} {original}", self.noun), format!("renamed to {name}"));
         }

@@ -42,7 +42,9 @@ pub(super) struct ServiceResolver {
 }
 
 impl ServiceResolver {
-    pub(super) fn read(own: &str, mut entry: ConsulEntry, names: &mut NameMap, notes: &Notes) -> Self {
+    pub(super) fn read(
+        own: &str, mut entry: ConsulEntry, names: &mut NameMap, notes: &Notes,
+    ) -> Self {
         let redirect = Some(entry.child("Redirect")).filter(|redirect| !redirect.is_empty());
         let mut resolver = Self {
             settings: vec![
@@ -51,7 +53,8 @@ impl ServiceResolver {
                 ("balance", balance(entry.child("LoadBalancer"))),
             ],
             default_subset: entry.text("DefaultSubset"),
-            redirect: redirect.and_then(|mut redirect| ChainTarget::read(&mut redirect, own, names)),
+            redirect: redirect
+                .and_then(|mut redirect| ChainTarget::read(&mut redirect, own, names)),
             ..Self::default()
         };
         let subsets = entry.map::<Value>("Subsets");
@@ -61,7 +64,8 @@ impl ServiceResolver {
             let mut subset = entry.nested(&format!("subset {name}"), value);
             let filter = subset.text("Filter").unwrap_or_default();
             let Some(selector) = selector(&filter, &mut resolver.tags) else {
-                subset.skip(format!("a subset selects only by equal meta and tags, not `{filter}`"));
+                subset
+                    .skip(format!("a subset selects only by equal meta and tags, not `{filter}`"));
                 continue;
             };
             resolver.subsets.insert(name.clone(), (subset_names.get(&name), selector));
@@ -103,13 +107,15 @@ fn balance(mut balancer: ConsulEntry) -> Value {
 fn selector(filter: &str, tags: &mut BTreeSet<String>) -> Option<Selector> {
     let mut selector = Selector::new();
     for term in filter.split(" and ").map(str::trim).filter(|term| !term.is_empty()) {
-        let tag = term.strip_suffix(" in Service.Tags").or(term.strip_prefix("Service.Tags contains "));
+        let tag =
+            term.strip_suffix(" in Service.Tags").or(term.strip_prefix("Service.Tags contains "));
         let (key, value) = if let Some(tag) = tag {
             tags.insert(literal(tag)?.to_owned());
             (tag_key(literal(tag)?), "true")
         } else {
             let (key, value) = term.strip_prefix("Service.Meta")?.split_once("==")?;
-            let key = key.strip_prefix('.').or_else(|| key.trim().strip_prefix('[')?.strip_suffix(']'));
+            let key =
+                key.strip_prefix('.').or_else(|| key.trim().strip_prefix('[')?.strip_suffix(']'));
             (literal(key?)?.to_owned(), literal(value)?)
         };
         if selector.insert(key, value.to_owned()).is_some() {
@@ -124,7 +130,9 @@ fn literal(text: &str) -> Option<&str> {
     let text = text.trim();
     match ['"', '`'].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)) {
         Some(quoted) => (!quoted.contains(['"', '`', '\\'])).then_some(quoted),
-        None => text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c)).then_some(text),
+        None => {
+            text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c)).then_some(text)
+        }
     }
 }
 

@@ -39,7 +39,9 @@ impl DiscoveryChains {
         self.routers.insert(own, routes);
     }
 
-    pub(super) fn add_splitter(&mut self, own: String, mut entry: ConsulEntry, names: &mut NameMap) {
+    pub(super) fn add_splitter(
+        &mut self, own: String, mut entry: ConsulEntry, names: &mut NameMap,
+    ) {
         let read = |mut split: ConsulEntry| {
             Some((ChainTarget::read(&mut split, &own, names)?, split.take("Weight").unwrap_or(0.0)))
         };
@@ -110,7 +112,9 @@ impl DiscoveryChains {
         Err("its splitters or redirects form a cycle".to_owned())
     }
 
-    fn resolve_subset(&self, ChainTarget { service, subset }: ChainTarget) -> Result<ChainTarget, String> {
+    fn resolve_subset(
+        &self, ChainTarget { service, subset }: ChainTarget,
+    ) -> Result<ChainTarget, String> {
         let resolver = self.resolvers.get(&service);
         let Some(subset) = subset.or_else(|| resolver?.default_subset.clone()) else {
             return Ok(ChainTarget { service, subset: None });

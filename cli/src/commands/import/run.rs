@@ -94,7 +94,11 @@ fn render(Translation { files, notes }: &Translation, out: &Path) -> String {
     )];
     if !notes.is_empty() {
         let file = out.join(NOTES_FILE);
-        lines.push(format!("\n{} left out or changed ({}):", count(notes.len(), "item"), file.display()));
+        lines.push(format!(
+            "\n{} left out or changed ({}):",
+            count(notes.len(), "item"),
+            file.display()
+        ));
         lines.extend(notes.iter().take(NOTES_SHOWN_MAX).map(|note| format!("  {note}")));
         lines.extend((notes.len() > NOTES_SHOWN_MAX).then(|| "  ...".to_owned()));
     }

@@ -77,7 +77,9 @@ fn write(context: &Context, plan: JoinPlan) -> Result<(), CliError> {
 }
 
 /// Writes the token and the agent's settings, which keep the other keys of `existing`.
-pub(crate) fn write_files(args: &JoinArgs, token: &JoinToken, node: &NodeName, existing: &str) -> Result<(), CliError> {
+pub(crate) fn write_files(
+    args: &JoinArgs, token: &JoinToken, node: &NodeName, existing: &str,
+) -> Result<(), CliError> {
     let text = token.to_text();
     for path in [&args.token_out, &args.config] {
         make_parent(path)?;

@@ -1,6 +1,8 @@
 //! The text output of `mesh plan`.
 
-use mesh_core::api::{FlipImpact, PlanResponse, PlanVerdict, RecordCoverage, RequestFlip, TargetReplay};
+use mesh_core::api::{
+    FlipImpact, PlanResponse, PlanVerdict, RecordCoverage, RequestFlip, TargetReplay,
+};
 use mesh_core::recording::{DecisionStage, RecordTarget};
 use mesh_core::time::UnixMillis;
 
@@ -46,7 +48,8 @@ fn heading(flip: &RequestFlip) -> &'static str {
 }
 
 fn flip_lines(flips: &[RequestFlip], now: UnixMillis) -> Vec<String> {
-    let mut lines: Vec<String> = flips.iter().take(1).map(|flip| heading(flip).to_owned()).collect();
+    let mut lines: Vec<String> =
+        flips.iter().take(1).map(|flip| heading(flip).to_owned()).collect();
     for flip in flips.iter().take(FLIPS_MAX) {
         let (request, count) = match flip.method.as_str() {
             "" => ("TCP".to_owned(), quantity(flip.requests, "connection")),
@@ -94,10 +97,14 @@ fn replay_lines(plan: &PlanResponse) -> Vec<String> {
 /// Describes the recorded period in a sentence that begins with `start`, and then its gaps.
 pub(in crate::commands) fn coverage_lines(start: &str, coverage: &RecordCoverage) -> Vec<String> {
     let RecordCoverage { from, to, gaps } = coverage;
-    let mut lines = vec![format!("{start} from the last {} (since {from}).", coarse(to.since(*from)))];
-    for (silent, text) in [(true, "Hosts that are unreachable or too old to record"), (false, "Gaps in the record")] {
+    let mut lines =
+        vec![format!("{start} from the last {} (since {from}).", coarse(to.since(*from)))];
+    for (silent, text) in
+        [(true, "Hosts that are unreachable or too old to record"), (false, "Gaps in the record")]
+    {
         let hosts = gaps.iter().filter(|gap| gap.silent == silent);
-        let hosts: Vec<_> = hosts.map(|gap| format!("{} ({})", gap.node, coarse(gap.missing_ms))).collect();
+        let hosts: Vec<_> =
+            hosts.map(|gap| format!("{} ({})", gap.node, coarse(gap.missing_ms))).collect();
         if !hosts.is_empty() {
             lines.push(format!("  {text}: {}.", names(&hosts)));
         }
@@ -114,13 +121,22 @@ fn conclusion(plan: &PlanResponse) -> String {
         }
         PlanVerdict::Breaks => red(&format!("{} would fail.", recorded(breaks))),
         PlanVerdict::MayBreak => red(&format!("{} may fail.", recorded(may_break))),
-        PlanVerdict::Unknown => red("The effect is unknown: the change restricts requests that are not on record."),
+        PlanVerdict::Unknown => {
+            red("The effect is unknown: the change restricts requests that are not on record.")
+        }
         PlanVerdict::Passes if !plan.not_replayed.is_empty() => {
             "The replay found no failure, but it does not cover the whole change.".to_owned()
         }
-        PlanVerdict::Passes if plan.replay.targets.is_empty() => "No access or routing decision changes.".to_owned(),
-        PlanVerdict::Passes if total(plan, |one| one.requests) == 0 => "There are no requests to replay.".to_owned(),
-        PlanVerdict::Passes if !plan.coverage.gaps.is_empty() || plan.replay.targets.iter().any(|one| one.requests == 0) => {
+        PlanVerdict::Passes if plan.replay.targets.is_empty() => {
+            "No access or routing decision changes.".to_owned()
+        }
+        PlanVerdict::Passes if total(plan, |one| one.requests) == 0 => {
+            "There are no requests to replay.".to_owned()
+        }
+        PlanVerdict::Passes
+            if !plan.coverage.gaps.is_empty()
+                || plan.replay.targets.iter().any(|one| one.requests == 0) =>
+        {
             "No recorded request would fail, but the record is incomplete.".to_owned()
         }
         PlanVerdict::Passes => {
@@ -132,7 +148,11 @@ fn conclusion(plan: &PlanResponse) -> String {
 
 /// Says how to go on after a plan that does not pass.
 pub(super) fn hint(plan: &PlanResponse, has_watched: bool, wants_file: bool) -> String {
-    let can_settle = plan.replay.flips.iter().any(|flip| flip.impact == FlipImpact::Breaks && flip.is_watchable());
+    let can_settle = plan
+        .replay
+        .flips
+        .iter()
+        .any(|flip| flip.impact == FlipImpact::Breaks && flip.is_watchable());
     let watch = match plan.verdict == PlanVerdict::MayBreak && can_settle && !has_watched {
         true => "--watch 10m evaluates the files on live requests; ",
         false => "",

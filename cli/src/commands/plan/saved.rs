@@ -35,7 +35,11 @@ pub(in crate::commands) struct SavedPlan {
 
 pub(super) fn parse_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
-    if is_plan(&path) { Ok(path) } else { Err(format!("found {text:?}, expected a name that ends in .{EXTENSION}")) }
+    if is_plan(&path) {
+        Ok(path)
+    } else {
+        Err(format!("found {text:?}, expected a name that ends in .{EXTENSION}"))
+    }
 }
 
 fn is_plan(path: &Path) -> bool {
@@ -48,8 +52,18 @@ pub(super) async fn write(
     let ScopedApplyRequest { source, prune, force, files, .. } = apply;
     let ApplyResponse { version: base_version, removed, .. } = dry_run;
     let base_sha256 = digest(&texts(client, base_version).await?);
-    let plan = SavedPlan { format: FORMAT, base_version, base_sha256, source, prune, force, removed, files };
-    let json = serde_json::to_string_pretty(&plan).map_err(|error| CliError::file("write", path, error))?;
+    let plan = SavedPlan {
+        format: FORMAT,
+        base_version,
+        base_sha256,
+        source,
+        prune,
+        force,
+        removed,
+        files,
+    };
+    let json = serde_json::to_string_pretty(&plan)
+        .map_err(|error| CliError::file("write", path, error))?;
     std::fs::write(path, json + "\n").map_err(|error| CliError::file("write", path, error))?;
     note(&format!("saved the plan to {}; apply it with `mesh apply`", path.display()));
     Ok(())
@@ -60,15 +74,22 @@ impl SavedPlan {
     pub(in crate::commands) fn read(paths: &[PathBuf]) -> Result<Option<Self>, CliError> {
         let Some(path) = paths.iter().find(|path| is_plan(path)) else { return Ok(None) };
         if paths.len() > 1 {
-            return Err(CliError::Usage("a saved plan cannot be applied with other files".to_owned()));
+            return Err(CliError::Usage(
+                "a saved plan cannot be applied with other files".to_owned(),
+            ));
         }
         let bytes = read_bounded(path, FILE_BYTES_MAX);
         let bytes = bytes.map_err(|error| CliError::Refused(Chain(&error).to_string()))?;
         let invalid = |why: String| {
-            CliError::file("read", path, format!("not a saved plan ({why}): create it with `mesh plan --out`"))
+            CliError::file(
+                "read",
+                path,
+                format!("not a saved plan ({why}): create it with `mesh plan --out`"),
+            )
         };
         let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-        let plan: Self = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
+        let plan: Self =
+            serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
         if plan.format != FORMAT {
             return Err(invalid(format!("its format is {}, expected {FORMAT}", plan.format)));
         }
@@ -87,24 +108,35 @@ impl SavedPlan {
             (request.expected.is_some_and(|version| version != base), "--if-version"),
         ];
         if let Some((_, flag)) = flags.iter().find(|(differs, _)| *differs) {
-            return Err(CliError::Usage(format!("{flag} differs from the saved plan: leave it out, or plan again")));
+            return Err(CliError::Usage(format!(
+                "{flag} differs from the saved plan: leave it out, or plan again"
+            )));
         }
-        let refuse = |why: String| Err(CliError::Refused(format!("{why}\n  hint: run `mesh plan` again")));
-        let active = client.policy_versions(u64::MAX, ReadOptions::consistent()).await?.value.version;
+        let refuse =
+            |why: String| Err(CliError::Refused(format!("{why}\n  hint: run `mesh plan` again")));
+        let active =
+            client.policy_versions(u64::MAX, ReadOptions::consistent()).await?.value.version;
         if active > base {
             let changes = changes_between(client, base, active).await;
-            let changes = changes.unwrap_or_else(|error| format!("  the changes are unavailable: {error}"));
-            return refuse(format!("the plan is stale: it is based on policy v{base}, but v{active} is active\n{changes}"));
+            let changes =
+                changes.unwrap_or_else(|error| format!("  the changes are unavailable: {error}"));
+            return refuse(format!(
+                "the plan is stale: it is based on policy v{base}, but v{active} is active\n{changes}"
+            ));
         }
         if active < base || digest(&texts(client, base).await?) != self.base_sha256 {
-            return refuse(format!("the plan is based on a policy v{base} that this mesh does not have"));
+            return refuse(format!(
+                "the plan is based on a policy v{base} that this mesh does not have"
+            ));
         }
         (request.expected, request.files) = (Some(base), self.files);
         (request.source, request.prune, request.force) = (self.source, self.prune, self.force);
         let mut dry_run = request.clone();
         dry_run.dry_run = true;
         if self.prune && client.apply_scoped_policy(&dry_run).await?.removed != self.removed {
-            return refuse("with this token, --prune would remove other objects than planned".to_owned());
+            return refuse(
+                "with this token, --prune would remove other objects than planned".to_owned(),
+            );
         }
         Ok(())
     }

@@ -56,7 +56,9 @@ pub(super) fn detail(status: &RolloutStatus) -> String {
         let outcome = if gate.starts_with("errors") { "failed" } else { "too slow" };
         rows.push(row(&sanitize(gate), &|of| match of.bad.get(index) {
             Some(0) if of.requests > 0 => format!("0 {outcome}"),
-            Some(bad) if of.requests > 0 => format!("{bad} {outcome} ({})", percent(*bad, of.requests)),
+            Some(bad) if of.requests > 0 => {
+                format!("{bad} {outcome} ({})", percent(*bad, of.requests))
+            }
             Some(_) | None => "-".to_owned(),
         }));
     }

@@ -26,14 +26,18 @@ pub(super) async fn run(
         let response = client.rollouts().await.map_err(CliError::from);
         show_progress("");
         match response {
-            Err(CliError::Unavailable(_)) if shown.is_some() && answered.elapsed() < UNAVAILABLE_MAX => {
+            Err(CliError::Unavailable(_))
+                if shown.is_some() && answered.elapsed() < UNAVAILABLE_MAX =>
+            {
                 show_progress("waiting for the servers");
             }
             response => {
                 let status = find(response?, service)?;
                 if status.phase.is_final() {
                     context.output.line(&status, || Some(render::detail(&status)))?;
-                    return (status.phase == RolloutPhase::Promoted).then_some(()).ok_or(CliError::No);
+                    return (status.phase == RolloutPhase::Promoted)
+                        .then_some(())
+                        .ok_or(CliError::No);
                 }
                 // A countdown is not a change.
                 let state = Some((status.modified, status.message.replace(char::is_numeric, "")));
@@ -59,7 +63,10 @@ fn progress_line(status: &RolloutStatus) -> String {
     let canary = &status.canary;
     let bar = "#".repeat((BAR_WIDTH * status.step / status.steps.len().max(1)).min(BAR_WIDTH));
     let (bad, message) = (canary.bad.iter().max().unwrap_or(&0), sanitize(&status.message));
-    format!("[{bar:-<BAR_WIDTH$}] {}%  {} requests, {bad} bad  {message}", canary.percent, canary.requests)
+    format!(
+        "[{bar:-<BAR_WIDTH$}] {}%  {} requests, {bad} bad  {message}",
+        canary.percent, canary.requests
+    )
 }
 
 /// Replaces the terminal's current line. Wrapping is off meanwhile, so that it stays one line.

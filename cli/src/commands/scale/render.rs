@@ -28,7 +28,8 @@ pub(super) fn status(all: &[ScaleStatus]) -> String {
 pub(super) fn why(detail: &ScaleDetail, now: UnixMillis) -> String {
     let mut parts: Vec<String> = detail.subsets.iter().map(explain).collect();
     if !detail.events.is_empty() {
-        let rows = detail.events.iter().map(|event| vec![relative(event.at, now), sanitize(&event.text)]);
+        let rows =
+            detail.events.iter().map(|event| vec![relative(event.at, now), sanitize(&event.text)]);
         parts.push(table(&["WHEN", "CHANGE"], rows));
     }
     parts.join("\n\n")
@@ -45,7 +46,12 @@ fn explain(status: &ScaleStatus) -> String {
         let (value, target) = (amount(metric, metric.value), amount(metric, metric.target));
         format!("load       {value} in total, for a target of {target} per instance")
     }));
-    lines.extend(status.origin.iter().map(|origin| format!("policy     min {min}, max {max} ({})", sanitize(origin))));
+    lines.extend(
+        status
+            .origin
+            .iter()
+            .map(|origin| format!("policy     min {min}, max {max} ({})", sanitize(origin))),
+    );
     if !status.pools.is_empty() {
         let headers = ["NODE", "ZONE", "POOL", "READY", "SLOTS", "STATE"];
         lines.push(format!("\n{}", table(&headers, status.pools.iter().map(pool_row))));
@@ -72,7 +78,12 @@ fn pool_row(pool: &PoolStatus) -> Vec<String> {
 }
 
 fn problem(pool: &PoolStatus) -> Option<String> {
-    Some(format!("problem: pool {} on {}: {}", pool.pool, pool.node, sanitize(pool.error.as_ref()?)))
+    Some(format!(
+        "problem: pool {} on {}: {}",
+        pool.pool,
+        pool.node,
+        sanitize(pool.error.as_ref()?)
+    ))
 }
 
 fn name(status: &ScaleStatus) -> String {

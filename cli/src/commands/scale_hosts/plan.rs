@@ -67,7 +67,8 @@ impl Capacity {
             if let Some(per_host) = slots.checked_div(nodes.len() as u32) {
                 let hosts = hosts_for(service.desired, args.target, elsewhere, per_host);
                 needed = needed.max(Some(if service.paused { present } else { hosts }));
-                is_settled &= service.complete && service.ready >= service.desired.min(service.slots);
+                is_settled &=
+                    service.complete && service.ready >= service.desired.min(service.slots);
             }
         }
         let parked = count(Drained);
@@ -92,7 +93,9 @@ fn hosts_for(instances: u32, percent: u32, slots_elsewhere: u32, slots_per_host:
 
 impl Planner {
     /// Returns the step that has been called for without interruption for long enough.
-    pub(super) fn next(&mut self, args: &HostsArgs, capacity: &Capacity, now: Duration) -> Option<Step> {
+    pub(super) fn next(
+        &mut self, args: &HostsArgs, capacity: &Capacity, now: Duration,
+    ) -> Option<Step> {
         let is_recent = |at: Duration| now.saturating_sub(at) < args.join_timeout;
         self.grown.take_if(|(hosts, at)| capacity.present >= *hosts || !is_recent(*at));
         self.removed.take_if(|(_, at)| !is_recent(*at));
@@ -134,7 +137,8 @@ impl Planner {
             return is_new.then_some((Step::Grow, args.grow_after));
         }
         let is_quiet = capacity.is_settled && capacity.leaving.is_none() && self.grown.is_none();
-        let idlest = capacity.idlest.clone().filter(|_| is_quiet && capacity.wanted < capacity.present);
+        let idlest =
+            capacity.idlest.clone().filter(|_| is_quiet && capacity.wanted < capacity.present);
         idlest.map(Step::Drain).zip(args.shrink_after)
     }
 }
@@ -182,9 +186,7 @@ mod tests {
 
     #[test]
     fn a_host_that_has_not_reported_does_not_raise_the_need() {
-        let host = |node| {
-            json!({"node": node, "state": "alive", "proof": {"machine": node}, "joined_at": 0})
-        };
+        let host = |node| json!({"node": node, "state": "alive", "proof": {"machine": node}, "joined_at": 0});
         let pool = |node, slots: u32| {
             json!({"node": node, "pool": "web", "slots": slots, "running": slots, "ready": slots,
                 "available": true, "reporting": slots > 0, "backing_off": false})
@@ -214,7 +216,11 @@ mod tests {
         assert_eq!(steps("", 900, |_| capacity(3, 1)), []);
         assert_eq!(steps(flags, 900, |_| Capacity { is_settled: false, ..capacity(3, 1) }), []);
         assert_eq!(steps(flags, 300, |_| capacity(3, 1)), [(300, Step::Drain(node()))]);
-        let leaving = |wanted, is_settled| Capacity { leaving: Some(node()), is_settled, ..capacity(2, wanted) };
+        let leaving = |wanted, is_settled| Capacity {
+            leaving: Some(node()),
+            is_settled,
+            ..capacity(2, wanted)
+        };
         assert_eq!(steps(flags, 500, |at| leaving(1, at >= 50)), [(80, Step::Remove(node()))]);
         assert_eq!(steps(flags, 0, |_| leaving(3, true)), [(0, Step::Undrain(node()))]);
     }

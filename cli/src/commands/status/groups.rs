@@ -21,13 +21,16 @@ pub(super) fn excuse_absent_hosts(
     let mut notes = Vec::new();
     for group in groups {
         let hosts = group.hosts.iter().filter(|host| host.state != GroupHostState::Suspect);
-        let absent: BTreeSet<_> = hosts.map(|host| &host.node).filter(|node| !connected.contains(*node)).collect();
+        let absent: BTreeSet<_> =
+            hosts.map(|host| &host.node).filter(|node| !connected.contains(*node)).collect();
         let (name, before) = (&group.name, inputs.nodes.len());
         inputs.nodes.retain(|node| !absent.contains(&node.name));
         inputs.agents.retain(|agent| !absent.contains(&agent.node));
         if inputs.nodes.len() < before {
             let hosts = count(before - inputs.nodes.len(), "disconnected host");
-            notes.push(format!("group {name} has {hosts}, which it will forget; see `mesh group show {name}`"));
+            notes.push(format!(
+                "group {name} has {hosts}, which it will forget; see `mesh group show {name}`"
+            ));
         }
         notes.extend(token_note(group, now));
     }

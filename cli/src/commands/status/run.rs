@@ -109,7 +109,8 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
         result => Some(result.map_err(|error| error.to_string())),
     };
     let is_diagnosed = traffic.is_some();
-    let mut inputs = StatusInputs { status, servers, agents, nodes, instances, services, ca, traffic };
+    let mut inputs =
+        StatusInputs { status, servers, agents, nodes, instances, services, ca, traffic };
     // Older releases have no host groups.
     let groups = client.groups().await.unwrap_or_default();
     let group_notes = super::groups::excuse_absent_hosts(&mut inputs, &groups, now());

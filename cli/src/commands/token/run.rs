@@ -60,7 +60,9 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
 }
 
 /// Writes a new token to the file `out`, or else prints it.
-pub(crate) fn print_created(context: &Context, response: &CreateTokenResponse, out: Option<&Path>) -> Result<(), CliError> {
+pub(crate) fn print_created(
+    context: &Context, response: &CreateTokenResponse, out: Option<&Path>,
+) -> Result<(), CliError> {
     let Some(path) = out else { return context.output.show(response, || response.token.clone()) };
     save_token(path, response)?;
     note(&format!("written to {}", path.display()));

@@ -143,7 +143,8 @@ impl RequestFlip {
 
     /// Returns whether the flip depends on a part of the request, which a watch can evaluate.
     pub fn is_watchable(&self) -> bool {
-        (self.depends_on.iter()).any(|one| !one.starts_with(Self::CHANGED_SETTING) && one != Self::DESTINATION)
+        (self.depends_on.iter())
+            .any(|one| !one.starts_with(Self::CHANGED_SETTING) && one != Self::DESTINATION)
     }
 }
 

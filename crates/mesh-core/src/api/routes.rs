@@ -198,8 +198,18 @@ mod tests {
                 matches!(route.permission, Admin | Tokens | WritePolicy) && route.method != "GET";
             assert!(!(writes && route.watch), "{} watches and writes", route.path);
             // Scalers have the viewer role, and the state machine checks their right to drain.
-            let reads = matches!(route.permission, Read | Metrics) && route.id != RouteId::DrainGroupHost;
-            let asks = matches!(route.id, RouteId::Why | RouteId::Usage | RouteId::ExportUsage | RouteId::PlanPolicy | RouteId::SuggestRules | RouteId::Explain | RouteId::LintPolicy);
+            let reads =
+                matches!(route.permission, Read | Metrics) && route.id != RouteId::DrainGroupHost;
+            let asks = matches!(
+                route.id,
+                RouteId::Why
+                    | RouteId::Usage
+                    | RouteId::ExportUsage
+                    | RouteId::PlanPolicy
+                    | RouteId::SuggestRules
+                    | RouteId::Explain
+                    | RouteId::LintPolicy
+            );
             assert!(
                 !reads || asks || route.method == "GET",
                 "{} reads by {}",

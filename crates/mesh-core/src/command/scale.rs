@@ -30,7 +30,8 @@ impl ScaleChange1 {
     pub(super) fn is_permitted(&self, principal: &Principal, service: &ServiceName) -> bool {
         match self {
             Self::Override { .. } | Self::Resume => {
-                trust::permits(principal, Permission::WritePolicy) && trust::may_write(principal, service)
+                trust::permits(principal, Permission::WritePolicy)
+                    && trust::may_write(principal, service)
             }
             Self::Record(_) => matches!(principal, Principal::Server(_)),
         }

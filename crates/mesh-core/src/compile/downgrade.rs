@@ -7,9 +7,8 @@ use std::net::IpAddr;
 
 use crate::inspect::Inspector;
 use crate::policy::{
-    Source,
-    AccessMode, DirectResponse, Discovery, ExternalHost, Field, LimitKey, ProxyOptions, Respond, RouteActions,
-    RuleKind,
+    AccessMode, DirectResponse, Discovery, ExternalHost, Field, LimitKey, ProxyOptions, Respond,
+    RouteActions, RuleKind, Source,
 };
 use crate::resource::{CompiledRoute, ExternalService, ServiceAccess, ServiceRoutes};
 use crate::state::PolicyOfService;
@@ -47,7 +46,8 @@ impl ServiceAccess {
     }
 
     fn needs_level_4(&self) -> bool {
-        self.has_conditions() || self.rules.iter().flat_map(|rule| &rule.from).any(Source::is_pattern)
+        self.has_conditions()
+            || self.rules.iter().flat_map(|rule| &rule.from).any(Source::is_pattern)
     }
 
     /// Removes conditions and caller patterns. A pattern then allows nobody, and denies everybody.

@@ -40,7 +40,8 @@ impl EdgeIndex {
                 | PolicyObject::Rule(_)
                 | PolicyObject::Limit(_)
                 | PolicyObject::External(_)
-                | PolicyObject::Options(_) | PolicyObject::Extension(_) => {}
+                | PolicyObject::Options(_)
+                | PolicyObject::Extension(_) => {}
             }
         }
         index

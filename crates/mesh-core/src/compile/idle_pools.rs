@@ -44,9 +44,11 @@ pub(super) fn add(state: &MeshState, service: &ServiceName, endpoints: &mut Vec<
     for mut pools in by_subsets.into_values() {
         pools.sort_by_cached_key(|pool| (pool.state, rank(service, pool)));
         let Some((first, others)) = pools.split_first() else { continue };
-        let standby = others.iter().min_by_key(|one| (one.zone == first.zone, one.node == first.node));
+        let standby =
+            others.iter().min_by_key(|one| (one.zone == first.zone, one.node == first.node));
         endpoints.push(Endpoint { state: EndpointState::Healthy, ..first.clone() });
-        endpoints.extend(standby.map(|one| Endpoint { state: EndpointState::Suspect, ..one.clone() }));
+        endpoints
+            .extend(standby.map(|one| Endpoint { state: EndpointState::Suspect, ..one.clone() }));
         endpoints.sort_by(|a, b| (&a.node, &a.instance).cmp(&(&b.node, &b.instance)));
     }
 }

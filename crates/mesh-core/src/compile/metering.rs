@@ -45,13 +45,23 @@ impl MeteringIndex {
     }
 
     /// Adds meters and quotas to the `options` that accompany `key` to an agent at `level`.
-    pub fn extend(&self, key: &ResourceKey, level: u32, options: Option<ServiceOptions>) -> Option<ServiceOptions> {
+    pub fn extend(
+        &self, key: &ResourceKey, level: u32, options: Option<ServiceOptions>,
+    ) -> Option<ServiceOptions> {
         let metering = self.of(key).filter(|_| level >= ProxyOptions::LEVEL);
-        let (ResourceKey::Routes(service), Some(metering)) = (key, metering) else { return options };
-        let mut origins = metering.meters.iter().map(|meter| &meter.origin).chain(metering.quotas.iter().map(|quota| &quota.origin));
+        let (ResourceKey::Routes(service), Some(metering)) = (key, metering) else {
+            return options;
+        };
+        let mut origins = metering
+            .meters
+            .iter()
+            .map(|meter| &meter.origin)
+            .chain(metering.quotas.iter().map(|quota| &quota.origin));
         let mut options = match options {
             Some(options) => options,
-            None => ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, origins.next()?.clone()),
+            None => {
+                ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, origins.next()?.clone())
+            }
         };
         options.options.metering = Some(Arc::clone(metering));
         Some(options)

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{
-    Origin, Percent, PolicyObject, ProxyOptions, Resilience, Route, RouteActions, RouteMatch, ServiceOptions,
-    Target,
+    Origin, Percent, PolicyObject, ProxyOptions, Resilience, Route, RouteActions, RouteMatch,
+    ServiceOptions, Target,
 };
 use crate::rollout::{RolloutRecord, WEIGHT_MAX};
 use crate::state::{ClusterState, MeshState};
@@ -61,12 +61,18 @@ impl ClusterState {
     /// Like `with_rollout_weights`, for the routes of every service and site.
     pub fn with_all_rollout_weights(&self) -> Arc<MeshState> {
         let mut state = self.with_rollout_weights(self.policy.services.keys());
-        let sites = self.sites().filter(|site| site.destinations().any(|to| self.rollouts().contains_key(to)));
+        let sites = self
+            .sites()
+            .filter(|site| site.destinations().any(|to| self.rollouts().contains_key(to)));
         for name in sites.map(|site| &site.origin.file).collect::<BTreeSet<_>>() {
-            let Some(active) = Arc::make_mut(&mut state).policy.files.get_mut(name) else { continue };
+            let Some(active) = Arc::make_mut(&mut state).policy.files.get_mut(name) else {
+                continue;
+            };
             for object in &mut Arc::make_mut(active).file.objects {
                 if let PolicyObject::Site(site) = object {
-                    site.routes.iter_mut().for_each(|route| self.split_targets(None, &mut route.to));
+                    site.routes
+                        .iter_mut()
+                        .for_each(|route| self.split_targets(None, &mut route.to));
                 }
             }
         }

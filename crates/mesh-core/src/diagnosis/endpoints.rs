@@ -53,7 +53,8 @@ fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProble
         && discovery.permitted().next().is_none()
     {
         let source = &discovery.query.name;
-        let message = format!("service {service} is called but has no endpoint from source {source}");
+        let message =
+            format!("service {service} is called but has no endpoint from source {source}");
         let problem = ProblemKind::NoEndpoint.problem(message, "see `mesh sources`".to_owned());
         return Some(TrafficProblem { service: Some(service.clone()), ..problem });
     }
@@ -62,7 +63,9 @@ fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProble
     if is_external || endpoints.iter().any(|endpoint| endpoint.state.usable()) {
         return None;
     }
-    let (cause, fix) = if endpoints.is_empty() && state.instances(service).any(|one| one.spec.is_pool()) {
+    let (cause, fix) = if endpoints.is_empty()
+        && state.instances(service).any(|one| one.spec.is_pool())
+    {
         ("its pools run no instance".to_owned(), format!("see `mesh scale why {service}`"))
     } else if endpoints.is_empty() {
         let fix = "register one with `mesh service add`, or remove it from its callers' upstreams";

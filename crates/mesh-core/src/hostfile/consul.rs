@@ -7,7 +7,9 @@ use crate::tomltext::{Meta, Table, TomlReader};
 const TAGS_MAX: usize = 1024;
 
 /// Returns `meta` with the instance's `tags` added as a label.
-pub(super) fn with_tags(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, mut meta: Meta) -> Meta {
+pub(super) fn with_tags(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, mut meta: Meta,
+) -> Meta {
     let Some(value) = table.get("tags") else { return meta };
     if value.get_ref().as_array().is_some_and(|items| items.is_empty()) {
         return meta;

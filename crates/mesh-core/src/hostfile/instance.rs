@@ -93,8 +93,13 @@ fn instance(
     let user = table.get("user").and_then(|v| user(reader, v));
     let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
     let meta = super::consul::with_tags(reader, table, meta);
-    if let Some(value) = table.get("meta").filter(|_| port == Some(0) && meta.contains_key(POOL_KEY)) {
-        reader.error(value.span(), format!("the meta key {POOL_KEY} is reserved for pools: rename it"));
+    if let Some(value) =
+        table.get("meta").filter(|_| port == Some(0) && meta.contains_key(POOL_KEY))
+    {
+        reader.error(
+            value.span(),
+            format!("the meta key {POOL_KEY} is reserved for pools: rename it"),
+        );
     }
     let has_bridge = table.get("bridge").is_some();
     let upstreams = table
@@ -198,7 +203,9 @@ fn calls_as(
 }
 
 /// Parses `metrics` into an optional port and a path.
-pub(super) fn metrics(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<(Option<u16>, String)> {
+pub(super) fn metrics(
+    reader: &mut TomlReader<'_>, value: &Value<'_>,
+) -> Option<(Option<u16>, String)> {
     let table = reader.table("metrics", value, "such as { port = 9100, path = \"/metrics\" }")?;
     reader.keys(&table, &METRICS);
     let port = table.get("port").and_then(|v| port(reader, v));

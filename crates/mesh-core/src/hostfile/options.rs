@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use super::{Pool, GatewayListeners, InstanceFile};
+use super::{GatewayListeners, InstanceFile, Pool};
 use crate::intercept::Net;
 use crate::name::{InstanceId, ServiceName};
 

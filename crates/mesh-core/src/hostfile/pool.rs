@@ -21,8 +21,20 @@ use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, string};
 
 const POOL: Keys = Keys {
     known: &[
-        "service", "unit", "ports", "start_timeout", "drain_timeout", "weight", "address", "user",
-        "meta", "upstreams", "check", "plaintext", "metrics", "tags",
+        "service",
+        "unit",
+        "ports",
+        "start_timeout",
+        "drain_timeout",
+        "weight",
+        "address",
+        "user",
+        "meta",
+        "upstreams",
+        "check",
+        "plaintext",
+        "metrics",
+        "tags",
     ],
     reserved: &[],
 };
@@ -141,7 +153,9 @@ pub fn pool_overlaps<'a>(
         let Some(owner) = owners.insert((*address, *port), slot) else { continue };
         if reported.insert(&slot.options.slot_of) {
             let (pool, other, at) = (table_name(slot), table_name(owner), &owner.file.origin);
-            let message = format!("{pool} has port {port}, which {other} at {at} also uses: give the pool its own range");
+            let message = format!(
+                "{pool} has port {port}, which {other} at {at} also uses: give the pool its own range"
+            );
             overlaps.push((origin.clone(), message));
         }
     }
@@ -149,7 +163,9 @@ pub fn pool_overlaps<'a>(
 }
 
 /// Parses the tables under `pool`, and appends their definitions to those of the file's instances.
-pub(super) fn read(reader: &mut TomlReader<'_>, value: &Value<'_>, all: &mut Vec<InstanceDefinition>) {
+pub(super) fn read(
+    reader: &mut TomlReader<'_>, value: &Value<'_>, all: &mut Vec<InstanceDefinition>,
+) {
     let expected = "a table, written [pool.NAME]";
     let Some(tables) = reader.table("pool", value, expected) else { return };
     let mut ordered: Vec<_> = tables.iter().collect();
@@ -171,16 +187,22 @@ pub(super) fn read(reader: &mut TomlReader<'_>, value: &Value<'_>, all: &mut Vec
 fn expand(pool: Pool, earlier: &[InstanceDefinition]) -> Result<Vec<InstanceDefinition>, String> {
     let name = pool.name.clone();
     if pool.slot_id(*pool.ports.end()).is_none() {
-        return Err(format!("pool.{name} leaves no room for a port in its instances' names: shorten it"));
+        return Err(format!(
+            "pool.{name} leaves no room for a port in its instances' names: shorten it"
+        ));
     }
     if earlier.len() + pool.ports.len() >= INSTANCES_PER_NODE_MAX {
-        return Err(format!("pool.{name} exceeds the limit of {INSTANCES_PER_NODE_MAX} instances and slots per file"));
+        return Err(format!(
+            "pool.{name} exceeds the limit of {INSTANCES_PER_NODE_MAX} instances and slots per file"
+        ));
     }
     let mut new: Vec<_> = pool.slots().collect();
     new.insert(0, pool.into_definition());
     let taken: BTreeSet<&InstanceId> = earlier.iter().map(|one| &one.file.id).collect();
     if let Some(id) = new.iter().map(|one| &one.file.id).find(|id| taken.contains(id)) {
-        return Err(format!("pool.{name} needs the instance name {id}, which is taken: rename one of them"));
+        return Err(format!(
+            "pool.{name} needs the instance name {id}, which is taken: rename one of them"
+        ));
     }
     match pool_overlaps(earlier.iter().chain(&new)).pop() {
         Some((_, message)) => Err(message),
@@ -196,12 +218,20 @@ fn pool(
     let unit = reader.required(table_name, table, "unit", "\"web@.service\"").and_then(|v| {
         reader.string_if("unit", v, "a template unit such as \"web@.service\"", is_template)
     });
-    let ports = reader.required(table_name, table, "ports", "\"8101-8108\"").and_then(|v| ports(reader, v));
+    let ports =
+        reader.required(table_name, table, "ports", "\"8101-8108\"").and_then(|v| ports(reader, v));
     let mut timeout = |key: &str| reader.duration(key, table.get(key)?, TIMEOUT_MS_RANGE);
     let start_timeout_ms = timeout("start_timeout").unwrap_or(START_TIMEOUT_MS);
     let drain_timeout_ms = timeout("drain_timeout").unwrap_or(DRAIN_TIMEOUT_MS);
     let template = template(reader, table_name, table, name.clone(), listens)?;
-    Some(Pool { name: name?, unit: unit?, ports: ports?, start_timeout_ms, drain_timeout_ms, template })
+    Some(Pool {
+        name: name?,
+        unit: unit?,
+        ports: ports?,
+        start_timeout_ms,
+        drain_timeout_ms,
+        template,
+    })
 }
 
 fn template(
@@ -209,7 +239,8 @@ fn template(
     listens: &mut ListenAddresses,
 ) -> Option<InstanceDefinition> {
     let service = reader.required_name(table_name, table, "service", "web");
-    let weight = table.get("weight").and_then(|v| reader.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
+    let weight =
+        table.get("weight").and_then(|v| reader.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
     let address = table.get("address").and_then(|v| instance::address(reader, v));
     let upstreams = table.get("upstreams").map(|v| instance::upstreams(reader, v, listens, false));
     let (checks, options) = slot_checks(reader, table_name, table);
@@ -223,7 +254,9 @@ fn template(
         upstreams: upstreams.unwrap_or_default(),
         checks,
         origin: reader.origin(&table.span),
-        plaintext: table.get("plaintext").and_then(|v| reader.choice("plaintext", v, &Plaintext::ALL)),
+        plaintext: table
+            .get("plaintext")
+            .and_then(|v| reader.choice("plaintext", v, &Plaintext::ALL)),
         metrics: table.get("metrics").and_then(|v| metrics(reader, v)),
         id: name?,
         service: service?,
@@ -237,7 +270,13 @@ fn slot_checks(
 ) -> (Vec<CheckFile>, InstanceOptions) {
     let Some(value) = table.get("check") else {
         let timeout_ms = default_timeout(INTERVAL_MS);
-        let tcp = CheckFile { kind: CheckKind::Tcp, interval_ms: INTERVAL_MS, timeout_ms, rise: RISE, fall: FALL };
+        let tcp = CheckFile {
+            kind: CheckKind::Tcp,
+            interval_ms: INTERVAL_MS,
+            timeout_ms,
+            rise: RISE,
+            fall: FALL,
+        };
         return (vec![tcp], InstanceOptions::default());
     };
     let (checks, options) = checks(reader, table_name, value);
@@ -248,7 +287,8 @@ fn slot_checks(
         let message = "a pool's checks must test each instance by itself, expected http, grpc, tcp or unit, without port";
         reader.error(value.span(), message.to_owned());
     } else if !checks.is_empty() && !checks.iter().any(|check| check.kind.is_tried()) {
-        let message = "a unit check passes before the instance listens: add an http, grpc or tcp check";
+        let message =
+            "a unit check passes before the instance listens: add an http, grpc or tcp check";
         reader.error(value.span(), message.to_owned());
     }
     (checks, InstanceOptions { checks: options, ..InstanceOptions::default() })
@@ -259,7 +299,9 @@ fn meta(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Meta {
     let meta = table.get("meta").map(|v| reader.meta(v)).unwrap_or_default();
     let (meta, max) = (super::consul::with_tags(reader, table, meta), META_KEYS_MAX - 2);
     if meta.len() > max || meta.contains_key(POOL_KEY) || meta.contains_key(WAKE_KEY) {
-        let message = format!("the agent sets {POOL_KEY} and {WAKE_KEY} in a pool's meta, expected at most {max} other keys");
+        let message = format!(
+            "the agent sets {POOL_KEY} and {WAKE_KEY} in a pool's meta, expected at most {max} other keys"
+        );
         reader.error(value.span(), message);
     }
     meta
@@ -285,7 +327,8 @@ fn ports(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<RangeInclusiv
 /// The name is passed to `systemctl`, so it must not look like an option or a pattern.
 fn is_template(unit: &str) -> bool {
     let name = unit.rsplit('/').next().unwrap_or_default();
-    let is_valid = |text: &str| instantiate(text, u16::MAX).is_some_and(|unit| instance::is_unit(&unit));
+    let is_valid =
+        |text: &str| instantiate(text, u16::MAX).is_some_and(|unit| instance::is_unit(&unit));
     is_valid(unit) && is_valid(name) && !name.starts_with('-') && name.matches('@').count() == 1
 }
 
@@ -301,9 +344,13 @@ mod tests {
 
     #[test]
     fn pool_expands_to_itself_and_its_slots() {
-        let text = format!("{POOL}upstreams = ['db']\nmetrics = {{}}\n[[pool.web.check]]\nhttp = '/up'");
+        let text =
+            format!("{POOL}upstreams = ['db']\nmetrics = {{}}\n[[pool.web.check]]\nhttp = '/up'");
         let all = parse_definitions("a.toml", &text).unwrap();
-        let found: Vec<_> = all.iter().map(|one| (one.file.id.as_str(), one.file.port, one.file.upstreams.len())).collect();
+        let found: Vec<_> = all
+            .iter()
+            .map(|one| (one.file.id.as_str(), one.file.port, one.file.upstreams.len()))
+            .collect();
         assert_eq!(found, [("web", 0, 1), ("web-8101", 8101, 0), ("web-8102", 8102, 0)]);
         assert_eq!(all[2].file.metrics.as_ref().unwrap().port, 8102);
         assert_eq!(parse_definitions("a.toml", &print_definitions(&all)).unwrap(), all);

@@ -20,7 +20,8 @@ pub fn print_definitions(instances: &[InstanceDefinition]) -> String {
         Some(pool) => pool.print(&print_instance(&pool.template.file, &pool.template.options)),
         None => print_instance(&one.file, &one.options),
     };
-    let texts: Vec<String> = instances.iter().filter(|one| one.options.slot_of.is_none()).map(print).collect();
+    let texts: Vec<String> =
+        instances.iter().filter(|one| one.options.slot_of.is_none()).map(print).collect();
     texts.join("\n")
 }
 

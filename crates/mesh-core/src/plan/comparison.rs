@@ -37,7 +37,9 @@ impl PolicyComparison {
     pub fn new(before: MeshState, after: MeshState) -> Self {
         let touched = match compile::touched(&before, &after) {
             Touched::Services(services) => services,
-            Touched::All => before.service_names().into_iter().chain(after.service_names()).collect(),
+            Touched::All => {
+                before.service_names().into_iter().chain(after.service_names()).collect()
+            }
         };
         let (old_sites, new_sites) = (EdgeIndex::new(&before), EdgeIndex::new(&after));
         let (decisions, services, not_replayed) = Default::default();
@@ -91,16 +93,20 @@ impl PolicyComparison {
         })
     }
 
-    fn compare_service(&mut self, service: &ServiceName, edges: (&EdgeIndex, &EdgeIndex)) -> Option<()> {
+    fn compare_service(
+        &mut self, service: &ServiceName, edges: (&EdgeIndex, &EdgeIndex),
+    ) -> Option<()> {
         let (before, after) = (&self.before, &self.after);
-        let ((old_access, old), (new_access, new)) = (compiled(before, service)?, compiled(after, service)?);
+        let ((old_access, old), (new_access, new)) =
+            (compiled(before, service)?, compiled(after, service)?);
         let (old_options, new_options) = (options(before, service), options(after, service));
         let subsets = |state: &MeshState| {
             let endpoints = compile::endpoints(state, service).endpoints;
             endpoints.into_iter().map(|endpoint| endpoint.subsets).collect::<Vec<_>>()
         };
         let issuers = |index: &EdgeIndex, state| {
-            let mut issuers = index.edge(state, service).map(|edge| edge.issuers).unwrap_or_default();
+            let mut issuers =
+                index.edge(state, service).map(|edge| edge.issuers).unwrap_or_default();
             issuers.values_mut().for_each(|issuer| erase(&mut issuer.origin));
             issuers
         };
@@ -153,14 +159,15 @@ impl PolicyComparison {
             (old.deny_clients != new.deny_clients, "deny_clients"),
             (old.login != new.login, "login"),
         ]);
-        let deciders = (Decider::for_site(&self.before, old)?, Decider::for_site(&self.after, new)?);
+        let deciders =
+            (Decider::for_site(&self.before, old)?, Decider::for_site(&self.after, new)?);
         self.add(&old.gateway, DecisionStage::Site(old.name.clone()), deciders, setting);
         Some(())
     }
 
     fn add(
-        &mut self, service: &ServiceName, stage: DecisionStage, (before, after): (Decider, Decider),
-        setting: Option<&'static str>,
+        &mut self, service: &ServiceName, stage: DecisionStage,
+        (before, after): (Decider, Decider), setting: Option<&'static str>,
     ) {
         if setting.is_some() || !before.is_equivalent(&after) {
             self.services.insert(service.clone());
@@ -193,7 +200,8 @@ fn first_changed<const N: usize>(keys: [(bool, &'static str); N]) -> Option<&'st
 
 /// Compiles `service` without versions and positions, which change with every edit of its file.
 fn compiled(state: &MeshState, service: &ServiceName) -> Option<(ServiceAccess, ServiceRoutes)> {
-    let (mut access, mut routes) = (compile::access(state, service)?, compile::routes(state, service)?);
+    let (mut access, mut routes) =
+        (compile::access(state, service)?, compile::routes(state, service)?);
     (access.revision, access.version) = (Revision::ZERO, 0);
     (routes.revision, routes.version, routes.origin) = (Revision::ZERO, 0, None);
     let rules = access.rules.iter_mut().map(|rule| (&mut rule.origin, &mut rule.version));

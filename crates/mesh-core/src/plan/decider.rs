@@ -115,7 +115,8 @@ impl Decider {
             (true, false) | (false, true) => Cow::Borrowed(kind),
             (false, false) => Cow::Owned(RequestKind::default()),
             (true, true) => {
-                let request = RequestKind { method: "GET".into(), path: "/".into(), ..kind.clone() };
+                let request =
+                    RequestKind { method: "GET".into(), path: "/".into(), ..kind.clone() };
                 Cow::Owned(request.fold(RequestKind::FOLDS))
             }
         }

@@ -71,7 +71,9 @@ pub(super) fn compare(
 
 /// Returns the pairs of effects that one request can have. A condition that both policies have is
 /// undecided in the same way for both.
-fn possible_pairs<'a>(before: &[Branch<'a>], after: &[Branch<'a>]) -> Vec<(&'a Effect, &'a Effect)> {
+fn possible_pairs<'a>(
+    before: &[Branch<'a>], after: &[Branch<'a>],
+) -> Vec<(&'a Effect, &'a Effect)> {
     let mut pairs = Vec::new();
     if before.len().saturating_mul(after.len()) > PAIRS_MAX {
         let effects = |branches: &[Branch<'a>]| {
@@ -88,7 +90,8 @@ fn possible_pairs<'a>(before: &[Branch<'a>], after: &[Branch<'a>]) -> Vec<(&'a E
     for (old_index, old) in before.iter().enumerate() {
         for (new_index, new) in after.iter().enumerate() {
             // No condition is negated, so it is enough to try with only these being true.
-            let holds = |one: &&Condition| old.conditions.contains(one) || new.conditions.contains(one);
+            let holds =
+                |one: &&Condition| old.conditions.contains(one) || new.conditions.contains(one);
             let mut earlier = before.iter().take(old_index).chain(after.iter().take(new_index));
             if !earlier.any(|branch| branch.conditions.iter().all(holds)) {
                 pairs.push((old.effect, new.effect));
@@ -143,7 +146,8 @@ impl<'a> Destinations<'a> {
         &mut self, service: &ServiceName, caller: &SpiffeId, kind: &RequestKind,
     ) -> Option<(String, bool)> {
         let decider = self.access.entry(service.clone());
-        let decider = decider.or_insert_with(|| Decider::for_access(self.state, service)).as_ref()?;
+        let decider =
+            decider.or_insert_with(|| Decider::for_access(self.state, service)).as_ref()?;
         let branches = decider.for_caller(caller).branches(kind);
         let denial = branches.iter().rfind(|branch| branch.effect.action.fails())?;
         let reason = format!(", then at {service} {}", denial.effect.description);

@@ -44,9 +44,9 @@ pub fn replay(
     let mut replay = Replay::default();
     for decision in decisions {
         let target = &decision.target;
-        let is_external = before.policy.services.get(&target.service).is_some_and(|s| s.external.is_some());
-        let is_deployed = is_external
-            || before.instances(&target.service).next().is_some();
+        let is_external =
+            before.policy.services.get(&target.service).is_some_and(|s| s.external.is_some());
+        let is_deployed = is_external || before.instances(&target.service).next().is_some();
         let narrows = decision.before.may_be_narrowed_by(&decision.after)
             || decision.setting.is_some() && decision.before.may_pass();
         let mut summary = TargetReplay::new(target.clone(), is_deployed && narrows);
@@ -97,8 +97,10 @@ fn replay_caller<'a>(
             return None;
         }
         // Under another setting, the same condition can have another result.
-        let without_facts = decision.setting.map(|_| RequestKind { facts: Vec::new(), ..kind.clone() });
-        let (before, after) = (old.branches(kind), new.branches(without_facts.as_ref().unwrap_or(kind)));
+        let without_facts =
+            decision.setting.map(|_| RequestKind { facts: Vec::new(), ..kind.clone() });
+        let (before, after) =
+            (old.branches(kind), new.branches(without_facts.as_ref().unwrap_or(kind)));
         let mut flip = flip::compare((&before, &after), caller, kind, destinations);
         if let Some(setting) = decision.setting {
             flip = under_changed_setting(flip, &before, setting);
@@ -130,7 +132,8 @@ fn count<'a>(
     for one in line {
         summary.requests += one.requests;
         let Some(flip) = &one.flip else { continue };
-        let is_settled = |start| line.iter().any(|other| other.last_seen >= start && other.refines(one));
+        let is_settled =
+            |start| line.iter().any(|other| other.last_seen >= start && other.refines(one));
         if !one.is_definite() && options.watched_since.is_some_and(is_settled) {
             summary.settled += one.requests;
             continue;
@@ -156,12 +159,18 @@ impl ReplayedKind<'_> {
     fn refines(&self, other: &Self) -> bool {
         self.is_definite()
             && self.kind.ambiguous == other.kind.ambiguous
-            && !other.kind.facts.iter().any(|fact| self.kind.facts.binary_search(&fact.negate()).is_ok())
+            && !other
+                .kind
+                .facts
+                .iter()
+                .any(|fact| self.kind.facts.binary_search(&fact.negate()).is_ok())
     }
 }
 
 fn keep_worst(replay: &mut Replay) {
-    replay.flips.sort_by_key(|flip| (flip.impact, !flip.depends_on.is_empty(), Reverse(flip.requests)));
+    replay
+        .flips
+        .sort_by_key(|flip| (flip.impact, !flip.depends_on.is_empty(), Reverse(flip.requests)));
     replay.unlisted_flips += replay.flips.len().saturating_sub(FLIPS_MAX) as u64;
     replay.flips.truncate(FLIPS_MAX);
 }

@@ -39,7 +39,8 @@ pub fn suggest(
     state: &MeshState, history: &History, service: &ServiceName, since: UnixMillis,
     is_overdue: &dyn Fn() -> bool,
 ) -> Option<Suggestion> {
-    let (access, decider) = (compile::access(state, service)?, Decider::for_access(state, service)?);
+    let (access, decider) =
+        (compile::access(state, service)?, Decider::for_access(state, service)?);
     let target = RecordTarget { service: service.clone(), stage: DecisionStage::Access };
     let (mut used, mut kept) = (BTreeSet::new(), BTreeSet::new());
     let mut callers: BTreeMap<String, CallerUsage> = BTreeMap::new();
@@ -60,14 +61,17 @@ pub fn suggest(
             let mut matching: Vec<_> = matching.collect();
             used.extend(matching.iter().map(|&(rule, _)| &rule.id));
             suggestion.requests += requests;
-            if recorded.denied || current.branches(&kind).iter().all(|one| one.effect.action.fails()) {
+            if recorded.denied
+                || current.branches(&kind).iter().all(|one| one.effect.action.fails())
+            {
                 suggestion.denied += requests;
                 continue;
             }
             // Any match on paths or methods would make the agent reject these spellings.
             by_path &= !kind.ambiguous;
             by_method &= kind.method.parse::<Method>().is_ok();
-            matching.retain(|(rule, _)| rule.id.kind == RuleKind::Allow && rule.mode == Mode::Enforce);
+            matching
+                .retain(|(rule, _)| rule.id.kind == RuleKind::Allow && rule.mode == Mode::Enforce);
             let (restricted, plain): (Vec<_>, Vec<_>) =
                 matching.into_iter().partition(|(rule, _)| is_beyond_record(rule));
             kept.extend(restricted.iter().map(|&(rule, _)| &rule.id));
@@ -95,7 +99,11 @@ pub fn suggest(
     // The other half is left for the routes and the rules that stay.
     let mut regexes_left = PATTERNS_PER_SERVICE_MAX / 2;
     for (caller, CallerUsage { kinds, requests, last_seen }) in callers {
-        let toml = print_rule(service, &caller, &http_matches(&kinds, by_path, by_method, &mut regexes_left));
+        let toml = print_rule(
+            service,
+            &caller,
+            &http_matches(&kinds, by_path, by_method, &mut regexes_left),
+        );
         suggestion.rules.push(SuggestedRule { caller, requests, last_seen, toml });
     }
     Some(suggestion)
@@ -119,7 +127,9 @@ fn print_rule(service: &ServiceName, caller: &str, http: &[String]) -> String {
 }
 
 /// Returns the entries of `http` that match all of `kinds`. None are needed to match everything.
-fn http_matches(kinds: &[RequestKind], by_path: bool, by_method: bool, regexes_left: &mut usize) -> Vec<String> {
+fn http_matches(
+    kinds: &[RequestKind], by_path: bool, by_method: bool, regexes_left: &mut usize,
+) -> Vec<String> {
     let mut paths: BTreeMap<Box<str>, BTreeSet<&str>> = BTreeMap::new();
     for kind in kinds {
         let path = if by_path { kind.path.clone() } else { shape::truncate("/", 0) };
@@ -128,7 +138,8 @@ fn http_matches(kinds: &[RequestKind], by_path: bool, by_method: bool, regexes_l
     merge_paths(&mut paths);
     let entries = paths.into_iter().map(|(path, methods)| {
         let methods: Vec<_> = methods.into_iter().collect();
-        let methods = (by_method && methods.len() <= METHODS_MAX).then(|| ("methods", strings(&methods)));
+        let methods =
+            (by_method && methods.len() <= METHODS_MAX).then(|| ("methods", strings(&methods)));
         let path = path_match(&path, regexes_left).map(|(key, value)| (key, string(&value)));
         (methods.is_some() || path.is_some()).then(|| inline(methods.into_iter().chain(path)))
     });

@@ -38,8 +38,12 @@ fn states<const N: usize>(policies: [&str; N]) -> [MeshState; N] {
 }
 
 fn is_allowed(state: &MeshState, (caller, method, path, team): Request<'_>) -> bool {
-    let (caller, headers) = (state.service_id(&name(caller)).unwrap(), [("x-team", team.as_bytes())]);
-    let request = AccessRequest { caller: &caller, http: Some(HttpRequest { method, path, headers: &headers }) };
+    let (caller, headers) =
+        (state.service_id(&name(caller)).unwrap(), [("x-team", team.as_bytes())]);
+    let request = AccessRequest {
+        caller: &caller,
+        http: Some(HttpRequest { method, path, headers: &headers }),
+    };
     decide(&compile::access(state, &name("orders")).unwrap(), &request).allowed
 }
 
@@ -190,7 +194,9 @@ fn rules() -> impl Strategy<Value = String> {
     prop::collection::vec(rule, 0..6).prop_map(|rules| {
         let print = |(number, (kind, from, methods, path, header, mode))| {
             let keys = format!("name = 'r{number}'\nfrom = ['{from}']\nmode = '{mode}'");
-            format!("[[{kind}.orders]]\n{keys}\nhttp = [{{ methods = [{methods}]{path}{header} }}]\n\n")
+            format!(
+                "[[{kind}.orders]]\n{keys}\nhttp = [{{ methods = [{methods}]{path}{header} }}]\n\n"
+            )
         };
         rules.into_iter().enumerate().map(print).collect()
     })
@@ -198,7 +204,8 @@ fn rules() -> impl Strategy<Value = String> {
 
 fn requests() -> impl Strategy<Value = Vec<Request<'static>>> {
     let paths = select(&["/", "/a", "/A/", "/a/7", "/a/8", "/b/7", "/a/7/x.y"]);
-    let request = (select(&["web", "job"]), select(&["GET", "PUT"]), paths, select(&["a", "b", "a,b"]));
+    let request =
+        (select(&["web", "job"]), select(&["GET", "PUT"]), paths, select(&["a", "b", "a,b"]));
     prop::collection::vec(request, 12)
 }
 

@@ -63,11 +63,13 @@ impl fmt::Display for ObjectChange {
             ChangeAction::Remove => '-',
         };
         writeln!(f, "{mark} {}", self.id)?;
-        self.fields.iter().try_for_each(|FieldChange { path, before, after }| match (before, after) {
-            (Some(before), Some(after)) => writeln!(f, "    ~ {path} = {before} -> {after}"),
-            (Some(before), None) => writeln!(f, "    - {path} = {before}"),
-            (None, Some(after)) => writeln!(f, "    + {path} = {after}"),
-            (None, None) => Ok(()),
+        self.fields.iter().try_for_each(|FieldChange { path, before, after }| {
+            match (before, after) {
+                (Some(before), Some(after)) => writeln!(f, "    ~ {path} = {before} -> {after}"),
+                (Some(before), None) => writeln!(f, "    - {path} = {before}"),
+                (None, Some(after)) => writeln!(f, "    + {path} = {after}"),
+                (None, None) => Ok(()),
+            }
         })
     }
 }
@@ -94,7 +96,13 @@ pub fn diff<'a>(
         let object = new.or(old)?.first()?;
         let is_for_service = matches!(object.scope(), TableScope::Service(_));
         let service = is_for_service.then(|| object.service().clone());
-        Some(ObjectChange { id: id.clone(), service, action, origin: object.origin().clone(), fields })
+        Some(ObjectChange {
+            id: id.clone(),
+            service,
+            action,
+            origin: object.origin().clone(),
+            fields,
+        })
     });
     changes.collect()
 }

@@ -95,16 +95,21 @@ impl FromStr for ExternalHost {
             return Err(invalid(" (host names cannot contain '_')".to_owned()));
         }
         let port = port.ok_or_else(|| invalid(String::new()))?;
-        Ok(Self { name: name.into_owned(), port: port.get(), is_remote_only: false, discovery: None })
+        Ok(Self {
+            name: name.into_owned(),
+            port: port.get(),
+            is_remote_only: false,
+            discovery: None,
+        })
     }
 }
 
 impl fmt::Display for ExternalHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.discovery {
- Some(_) => f.write_str(&self.name),
- None => write!(f, "{}:{}", self.name, self.port),
-}
+            Some(_) => f.write_str(&self.name),
+            None => write!(f, "{}:{}", self.name, self.port),
+        }
     }
 }
 
@@ -123,7 +128,8 @@ impl Serialize for ExternalHost {
     /// JSON never has the suffix, because released API clients would reject it.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if let Some(discovery) = self.discovery.clone() {
-            return StoredSource { discovery, remote_only: self.is_remote_only }.serialize(serializer);
+            return StoredSource { discovery, remote_only: self.is_remote_only }
+                .serialize(serializer);
         }
         let has_suffix = self.is_remote_only && !serializer.is_human_readable();
         let suffix = if has_suffix { REMOTE_ONLY_SUFFIX } else { "" };

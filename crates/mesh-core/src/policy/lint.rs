@@ -12,7 +12,10 @@ use access::AccessLinter;
 use overlap::OverlapFinder;
 
 use super::stripped_headers::stripped_header_warnings_except;
-use super::{Defaults, ExtensionKind, PatternRule, Protocol, HttpMatch, PathMatch, PolicyObject, RuleKind, is_forwarding_header, unused};
+use super::{
+    Defaults, ExtensionKind, HttpMatch, PathMatch, PatternRule, PolicyObject, Protocol, RuleKind,
+    is_forwarding_header, unused,
+};
 
 /// Returns warnings about `objects`, each starting with its location. `context` is all known
 /// policy.

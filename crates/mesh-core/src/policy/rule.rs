@@ -188,7 +188,11 @@ impl Rule {
     pub fn conditions(&self) -> Option<&ConditionalSource> {
         match self.from.first()? {
             Source::Conditional(conditions) => Some(conditions),
-            Source::Any | Source::Service { .. } | Source::Pattern { .. } | Source::Node(_) | Source::Spiffe(_) => None,
+            Source::Any
+            | Source::Service { .. }
+            | Source::Pattern { .. }
+            | Source::Node(_)
+            | Source::Spiffe(_) => None,
         }
     }
 

@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Balance, Extension, Locality, Origin, Percent, PolicyFile, PolicyObject, Protocol, Resilience, RetryOn,
-    Mode, Rule, RuleKind, ServicePolicy, Source, ExtensionKind,
+    Balance, Extension, ExtensionKind, Locality, Mode, Origin, Percent, PolicyFile, PolicyObject,
+    Protocol, Resilience, RetryOn, Rule, RuleKind, ServicePolicy, Source,
 };
 use crate::catalog::ServiceGlob;
 use crate::name::ServiceName;
@@ -113,8 +113,10 @@ impl PatternRule {
 impl PolicyObject {
     /// Returns the kind of the rule, if the object is an enforced rule with a pattern in `from`.
     pub fn caller_pattern_kind(&self) -> Option<RuleKind> {
-        let rule = if let Self::Rule(rule) = self { rule } else { &PatternRule::of(self)?.template };
-        (rule.mode == Mode::Enforce && rule.from.iter().any(Source::is_pattern)).then_some(rule.id.kind)
+        let rule =
+            if let Self::Rule(rule) = self { rule } else { &PatternRule::of(self)?.template };
+        (rule.mode == Mode::Enforce && rule.from.iter().any(Source::is_pattern))
+            .then_some(rule.id.kind)
     }
 
     /// Returns whether the object is `[defaults]` or a rule for a pattern.

@@ -82,7 +82,8 @@ fn headers(object: &PolicyObject) -> BTreeSet<(&Origin, &str)> {
         PolicyObject::External(_)
         | PolicyObject::Options(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => BTreeSet::new(),
+        | PolicyObject::Acme(_)
+        | PolicyObject::Extension(_) => BTreeSet::new(),
     }
 }
 

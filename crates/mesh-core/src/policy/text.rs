@@ -43,7 +43,10 @@ pub use crate::tomltext::{Diagnostic, format};
 use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
-    known: &["service", "allow", "deny", "limit", "external", "site", "issuer", "meter", "quota", "scale", "defaults", "test", "rollout", "consul", "acme"],
+    known: &[
+        "service", "allow", "deny", "limit", "external", "site", "issuer", "meter", "quota",
+        "scale", "defaults", "test", "rollout", "consul", "acme",
+    ],
     reserved: &[],
 };
 
@@ -84,7 +87,10 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "consul" => parsed.extend(consul::read(reader, value)),
             "rollout" => parsed.extend(named_tables(reader, key, value, rollout::read)),
             "scale" => parsed.extend(named_tables(reader, key, value, scale::read)),
-            "pool" => reader.error(span, "pool tables belong in a host's services.d file, not in policy".to_owned()),
+            "pool" => reader.error(
+                span,
+                "pool tables belong in a host's services.d file, not in policy".to_owned(),
+            ),
             "meter" | "quota" => metering::tables(reader, key, value, &mut parsed),
             "instance" => {
                 let message = "instance tables belong in a host's services.d file, not in policy";

@@ -32,7 +32,8 @@ impl ObservedRequest<'_> {
 }
 
 fn is_rejected(target: &str, allowed: &Escapes) -> bool {
-    target != "*" && (target.contains('#') || path::canonical_with(path_of(target), allowed).is_err())
+    target != "*"
+        && (target.contains('#') || path::canonical_with(path_of(target), allowed).is_err())
 }
 
 /// The result of a condition: a hash of the condition, with the result in the lowest bit.
@@ -60,12 +61,24 @@ pub struct Condition {
 #[serde(deny_unknown_fields)]
 pub(super) enum Predicate {
     /// With `cors`, a preflight request counts as the method that it asks about.
-    Method { any_of: Vec<Method>, cors: bool },
-    Path { matcher: PathMatch, deny: bool },
-    RuleHeader { matcher: HeaderMatch, deny: bool },
+    Method {
+        any_of: Vec<Method>,
+        cors: bool,
+    },
+    Path {
+        matcher: PathMatch,
+        deny: bool,
+    },
+    RuleHeader {
+        matcher: HeaderMatch,
+        deny: bool,
+    },
     RouteHeader(HeaderMatch),
     Query(QueryMatch),
-    User { conditions: Box<ConditionalSource>, deny: bool },
+    User {
+        conditions: Box<ConditionalSource>,
+        deny: bool,
+    },
     /// The path has no canonical form under this `path_allows`.
     InvalidPath(Spellings, BTreeSet<u8>),
     /// Policy cannot name the method.

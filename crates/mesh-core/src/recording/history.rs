@@ -117,7 +117,13 @@ impl History {
         });
         let Some((kind, exists)) = admitted else { return false };
         let history = Arc::make_mut(self.targets.entry(target).or_default());
-        history.callers.entry(caller).or_default().entry(kind).or_default().combine(counts, combine);
+        history
+            .callers
+            .entry(caller)
+            .or_default()
+            .entry(kind)
+            .or_default()
+            .combine(counts, combine);
         history.rows += usize::from(!exists);
         self.free -= usize::from(!exists);
         true

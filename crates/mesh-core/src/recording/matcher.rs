@@ -152,7 +152,8 @@ impl Matcher {
 fn request_line(
     (methods, cors): (&[Method], bool), (path, deny): (&PathMatch, bool),
 ) -> impl Iterator<Item = Predicate> {
-    let method = (!methods.is_empty()).then(|| Predicate::Method { any_of: methods.to_vec(), cors });
+    let method =
+        (!methods.is_empty()).then(|| Predicate::Method { any_of: methods.to_vec(), cors });
     let path = (*path != PathMatch::Any).then(|| Predicate::Path { matcher: path.clone(), deny });
     method.into_iter().chain(path)
 }

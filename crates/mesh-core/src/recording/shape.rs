@@ -23,10 +23,15 @@ pub fn write(path: &str, out: &mut String) {
         let digits = text.bytes().take_while(u8::is_ascii_digit).count();
         let letters = text.bytes().take_while(u8::is_ascii_lowercase).count();
         let others = text.bytes().skip(digits + letters).take_while(|byte| *byte != b'/').count();
-        let (segment, tail) = text.split_at_checked(digits + letters + others).unwrap_or((text, ""));
+        let (segment, tail) =
+            text.split_at_checked(digits + letters + others).unwrap_or((text, ""));
         rest = tail.strip_prefix('/');
         let is_simple = others == 0 && letters < TOKEN_BYTES_MIN;
-        let is_id = if is_simple { digits > 0 } else { looks_like_id(segment) && !is_grpc_method(path, segment) };
+        let is_id = if is_simple {
+            digits > 0
+        } else {
+            looks_like_id(segment) && !is_grpc_method(path, segment)
+        };
         let kept = if is_id { ID } else { segment };
         // Deny rules also match other interpretations, which a mask would hide.
         let can_split = !is_simple
@@ -50,7 +55,9 @@ fn is_grpc_method(path: &str, segment: &str) -> bool {
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     };
     let names = path.rsplit_once('.').filter(|(package, _)| package.rfind('/') == Some(0));
-    names.and_then(|(_, names)| names.split_once('/')).is_some_and(|(a, b)| is_name(a) && is_name(b))
+    names
+        .and_then(|(_, names)| names.split_once('/'))
+        .is_some_and(|(a, b)| is_name(a) && is_name(b))
 }
 
 /// Keeps the first `segments` segments of `shape`.
@@ -208,8 +215,19 @@ mod tests {
     }
 
     fn path() -> impl Strategy<Value = String> {
-        let parts =
-            &["a", "a", "A", "7", "8", "", "a%2F7", "a;1", "%2561", "aBcDeFgHijklmnop", "abcdefghijklmnop"];
+        let parts = &[
+            "a",
+            "a",
+            "A",
+            "7",
+            "8",
+            "",
+            "a%2F7",
+            "a;1",
+            "%2561",
+            "aBcDeFgHijklmnop",
+            "abcdefghijklmnop",
+        ];
         joined(parts).prop_map(|path| visible_path(&path).into_owned())
     }
 

@@ -127,7 +127,8 @@ impl Tally {
         let stable = bad_share(&counts.stable, index).max(bad_share(&self.outage, index));
         let stable_fails = stable > gate.bound();
         // Twice the stable subset's share, or half of its successes if that is reached first.
-        let bound = if stable_fails { (2.0 * stable).min(stable.midpoint(1.0)) } else { gate.bound() };
+        let bound =
+            if stable_fails { (2.0 * stable).min(stable.midpoint(1.0)) } else { gate.bound() };
         let against_canary = evidence(bad, requests, bound);
         if bad >= BAD_MIN && against_canary >= threshold {
             GateVerdict::Failed(breach)

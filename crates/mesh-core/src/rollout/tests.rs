@@ -65,7 +65,17 @@ fn gates_parse_and_print() {
     for text in ["errors < 1%", "errors < 0.0001%", "p99 < 300ms", "p99.9 < 2s", "p50 < 1ms"] {
         assert_eq!(name::<Gate>(&text.replace(' ', "")).to_string(), text);
     }
-    for text in ["", "errors < 0%", "errors < 100%", "errors < 1", "errors > 1%", "p100 < 1s", "p0 < 1s", "p99 < 0ms", "p99 < 1%"] {
+    for text in [
+        "",
+        "errors < 0%",
+        "errors < 100%",
+        "errors < 1",
+        "errors > 1%",
+        "p100 < 1s",
+        "p0 < 1s",
+        "p99 < 0ms",
+        "p99 < 1%",
+    ] {
         assert!(text.parse::<Gate>().is_err(), "{text}");
     }
 }
@@ -143,7 +153,10 @@ fn a_step_is_authorized_taken_once_and_restored() {
     let mut state = cluster("");
     let (step, version) = (action(&state, Promote), state.policy.version);
     let principals = [agent("a"), operator(&["web"]), operator(&["orders"]), server()];
-    assert_eq!(principals.map(|by| apply(&mut state, by, step.clone())), [false, false, true, false]);
+    assert_eq!(
+        principals.map(|by| apply(&mut state, by, step.clone())),
+        [false, false, true, false]
+    );
     assert_eq!(state.policy.version, version);
     let backup = state.clone();
     act(&mut state, Abort);
@@ -292,7 +305,8 @@ fn simulate(runs: u64, rate: u64, errors: impl Fn(u64) -> (f64, f64)) -> Vec<Sim
             let stable = side(rate - to_canary, errors(seconds).0);
             let canary = side(to_canary, errors(seconds).1);
             (seconds, failures) = (seconds + 1, failures + canary.bad[0]);
-            let report = GateReport { id: record.run, counts: Comparison { stable, canary }, brake: None };
+            let report =
+                GateReport { id: record.run, counts: Comparison { stable, canary }, brake: None };
             progress.add(&record, &node, &report, seconds * 1000);
             match progress.decide(&record, HEALTHY, seconds * 1000) {
                 NextMove::Wait(_) => {}

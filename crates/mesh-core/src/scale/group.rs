@@ -47,7 +47,8 @@ impl GroupScaler {
 
     /// Decides the count of each pool. `total` is the mean load of the whole service.
     pub(super) fn decide(
-        &mut self, inputs: &ScaleInputs<'_>, subsets: &[SubsetName], sample: GroupSample, total: Load,
+        &mut self, inputs: &ScaleInputs<'_>, subsets: &[SubsetName], sample: GroupSample,
+        total: Load,
     ) -> ScaleStatus {
         let GroupSample { mut pools, mut uncertainty, .. } = sample;
         let missing_data = uncertainty.clone().filter(|_| inputs.manual.is_none());
@@ -57,7 +58,8 @@ impl GroupScaler {
         } else if self.window.len() < WINDOW_TICKS {
             uncertainty.get_or_insert_with(|| "measuring has just begun".to_owned());
         }
-        let (min, share) = inputs.policy.map_or((0, 0.0), |policy| rollout_needs(inputs, policy, subsets));
+        let (min, share) =
+            inputs.policy.map_or((0, 0.0), |policy| rollout_needs(inputs, policy, subsets));
         let automatic = inputs.policy.map(|policy| {
             self.rule.decide(&Observation {
                 now_ms: inputs.now_ms,
@@ -73,18 +75,27 @@ impl GroupScaler {
         self.paused_count = is_paused.then_some(self.paused_count.unwrap_or(current));
         let kept = current.max(self.paused_count.unwrap_or(0));
         let ScaleDecision { instances, mut reason } = match (inputs.manual, automatic) {
-            (Some(manual), _) => ScaleDecision { instances: manual.instances.unwrap_or(kept), reason: manual.describe() },
+            (Some(manual), _) => ScaleDecision {
+                instances: manual.instances.unwrap_or(kept),
+                reason: manual.describe(),
+            },
             (None, Some(decision)) => decision,
-            (None, None) => ScaleDecision { instances: current, reason: format!("not scaled: apply a [scale.{}] table", inputs.service) },
+            (None, None) => ScaleDecision {
+                instances: current,
+                reason: format!("not scaled: apply a [scale.{}] table", inputs.service),
+            },
         };
         if let Some(cause) = missing_data.filter(|cause| !reason.contains(cause)) {
             reason += &format!("; {cause}");
         }
         place(&mut pools, instances);
-        let sum = |count: fn(&PoolStatus) -> u32| pools.iter().filter(|pool| pool.available).map(count).sum::<u32>();
+        let sum = |count: fn(&PoolStatus) -> u32| {
+            pools.iter().filter(|pool| pool.available).map(count).sum::<u32>()
+        };
         let running = sum(|pool| pool.running);
         if share > 0.0 && inputs.manual.is_none() {
-            reason += &format!("; sized for {:.0}% of all traffic during the rollout", share * 100.0);
+            reason +=
+                &format!("; sized for {:.0}% of all traffic during the rollout", share * 100.0);
         }
         if running < instances || pools.is_empty() {
             reason += shortage(&pools);
@@ -103,7 +114,10 @@ impl GroupScaler {
             ready: sum(|pool| pool.ready.min(pool.running)),
             slots: sum(|pool| pool.slots),
             reason,
-            metrics: inputs.policy.map(|policy| self.mean().metrics(policy.target)).unwrap_or_default(),
+            metrics: inputs
+                .policy
+                .map(|policy| self.mean().metrics(policy.target))
+                .unwrap_or_default(),
             pools,
         }
     }
@@ -113,9 +127,12 @@ impl GroupScaler {
 ///
 /// A canary is sized for the next step, and the stable subset for a rollback. A subset that the
 /// rollout has left without traffic may scale to zero.
-fn rollout_needs(inputs: &ScaleInputs<'_>, policy: &ScalePolicy, subsets: &[SubsetName]) -> (u32, f64) {
+fn rollout_needs(
+    inputs: &ScaleInputs<'_>, policy: &ScalePolicy, subsets: &[SubsetName],
+) -> (u32, f64) {
     let Some(rollout) = inputs.rollout else { return (policy.min, 0.0) };
-    let (is_canary, is_stable) = (subsets.contains(&rollout.canary), subsets.contains(&rollout.stable));
+    let (is_canary, is_stable) =
+        (subsets.contains(&rollout.canary), subsets.contains(&rollout.stable));
     if inputs.is_promoted {
         (if is_stable && !is_canary { 0 } else { policy.min }, 0.0)
     } else if rollout.next_weight == 0 {

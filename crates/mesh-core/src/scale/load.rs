@@ -27,7 +27,8 @@ impl Load {
 
     /// Returns the load by each measure that `target` sets.
     pub(super) fn metrics(self, target: ScaleTarget) -> Vec<ScaleMetric> {
-        let metric = |name: &str, value, target| ScaleMetric { name: name.to_owned(), value, target };
+        let metric =
+            |name: &str, value, target| ScaleMetric { name: name.to_owned(), value, target };
         let all = [
             target.in_flight.map(|count| metric("in_flight", self.in_flight, f64::from(count))),
             target.rate.map(|rate| metric("rate", self.per_second, rate.per_second())),
@@ -38,7 +39,8 @@ impl Load {
 
     /// Returns the number of instances that would meet every target. It is 0 only without requests.
     pub(super) fn demand(self, target: ScaleTarget) -> f64 {
-        let demand = self.metrics(target).iter().map(|one| one.value / one.target).fold(0.0, f64::max);
+        let demand =
+            self.metrics(target).iter().map(|one| one.value / one.target).fold(0.0, f64::max);
         let has_requests = self.in_flight > 0.0 || self.per_second > 0.0;
         if has_requests || demand >= IDLE_DEMAND { demand.max(f64::EPSILON) } else { 0.0 }
     }

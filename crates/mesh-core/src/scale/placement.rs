@@ -7,18 +7,20 @@ use crate::api::PoolStatus;
 /// Changes `running` in the available `pools` until their sum is as close to `total` as possible.
 pub(super) fn place(pools: &mut [PoolStatus], total: u32) {
     let current: u32 = pools.iter().map(counted).sum();
-    let (mut zones, mut nodes) = (Tally::new(pools, |pool| &pool.zone), Tally::new(pools, |pool| &pool.node));
+    let (mut zones, mut nodes) =
+        (Tally::new(pools, |pool| &pool.zone), Tally::new(pools, |pool| &pool.node));
     let step = if total > current { 1 } else { -1 };
     for _ in 0..total.abs_diff(current) {
-        let candidates = pools.iter_mut().enumerate().filter(|(_, pool)| pool.available && pool.reporting);
+        let candidates =
+            pools.iter_mut().enumerate().filter(|(_, pool)| pool.available && pool.reporting);
         let chosen = if total > current {
             candidates
                 .filter(|(_, pool)| pool.running < pool.slots && !pool.backing_off)
                 .min_by_key(|(at, pool)| (pool.error.is_some(), zones.get(*at), nodes.get(*at)))
         } else {
-            candidates
-                .filter(|(_, pool)| pool.running > 0)
-                .max_by_key(|(at, pool)| (pool.running > pool.ready, zones.get(*at), nodes.get(*at)))
+            candidates.filter(|(_, pool)| pool.running > 0).max_by_key(|(at, pool)| {
+                (pool.running > pool.ready, zones.get(*at), nodes.get(*at))
+            })
         };
         let Some((at, pool)) = chosen else { return };
         pool.running = pool.running.saturating_add_signed(step);

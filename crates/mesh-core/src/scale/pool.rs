@@ -28,7 +28,14 @@ pub(super) struct PoolRecord {
 impl PoolRecord {
     pub(super) fn new(report: &PoolReport1) -> Self {
         let report = bounded(report);
-        Self { assigned: report.running, report, reported_ms: 0, pending: Default::default(), wake: None, news: None }
+        Self {
+            assigned: report.running,
+            report,
+            reported_ms: 0,
+            pending: Default::default(),
+            wake: None,
+            news: None,
+        }
     }
 
     pub(super) fn update(&mut self, report: &PoolReport1, now_ms: u64) -> Option<PoolAssignment1> {
@@ -63,7 +70,9 @@ impl PoolRecord {
 }
 
 /// Describes the registered `pool`. Without a report, its registered slots are counted.
-pub(super) fn status(state: &MeshState, pool: &Instance, record: Option<&PoolRecord>, now_ms: u64) -> PoolStatus {
+pub(super) fn status(
+    state: &MeshState, pool: &Instance, record: Option<&PoolRecord>, now_ms: u64,
+) -> PoolStatus {
     let node = state.nodes.get(&pool.node);
     let running = record.map_or_else(|| registered_slots(state, pool), |record| record.assigned);
     let report = record.map(|record| &record.report);
@@ -83,7 +92,8 @@ pub(super) fn status(state: &MeshState, pool: &Instance, record: Option<&PoolRec
 }
 
 fn registered_slots(state: &MeshState, pool: &Instance) -> u32 {
-    let on_node = state.services.get(&pool.spec.service).and_then(|of| of.instances.get(&pool.node));
+    let on_node =
+        state.services.get(&pool.spec.service).and_then(|of| of.instances.get(&pool.node));
     let specs = on_node.into_iter().flat_map(|all| all.values()).map(|one| &one.spec);
     let members = specs.filter(|spec| spec.meta.get(POOL_KEY) == pool.spec.meta.get(POOL_KEY));
     members.map(|spec| u32::from(!spec.is_pool() && !spec.is_scaling_down())).sum()
@@ -93,7 +103,10 @@ fn bounded(report: &PoolReport1) -> PoolReport1 {
     let slots = report.slots.min(Pool::SLOTS_MAX);
     let running = report.running.min(slots);
     let printable = |c: char| if c.is_control() { ' ' } else { c };
-    let error = report.error.as_ref().map(|text| text.chars().take(ERROR_CHARS_MAX).map(printable).collect());
+    let error = report
+        .error
+        .as_ref()
+        .map(|text| text.chars().take(ERROR_CHARS_MAX).map(printable).collect());
     PoolReport1 { slots, running, ready: report.ready.min(running), error, ..report.clone() }
 }
 

@@ -58,7 +58,10 @@ impl ScaleRule {
             (current, format!("not shrinking because {cause}"))
         } else if peak > needed {
             let left = (peak_ms + shrink_after_ms).saturating_sub(now_ms).next_multiple_of(1000);
-            (peak.max(self.shrink_floor(seen)).min(current), format!("may shrink in {}", format_duration(left)))
+            (
+                peak.max(self.shrink_floor(seen)).min(current),
+                format!("may shrink in {}", format_duration(left)),
+            )
         } else {
             (needed.max(self.shrink_floor(seen)).min(current), "shrinking in steps".to_owned())
         };
@@ -80,7 +83,8 @@ impl ScaleRule {
     fn remember(&mut self, seen: &Observation<'_>, needed: u32) -> (u64, u32) {
         let Observation { now_ms, current, .. } = *seen;
         let has_grown = self.counts.back().is_none_or(|(_, before)| current > *before);
-        let needed = if has_grown || seen.uncertainty.is_some() { needed.max(current) } else { needed };
+        let needed =
+            if has_grown || seen.uncertainty.is_some() { needed.max(current) } else { needed };
         self.peaks.retain(|(at, count)| at + seen.shrink_after_ms > now_ms && *count > needed);
         self.peaks.push_back((now_ms, needed));
         self.counts.retain(|(at, _)| at + SHRINK_PERIOD_MS > now_ms);

@@ -60,7 +60,9 @@ impl ServiceScaler {
     }
 
     /// Stores an accepted report, and returns what the pool should run once that is decided.
-    pub fn receive(&mut self, node: &NodeName, report: &PoolReport1, now_ms: u64) -> Option<PoolAssignment1> {
+    pub fn receive(
+        &mut self, node: &NodeName, report: &PoolReport1, now_ms: u64,
+    ) -> Option<PoolAssignment1> {
         let entry = self.pools.entry((node.clone(), report.pool.clone()));
         entry.or_insert_with(|| PoolRecord::new(report)).update(report, now_ms)
     }
@@ -70,7 +72,8 @@ impl ServiceScaler {
         self.pools.retain(|(node, _), record| Self::accepts(inputs.state, node, &record.report));
         let samples = self.sample(inputs);
         // An instance that is starting is not in the catalog, so a new leader waits for the reports.
-        let is_new = inputs.now_ms < *self.first_tick_ms.get_or_insert(inputs.now_ms) + REPORT_TTL_MS;
+        let is_new =
+            inputs.now_ms < *self.first_tick_ms.get_or_insert(inputs.now_ms) + REPORT_TTL_MS;
         let mut pools = samples.values().flat_map(|sample| &sample.pools);
         if is_new && pools.any(|pool| pool.available && !pool.reporting) {
             return Vec::new();
@@ -84,10 +87,21 @@ impl ServiceScaler {
         (self.status, self.is_canary_growing) = (Vec::new(), false);
         for (subsets, sample) in samples {
             let before: u32 = sample.pools.iter().map(counted).sum();
-            let status = self.groups.entry(subsets.clone()).or_default().decide(inputs, &subsets, sample, total);
+            let status = self
+                .groups
+                .entry(subsets.clone())
+                .or_default()
+                .decide(inputs, &subsets, sample, total);
             if status.running != before {
-                let subset = status.subset.as_ref().map(|name| format!("subset {name}: ")).unwrap_or_default();
-                changes.push(format!("{subset}{before} -> {} instances: {}", status.running, status.reason));
+                let subset = status
+                    .subset
+                    .as_ref()
+                    .map(|name| format!("subset {name}: "))
+                    .unwrap_or_default();
+                changes.push(format!(
+                    "{subset}{before} -> {} instances: {}",
+                    status.running, status.reason
+                ));
             }
             let is_canary = inputs.rollout.is_some_and(|rollout| subsets.contains(&rollout.canary));
             self.is_canary_growing |= is_canary && status.ready < status.desired.min(status.slots);
@@ -130,7 +144,11 @@ impl ServiceScaler {
             if status.available && sample.uncertainty.is_none() {
                 sample.uncertainty = uncertainty(inputs, &status, record.as_deref());
             }
-            sample.load = record.map(|record| record.take_load(now_ms)).into_iter().chain([sample.load]).sum();
+            sample.load = record
+                .map(|record| record.take_load(now_ms))
+                .into_iter()
+                .chain([sample.load])
+                .sum();
             sample.pools.push(status);
         }
         if samples.is_empty() {
@@ -141,7 +159,11 @@ impl ServiceScaler {
 
     fn take_news(&mut self) -> Vec<String> {
         let records = self.pools.iter_mut();
-        records.filter_map(|((node, pool), record)| Some(format!("pool {pool} on {node}: {}", record.news.take()?))).collect()
+        records
+            .filter_map(|((node, pool), record)| {
+                Some(format!("pool {pool} on {node}: {}", record.news.take()?))
+            })
+            .collect()
     }
 
     fn assign(&mut self, inputs: &ScaleInputs<'_>, status: &ScaleStatus) {
@@ -170,12 +192,16 @@ impl ServiceScaler {
 }
 
 /// Returns why the load that `pool` reports may be too low.
-fn uncertainty(inputs: &ScaleInputs<'_>, pool: &PoolStatus, record: Option<&PoolRecord>) -> Option<String> {
+fn uncertainty(
+    inputs: &ScaleInputs<'_>, pool: &PoolStatus, record: Option<&PoolRecord>,
+) -> Option<String> {
     let needs_cpu = inputs.policy.is_some_and(|policy| policy.target.cpu_percent.is_some());
     let cause = match record.filter(|_| pool.reporting).map(|record| &record.report) {
         None => "is not reporting",
         Some(report) if report.starting > 0 => "is starting an instance",
-        Some(report) if needs_cpu && report.cpu_milli.is_none() => "cannot read its units' CPU usage from their cgroups",
+        Some(report) if needs_cpu && report.cpu_milli.is_none() => {
+            "cannot read its units' CPU usage from their cgroups"
+        }
         Some(_) => return None,
     };
     Some(format!("{} {cause}", pool.node))

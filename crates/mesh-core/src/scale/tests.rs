@@ -42,7 +42,16 @@ impl Simulation {
             agents.push((name(node), idle_report()));
         }
         let scaler = ServiceScaler::default();
-        Self { world, scaler, agents, silent: None, manual: None, rollout: None, is_promoted: false, now_ms: 0 }
+        Self {
+            world,
+            scaler,
+            agents,
+            silent: None,
+            manual: None,
+            rollout: None,
+            is_promoted: false,
+            now_ms: 0,
+        }
     }
 
     /// Runs with a load that needs `demand` instances, and returns the number of changes. The first
@@ -64,7 +73,9 @@ impl Simulation {
             now_ms: self.now_ms,
             clock: START.plus(self.now_ms),
         });
-        for (_, (node, report)) in self.agents.iter_mut().enumerate().filter(|(at, _)| self.silent != Some(*at)) {
+        for (_, (node, report)) in
+            self.agents.iter_mut().enumerate().filter(|(at, _)| self.silent != Some(*at))
+        {
             report.ready = report.running;
             if let Some(assignment) = self.scaler.receive(node, report, self.now_ms) {
                 report.running = assignment.instances;
@@ -85,8 +96,18 @@ impl Simulation {
 
 fn idle_report() -> PoolReport1 {
     PoolReport1 {
-        pool: name("web"), service: name("web"), version: 1, slots: 50, running: 0, starting: 0, ready: 0,
-        backing_off: false, error: None, in_flight_milli: 0, rate_milli: 0, cpu_milli: None,
+        pool: name("web"),
+        service: name("web"),
+        version: 1,
+        slots: 50,
+        running: 0,
+        starting: 0,
+        ready: 0,
+        backing_off: false,
+        error: None,
+        in_flight_milli: 0,
+        rate_milli: 0,
+        cpu_milli: None,
     }
 }
 
@@ -98,7 +119,11 @@ fn noisy(demand: f64, rng: &mut TestRng) -> f64 {
 
 #[test]
 fn noisy_steady_load_causes_at_most_two_changes_an_hour() {
-    for (demand, seed) in [0.5, 0.9, 1.0, 1.1, 1.8, 2.0, 2.2, 3.7, 4.5, 8.0, 10.0, 17.3, 40.0, 100.0].into_iter().zip(1..) {
+    for (demand, seed) in
+        [0.5, 0.9, 1.0, 1.1, 1.8, 2.0, 2.2, 3.7, 4.5, 8.0, 10.0, 17.3, 40.0, 100.0]
+            .into_iter()
+            .zip(1..)
+    {
         let (mut sim, mut rng) = (Simulation::new(HOSTS, "max = 150"), TestRng(seed));
         sim.run(120, demand);
         let changes: usize = (0..3600).map(|_| sim.run(1, noisy(demand, &mut rng))).sum();
@@ -116,7 +141,8 @@ fn leader_changes_cause_no_change() {
             (sim.scaler, sim.silent) = (ServiceScaler::default(), Some(rng.below(3) as usize));
             assert_eq!(sim.run(rng.below(4), demand), 0, "while an agent reconnects");
             sim.silent = None;
-            let changes: usize = (0..rng.below(400)).map(|_| sim.run(1, noisy(demand, &mut rng))).sum();
+            let changes: usize =
+                (0..rng.below(400)).map(|_| sim.run(1, noisy(demand, &mut rng))).sum();
             assert_eq!((changes, &sim.counts()), (0, &before), "{demand}");
         }
     }
@@ -229,8 +255,11 @@ fn unreadable_cpu_usage_is_shown_at_the_minimum() {
 #[test]
 fn canary_is_sized_for_its_next_step() {
     let subsets = "[service.web.subset.v1]\nmeta = { version = '1' }\n[service.web.subset.v2]\nmeta = { version = '2' }";
-    let mut sim = Simulation::new(&[("a", "a", "1"), ("b", "a", "2")], &format!("max = 20\n{subsets}"));
-    let shares = |weight, next_weight| Some(RolloutShares { stable: name("v1"), canary: name("v2"), weight, next_weight });
+    let mut sim =
+        Simulation::new(&[("a", "a", "1"), ("b", "a", "2")], &format!("max = 20\n{subsets}"));
+    let shares = |weight, next_weight| {
+        Some(RolloutShares { stable: name("v1"), canary: name("v2"), weight, next_weight })
+    };
     sim.rollout = shares(0, 100);
     sim.run(60, 7.9);
     assert_eq!(sim.counts(), [8, 1]);

@@ -36,7 +36,8 @@ impl MeshState {
         let grants = |rule: &Rule| rule.id.kind == RuleKind::Allow && rule.mode == Mode::Enforce;
         let mut names = self.service_names();
         names.retain(|name| {
-            let sets_access = self.service_policy(name).is_some_and(|policy| policy.access.is_some());
+            let sets_access =
+                self.service_policy(name).is_some_and(|policy| policy.access.is_some());
             !sets_access && !self.effective_rules(name).iter().any(|(rule, _)| grants(rule))
         });
         names

@@ -114,7 +114,12 @@ impl MeshState {
             | CommandKind::WatchPolicy1 { .. }
             | CommandKind::RequestMaintenance1 { .. } => {}
             // Nested wrappers are rejected before this point, and only `ClusterState` has secrets.
-            CommandKind::Asked1(_) | CommandKind::ChangeRollout1(_) | CommandKind::ChangeSecrets1(_) | CommandKind::ChangeUsage1(_) | CommandKind::ChangeGroup1(..) | CommandKind::ChangeScale1(..) => {
+            CommandKind::Asked1(_)
+            | CommandKind::ChangeRollout1(_)
+            | CommandKind::ChangeSecrets1(_)
+            | CommandKind::ChangeUsage1(_)
+            | CommandKind::ChangeGroup1(..)
+            | CommandKind::ChangeScale1(..) => {
                 return Err(Rejected::Forbidden { by: by.to_string() });
             }
         }

@@ -27,7 +27,7 @@ impl MeshState {
             kind,
             CommandKind::Tap1(_)
                 | CommandKind::TapDenied1(_)
-            | CommandKind::WatchPolicy1 { .. }
+                | CommandKind::WatchPolicy1 { .. }
                 | CommandKind::RequestMaintenance1 { .. }
         );
         if changes_nothing || !self.equals_ignoring_time(before) {
@@ -55,8 +55,14 @@ impl MeshState {
             CommandKind::TapDenied1(_) => AuditScope::Operators,
             // Neither must the hosts of groups, which come and go all day.
             CommandKind::ChangeGroup1(_, change) if change.is_routine() => AuditScope::Nodes,
-            CommandKind::EnrolNode1(enrol) if enrol.token.as_str().starts_with(HOST_TOKEN_PREFIX) => AuditScope::Nodes,
-            CommandKind::ChangeScale1(_, crate::command::ScaleChange1::Record(_)) => AuditScope::Nodes,
+            CommandKind::EnrolNode1(enrol)
+                if enrol.token.as_str().starts_with(HOST_TOKEN_PREFIX) =>
+            {
+                AuditScope::Nodes
+            }
+            CommandKind::ChangeScale1(_, crate::command::ScaleChange1::Record(_)) => {
+                AuditScope::Nodes
+            }
             _ => audit_scope_of(by),
         };
         append(self.log_mut(scope), actor, body);
@@ -229,7 +235,11 @@ fn describe(before: &MeshState, after: &MeshState, kind: &CommandKind) -> Option
         CommandKind::Restore1(restore) => describe_restore(before, after, restore),
         CommandKind::Restore2(restore) => describe_restore(before, after, &restore.core),
         // The secret store writes its own entries.
-        CommandKind::ChangeRollout1(_) | CommandKind::ChangeSecrets1(_) | CommandKind::ChangeUsage1(_) | CommandKind::ChangeGroup1(..) | CommandKind::ChangeScale1(..) => return None,
+        CommandKind::ChangeRollout1(_)
+        | CommandKind::ChangeSecrets1(_)
+        | CommandKind::ChangeUsage1(_)
+        | CommandKind::ChangeGroup1(..)
+        | CommandKind::ChangeScale1(..) => return None,
         // Like health, discovered endpoints change too often to be audited.
         CommandKind::SyncSources1(_) => return None,
         CommandKind::SetFeatureLevel1(level) => entry_body(

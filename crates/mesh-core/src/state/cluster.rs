@@ -64,7 +64,8 @@ impl ClusterState {
     /// Reports every object of either part that differs from `before` to `visitor`.
     pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
         self.core.changes(&before.core, visitor);
-        let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } = &self.extensions;
+        let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } =
+            &self.extensions;
         diff_map("groups", &before.groups().0, &groups.0, visitor);
         diff_map("rollouts", before.rollouts(), rollouts, visitor);
         if before.trial_gates() != trial_gates.as_deref() {
@@ -84,7 +85,8 @@ impl ClusterState {
         let before = Arc::clone(&self.core);
         let outcome = self.core_mut().apply(index, command);
         if !matches!(outcome, Outcome::Rejected(_)) {
-            let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } = backup;
+            let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } =
+                backup;
             self.restore_groups(groups, before.is_same_mesh(self));
             self.extensions.rollouts = rollouts.clone();
             self.extensions.trial_gates = trial_gates.clone();

@@ -182,7 +182,9 @@ pub(super) fn diff_map<K: Ord + Serialize, V: PartialEq + Serialize>(
 }
 
 /// Splits a diff item into its key, old value and new value.
-pub(super) fn sides<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> (&'a K, Option<&'a V>, Option<&'a V>) {
+pub(super) fn sides<'a, K, V>(
+    item: DiffItem<'a, 'a, K, V>,
+) -> (&'a K, Option<&'a V>, Option<&'a V>) {
     match item {
         DiffItem::Add(key, new) => (key, None, Some(new)),
         DiffItem::Update { old: (key, old), new: (_, new) } => (key, Some(old), Some(new)),

@@ -106,7 +106,11 @@ impl ClusterState {
         for name in nodes {
             if self.nodes.get(name).is_some_and(|node| self.has_vanished(node)) {
                 for instance in self.instances_on(name).cloned().collect::<Vec<_>>() {
-                    self.core_mut().remove_instance(name, &instance.spec.service, &instance.spec.id);
+                    self.core_mut().remove_instance(
+                        name,
+                        &instance.spec.service,
+                        &instance.spec.id,
+                    );
                 }
             }
         }
@@ -251,7 +255,8 @@ impl GroupEdit<'_> {
     }
 
     fn drain(&mut self, by: &Principal, drain: &DrainNode1) -> Result<String, Rejected> {
-        let is_scaler = matches!(by, Principal::Token { id, .. } if self.group.scalers.contains(id));
+        let is_scaler =
+            matches!(by, Principal::Token { id, .. } if self.group.scalers.contains(id));
         if !is_scaler && !permits(by, Permission::Admin) {
             let by = format!("{by}, which is not a scaler of group {},", self.name);
             return Err(Rejected::Forbidden { by });

@@ -79,7 +79,9 @@ impl MeshState {
     }
 
     /// Checks that `by` may write every service that the pending version changed.
-    pub(super) fn check_may_finish(&self, by: &Principal, pending: &PendingVersion) -> Result<(), Rejected> {
+    pub(super) fn check_may_finish(
+        &self, by: &Principal, pending: &PendingVersion,
+    ) -> Result<(), Rejected> {
         let current = pending.replaced.keys().filter_map(|name| self.policy.files.get(name));
         let before = pending.replaced.values().flatten();
         let mut objects = current.chain(before).flat_map(|active_file| &active_file.file.objects);

@@ -216,7 +216,10 @@ impl PolicyOfService {
             // Options are looked up in the service's file. See `MeshState::options`.
             PolicyObject::Options(_) => {}
             // See `compile::EdgeIndex`.
-            PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {}
+            PolicyObject::Site(_)
+            | PolicyObject::Issuer(_)
+            | PolicyObject::Acme(_)
+            | PolicyObject::Extension(_) => {}
             PolicyObject::Rule(rule) => self.rules.push((rule.clone(), version)),
             PolicyObject::External(external) => self.external = Some((external.clone(), version)),
             PolicyObject::Limit(limit) => self.limits.push((limit.clone(), version)),

@@ -53,7 +53,11 @@ impl ClusterState {
                 let pending = self.pending_version(*version)?;
                 let core = next.core_mut();
                 core.policy.trial = None;
-                core.roll_back(&pending, &command.by, &format!("v{version} failed a gate: {reason}"));
+                core.roll_back(
+                    &pending,
+                    &command.by,
+                    &format!("v{version} failed a gate: {reason}"),
+                );
                 core.allocate_addresses(self);
                 entry_body("fail_policy_gate", format!("v{version}"), String::new(), reason.clone())
             }
@@ -79,7 +83,8 @@ impl ClusterState {
         }
         let old = std::mem::replace(&mut self.extensions.rollouts, records.clone());
         let names = old.keys().chain(records.keys());
-        let changed: BTreeSet<_> = names.filter(|name| old.get(*name) != records.get(*name)).collect();
+        let changed: BTreeSet<_> =
+            names.filter(|name| old.get(*name) != records.get(*name)).collect();
         if !changed.is_empty() {
             self.core_mut().mark_routes_to(&changed);
         }

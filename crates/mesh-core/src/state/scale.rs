@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::ClusterState;
-use super::audit_format::entry_body;
 use super::apply::not_found;
+use super::audit_format::entry_body;
 use crate::command::{Command, Outcome, Rejected, ScaleChange1};
 use crate::name::ServiceName;
 use crate::policy::ScalePolicy;
@@ -52,7 +52,8 @@ impl ClusterState {
 
     /// Removes the overrides of services that no longer have a `[scale]` table.
     pub(super) fn clean_up_scale_overrides(&mut self) {
-        let mut unused: BTreeSet<ServiceName> = self.extensions.scale_overrides.keys().cloned().collect();
+        let mut unused: BTreeSet<ServiceName> =
+            self.extensions.scale_overrides.keys().cloned().collect();
         if unused.is_empty() {
             return;
         }
@@ -94,7 +95,10 @@ mod tests {
         }
         let is_in_force = |ms| state.scale_override(&name("web"), START.plus(ms)).is_some();
         assert_eq!([8, 9].map(is_in_force), [true, false]);
-        state.apply(200, &Command { at: START, by: admin(), kind: files(Vec::new(), &["web.toml"]) });
+        state.apply(
+            200,
+            &Command { at: START, by: admin(), kind: files(Vec::new(), &["web.toml"]) },
+        );
         assert!(state.extensions.is_empty());
     }
 }

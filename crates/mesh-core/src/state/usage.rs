@@ -20,7 +20,9 @@ impl ClusterState {
     }
 
     /// Applies `change`, which is the payload of `command`. An error changes nothing.
-    pub(super) fn change_usage(&mut self, index: u64, command: &Command, change: &UsageChange1) -> Result<Outcome, Rejected> {
+    pub(super) fn change_usage(
+        &mut self, index: u64, command: &Command, change: &UsageChange1,
+    ) -> Result<Outcome, Rejected> {
         self.check_admissible(command)?;
         let (core, ledger) = (&self.core, &mut self.extensions.usage);
         let audit_entry = match change {
@@ -29,7 +31,9 @@ impl ClusterState {
                 if batch.epoch != core.revision.epoch {
                     return Err(not_found("epoch", batch.epoch));
                 }
-                ledger.add(batch, command.at, |account, row| core.may_report(&batch.node, account, row));
+                ledger.add(batch, command.at, |account, row| {
+                    core.may_report(&batch.node, account, row)
+                });
                 None
             }
             UsageChange1::SetOldAgent { node, since } => {
@@ -93,18 +97,25 @@ impl MeshState {
     /// the caller.
     pub fn may_report(&self, node: &NodeName, account: &Account, row: &str) -> bool {
         let Some(policy) = self.nodes.get(node).map(|node| &node.policy) else { return false };
-        let caller = row.split(SEPARATOR).next().filter(|_| account.key.first() == Some(&LimitKey::Identity));
+        let caller = row
+            .split(SEPARATOR)
+            .next()
+            .filter(|_| account.key.first() == Some(&LimitKey::Identity));
         policy.allows(&account.service)
             || self.may_meter(node, &account.service)
                 && caller.and_then(|name| name.parse().ok()).is_none_or(|name| policy.allows(&name))
     }
 }
 
-fn set_grant(ledger: &mut Ledger, account: &Account, row: &str, total: u64) -> Result<EntryBody, Rejected> {
+fn set_grant(
+    ledger: &mut Ledger, account: &Account, row: &str, total: u64,
+) -> Result<EntryBody, Rejected> {
     let key = (account.clone(), row.to_owned());
-    let others = ledger.grants.keys().filter(|other| other.0.service == account.service && **other != key);
+    let others =
+        ledger.grants.keys().filter(|other| other.0.service == account.service && **other != key);
     at_most("number of the service's grants", others.count() + 1, ROWS_MAX)?;
-    let before = if total == 0 { ledger.grants.remove(&key) } else { ledger.grants.insert(key, total) };
+    let before =
+        if total == 0 { ledger.grants.remove(&key) } else { ledger.grants.insert(key, total) };
     // The key names a customer, and every operator can read the audit log.
     let target = format!("quota.{}/{}", account.service, account.name);
     let describe = |amount: u64| format!("{amount} more in {}", account.period);
@@ -113,10 +124,25 @@ fn set_grant(ledger: &mut Ledger, account: &Account, row: &str, total: u64) -> R
 
 /// Reports every part of the ledger that differs to `visitor`.
 pub(super) fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeVisitor) {
-    let Ledger { totals, grants, chains, forgotten, gaps, old_agents, current_at, faults, kept_from, records: _, added: _, expired: _ } = new;
+    let Ledger {
+        totals,
+        grants,
+        chains,
+        forgotten,
+        gaps,
+        old_agents,
+        current_at,
+        faults,
+        kept_from,
+        records: _,
+        added: _,
+        expired: _,
+    } = new;
     let empty = OrdMap::new();
     for (account, before, after) in old.totals.accounts().diff(totals.accounts()).map(sides) {
-        for (row, before, after) in before.unwrap_or(&empty).diff(after.unwrap_or(&empty)).map(sides) {
+        for (row, before, after) in
+            before.unwrap_or(&empty).diff(after.unwrap_or(&empty)).map(sides)
+        {
             visitor.object("usage_totals", (account, row), before, after);
         }
     }
@@ -130,7 +156,8 @@ pub(super) fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeV
     }
     diff_map("usage_faults", &old.faults, faults, visitor);
     diff_map("usage_kept_from", &old.kept_from, kept_from, visitor);
-    let [before, after] = [old, new].map(|of| (of.records > 0).then_some((of.records, of.added, of.expired)));
+    let [before, after] =
+        [old, new].map(|of| (of.records > 0).then_some((of.records, of.added, of.expired)));
     if before != after {
         visitor.object("usage_sums", (), before.as_ref(), after.as_ref());
     }

@@ -22,7 +22,8 @@ pub fn format(name: &str, bytes: &[u8]) -> Result<String, Vec<Diagnostic>> {
         let mut out = text.strip_suffix(body).unwrap_or_default().to_owned();
         out.extend(lines.iter().flat_map(|line| [line.as_str(), newline]));
         if out.len() > POLICY_FILE_BYTES_MAX {
-            let message = format!("formatting would exceed {POLICY_FILE_BYTES_MAX} bytes: split the file");
+            let message =
+                format!("formatting would exceed {POLICY_FILE_BYTES_MAX} bytes: split the file");
             return Err(vec![Diagnostic::about_line(name, body, 1, message)]);
         }
         Ok(out)
@@ -114,7 +115,10 @@ mod tests {
         let cases = [
             ("", ""),
             ("a=1\nb.c=2\n\nd   =3", "a   = 1\nb.c = 2\n\nd = 3\n"),
-            ("\n\n  a=1.5#x  \n\n\n\nb={c=[ 1,2 ],d={ }}", "a = 1.5 #x\n\nb = { c = [1, 2], d = {} }\n"),
+            (
+                "\n\n  a=1.5#x  \n\n\n\nb={c=[ 1,2 ],d={ }}",
+                "a = 1.5 #x\n\nb = { c = [1, 2], d = {} }\n",
+            ),
             ("a=1\n# about b\n[[ b . c ]]\n\n", "a = 1\n\n# about b\n[[b.c]]\n"),
             ("a=[{b=[\n[1], # one\n    ]}]", "a = [{ b = [\n  [1], # one\n] }]\n"),
             ("\u{feff}a=1\r\n[b]", "\u{feff}a = 1\r\n\r\n[b]\r\n"),
@@ -134,7 +138,9 @@ mod tests {
         for _ in 0..500 {
             let expand = |(at, c): (usize, char)| match c {
                 '_' => rng.pick(&["", " ", "\t  "]).to_owned(),
-                '|' => rng.pick(&["\n", "\r\n\n\n", "#@\n", "\n #@\n"]).replace('@', &format!("!{at}é")),
+                '|' => rng
+                    .pick(&["\n", "\r\n\n\n", "#@\n", "\n #@\n"])
+                    .replace('@', &format!("!{at}é")),
                 other => other.to_string(),
             };
             let text: String = template.char_indices().map(expand).collect();

@@ -64,9 +64,12 @@ impl UnsealedUsage {
         may_report: impl Fn(&Account, &str) -> bool,
     ) -> QuotaReply {
         self.drop_sealed(ledger);
-        let is_valid = |account: &Account, row: &str| account.is_well_formed(row) && may_report(account, row);
+        let is_valid =
+            |account: &Account, row: &str| account.is_well_formed(row) && may_report(account, row);
         let (chain, number) = report.record;
-        if number > ledger.position(node, chain) && report.unsealed.bytes() <= 2 * QuotaReport::UNSEALED_BYTES {
+        if number > ledger.position(node, chain)
+            && report.unsealed.bytes() <= 2 * QuotaReport::UNSEALED_BYTES
+        {
             let mut usage = UsageTable::default();
             let rows = report.unsealed.rows().filter(|(account, row, _)| is_valid(account, row));
             rows.for_each(|(account, row, counts)| usage.add(account, row, counts));
@@ -81,7 +84,8 @@ impl UnsealedUsage {
         let mut budget = QuotaReport::WANTED_MAX;
         let reply = report.wanted.iter().take(budget).map(|(account, rows)| {
             let rows = rows.iter().take(budget).filter(|row| is_valid(account, row));
-            let rows = Vec::from_iter(rows.map(|row| (row.clone(), self.balance(ledger, account, row))));
+            let rows =
+                Vec::from_iter(rows.map(|row| (row.clone(), self.balance(ledger, account, row))));
             budget -= rows.len();
             (account.clone(), rows)
         });
@@ -108,12 +112,16 @@ impl UnsealedUsage {
         let AccountKind::Quota(unit) = account.kind else { return QuotaBalance::default() };
         let sealed = ledger.totals.accounts().get(account).and_then(|rows| {
             let is_full = rows.len() >= ledger.rows_max();
-            let shared = || rows.get(&is_full.then(|| overflow_row(&account.key, row, rows.len()))?);
+            let shared =
+                || rows.get(&is_full.then(|| overflow_row(&account.key, row, rows.len()))?);
             rows.get(row).or_else(shared)
         });
         let unsealed = self.sums.0.get(account).and_then(|rows| rows.get(row)).unwrap_or(&0);
         let used = unsealed + i128::from(sealed.map_or(0, |counts| counts.amount(unit)));
-        QuotaBalance { used: used.try_into().unwrap_or(u64::MAX), granted: ledger.granted(account, row) }
+        QuotaBalance {
+            used: used.try_into().unwrap_or(u64::MAX),
+            granted: ledger.granted(account, row),
+        }
     }
 }
 

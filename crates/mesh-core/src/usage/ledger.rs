@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
-use super::{Account, ChainId, GapCause, Period, ROWS_MAX, UsageCounts, UsageGap, UsageTable, VerifiedRecord};
+use super::{
+    Account, ChainId, GapCause, Period, ROWS_MAX, UsageCounts, UsageGap, UsageTable, VerifiedRecord,
+};
 use crate::catalog::KeyHash;
 use crate::name::NodeName;
 use crate::policy::CalendarUnit;
@@ -115,7 +117,9 @@ impl Ledger {
     }
 
     /// Returns the chains of `node`, oldest first.
-    pub fn chains_of(&self, node: &NodeName) -> impl Iterator<Item = (ChainId, &ChainHead)> + use<'_> {
+    pub fn chains_of(
+        &self, node: &NodeName,
+    ) -> impl Iterator<Item = (ChainId, &ChainHead)> + use<'_> {
         let chains = self.chains.range((node.clone(), 0)..=(node.clone(), ChainId::MAX));
         chains.map(|((_, chain), head)| (*chain, head))
     }
@@ -142,7 +146,9 @@ impl Ledger {
     }
 
     /// Adds the new records of `batch` at the time `at`. A row counts only if `may_report` it.
-    pub fn add(&mut self, batch: &UsageBatch, at: UnixMillis, may_report: impl Fn(&Account, &str) -> bool) {
+    pub fn add(
+        &mut self, batch: &UsageBatch, at: UnixMillis, may_report: impl Fn(&Account, &str) -> bool,
+    ) {
         let (node, accounts) = (&batch.node, self.totals.accounts().len());
         self.mark_current(batch.epoch, at);
         self.set_fault(batch, at);
@@ -150,9 +156,16 @@ impl Ledger {
         for record in &batch.records {
             let position = self.position(node, batch.chain);
             match record {
-                Some(record) if record.record.number > position => self.add_record(record, at, &may_report),
+                Some(record) if record.record.number > position => {
+                    self.add_record(record, at, &may_report)
+                }
                 None if position != u64::MAX => {
-                    self.declare(node, self.counted_until(node, batch.chain), at, GapCause::RecordsLost);
+                    self.declare(
+                        node,
+                        self.counted_until(node, batch.chain),
+                        at,
+                        GapCause::RecordsLost,
+                    );
                 }
                 Some(_) | None => {}
             }
@@ -179,7 +192,9 @@ impl Ledger {
     }
 
     /// Opens the gap of an old agent from `since`, or else ends it at `at`.
-    pub(crate) fn set_old_agent(&mut self, node: &NodeName, since: Option<UnixMillis>, at: UnixMillis) {
+    pub(crate) fn set_old_agent(
+        &mut self, node: &NodeName, since: Option<UnixMillis>, at: UnixMillis,
+    ) {
         if let Some(since) = since {
             self.old_agents.entry(node.clone()).or_insert(since);
         } else if let Some(since) = self.old_agents.remove(node) {
@@ -189,7 +204,12 @@ impl Ledger {
 
     /// Drops the old positions of nodes that have left the mesh.
     pub(crate) fn forget_nodes(&mut self, at: UnixMillis, exists: impl Fn(&NodeName) -> bool) {
-        let known = self.chains.keys().map(|(node, _)| node).chain(self.faults.keys()).chain(self.old_agents.keys());
+        let known = self
+            .chains
+            .keys()
+            .map(|(node, _)| node)
+            .chain(self.faults.keys())
+            .chain(self.old_agents.keys());
         for node in BTreeSet::from_iter(known.filter(|node| !exists(node)).cloned()) {
             self.set_old_agent(&node, None, at);
             if let Some(fault) = self.faults.remove(&node) {
@@ -220,12 +240,20 @@ impl Ledger {
         }
     }
 
-    fn add_record(&mut self, verified: &VerifiedRecord, at: UnixMillis, may_report: &impl Fn(&Account, &str) -> bool) {
+    fn add_record(
+        &mut self, verified: &VerifiedRecord, at: UnixMillis,
+        may_report: &impl Fn(&Account, &str) -> bool,
+    ) {
         let VerifiedRecord { record, hash, key } = verified;
         let (node, id) = (&record.node, (record.node.clone(), record.chain));
         let head = self.chains.get(&id).cloned();
         if record.previous != head.as_ref().map(|head| head.hash) {
-            self.declare(node, self.counted_until(node, record.chain), record.from, GapCause::RecordsLost);
+            self.declare(
+                node,
+                self.counted_until(node, record.chain),
+                record.from,
+                GapCause::RecordsLost,
+            );
         }
         if let Some(earlier) = record.follows.filter(|chain| self.position(node, *chain) == 0) {
             let known = self.chains_of(node).take_while(|(chain, _)| *chain < earlier).last();
@@ -235,9 +263,11 @@ impl Ledger {
         if let Some(recovered_at) = record.recovered_at {
             self.declare(node, record.to, recovered_at, GapCause::UncleanStop);
         }
-        let (key, mut sum) = head.map_or((*key, UsageCounts::default()), |head| (head.key, head.sum));
+        let (key, mut sum) =
+            head.map_or((*key, UsageCounts::default()), |head| (head.key, head.sum));
         for (account, row, counts) in record.usage.rows() {
-            let has_room = self.totals.bytes() < BYTES_MAX || self.totals.get(account, row).is_some();
+            let has_room =
+                self.totals.bytes() < BYTES_MAX || self.totals.get(account, row).is_some();
             if !(has_room && account.is_well_formed(row) && may_report(account, row)) {
                 self.declare(node, record.from, record.to, GapCause::Rejected);
                 continue;
@@ -263,7 +293,9 @@ impl Ledger {
 
     /// Closes a chain whose remaining records will never arrive.
     fn abandon(&mut self, node: &NodeName, chain: ChainId, at: UnixMillis) {
-        if let Some(head) = self.chains.get_mut(&(node.clone(), chain)).filter(|head| !head.is_closed) {
+        if let Some(head) =
+            self.chains.get_mut(&(node.clone(), chain)).filter(|head| !head.is_closed)
+        {
             head.is_closed = true;
             let from = head.to;
             self.declare(node, from, at, GapCause::RecordsLost);
@@ -280,7 +312,9 @@ impl Ledger {
         let UsageGap { from, to, cause, .. } = gap;
         let gaps = self.gaps.entry(gap.node.clone()).or_default();
         match gaps.back_mut() {
-            Some(last) if last.cause == cause && (last.from..=last.to).contains(&from) => last.to = last.to.max(to),
+            Some(last) if last.cause == cause && (last.from..=last.to).contains(&from) => {
+                last.to = last.to.max(to)
+            }
             _ => gaps.push_back(gap),
         }
         if gaps.len() > GAPS_PER_NODE_MAX
@@ -292,9 +326,10 @@ impl Ledger {
 
     fn forget_chains(&mut self, node: &NodeName, at: UnixMillis) {
         let excess = self.chains_of(node).count().saturating_sub(CHAINS_PER_NODE_MAX);
-        let old = self.chains_of(node).enumerate().take_while(|(index, (_, head))| {
-            *index < excess || at.since(head.to) > CHAIN_KEPT_MS
-        });
+        let old = self
+            .chains_of(node)
+            .enumerate()
+            .take_while(|(index, (_, head))| *index < excess || at.since(head.to) > CHAIN_KEPT_MS);
         for chain in Vec::from_iter(old.map(|(_, (chain, _))| chain)) {
             self.abandon(node, chain, at);
             self.chains.remove(&(node.clone(), chain));
@@ -303,21 +338,24 @@ impl Ledger {
     }
 
     fn expire_totals(&mut self) {
-        for (unit, mut kept) in [(CalendarUnit::Day, DAYS_KEPT), (CalendarUnit::Month, MONTHS_KEPT)] {
+        for (unit, mut kept) in [(CalendarUnit::Day, DAYS_KEPT), (CalendarUnit::Month, MONTHS_KEPT)]
+        {
             let periods = self.totals.accounts().keys().map(|account| account.period);
             let periods = BTreeSet::from_iter(periods.filter(|period| period.unit() == unit));
             if unit == CalendarUnit::Day && self.totals.bytes() > BYTES_TARGET {
                 kept = periods.len().saturating_sub(1).clamp(2, kept);
             }
             let Some(newest) = periods.iter().nth_back(kept) else { continue };
-            let is_expired = |account: &Account| account.period.unit() == unit && account.period <= *newest;
+            let is_expired =
+                |account: &Account| account.period.unit() == unit && account.period <= *newest;
             self.expired.add(self.totals.filter(is_expired).metered(CalendarUnit::Month));
             self.totals = self.totals.filter(|account| !is_expired(account));
             let kept_from = self.kept_from.entry(unit).or_default();
             *kept_from = newest.end().max(*kept_from);
             if unit == CalendarUnit::Month {
                 let gaps = std::mem::take(&mut self.gaps).into_iter();
-                self.gaps = gaps.filter(|(_, all)| all.iter().any(|gap| gap.to >= newest.end())).collect();
+                self.gaps =
+                    gaps.filter(|(_, all)| all.iter().any(|gap| gap.to >= newest.end())).collect();
             }
         }
     }

@@ -116,7 +116,9 @@ pub enum StoredChain {
 
 /// Compares the `lines` of a chain's file with what the ledger has added, and returns the first
 /// difference. A line without a valid signature is `None`.
-pub fn audit_chain(head: &ChainHead, mut lines: impl Iterator<Item = Option<VerifiedRecord>>) -> Option<String> {
+pub fn audit_chain(
+    head: &ChainHead, mut lines: impl Iterator<Item = Option<VerifiedRecord>>,
+) -> Option<String> {
     let (mut previous, mut sum) = (None, UsageCounts::default());
     for number in 1..=head.number {
         let Some(line) = lines.next() else {
@@ -127,7 +129,10 @@ pub fn audit_chain(head: &ChainHead, mut lines: impl Iterator<Item = Option<Veri
         };
         if record.number != number {
             let is_moved = lines.flatten().any(|later| later.record.number == number);
-            return Some(format!("record {number} is {}", if is_moved { "out of order" } else { "missing" }));
+            return Some(format!(
+                "record {number} is {}",
+                if is_moved { "out of order" } else { "missing" }
+            ));
         }
         if record.previous != previous {
             return Some(format!("record {number} does not have the hash of the record before it"));
@@ -138,5 +143,6 @@ pub fn audit_chain(head: &ChainHead, mut lines: impl Iterator<Item = Option<Veri
     if previous != Some(head.hash) {
         return Some("the records were replaced after the ledger added them".to_owned());
     }
-    (sum != head.sum).then(|| "the sum of the records differs from what the ledger added".to_owned())
+    (sum != head.sum)
+        .then(|| "the sum of the records differs from what the ledger added".to_owned())
 }

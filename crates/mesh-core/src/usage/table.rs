@@ -82,7 +82,8 @@ impl Account {
 
     /// Returns whether an agent could have produced this account and `row`.
     pub fn is_well_formed(&self, row: &str) -> bool {
-        let is_value = |value: &str| value.len() <= 2 * VALUE_BYTES_MAX && !value.contains(char::is_control);
+        let is_value =
+            |value: &str| value.len() <= 2 * VALUE_BYTES_MAX && !value.contains(char::is_control);
         let status = row.rsplit(SEPARATOR).next().unwrap_or_default();
         let fits_kind = match &self.kind {
             AccountKind::Quota(_) => status.is_empty(),
@@ -106,7 +107,9 @@ impl Account {
 pub fn push_value(row: &mut String, value: &[u8]) {
     let is_plain = |byte: &u8| matches!(byte, b')'..=b'~');
     match str::from_utf8(value) {
-        Ok(text) if value.len() <= VALUE_BYTES_MAX && value.iter().all(is_plain) => row.push_str(text),
+        Ok(text) if value.len() <= VALUE_BYTES_MAX && value.iter().all(is_plain) => {
+            row.push_str(text)
+        }
         _ => row.push_str(&encode(value)),
     }
     row.push(SEPARATOR);
@@ -199,7 +202,14 @@ impl From<[u64; 6]> for UsageCounts {
 impl From<UsageCounts> for [u64; 6] {
     #[inline]
     fn from(of: UsageCounts) -> Self {
-        [of.requests, of.retries, of.connections, of.request_bytes, of.response_bytes, of.duration_us]
+        [
+            of.requests,
+            of.retries,
+            of.connections,
+            of.request_bytes,
+            of.response_bytes,
+            of.duration_us,
+        ]
     }
 }
 
@@ -246,7 +256,9 @@ impl UsageTable {
         self.add_within(ROWS_MAX, account, row, counts);
     }
 
-    pub(super) fn add_within(&mut self, rows_max: usize, account: &Account, row: &str, counts: UsageCounts) {
+    pub(super) fn add_within(
+        &mut self, rows_max: usize, account: &Account, row: &str, counts: UsageCounts,
+    ) {
         if !self.accounts.contains_key(account) {
             self.accounts.insert(account.clone(), Rows::new());
             self.bytes += ACCOUNT_BYTES;
@@ -256,7 +268,8 @@ impl UsageTable {
             return sum.add(counts);
         }
         let len = rows.len();
-        let row = if len < rows_max { row.to_owned() } else { overflow_row(&account.key, row, len) };
+        let row =
+            if len < rows_max { row.to_owned() } else { overflow_row(&account.key, row, len) };
         let size = row.len() + COUNTS_BYTES;
         rows.entry(row).or_default().add(counts);
         self.bytes += size * (rows.len() - len);

@@ -65,7 +65,15 @@ fn record(chain: ChainId, number: u64, at: UnixMillis) -> VerifiedRecord {
 
 fn batch(record: VerifiedRecord) -> UsageBatch {
     let (chain, records) = (record.record.chain, vec![Some(record)]);
-    UsageBatch { epoch: 1, node: node(), started_at: start(), fault: None, lost: Vec::new(), chain, records }
+    UsageBatch {
+        epoch: 1,
+        node: node(),
+        started_at: start(),
+        fault: None,
+        lost: Vec::new(),
+        chain,
+        records,
+    }
 }
 
 fn add(ledger: &mut Ledger, record: VerifiedRecord) {
@@ -74,15 +82,32 @@ fn add(ledger: &mut Ledger, record: VerifiedRecord) {
 }
 
 fn totals(ledger: &Ledger) -> Vec<String> {
-    ledger.totals.rows().map(|(account, _, counts)| format!("{} {}", account.period, counts.requests)).collect()
+    ledger
+        .totals
+        .rows()
+        .map(|(account, _, counts)| format!("{} {}", account.period, counts.requests))
+        .collect()
 }
 
 #[test]
 fn periods_follow_the_calendar() {
-    for (month, days) in [("2026-12", 31), ("2027-02", 28), ("2028-02", 29), ("2100-02", 28), ("2028-04", 30)] {
+    for (month, days) in
+        [("2026-12", 31), ("2027-02", 28), ("2028-02", 29), ("2100-02", 28), ("2028-04", 30)]
+    {
         assert_eq!(period(month).end().since(period(month).start()), days * DAY_MS, "{month}");
     }
-    for text in ["", "2026", "2026-13", "2026-00", "2027-02-29", "2026-1", "1969-12", "2026-01-00", "2026-01-01-1", "65535-01"] {
+    for text in [
+        "",
+        "2026",
+        "2026-13",
+        "2026-00",
+        "2027-02-29",
+        "2026-1",
+        "1969-12",
+        "2026-01-00",
+        "2026-01-01-1",
+        "65535-01",
+    ] {
         assert!(text.parse::<Period>().is_err(), "{text}");
     }
 }
@@ -128,8 +153,16 @@ fn every_loss_is_declared() {
         (UsageBatch { lost: vec![1], ..edited(|_| ()) }, GapCause::RecordsLost, 10),
         (edited(|next| next.follows = Some(7)), GapCause::RecordsLost, 20),
         (edited(|next| next.recovered_at = Some(next.to)), GapCause::UncleanStop, 20),
-        (edited(|next| next.usage = table(&account(start()), "web\t2xx", 1)), GapCause::Rejected, 10),
-        (edited(|next| next.usage = table(&account(start()), "db\ta\t2xx", 1)), GapCause::Rejected, 10),
+        (
+            edited(|next| next.usage = table(&account(start()), "web\t2xx", 1)),
+            GapCause::Rejected,
+            10,
+        ),
+        (
+            edited(|next| next.usage = table(&account(start()), "db\ta\t2xx", 1)),
+            GapCause::Rejected,
+            10,
+        ),
     ];
     for (index, (batch, cause, added)) in cases.into_iter().enumerate() {
         let mut ledger = Ledger::default();
@@ -147,9 +180,14 @@ fn old_agents_and_recoveries_leave_gaps() {
     ledger.set_old_agent(&node(), Some(at(3)), at(4));
     ledger.forget_nodes(at(5), |_| false);
     for (number, epoch) in [(1, 1), (2, 7), (3, 7)] {
-        ledger.add(&UsageBatch { epoch, ..batch(record(1, number, start())) }, at(10 * number), |_, _| true);
+        ledger.add(
+            &UsageBatch { epoch, ..batch(record(1, number, start())) },
+            at(10 * number),
+            |_, _| true,
+        );
     }
-    let gaps = Vec::from_iter(ledger.gaps.values().flatten().map(|gap| (gap.from, gap.to, gap.cause)));
+    let gaps =
+        Vec::from_iter(ledger.gaps.values().flatten().map(|gap| (gap.from, gap.to, gap.cause)));
     assert_eq!(gaps, [(at(10), at(20), GapCause::Recovery), (at(1), at(5), GapCause::OldAgent)]);
     let stored: Ledger = rmp_serde::from_slice(&rmp_serde::to_vec_named(&ledger).unwrap()).unwrap();
     assert_eq!(stored, ledger);
@@ -161,7 +199,8 @@ fn million_invented_tenants_keep_the_ledger_bounded() {
     for number in 1..=1_000 {
         let rows = (0..1_000).map(|tenant| (format!("web\t{number}-{tenant}\t2xx"), requests(1)));
         let mut next = record(1, number, start());
-        next.record.usage = UsageTable::from(vec![(account(start()), imbl::OrdMap::from_iter(rows))]);
+        next.record.usage =
+            UsageTable::from(vec![(account(start()), imbl::OrdMap::from_iter(rows))]);
         add(&mut ledger, next);
     }
     assert_eq!(ledger.totals.metered(Month).requests, 1_000_000);
@@ -178,16 +217,23 @@ fn invented_tenants_are_folded_and_still_counted() {
     assert_eq!(table.rows().count(), ROWS_MAX + 5_001);
     let parts = table.split(100_000);
     assert!(parts.iter().all(|part| part.bytes() < 101_000));
-    assert_eq!(parts.iter().map(|part| part.metered(Day).requests).sum::<u64>(), ROWS_MAX as u64 + 6_500);
+    assert_eq!(
+        parts.iter().map(|part| part.metered(Day).requests).sum::<u64>(),
+        ROWS_MAX as u64 + 6_500
+    );
 }
 
 #[test]
 fn balance_counts_unsealed_usage_once() {
-    let (quota, row) = (Account { kind: AccountKind::Quota(QuotaUnit::Requests), ..account(start()) }, "web\tacme\t");
+    let (quota, row) = (
+        Account { kind: AccountKind::Quota(QuotaUnit::Requests), ..account(start()) },
+        "web\tacme\t",
+    );
     let (mut ledger, mut leader) = (Ledger::default(), UnsealedUsage::default());
     let mut report = |ledger: &Ledger, node: &str, number, count| {
         let wanted = vec![(quota.clone(), vec![row.to_owned()])];
-        let report = QuotaReport { record: (1, number), unsealed: table(&quota, row, count), wanted };
+        let report =
+            QuotaReport { record: (1, number), unsealed: table(&quota, row, count), wanted };
         leader.receive(ledger, &node.parse().unwrap(), &report, |_, _| true)[0].1[0].1.used
     };
     assert_eq!(report(&ledger, "n-1", 1, 4), 4);
@@ -207,7 +253,9 @@ fn audit_finds_a_chain_that_the_node_signed_again() {
     add(&mut ledger, original.clone());
     let audit = |line| audit_chain(&ledger.chains[&(node(), 1)], [Some(line)].into_iter());
     assert_eq!(audit(original.clone()), None);
-    assert!(audit(VerifiedRecord { hash: KeyHash([9; 32]), ..original }).unwrap().contains("replaced"));
+    assert!(
+        audit(VerifiedRecord { hash: KeyHash([9; 32]), ..original }).unwrap().contains("replaced")
+    );
 }
 
 #[test]
@@ -224,7 +272,8 @@ fn policy_errors_name_the_fix() {
         ("quota", "bytes = '5B/day'\nrequests = '5/day'", "one quota for each"),
     ];
     for (kind, keys, expected) in cases {
-        let errors = text::parse("a.toml", &format!("[[{kind}.orders]]\nname = 'a'\n{keys}")).unwrap_err();
+        let errors =
+            text::parse("a.toml", &format!("[[{kind}.orders]]\nname = 'a'\n{keys}")).unwrap_err();
         assert!(format!("{errors:?}").contains(expected), "{keys}: {errors:?}");
     }
 }

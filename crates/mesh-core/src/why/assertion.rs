@@ -37,7 +37,9 @@ impl TestRunner {
     }
 
     /// Creates a runner for `files`, which must have passed `text::check`.
-    pub fn offline(files: &[PolicyFile], trust_domain: TrustDomain, datacenter: Datacenter) -> Self {
+    pub fn offline(
+        files: &[PolicyFile], trust_domain: TrustDomain, datacenter: Datacenter,
+    ) -> Self {
         let (root, root_key) = (CertDer(Vec::new()), SealedKey(Vec::new()));
         let ca = CertAuthority { root, root_key, intermediates: BTreeMap::new() };
         let (access, created_at) = (AccessMode::Enforce, UnixMillis(0));
@@ -59,7 +61,10 @@ impl TestRunner {
             return expect(test, false, &response.reason.unwrap_or_default());
         };
         if test.request.is_none() && call.protocol.is_some_and(Protocol::is_http) {
-            return Err(format!("{} speaks HTTP: add a key such as request = \"GET /\"", test.service));
+            return Err(format!(
+                "{} speaks HTTP: add a key such as request = \"GET /\"",
+                test.service
+            ));
         }
         if call.backends.is_empty() {
             return Err(format!("{} responds directly, so no rule is evaluated", call.route.id));
@@ -161,7 +166,8 @@ mod tests {
             ("allow", "request = 'GET /gone'", Some("responds directly")),
             ("deny", "client = '192.0.2.1'", Some("speaks HTTP")),
         ];
-        let runner = TestRunner::offline(&[file("a.toml", POLICY)], name("a.internal"), name("dc1"));
+        let runner =
+            TestRunner::offline(&[file("a.toml", POLICY)], name("a.internal"), name("dc1"));
         for (expect, keys, failure) in cases {
             let table = format!("{{ name = 'a \"b', from = 'web', expect = '{expect}', {keys} }}");
             let objects = file("t", &format!("test.api = [{table}]")).objects;

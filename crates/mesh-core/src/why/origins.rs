@@ -15,7 +15,8 @@ pub const ORIGIN_NOTE_PREFIX: &str = "origin: ";
 /// The keys that have a value even if no table sets them.
 const BUILT_IN: [&str; 2] = ["timeout", "connect_timeout"];
 /// The keys that belong to the backend, whichever service's route leads to it.
-const OF_BACKEND: [&str; 6] = ["balance", "slow_start", "locality", "outlier", "circuit", "concurrency"];
+const OF_BACKEND: [&str; 6] =
+    ["balance", "slow_start", "locality", "outlier", "circuit", "concurrency"];
 
 /// A table's description, and the keys that it sets.
 type Layer = (String, Vec<&'static str>);

@@ -264,7 +264,10 @@ fn revoked_identity_is_denied_regardless_of_rules() {
     world.apply_ok(&admin(), revoke(Revoked::Identity(web.clone())));
     let answer = explain(&world, "web", "orders", Some(("GET", "/v2/x")));
     assert!(!answer.allowed);
-    assert_eq!(other_notes(&answer), [format!("{web} is on the deny list: its connections are refused")]);
+    assert_eq!(
+        other_notes(&answer),
+        [format!("{web} is on the deny list: its connections are refused")]
+    );
     assert!(explain(&world, "orders", "db", None).allowed);
 }
 

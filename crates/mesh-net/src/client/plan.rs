@@ -30,7 +30,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn watch_policy(&self, watch: &PolicyWatchRequest) -> Result<PolicyWatchResponse, ClientError> {
+    pub async fn watch_policy(
+        &self, watch: &PolicyWatchRequest,
+    ) -> Result<PolicyWatchResponse, ClientError> {
         self.post_repeatable(RouteId::WatchPolicy, watch, REPLAY_WAIT).await
     }
 
@@ -38,7 +40,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn suggest_rules(&self, query: &SuggestRequest) -> Result<SuggestResponse, ClientError> {
+    pub async fn suggest_rules(
+        &self, query: &SuggestRequest,
+    ) -> Result<SuggestResponse, ClientError> {
         self.post_repeatable(RouteId::SuggestRules, query, REPLAY_WAIT).await
     }
 
@@ -46,7 +50,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn report_requests(&self, report: &RecordingReport) -> Result<WriteResponse, ClientError> {
+    pub async fn report_requests(
+        &self, report: &RecordingReport,
+    ) -> Result<WriteResponse, ClientError> {
         self.post_repeatable(RouteId::ReportRequests, report, Duration::ZERO).await
     }
 

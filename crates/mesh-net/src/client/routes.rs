@@ -21,14 +21,17 @@ use mesh_core::api::{
     SetAccessResponse, SetSecretRequest, SiteStatus, SlowResponse, SyncRequest, TokenInfo,
     TopologyResponse, TransferRequest, VersionTexts, WriteResponse,
 };
-use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
-use mesh_core::api::{GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse, UnblockHostRequest};
-use mesh_core::api::{ScaleDetail, ScaleList, ScaleOverrideRequest};
-use mesh_core::group::GroupSettings;
-use mesh_core::name::GroupName;
 use mesh_core::api::{CatalogPage, CatalogRequest, CatalogSummary};
+use mesh_core::api::{
+    GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse,
+    UnblockHostRequest,
+};
+use mesh_core::api::{ScaleDetail, ScaleList, ScaleOverrideRequest};
+use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
+use mesh_core::group::GroupSettings;
+use mesh_core::name::GroupName;
 use mesh_core::name::{NodeName, ServerName, ServiceName, SiteName, TokenId};
 use mesh_core::why::{ExplainQuery, ExplainResponse, WhyQuery, WhyResponse};
 use serde::Serialize;
@@ -325,7 +328,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn catalog_page(&self, request: &CatalogRequest) -> Result<Response<CatalogPage>, ClientError> {
+    pub async fn catalog_page(
+        &self, request: &CatalogRequest,
+    ) -> Result<Response<CatalogPage>, ClientError> {
         let request = call(RouteId::CatalogPage, "", Some(json(request)?));
         self.read(ApiRequest { idempotent: true, ..request }).await
     }

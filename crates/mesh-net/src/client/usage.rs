@@ -25,7 +25,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError` if the request fails.
-    pub async fn export_usage(&self, request: &UsageExportRequest) -> Result<UsageExport, ClientError> {
+    pub async fn export_usage(
+        &self, request: &UsageExportRequest,
+    ) -> Result<UsageExport, ClientError> {
         self.post_idempotent(RouteId::ExportUsage, request).await
     }
 
@@ -41,7 +43,7 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError` if the request fails.
-    pub async fn usage_chains(&self, ) -> Result<UsageChains, ClientError> {
+    pub async fn usage_chains(&self) -> Result<UsageChains, ClientError> {
         Ok(self.read(call(RouteId::UsageChains, "", None)).await?.value)
     }
 
@@ -57,7 +59,9 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError` if the request fails.
-    pub async fn quotas(&self, service: Option<&ServiceName>) -> Result<Vec<QuotaStatus>, ClientError> {
+    pub async fn quotas(
+        &self, service: Option<&ServiceName>,
+    ) -> Result<Vec<QuotaStatus>, ClientError> {
         let query = Vec::from_iter(service.map(|name| ("service", name.to_string())));
         Ok(self.read(ApiRequest { query, ..call(RouteId::Quotas, "", None) }).await?.value)
     }
@@ -66,11 +70,15 @@ impl Client {
     ///
     /// # Errors
     /// Returns a `ClientError` if the request fails.
-    pub async fn grant_quota(&self, request: &GrantQuotaRequest) -> Result<WriteResponse, ClientError> {
+    pub async fn grant_quota(
+        &self, request: &GrantQuotaRequest,
+    ) -> Result<WriteResponse, ClientError> {
         Ok(self.read(call(RouteId::GrantQuota, "", Some(json(request)?))).await?.value)
     }
 
-    async fn post_idempotent<T: DeserializeOwned>(&self, id: RouteId, body: &impl Serialize) -> Result<T, ClientError> {
+    async fn post_idempotent<T: DeserializeOwned>(
+        &self, id: RouteId, body: &impl Serialize,
+    ) -> Result<T, ClientError> {
         let request = call(id, "", Some(json(body)?));
         Ok(self.read(ApiRequest { idempotent: true, ..request }).await?.value)
     }

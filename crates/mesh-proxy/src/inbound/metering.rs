@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use http::StatusCode;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{LimitKey, Metering, Mode, PolicyTable, QuotaAmount, QuotaUnit, UsageQuota};
+use mesh_core::policy::{
+    LimitKey, Metering, Mode, PolicyTable, QuotaAmount, QuotaUnit, UsageQuota,
+};
 use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::time::UnixMillis;
@@ -54,10 +56,15 @@ impl UsageSubject<'_> {
         let nearest = self.charge(worker, &keys, itself).map_err(|exceeded| {
             let access = self.snapshot.rules(self.service);
             worker.refund_rate_limits((self.snapshot, access), self.peer, self.http);
-            worker.recorder.metrics.limited(&self.peer.name, self.service.as_str(), &exceeded.limit);
+            worker.recorder.metrics.limited(
+                &self.peer.name,
+                self.service.as_str(),
+                &exceeded.limit,
+            );
             RequestError::RateLimited(exceeded)
         })?;
-        let request = MeteredRequest::new(worker.shared.config.meters(), self.metering, keys, itself);
+        let request =
+            MeteredRequest::new(worker.shared.config.meters(), self.metering, keys, itself);
         Ok(AdmittedUsage { request, nearest })
     }
 
@@ -69,7 +76,8 @@ impl UsageSubject<'_> {
         }
         let (now, mut nearest) = (mesh_net::clock::now(), None::<QuotaState<'_>>);
         let mut allowances = worker.shared.config.meters().allowances();
-        for (quota, row) in keys.quotas(self.metering).filter(|(one, _)| one.mode == Mode::Enforce) {
+        for (quota, row) in keys.quotas(self.metering).filter(|(one, _)| one.mode == Mode::Enforce)
+        {
             let (limit, remaining) = allowances.of(quota, row, now).limit_and_remaining(quota);
             let mut state = QuotaState { quota, limit, remaining, now };
             if remaining == 0 || quota.fails_closed && allowances.is_leader_lost() {
@@ -117,14 +125,17 @@ impl UsageSubject<'_> {
             }
             (LimitKey::Claim(name), Some(http)) => {
                 let values = http.end_user().and_then(|user| user.claims.get(name));
-                let sorted = BTreeSet::from_iter(values.into_iter().flatten().map(String::as_bytes));
+                let sorted =
+                    BTreeSet::from_iter(values.into_iter().flatten().map(String::as_bytes));
                 push_list(row, sorted.into_iter());
             }
             (LimitKey::Client, Some(http)) => {
                 let client = http.context().client.map(|address| match address {
                     IpAddr::V4(address) => address.to_string(),
                     // One IPv6 client can use any address of its network.
-                    IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64)),
+                    IpAddr::V6(address) => {
+                        format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64))
+                    }
                 });
                 push_value(row, client.unwrap_or_default().as_bytes());
             }
@@ -136,7 +147,9 @@ impl UsageSubject<'_> {
         let (headers, query) = (http.headers(), http.target.parts().1);
         let request = RouteRequest { caller: self.peer.id(), http: http.request(&headers), query };
         match find(routes, Some(&request)) {
-            RouteSelection::Route(route) => self.metering.routes.get(route.index as usize).map(String::as_str),
+            RouteSelection::Route(route) => {
+                self.metering.routes.get(route.index as usize).map(String::as_str)
+            }
             RouteSelection::Default => None,
         }
     }
@@ -147,7 +160,9 @@ fn push_list<'a>(row: &mut String, mut values: impl Iterator<Item = &'a [u8]>) {
     let first = values.next().unwrap_or_default();
     match values.next() {
         None => push_value(row, first),
-        Some(second) => push_value(row, &Vec::from_iter([first, second].into_iter().chain(values)).join(&b',')),
+        Some(second) => {
+            push_value(row, &Vec::from_iter([first, second].into_iter().chain(values)).join(&b','))
+        }
     }
 }
 
@@ -216,7 +231,9 @@ impl QuotaState<'_> {
     fn exceeded(&self) -> RateLimitExceeded {
         let (rate, seconds) = match self.remaining {
             0 => (self.quota.summary(), self.resets_in()),
-            _ => ("closed while the control servers are unreachable".to_owned(), LOSS_RETRY_SECONDS),
+            _ => {
+                ("closed while the control servers are unreachable".to_owned(), LOSS_RETRY_SECONDS)
+            }
         };
         let status = self.headers(0, seconds);
         RateLimitExceeded { limit: self.quota.id(), rate, retry_after_secs: seconds, status }

@@ -34,6 +34,10 @@ pub(super) fn record(
     };
     if let Some((entry, request)) = worker.recorder.kinds().count(&sample, &matchers).zip(request) {
         let (headers, target) = (request.headers(), &request.target.path_and_query);
-        entry.count(&ObservedRequest { http: request.request(&headers), target, context: request.context() });
+        entry.count(&ObservedRequest {
+            http: request.request(&headers),
+            target,
+            context: request.context(),
+        });
     }
 }

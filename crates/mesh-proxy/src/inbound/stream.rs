@@ -75,14 +75,17 @@ impl Worker {
             let destination = resolve_target(snapshot, service, target)?;
             let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
             let usage = config.options.of(service).metering.as_ref().map(|metering| {
-                UsageSubject { metering, snapshot, service, peer, http: None, is_retry: false }.admit(self)
+                UsageSubject { metering, snapshot, service, peer, http: None, is_retry: false }
+                    .admit(self)
             });
             let usage = usage.transpose()?;
             let app = match destination {
                 LocalTarget::Instance(instance) => {
                     let address = match self.shared.config.pools().get(&instance.id) {
                         None => instance.address,
-                        Some(gate) => Box::pin(super::pool_gate::pass(gate, instance, &registration)).await?,
+                        Some(gate) => {
+                            Box::pin(super::pool_gate::pass(gate, instance, &registration)).await?
+                        }
                     };
                     registration.close.set_port(address.port());
                     let proxy_header_peer =

@@ -31,7 +31,9 @@ use crate::worker::task_pool::StreamJob;
 
 /// Builds the TLS acceptor of the inbound port. It requires TLS 1.3 and a service or node
 /// certificate, and presents the identity of the requested service or of the node.
-pub(crate) fn acceptor(identities: &Arc<Identities>, datacenter: mesh_core::name::Datacenter) -> Result<TlsAcceptor, TlsError> {
+pub(crate) fn acceptor(
+    identities: &Arc<Identities>, datacenter: mesh_core::name::Datacenter,
+) -> Result<TlsAcceptor, TlsError> {
     let known = Arc::clone(identities);
     let find = move |sni: &str| {
         if sni == identity::MESH_NAME {

@@ -265,7 +265,8 @@ pub(crate) fn ports(endpoints: &ServiceEndpoints, routes: &ServiceRoutes) -> Vec
     let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP_PORT);
     let external = routes.outside.iter().flat_map(|external| ExternalHost::expand(&external.hosts));
     let mut declared: BTreeSet<u16> = external.map(|host| host.port()).collect();
-    declared.extend(endpoints.endpoints.iter().filter(|one| !one.is_idle_pool()).map(|one| one.port));
+    declared
+        .extend(endpoints.endpoints.iter().filter(|one| !one.is_idle_pool()).map(|one| one.port));
     let others = declared.into_iter().filter(|port| Some(*port) != http);
     http.into_iter().chain(others).take(NAMED_PORTS_MAX).collect()
 }

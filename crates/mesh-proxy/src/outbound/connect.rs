@@ -20,9 +20,9 @@ use super::retry::permit_error;
 use super::sticky::SessionAffinity;
 use super::{CallerIdentity, backend_routes, fallback, route_resilience};
 use crate::error::RequestError;
-use crate::state::canaries::GateProbe;
 use crate::outbound::exchange::FIRST_USES;
 use crate::outbound::send::UNREACHABLE_COOLDOWN;
+use crate::state::canaries::GateProbe;
 use crate::tcp::tunnel::UpstreamStream;
 use crate::telemetry::flags::RequestFlags;
 use crate::upstream::endpoints::{InFlight, PickParams, balance_of};
@@ -63,10 +63,21 @@ pub(super) struct TcpRouteDecision {
 
 impl TcpRouteDecision {
     /// Returns the decision for `target`, whatever the routes of its service say.
-    pub(super) fn for_instance(target: Arc<InstanceTarget>, snapshot: Arc<ProxySnapshot>, routes: Arc<ServiceRoutes>) -> Self {
+    pub(super) fn for_instance(
+        target: Arc<InstanceTarget>, snapshot: Arc<ProxySnapshot>, routes: Arc<ServiceRoutes>,
+    ) -> Self {
         let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
         let (service, instance) = (target.service.clone(), Some(target));
-        Self { snapshot, routes, route: None, service, subset: None, instance, connect_timeout, gate_probe: None }
+        Self {
+            snapshot,
+            routes,
+            route: None,
+            service,
+            subset: None,
+            instance,
+            connect_timeout,
+            gate_probe: None,
+        }
     }
 
     /// Returns the resilience policy of the matched route.
@@ -105,7 +116,8 @@ pub(super) async fn route_tcp(
         if service == *target || snapshot.endpoints.contains_key(&service) {
             let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
             let canaries = worker.shared.config.canaries();
-            let split = || canaries.split(&snapshot, &service, &mut subset, || worker.balancer.draw());
+            let split =
+                || canaries.split(&snapshot, &service, &mut subset, || worker.balancer.draw());
             let gate_probe = canaries.is_used().then(split).flatten();
             return Ok(TcpRouteDecision {
                 gate_probe,
@@ -148,8 +160,16 @@ pub(super) async fn connect(
     let (service, connect_timeout) = (other.clone(), decision.connect_timeout);
     let mut subset = None;
     let gate_probe = canaries.split(&snapshot, &service, &mut subset, || worker.balancer.draw());
-    let other =
-        TcpRouteDecision { gate_probe, snapshot, routes, route: None, service, subset, instance: None, connect_timeout };
+    let other = TcpRouteDecision {
+        gate_probe,
+        snapshot,
+        routes,
+        route: None,
+        service,
+        subset,
+        instance: None,
+        connect_timeout,
+    };
     let mut connected = Box::pin(connect_with_permit(worker, source, &other)).await?;
     connected.flags.add(RequestFlags::FALLBACK);
     connected.fallback_service = Some(other.service);

@@ -9,8 +9,8 @@ use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{Forward, Inspector, path_of};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
 use mesh_core::policy::Scheme;
-use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
 use mesh_core::recording::DecisionStage;
+use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
 use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::offered_protocols;
@@ -200,7 +200,9 @@ impl RouteDecision {
             actions: None,
             session: None,
             site_scheme: None,
-            site_resilience: None, gate_probe: None, instance: None,
+            site_resilience: None,
+            gate_probe: None,
+            instance: None,
         }
     }
 
@@ -221,7 +223,9 @@ impl RouteDecision {
             actions: None,
             session: None,
             site_scheme: self.site_scheme,
-            site_resilience: None, gate_probe: None, instance: None,
+            site_resilience: None,
+            gate_probe: None,
+            instance: None,
         }
     }
 
@@ -388,7 +392,9 @@ async fn exchange(
     // become a metric label.
     *recorded = Some(service.clone());
     let mut decision = match (site.as_ref().and_then(|site| site.subset), target_mode) {
-        (Some(subset), _) => RouteDecision::without_route(snapshot_and_routes, Some(subset.clone())),
+        (Some(subset), _) => {
+            RouteDecision::without_route(snapshot_and_routes, Some(subset.clone()))
+        }
         (None, TargetMode::Instance(target)) => RouteDecision {
             instance: Some(Arc::clone(target)),
             ..RouteDecision::without_route(snapshot_and_routes, None)
@@ -527,7 +533,12 @@ async fn route_request(
     normalized: &NormalizedRequest, bound: Option<&BoundConnection>,
 ) -> Result<RouteDecision, RequestError> {
     if routes.protocol.unwrap_or_default().is_http() {
-        super::recording::record(worker, source, (&routes, &DecisionStage::Route), Some(normalized));
+        super::recording::record(
+            worker,
+            source,
+            (&routes, &DecisionStage::Route),
+            Some(normalized),
+        );
     }
     // Hashing by caller does not affect traffic splits.
     let key = routes.balance.by.key().filter(|key| **key != HashKey::Caller);
@@ -600,7 +611,9 @@ fn decide_route(
         actions,
         session: None,
         site_scheme: None,
-        site_resilience: None, gate_probe: None, instance: None,
+        site_resilience: None,
+        gate_probe: None,
+        instance: None,
     })
 }
 

@@ -28,7 +28,9 @@ pub struct InstanceTarget {
 
 impl InstanceTarget {
     /// Returns the instance's endpoint, unless its agent would reject the request.
-    pub(super) fn pick<'e>(&self, worker: &Worker, params: &PickParams<'e>) -> Option<&'e Endpoint> {
+    pub(super) fn pick<'e>(
+        &self, worker: &Worker, params: &PickParams<'e>,
+    ) -> Option<&'e Endpoint> {
         let (all, key) = (&params.endpoints.endpoints, (&self.node, &self.instance));
         let at = all.binary_search_by(|one| (&one.node, &one.instance).cmp(&key)).ok()?;
         worker.balancer.note_pick();
@@ -50,6 +52,7 @@ pub(crate) async fn serve(
     registration.set_check(local_caller_check(&source));
     ServeFuture(Box::pin(async move {
         let (service, close) = (target.service.clone(), &registration.close);
-        Box::pin(stream::serve(&worker, caller, source, service, Some(target), routes, close)).await;
+        Box::pin(stream::serve(&worker, caller, source, service, Some(target), routes, close))
+            .await;
     }))
 }

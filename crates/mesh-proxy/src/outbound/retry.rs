@@ -286,7 +286,12 @@ impl<'a> OutboundRequest<'a> {
             let deadline = AttemptDeadline { starts_after_upload, ..self.attempt_deadline() };
             let (endpoint, sent) = match policy.hedge {
                 // A hedge would start a second instance of a service that is scaled to zero.
-                Some(hedge) if self.may_repeat(head) && !endpoint.is_idle_pool() && self.client.bound.is_none() && self.decision.instance.is_none() => {
+                Some(hedge)
+                    if self.may_repeat(head)
+                        && !endpoint.is_idle_pool()
+                        && self.client.bound.is_none()
+                        && self.decision.instance.is_none() =>
+                {
                     tried.push(endpoint);
                     let tried_before = tried.len();
                     let sending = self.send_hedge(head.clone(), endpoint, body, deadline);
@@ -591,7 +596,9 @@ fn mark_retry(head: &mut RequestHead, outcome: Outcome, response: Option<&Respon
     let was_seen = match outcome {
         Outcome::Unseen | Outcome::Crowded => false,
         Outcome::Broken | Outcome::TooSlow => true,
-        Outcome::Answered(..) => response.is_some_and(|it| !it.fields.contains(crate::error::ERROR_HEADER)),
+        Outcome::Answered(..) => {
+            response.is_some_and(|it| !it.fields.contains(crate::error::ERROR_HEADER))
+        }
     };
     if was_seen {
         head.fields.set(headers::RETRY, b"1");

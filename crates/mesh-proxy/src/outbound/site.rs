@@ -9,8 +9,8 @@ use std::time::Duration;
 use http::StatusCode;
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::{Scheme, Site};
-use mesh_core::resource::{CompiledRoute, ServiceRoutes};
 use mesh_core::recording::DecisionStage;
+use mesh_core::resource::{CompiledRoute, ServiceRoutes};
 use mesh_core::route::{RouteSelection, find};
 use mesh_http::message::Response;
 use mesh_traffic::balance::split_mix;
@@ -68,7 +68,9 @@ impl<'a> SiteRequest<'a> {
     }
 
     /// Records the kind of `request` for `mesh plan`.
-    pub(super) fn record(&self, worker: &Worker, source: &CallerIdentity, request: &NormalizedRequest) {
+    pub(super) fn record(
+        &self, worker: &Worker, source: &CallerIdentity, request: &NormalizedRequest,
+    ) {
         let stage = DecisionStage::Site(self.site.name.clone());
         super::recording::record(worker, source, (self.routes, &stage), Some(request));
     }

@@ -51,9 +51,13 @@ impl Canaries {
     }
 
     /// Follows new options. A run that continues keeps its counts and its brake.
-    pub(super) fn update<'a>(&self, all: impl Iterator<Item = (&'a ServiceName, &'a ProxyOptions)>) {
+    pub(super) fn update<'a>(
+        &self, all: impl Iterator<Item = (&'a ServiceName, &'a ProxyOptions)>,
+    ) {
         let (before, mut services) = (self.services.load(), BTreeMap::new());
-        for (name, options) in all.filter(|(_, of)| of.rollout.is_some() || of.trial_gates.is_some()) {
+        for (name, options) in
+            all.filter(|(_, of)| of.rollout.is_some() || of.trial_gates.is_some())
+        {
             let counter = |gates: Option<&GateSet>, old: Option<Arc<GateCounter>>| {
                 let gates = gates?;
                 let old = old.filter(|old| old.gates == *gates);
@@ -62,7 +66,8 @@ impl Canaries {
             let (split, old) = (options.rollout.clone(), before.get(name));
             let gates = split.as_ref().and_then(|split| split.gates.as_ref());
             let rollout = counter(gates, old.and_then(|old| old.rollout.clone()));
-            let trial = counter(options.trial_gates.as_deref(), old.and_then(|old| old.trial.clone()));
+            let trial =
+                counter(options.trial_gates.as_deref(), old.and_then(|old| old.trial.clone()));
             services.insert(name.clone(), GatedService { split, rollout, trial });
         }
         let is_used = !services.is_empty();

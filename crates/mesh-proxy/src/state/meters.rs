@@ -36,7 +36,8 @@ impl Meters {
     /// Takes everything counted since the last call, as usage on the day of `at`.
     pub fn take(&self, at: UnixMillis) -> UsageTable {
         let mut open = Vec::new();
-        lock(&self.streams).retain(|stream| stream.upgrade().map(|stream| open.push(stream)).is_some());
+        lock(&self.streams)
+            .retain(|stream| stream.upgrade().map(|stream| open.push(stream)).is_some());
         open.into_iter().for_each(|stream| stream.flush());
         let mut table = self.allowances().take(at);
         let services = mem::take(&mut *lock(&self.services));
@@ -60,11 +61,14 @@ impl Meters {
 
     fn add(&self, request: &MeteredRequest, status: &'static str, counts: UsageCounts) {
         let (metering, mut services) = (&request.metering, lock(&self.services));
-        let service = services.entry(Arc::as_ptr(metering).addr()).or_insert_with(|| ServiceCounts {
-            metering: Arc::clone(metering),
-            meters: vec![HashMap::new(); metering.meters.len()],
-        });
-        for ((meter, rows), key) in metering.meters.iter().zip(&mut service.meters).zip(request.keys.meters.split('\n')) {
+        let service =
+            services.entry(Arc::as_ptr(metering).addr()).or_insert_with(|| ServiceCounts {
+                metering: Arc::clone(metering),
+                meters: vec![HashMap::new(); metering.meters.len()],
+            });
+        for ((meter, rows), key) in
+            metering.meters.iter().zip(&mut service.meters).zip(request.keys.meters.split('\n'))
+        {
             let by_status = if rows.len() < ROWS_MAX || rows.contains_key(key) {
                 rows.entry_ref(key).or_default()
             } else {
@@ -88,8 +92,12 @@ pub(crate) struct UsageKeys {
 }
 
 impl UsageKeys {
-    pub(crate) fn quotas<'a>(&'a self, metering: &'a Metering) -> impl Iterator<Item = (&'a UsageQuota, &'a str)> {
-        self.quotas.iter().filter_map(|(index, row)| Some((metering.quotas.get(*index)?, row.as_str())))
+    pub(crate) fn quotas<'a>(
+        &'a self, metering: &'a Metering,
+    ) -> impl Iterator<Item = (&'a UsageQuota, &'a str)> {
+        self.quotas
+            .iter()
+            .filter_map(|(index, row)| Some((metering.quotas.get(*index)?, row.as_str())))
     }
 }
 
@@ -111,7 +119,9 @@ pub(crate) struct MeteredRequest {
 }
 
 impl MeteredRequest {
-    pub(crate) fn new(meters: &Arc<Meters>, metering: &Arc<Metering>, keys: UsageKeys, itself: UsageCounts) -> Arc<Self> {
+    pub(crate) fn new(
+        meters: &Arc<Meters>, metering: &Arc<Metering>, keys: UsageKeys, itself: UsageCounts,
+    ) -> Arc<Self> {
         Arc::new(Self {
             meters: Arc::clone(meters),
             metering: Arc::clone(metering),

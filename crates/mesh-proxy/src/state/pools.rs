@@ -92,9 +92,16 @@ struct LoadMeter {
 impl PoolGate {
     /// Creates a closed gate that notifies `on_hold` when requests begin to wait.
     pub fn new(on_hold: Arc<Notify>) -> Arc<Self> {
-        let meter = LoadMeter { load: GateLoad::default(), in_flight: 0, updated_at: Instant::now() };
+        let meter =
+            LoadMeter { load: GateLoad::default(), in_flight: 0, updated_at: Instant::now() };
         let (held, turn) = Default::default();
-        Arc::new(Self { targets: watch::Sender::default(), held, turn, meter: Mutex::new(meter), on_hold })
+        Arc::new(Self {
+            targets: watch::Sender::default(),
+            held,
+            turn,
+            meter: Mutex::new(meter),
+            on_hold,
+        })
     }
 
     /// Replaces the targets, which may release or refuse the held requests.
@@ -120,7 +127,9 @@ impl PoolGate {
     }
 
     /// Returns the instance for a request that was addressed to `requested`. Cancel safe.
-    pub(crate) async fn admit(self: Arc<Self>, requested: SocketAddr) -> Result<(SocketAddr, PoolPermit), GateRefusal> {
+    pub(crate) async fn admit(
+        self: Arc<Self>, requested: SocketAddr,
+    ) -> Result<(SocketAddr, PoolPermit), GateRefusal> {
         let address = match self.pick(requested) {
             Some(address) => address,
             None => {
@@ -157,7 +166,8 @@ impl PoolGate {
             _ => {}
         }
         let is_ready = async {
-            let decided = targets.wait_for(|targets| !targets.holds || !targets.ready.is_empty()).await;
+            let decided =
+                targets.wait_for(|targets| !targets.holds || !targets.ready.is_empty()).await;
             decided.is_ok_and(|targets| !targets.ready.is_empty())
         };
         if timeout(HOLD_TIMEOUT, is_ready).await.map_err(|_| GateRefusal::Timeout)? {
@@ -222,7 +232,11 @@ mod tests {
         sleep(SECOND).await;
         assert_eq!(gate.clone().admit(at(0)).await.unwrap_err(), GateRefusal::Full);
         assert_eq!(gate.take_load(), GateLoad::default());
-        gate.set_targets(GateTargets { running: vec![at(1), at(2)], ready: vec![at(1)], holds: true });
+        gate.set_targets(GateTargets {
+            running: vec![at(1), at(2)],
+            ready: vec![at(1)],
+            holds: true,
+        });
         assert!(held.join_all().await.into_iter().all(|result| result.unwrap().0 == at(1)));
         assert_eq!(gate.take_load().requests, HELD_MAX as u64);
 

@@ -50,8 +50,7 @@ impl ExternalClients {
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |existing: &&Arc<ExternalPools>| {
-            is_same_definition(&existing.hosts, &external.hosts)
-                && existing.tls == external.tls
+            is_same_definition(&existing.hosts, &external.hosts) && existing.tls == external.tls
         };
         if let Some(existing) = all.get(service).filter(same) {
             return Arc::clone(existing);

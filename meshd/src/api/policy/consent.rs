@@ -44,7 +44,8 @@ pub(super) fn check(
             }
             PolicyObject::Site(site) => warnings.extend(check_site(state, site, principal)?),
             PolicyObject::Issuer(_)
-            | PolicyObject::Acme(_) | PolicyObject::Extension(_)
+            | PolicyObject::Acme(_)
+            | PolicyObject::Extension(_)
             | PolicyObject::Rule(_)
             | PolicyObject::Limit(_)
             | PolicyObject::External(_) => {}

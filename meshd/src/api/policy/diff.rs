@@ -4,7 +4,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
-use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject, Source, TableScope, lint, text};
+use mesh_core::policy::{
+    ExtensionKind, PatternRule, PolicyFile, PolicyObject, Source, TableScope, lint, text,
+};
 use mesh_core::state::MeshState;
 
 pub(super) const DIFF_WARNINGS_MAX: usize = 50;
@@ -50,7 +52,8 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
             | PolicyObject::Options(_)
             | PolicyObject::Site(_)
             | PolicyObject::Issuer(_)
-            | PolicyObject::Acme(_) | PolicyObject::Extension(_) => None,
+            | PolicyObject::Acme(_)
+            | PolicyObject::Extension(_) => None,
         })
         .collect();
     let local_datacenter = state.mesh.as_ref().map(|mesh| &mesh.datacenter);
@@ -70,7 +73,8 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         }
         ReferencedName::Prefix(prefix) => {
             let start = sorted_names.partition_point(|name| name.as_str() < prefix);
-            let is_known = sorted_names.get(start).is_some_and(|name| name.as_str().starts_with(prefix));
+            let is_known =
+                sorted_names.get(start).is_some_and(|name| name.as_str().starts_with(prefix));
             (!is_known).then(|| format!("{prefix}*, which matches no service"))
         }
         ReferencedName::Node(name) => {
@@ -137,7 +141,8 @@ pub(super) fn destinations(object: &PolicyObject) -> Vec<&ServiceName> {
         | PolicyObject::Limit(_)
         | PolicyObject::External(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => Vec::new(),
+        | PolicyObject::Acme(_)
+        | PolicyObject::Extension(_) => Vec::new(),
     }
 }
 
@@ -191,8 +196,12 @@ fn referenced_names(object: &PolicyObject) -> BTreeSet<ReferencedName<'_>> {
 /// Returns the names that a caller pattern refers to.
 fn names_in_source(source: &Source) -> impl Iterator<Item = ReferencedName<'_>> {
     let (service, dc, node) = match source {
-        Source::Service { service, dc } => (Some(ReferencedName::Service(service)), dc.as_ref(), None),
-        Source::Pattern { services, dc } => (Some(ReferencedName::Prefix(services.prefix())), dc.as_ref(), None),
+        Source::Service { service, dc } => {
+            (Some(ReferencedName::Service(service)), dc.as_ref(), None)
+        }
+        Source::Pattern { services, dc } => {
+            (Some(ReferencedName::Prefix(services.prefix())), dc.as_ref(), None)
+        }
         Source::Node(node) => (None, None, Some(node)),
         Source::Any | Source::Spiffe(_) | Source::Conditional(_) => (None, None, None),
     };

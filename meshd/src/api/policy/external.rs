@@ -38,9 +38,9 @@ pub(super) fn check(
         let stored = stored_external(state, &external.service);
         let hosts = external.hosts.iter().filter(|host| host.is_local()).map(|host| {
             let problem = match external.discovery() {
- Some(_) => "has allow_loopback, which leads to each caller's own host".to_owned(),
- None => format!("has the host {host}, which is local to each caller's host"),
-};
+                Some(_) => "has allow_loopback, which leads to each caller's own host".to_owned(),
+                None => format!("has the host {host}, which is local to each caller's host"),
+            };
             (problem, stored_host(stored, host).is_some())
         });
         let ca = ca_path(external).filter(|path| !is_ca_file(path)).map(|path| {

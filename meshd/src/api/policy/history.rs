@@ -83,22 +83,15 @@ pub(in crate::api) async fn rollback(api_request: &ApiRequest) -> Result<Handler
 pub(super) fn rollback_change(
     state: &MeshState, version: u64, expected: Option<u64>, message: String,
 ) -> Result<PolicyChange, Failure> {
-        let (current, target) = (state.texts(), texts_at(state, version)?);
-        let differs = target.iter().filter(|(name, text)| current.get(*name) != Some(*text));
-        let owned = |(name, text): (&&str, &&str)| ((*name).to_owned(), (*text).to_owned());
-        let files: Vec<_> = differs.map(owned).collect();
-        let gone = current.keys().filter(|name| !target.contains_key(*name));
-        let remove = gone.map(|name| (*name).to_owned()).collect();
-        let files = parse(files.into_iter())?;
-        let warnings = empty_targets::warnings(state, &files);
-        Ok(PolicyChange {
-            expected,
-            files,
-            remove,
-            message,
-            warnings,
-            kind: ChangeKind::Rewrite,
-        })
+    let (current, target) = (state.texts(), texts_at(state, version)?);
+    let differs = target.iter().filter(|(name, text)| current.get(*name) != Some(*text));
+    let owned = |(name, text): (&&str, &&str)| ((*name).to_owned(), (*text).to_owned());
+    let files: Vec<_> = differs.map(owned).collect();
+    let gone = current.keys().filter(|name| !target.contains_key(*name));
+    let remove = gone.map(|name| (*name).to_owned()).collect();
+    let files = parse(files.into_iter())?;
+    let warnings = empty_targets::warnings(state, &files);
+    Ok(PolicyChange { expected, files, remove, message, warnings, kind: ChangeKind::Rewrite })
 }
 
 /// If an operator's version is pending confirmation, returns the command that rolls it back and a

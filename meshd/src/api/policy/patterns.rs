@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use mesh_core::compile;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject, PolicyTable, Protocol, RuleKind};
+use mesh_core::policy::{
+    ExtensionKind, PatternRule, PolicyFile, PolicyObject, PolicyTable, Protocol, RuleKind,
+};
 use mesh_core::state::MeshState;
 
 use super::diff::DIFF_WARNINGS_MAX;
@@ -45,7 +47,8 @@ pub(super) fn older_agent_warning(state: &MeshState, files: &[PolicyFile]) -> Op
     let stored = state.policy.files.values().flat_map(|active| &active.file.objects);
     let stored: BTreeSet<_> =
         stored.filter(|one| one.caller_pattern_kind().is_some()).map(PolicyObject::id).collect();
-    let deny = rules.iter().find(|(one, kind)| *kind == RuleKind::Deny && !stored.contains(&one.id()));
+    let deny =
+        rules.iter().find(|(one, kind)| *kind == RuleKind::Deny && !stored.contains(&one.id()));
     let (rule, effect) = match deny {
         Some((deny, _)) => (deny, "denies every caller"),
         None if stored.is_empty() => (first, "allows no caller"),

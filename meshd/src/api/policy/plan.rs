@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use mesh_core::api::{
-    ApplyResponse, PlanRequest, PlanResponse, PlanVerdict, PolicyWatchRequest, PolicyWatchResponse,
-    RecordCoverage, Replay, PlannedChange,
+    ApplyResponse, PlanRequest, PlanResponse, PlanVerdict, PlannedChange, PolicyWatchRequest,
+    PolicyWatchResponse, RecordCoverage, Replay,
 };
 use mesh_core::command::CommandKind;
 use mesh_core::identity::SpiffeId;
@@ -83,7 +83,9 @@ pub(in crate::api) async fn watch(request: &ApiRequest) -> Result<HandlerRespons
     watches.retain(|watch| may_write(&request.principal, &watch.target.service));
     let bytes = msgpack::len(&watches).map_err(|error| Failure::internal(&error))?;
     if bytes > WATCH_BYTES_MAX {
-        let text = format!("the rules to watch have {bytes} bytes, expected at most {WATCH_BYTES_MAX}: watch a smaller change");
+        let text = format!(
+            "the rules to watch have {bytes} bytes, expected at most {WATCH_BYTES_MAX}: watch a smaller change"
+        );
         return Err(Failure::new(FailureKind::TooLarge, "too_large", text));
     }
     let services: BTreeSet<_> = watches.iter().map(|watch| watch.target.service.clone()).collect();
@@ -99,9 +101,7 @@ pub(in crate::api) async fn watch(request: &ApiRequest) -> Result<HandlerRespons
 }
 
 /// Validates the change as an apply does, and compares the result with the active policy.
-async fn prepare(
-    request: &ApiRequest, planned: PlannedChange,
-) -> Result<Candidate, Failure> {
+async fn prepare(request: &ApiRequest, planned: PlannedChange) -> Result<Candidate, Failure> {
     let (state, principal) = (latest_state(request).await?, planning_principal(&request.principal));
     let work = move || {
         let mut change = match planned {
@@ -109,7 +109,9 @@ async fn prepare(
                 check_sizes(&apply.files)?;
                 change_from_request(&apply, &state, &principal, &OnceLock::new())?
             }
-            PlannedChange::Rollback(version) => rollback_change(&state, version, None, String::new())?,
+            PlannedChange::Rollback(version) => {
+                rollback_change(&state, version, None, String::new())?
+            }
         };
         let Diff { added, changed, removed } = validate_change(&state, &mut change, &principal)?;
         let next = preview_change(&state, &change, &principal)?;
@@ -117,7 +119,15 @@ async fn prepare(
         let replaced = replaced.filter_map(|name| Some(&state.policy.files.get(name)?.file));
         let changes = policy::diff(replaced, &change.files);
         let (version, revision, warnings) = (state.policy.version, state.revision, change.warnings);
-        let dry_run = ApplyResponse { version, revision, added, changed, removed, warnings, confirm_until: None };
+        let dry_run = ApplyResponse {
+            version,
+            revision,
+            added,
+            changed,
+            removed,
+            warnings,
+            confirm_until: None,
+        };
         let mut comparison = PolicyComparison::new(MeshState::clone(&state), next);
         comparison.add_tables(&changes);
         Ok(Candidate { state, dry_run, changes, comparison })
@@ -165,10 +175,19 @@ mod tests {
     #[test]
     fn a_restriction_is_unknown_if_a_host_missed_most_of_the_period() {
         let target = RecordTarget { service: name("orders"), stage: DecisionStage::Access };
-        let target = TargetReplay { target, restricts: true, requests: 1, breaks: 0, may_break: 0, other_flips: 0, settled: 0 };
+        let target = TargetReplay {
+            target,
+            restricts: true,
+            requests: 1,
+            breaks: 0,
+            may_break: 0,
+            other_flips: 0,
+            settled: 0,
+        };
         let replay = Replay { targets: vec![target], ..Replay::default() };
         for (days, expected) in [(1, PlanVerdict::Passes), (34, PlanVerdict::Unknown)] {
-            let gaps = vec![RecordGap { node: name("a"), missing_ms: days * DAY_MS, silent: false }];
+            let gaps =
+                vec![RecordGap { node: name("a"), missing_ms: days * DAY_MS, silent: false }];
             let coverage = RecordCoverage { from: START, to: START.plus(35 * DAY_MS), gaps };
             assert_eq!(verdict(&replay, &coverage), expected);
         }

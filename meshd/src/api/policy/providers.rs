@@ -40,7 +40,8 @@ fn urls(object: &PolicyObject) -> impl Iterator<Item = &String> {
         | PolicyObject::Rule(_)
         | PolicyObject::Limit(_)
         | PolicyObject::External(_)
-        | PolicyObject::Options(_) | PolicyObject::Extension(_)
+        | PolicyObject::Options(_)
+        | PolicyObject::Extension(_)
         | PolicyObject::Site(_) => [None, None],
     };
     urls.into_iter().flatten()

@@ -26,7 +26,8 @@ impl CallerCache {
     pub(super) fn may_call(
         &mut self, state: &MeshState, ids: &[SpiffeId], service: &ServiceName,
     ) -> bool {
-        let access = self.0.entry(service.clone()).or_insert_with(|| compile::access(state, service));
+        let access =
+            self.0.entry(service.clone()).or_insert_with(|| compile::access(state, service));
         access.as_ref().is_some_and(|access| ids.iter().any(|id| admits(access, id)))
     }
 }
@@ -55,7 +56,10 @@ mod tests {
             world.node(node, &["*"], key);
             world.host(node, service, service, &[]);
         }
-        world.policy("p", "allow.orders = [{ from = ['web', 'batch'] }]\ndeny.orders = [{ from = ['batch'] }]");
+        world.policy(
+            "p",
+            "allow.orders = [{ from = ['web', 'batch'] }]\ndeny.orders = [{ from = ['batch'] }]",
+        );
         let believed = ["a", "b", "c"].map(|node| {
             let ids = identities(&world.state, &name(node));
             CallerCache::default().may_call(&world.state, &ids, &name("orders"))

@@ -110,7 +110,8 @@ fn running_agent(status: Status) -> AgentFacts {
         servers: vec![("ctl-1:7300".to_owned(), Ok(()))],
         upstream_agents: vec![("db-2 at 10.0.0.5:7443".to_owned(), Ok(()))],
         host_file_errors: Vec::new(),
-        pool_faults: Vec::new(), idle_units: Vec::new(),
+        pool_faults: Vec::new(),
+        idle_units: Vec::new(),
         disk: disk_with(Ok(9 << 30), 0),
     }
 }

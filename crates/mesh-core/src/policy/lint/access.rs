@@ -7,9 +7,9 @@ use super::budget::{Budget, LOOKUP_COST};
 use super::coverage::covers_caller;
 use crate::name::ServiceName;
 use crate::policy::index::PolicyIndex;
-use crate::policy::{ExtensionKind, PatternRule, 
-    AccessMode, AuthzProtocol, Mode, PolicyObject, RouteMatch, Rule, RuleKind, ServicePolicy, Site,
-    SiteMode, Source,
+use crate::policy::{
+    AccessMode, AuthzProtocol, ExtensionKind, Mode, PatternRule, PolicyObject, RouteMatch, Rule,
+    RuleKind, ServicePolicy, Site, SiteMode, Source,
 };
 
 /// Compares objects with the rest of the policy. A private method that returns `None` has run out
@@ -207,7 +207,8 @@ impl<'a> AccessLinter<'a> {
 
 /// Returns whether `source` matches `service` in some datacenter and trust domain.
 fn may_be(source: &Source, service: &ServiceName) -> bool {
-    *source == Source::Any || service_of(source) == Some(service)
+    *source == Source::Any
+        || service_of(source) == Some(service)
         || matches!(source, Source::Pattern { services, .. } if services.matches(service))
 }
 

@@ -31,7 +31,8 @@ pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
         PolicyObject::External(_)
         | PolicyObject::Options(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {}
+        | PolicyObject::Acme(_)
+        | PolicyObject::Extension(_) => {}
     }
     warnings
 }

@@ -10,7 +10,10 @@ use std::collections::{BTreeMap, VecDeque};
 use super::budget::{Budget, LOOKUP_COST};
 use super::coverage::{covers_caller, covers_conditions, covers_request, covers_route};
 use crate::name::ServiceName;
-use crate::policy::{ExtensionKind, PatternRule, PolicyTable, HttpMatch, Mode, PolicyObject, Route, Rule, RuleKind, ServicePolicy, Source};
+use crate::policy::{
+    ExtensionKind, HttpMatch, Mode, PatternRule, PolicyObject, PolicyTable, Route, Rule, RuleKind,
+    ServicePolicy, Source,
+};
 
 /// Compares objects with the rest of the policy.
 pub(super) struct OverlapFinder<'a> {
@@ -26,7 +29,8 @@ impl<'a> OverlapFinder<'a> {
     pub(super) fn new(context: &[&'a PolicyObject]) -> Self {
         let budget = Budget::default();
         let patterns = context.iter().copied().filter_map(PatternRule::of).collect();
-        let mut finder = Self { patterns, services: BTreeMap::new(), rules: BTreeMap::new(), budget };
+        let mut finder =
+            Self { patterns, services: BTreeMap::new(), rules: BTreeMap::new(), budget };
         for object in context.iter().copied() {
             match object {
                 PolicyObject::Service(policy) if !policy.routes.is_empty() => {
@@ -131,7 +135,10 @@ impl<'a> OverlapFinder<'a> {
         Some(format!(
             "{}: {} allows nothing, because {} ({}) overrides it: a deny wins over every \
              allow, and traffic that no rule allows is denied anyway",
-            allow.origin, self.id_of(allow), self.id_of(deny), deny.origin
+            allow.origin,
+            self.id_of(allow),
+            self.id_of(deny),
+            deny.origin
         ))
     }
 
@@ -147,7 +154,10 @@ impl<'a> OverlapFinder<'a> {
         Some(format!(
             "{}: the conditions of {} restrict nothing, because {} ({}) allows the same requests \
              without them: narrow or remove that rule",
-            allow.origin, allow.id, self.id_of(other), other.origin
+            allow.origin,
+            allow.id,
+            self.id_of(other),
+            other.origin
         ))
     }
 

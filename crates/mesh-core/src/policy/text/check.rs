@@ -16,11 +16,10 @@ use crate::limits::{
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::index::PolicyIndex;
 use crate::policy::{
-    Defaults, ExtensionKind,
-    CheckContext, Extension,
-    DirectResponse, External, Fallback, HeaderChanges, HeaderMatch, Limit, Origin, PathMatch,
-    PolicyFile, PolicyObject, Protocol, QueryMatch, Resilience, Respond, Route, RouteActions,
-    RouteMatch, Rule, RuleKind, ServiceOptions, ServicePolicy, Target, ValueMatch,
+    CheckContext, Defaults, DirectResponse, Extension, ExtensionKind, External, Fallback,
+    HeaderChanges, HeaderMatch, Limit, Origin, PathMatch, PolicyFile, PolicyObject, Protocol,
+    QueryMatch, Resilience, Respond, Route, RouteActions, RouteMatch, Rule, RuleKind,
+    ServiceOptions, ServicePolicy, Target, ValueMatch,
 };
 
 /// Validates `files` as a whole: IDs, protocols, subsets and limits.
@@ -183,7 +182,8 @@ impl<'a> Checker<'a> {
                 PolicyObject::Options(_)
                 | PolicyObject::Site(_)
                 | PolicyObject::Issuer(_)
-                | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {}
+                | PolicyObject::Acme(_)
+                | PolicyObject::Extension(_) => {}
                 PolicyObject::External(External { service, origin, .. }) => {
                     self.externals.entry(service).or_insert(origin);
                 }
@@ -294,7 +294,9 @@ impl<'a> Checker<'a> {
                 Some(DirectResponse::Redirect(_)) => false,
                 None => route.steering.cors.is_none(),
             };
-            if !is_grpc_compatible && policy.protocol.or(self.default_protocol) == Some(Protocol::Grpc) {
+            if !is_grpc_compatible
+                && policy.protocol.or(self.default_protocol) == Some(Protocol::Grpc)
+            {
                 let message = "gRPC clients cannot use redirect, cors or a respond without grpc, expected such as respond = { grpc = 5 }";
                 self.error(file, route.origin.line, message.to_owned());
             }
@@ -507,7 +509,8 @@ fn patterns(object: &PolicyObject) -> usize {
         PolicyObject::External(_)
         | PolicyObject::Options(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => 0,
+        | PolicyObject::Acme(_)
+        | PolicyObject::Extension(_) => 0,
     }
 }
 
@@ -526,7 +529,8 @@ fn duplicate_message(object: &PolicyObject, id: &str, first: &Origin) -> String 
         | PolicyObject::External(_)
         | PolicyObject::Site(_)
         | PolicyObject::Issuer(_)
-        | PolicyObject::Acme(_) | PolicyObject::Extension(_) => {
+        | PolicyObject::Acme(_)
+        | PolicyObject::Extension(_) => {
             format!("{id} is declared twice, first at {first}")
         }
     }

@@ -12,9 +12,10 @@ pub(super) fn read(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Pos
     let table = reader.table("consul", value, "a table, written [consul]")?;
     reader.keys(&table, &CONSUL);
     reader.required("consul", &table, "catalog", "[\"traefik\"]")?;
-    let catalog = reader.list_of(&table, "catalog", "traefik", SOURCES_PER_RULE_MAX, |reader, item| {
-        reader.parsed("catalog", item, "a service's name such as \"traefik\"")
-    });
+    let catalog =
+        reader.list_of(&table, "catalog", "traefik", SOURCES_PER_RULE_MAX, |reader, item| {
+            reader.parsed("catalog", item, "a service's name such as \"traefik\"")
+        });
     Some((table.span.start, ConsulPolicy { catalog, origin: reader.origin(&table.span) }.into()))
 }
 

@@ -7,7 +7,8 @@ use crate::path::canonical_host;
 use crate::policy::{External, ExternalTls, PolicyObject};
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
-const EXTERNAL: Keys = Keys { known: &["hosts", "source", "tls"], reserved: &["cert", "key", "proxy"] };
+const EXTERNAL: Keys =
+    Keys { known: &["hosts", "source", "tls"], reserved: &["cert", "key", "proxy"] };
 const TLS: Keys = Keys { known: &["name", "ca"], reserved: &["cert", "key"] };
 const HOSTS: &str = "a list such as [\"api.example.com:443\"]";
 

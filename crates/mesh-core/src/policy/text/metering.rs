@@ -83,7 +83,8 @@ fn quota(
     let key = Vec::from_iter(keys(reader, table));
     let claims = table.get("claims").and_then(|value| claims(reader, value)).unwrap_or_default();
     let mode = table.get("mode").and_then(|value| reader.choice("mode", value, &MODES));
-    let fails_closed = table.get("on_loss").and_then(|v| reader.choice("on_loss", v, &FAILS_CLOSED));
+    let fails_closed =
+        table.get("on_loss").and_then(|v| reader.choice("on_loss", v, &FAILS_CLOSED));
     let (limit, per) = allowance(reader, label, table)?;
     let (mode, fails_closed) = (mode.unwrap_or(Mode::Enforce), fails_closed.unwrap_or(false));
     let (service, name, origin) = (service?, name?, reader.origin(&table.span));
@@ -103,7 +104,8 @@ fn allowance(
         }
         (None, None) => {
             let expected = "requests = \"100000/month\" or bytes = \"50GiB/day\"";
-            reader.missing(table.span.clone(), format!("{label} has no limit, expected {expected}"));
+            reader
+                .missing(table.span.clone(), format!("{label} has no limit, expected {expected}"));
             return None;
         }
     };
@@ -132,7 +134,9 @@ fn keys(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> BTreeSet<LimitKey
         let key = reader.parsed("key", item, "a string such as \"user\" or \"header:x-tenant\"");
         if let Some(LimitKey::Header(name)) = &key {
             if SECRET_HEADERS.contains(&name.as_str()) {
-                let message = format!("header {name} is a credential, which reports would show: count by \"user\" instead");
+                let message = format!(
+                    "header {name} is a credential, which reports would show: count by \"user\" instead"
+                );
                 reader.error(item.span(), message);
             }
             // Any caller can send any value, so it must not be able to use another caller's.
@@ -141,19 +145,24 @@ fn keys(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> BTreeSet<LimitKey
         keys.extend(key);
     }
     if keys.iter().filter(|key| **key != LimitKey::Identity).count() > LIMIT_KEYS_MAX {
-        let message = format!("key is too long, expected \"identity\" and at most {LIMIT_KEYS_MAX} more");
+        let message =
+            format!("key is too long, expected \"identity\" and at most {LIMIT_KEYS_MAX} more");
         reader.error(table.span.clone(), message);
     }
     keys
 }
 
-fn check(id: &str, service: &ServiceName, needs_http: bool, policy: &dyn CheckContext) -> Vec<String> {
+fn check(
+    id: &str, service: &ServiceName, needs_http: bool, policy: &dyn CheckContext,
+) -> Vec<String> {
     let mut errors = Vec::new();
     if let Some(reason) = policy.not_http(service).filter(|_| needs_http) {
         errors.push(format!("{id} counts by a property of HTTP requests, but {reason}"));
     }
     let tables = policy.tables(service).iter();
-    if tables.filter(|one| matches!(one, Extension::Meter(_) | Extension::Quota(_))).count() > TABLES_MAX {
+    if tables.filter(|one| matches!(one, Extension::Meter(_) | Extension::Quota(_))).count()
+        > TABLES_MAX
+    {
         errors.push(format!("{service} has more than {TABLES_MAX} meters and quotas"));
     }
     errors

@@ -142,9 +142,9 @@ pub(super) fn print_limit(out: &mut String, limit: &Limit) {
 fn print_external(out: &mut String, external: &External) {
     line(out, &format!("[external.{}]", external.service));
     match external.discovery() {
- Some(discovery) => pair(out, "source", Some(discovery.query.to_string())),
- None => pair(out, "hosts", Some(crate::tomltext::strings(&external.hosts))),
-}
+        Some(discovery) => pair(out, "source", Some(discovery.query.to_string())),
+        None => pair(out, "hosts", Some(crate::tomltext::strings(&external.hosts))),
+    }
     let Some(ExternalTls { name, ca }) = &external.tls else { return };
     let mut pairs = Vec::new();
     pairs.extend(name.as_ref().map(|name| ("name", string(name))));

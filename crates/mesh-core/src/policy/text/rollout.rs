@@ -40,7 +40,11 @@ pub(super) fn read(
     let approve = reader.list_of(table, "approve", "100%", STEPS_MAX, |reader, value| {
         let expected = format!("one of the steps {}", percentages(&steps));
         let step = percent(reader, "approve", value, &expected)?;
-        if steps.contains(&step) { Some(step) } else { reader.mismatch("approve", value, &expected) }
+        if steps.contains(&step) {
+            Some(step)
+        } else {
+            reader.mismatch("approve", value, &expected)
+        }
     });
     Some(PolicyObject::from(Rollout {
         service: service?,

@@ -1,13 +1,16 @@
 //! Parses and prints `[scale.NAME]`.
 
 use crate::name::ServiceName;
-use crate::policy::{CheckContext, Origin, PolicyObject, PolicyTable, ScalePolicy, ScaleTarget, TableScope};
+use crate::policy::{
+    CheckContext, Origin, PolicyObject, PolicyTable, ScalePolicy, ScaleTarget, TableScope,
+};
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, inline};
 
 const SCALE: Keys = Keys { known: &["min", "max", "target", "shrink_after"], reserved: &[] };
 const TARGET: Keys = Keys { known: &["in_flight", "rate", "cpu"], reserved: &[] };
 
-const DEFAULT_TARGET: ScaleTarget = ScaleTarget { in_flight: Some(10), rate: None, cpu_percent: None };
+const DEFAULT_TARGET: ScaleTarget =
+    ScaleTarget { in_flight: Some(10), rate: None, cpu_percent: None };
 const SHRINK_AFTER_MS: u64 = 300_000;
 const CPU_PERCENT_MAX: u32 = 100_000;
 
@@ -39,7 +42,9 @@ fn target(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<ScaleTarget>
         reader.error(value.span(), format!("target is empty, expected {expected}"));
     }
     Some(ScaleTarget {
-        in_flight: table.get("in_flight").and_then(|v| reader.integer("in_flight", v, 1..=1_000_000)),
+        in_flight: table
+            .get("in_flight")
+            .and_then(|v| reader.integer("in_flight", v, 1..=1_000_000)),
         rate: table.get("rate").and_then(|v| reader.parsed("rate", v, "a rate such as \"200/s\"")),
         cpu_percent: table.get("cpu").and_then(|v| cpu_percent(reader, v)),
     })
@@ -85,7 +90,8 @@ impl PolicyTable for ScalePolicy {
     }
 
     fn check(&self, policy: &dyn CheckContext) -> Vec<String> {
-        let message = || format!("{} is for an external service, which has no pools: remove it", self.id());
+        let message =
+            || format!("{} is for an external service, which has no pools: remove it", self.id());
         policy.is_external(&self.service).then(message).into_iter().collect()
     }
 }
@@ -96,7 +102,8 @@ mod tests {
 
     #[test]
     fn table_round_trips() {
-        let text = "[scale.web]\nmin = 0\nmax = 4\ntarget = { in_flight = 2, rate = '9/m', cpu = '250%' }";
+        let text =
+            "[scale.web]\nmin = 0\nmax = 4\ntarget = { in_flight = 2, rate = '9/m', cpu = '250%' }";
         let objects = parse("a.toml", text).unwrap().objects;
         assert_eq!(parse("a.toml", &print(&objects)).unwrap().objects, objects);
     }

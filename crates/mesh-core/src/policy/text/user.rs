@@ -96,7 +96,9 @@ pub(super) fn with_conditions(
 
 /// Adds the table `value` to `claims`. Members of a nested table are named `outer.inner`, so the
 /// maximum length of a name bounds the recursion.
-pub(super) fn read_claims(reader: &mut TomlReader<'_>, prefix: &str, value: &Value<'_>, claims: &mut Claims) {
+pub(super) fn read_claims(
+    reader: &mut TomlReader<'_>, prefix: &str, value: &Value<'_>, claims: &mut Claims,
+) {
     let expected = "a table such as { groups = \"support\" }";
     let Some(table) = reader.table("claims", value, expected) else { return };
     if table.entries.is_empty() {

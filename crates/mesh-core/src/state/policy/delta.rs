@@ -38,8 +38,10 @@ impl<'a> PolicyDelta<'a> {
     /// Validates the changed services, and the services that send traffic to them.
     pub(super) fn check(&self, is_proposed: bool) -> Vec<Diagnostic> {
         let bytes: usize = self.after.values().map(|active| active.file.text.len()).sum();
-        if bytes > POLICY_APPLY_BYTES_MAX || self.after.len() > POLICY_FILES_MAX
-            || changed_objects(&self.before.files, self.after).any(PolicyObject::is_shared) {
+        if bytes > POLICY_APPLY_BYTES_MAX
+            || self.after.len() > POLICY_FILES_MAX
+            || changed_objects(&self.before.files, self.after).any(PolicyObject::is_shared)
+        {
             return check_all(self.after, is_proposed);
         }
         let mut scope = self.services.clone();

@@ -74,7 +74,13 @@ impl MeshState {
 
 /// Returns whether the per-service index covers `object`.
 pub(super) fn is_indexed(object: &PolicyObject) -> bool {
-    !matches!(object, PolicyObject::Site(_) | PolicyObject::Issuer(_) | PolicyObject::Acme(_) | PolicyObject::Extension(_))
+    !matches!(
+        object,
+        PolicyObject::Site(_)
+            | PolicyObject::Issuer(_)
+            | PolicyObject::Acme(_)
+            | PolicyObject::Extension(_)
+    )
 }
 
 /// Returns whether validating `object` needs files that the index does not lead to.
@@ -108,7 +114,8 @@ fn as_dependency(object: &PolicyObject) -> Option<Dependency<'_>> {
         PolicyObject::Rule(_)
         | PolicyObject::Limit(_)
         | PolicyObject::External(_)
-        | PolicyObject::Options(_) | PolicyObject::Extension(_) => None,
+        | PolicyObject::Options(_)
+        | PolicyObject::Extension(_) => None,
     }
 }
 

@@ -53,7 +53,11 @@ impl MeshState {
         let Some(index) = self.shared_index() else { return Vec::new() };
         let names = index.files_matching(service).into_iter();
         let rules = names.filter_map(|name| self.policy.files.get(name)).flat_map(|active| {
-            active.file.shared_objects().filter_map(PatternRule::of).map(|rule| (rule, active.version))
+            active
+                .file
+                .shared_objects()
+                .filter_map(PatternRule::of)
+                .map(|rule| (rule, active.version))
         });
         rules.filter(|(rule, _)| rule.services.matches(service)).collect()
     }

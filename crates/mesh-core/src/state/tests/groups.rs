@@ -10,7 +10,10 @@ use crate::testing::{admin, agent, name, restore_cluster, server, set_liveness, 
 fn a_repeated_join_is_one_use_and_tokens_expire() {
     let (mut world, proof) = (GroupWorld::new(9), || JoinProof::Token(name("group-t")));
     world.change(admin(), group_token(2)).unwrap();
-    assert_eq!([1, 1, 2, 3, 2].map(|seed| world.join(proof(), seed).is_ok()), [true, true, true, false, true]);
+    assert_eq!(
+        [1, 1, 2, 3, 2].map(|seed| world.join(proof(), seed).is_ok()),
+        [true, true, true, false, true]
+    );
     world.now = world.now.plus(60_000);
     assert!(world.join(proof(), 4).unwrap_err().to_string().contains("expired"));
 }

@@ -209,7 +209,8 @@ async fn remote_queries(client: &Client) {
     let _ = client.set_maintenance(&node, &end).await;
     let apply = json!({ "files": [], "prune": false, "dry_run": true, "message": "" });
     let _ = client.plan_policy(&from_value(json!({ "change": { "rollback": 1 } })).unwrap()).await;
-    let _ = client.watch_policy(&from_value(json!({ "apply": apply, "seconds": 1 })).unwrap()).await;
+    let _ =
+        client.watch_policy(&from_value(json!({ "apply": apply, "seconds": 1 })).unwrap()).await;
     let _ = client.suggest_rules(&from_value(json!({ "service": "x" })).unwrap()).await;
     let report = json!({ "process": 1, "number": 1, "from": 0, "to": 0, "rows": [] });
     let _ = client.report_requests(&from_value(report).unwrap()).await;
@@ -244,7 +245,8 @@ async fn gateway(client: &Client) {
 
 async fn groups(client: &Client) {
     let group = "x".parse().unwrap();
-    let settings = json!({ "policy": NodePolicy::default(), "max_nodes": 1, "forget_after_seconds": 1 });
+    let settings =
+        json!({ "policy": NodePolicy::default(), "max_nodes": 1, "forget_after_seconds": 1 });
     let join = json!({ "credential": "x", "secret_hash": mesh_core::catalog::KeyHash([0; 32]) });
     let (token, drain) = (json!({ "ttl_seconds": 1 }), json!({ "node": "x", "drained": true }));
     let _ = client.groups().await;

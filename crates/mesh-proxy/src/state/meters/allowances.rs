@@ -87,7 +87,8 @@ impl Allowances {
         for (account, balances) in balances {
             let rows = self.rows(&account.service, |known| known == account, || account.clone());
             for (row, QuotaBalance { used, granted }) in balances {
-                let Allowance { balance, uncollected, .. } = rows.entry_ref(row.as_str()).or_default();
+                let Allowance { balance, uncollected, .. } =
+                    rows.entry_ref(row.as_str()).or_default();
                 balance.used = balance.used.max(used.saturating_add(*uncollected));
                 balance.granted = *granted;
             }
@@ -96,8 +97,13 @@ impl Allowances {
 
     /// Returns every balance.
     pub fn balances(&self) -> QuotaReply {
-        let balances = |rows: &Rows| rows.iter().map(|(row, one)| (row.clone(), one.balance)).collect();
-        self.services.values().flatten().map(|(account, rows)| (account.clone(), balances(rows))).collect()
+        let balances =
+            |rows: &Rows| rows.iter().map(|(row, one)| (row.clone(), one.balance)).collect();
+        self.services
+            .values()
+            .flatten()
+            .map(|(account, rows)| (account.clone(), balances(rows)))
+            .collect()
     }
 
     /// Records that the host has no quota, so that the leader's silence is no loss.
@@ -111,9 +117,13 @@ impl Allowances {
 
     /// Returns the allowance of `row` at the time `now`.
     pub(crate) fn of(&mut self, quota: &UsageQuota, row: &str, now: UnixMillis) -> &mut Allowance {
-        let (period, kind) = (Period::containing(quota.per, now), AccountKind::Quota(quota.limit.unit));
+        let (period, kind) =
+            (Period::containing(quota.per, now), AccountKind::Quota(quota.limit.unit));
         let is_match = |known: &Account| {
-            known.name == quota.name && known.period == period && known.kind == kind && known.key == quota.key
+            known.name == quota.name
+                && known.period == period
+                && known.kind == kind
+                && known.key == quota.key
         };
         let rows = self.rows(&quota.service, is_match, || Account::of_quota(quota, now));
         let allowance = if rows.len() < ROWS_MAX || rows.contains_key(row) {
@@ -130,7 +140,8 @@ impl Allowances {
         let mut table = UsageTable::default();
         for (account, rows) in self.services.values_mut().flatten() {
             for (row, allowance) in rows.iter_mut().filter(|(_, one)| one.uncollected > 0) {
-                let (amount, zero) = (mem::take(&mut allowance.uncollected), UsageCounts::default());
+                let (amount, zero) =
+                    (mem::take(&mut allowance.uncollected), UsageCounts::default());
                 let counts = if account.kind == AccountKind::Quota(QuotaUnit::Bytes) {
                     UsageCounts { request_bytes: amount, ..zero }
                 } else {
@@ -146,12 +157,16 @@ impl Allowances {
         table
     }
 
-    fn rows(&mut self, service: &ServiceName, is_match: impl Fn(&Account) -> bool, create: impl FnOnce() -> Account) -> &mut Rows {
+    fn rows(
+        &mut self, service: &ServiceName, is_match: impl Fn(&Account) -> bool,
+        create: impl FnOnce() -> Account,
+    ) -> &mut Rows {
         let accounts = self.services.entry(service.clone()).or_default();
-        let index = accounts.iter().position(|(account, _)| is_match(account)).unwrap_or_else(|| {
-            accounts.push((create(), Rows::new()));
-            accounts.len() - 1
-        });
+        let index =
+            accounts.iter().position(|(account, _)| is_match(account)).unwrap_or_else(|| {
+                accounts.push((create(), Rows::new()));
+                accounts.len() - 1
+            });
         &mut accounts[index].1
     }
 }
@@ -186,30 +201,41 @@ mod tests {
 
     #[test]
     fn usage_and_grants_end_with_their_period() {
-        for period in ["2028-02-28", "2028-02", "2028-12"].map(|text| text.parse::<Period>().unwrap()) {
+        for period in
+            ["2028-02-28", "2028-02", "2028-12"].map(|text| text.parse::<Period>().unwrap())
+        {
             let (mut all, quota) = (Allowances::default(), quota(period.unit()));
             let (last, next) = (UnixMillis(period.end().0 - 1), period.end());
             let balance = QuotaBalance { used: 12, granted: 5 };
             let reply = vec![(Account::of_quota(&quota, last), vec![("a\t".to_owned(), balance)])];
             all.update(&reply);
             // The clock steps back once.
-            let left = [period.start(), last, next, last].map(|now| spend(&mut all, &quota, "a\t", now));
+            let left =
+                [period.start(), last, next, last].map(|now| spend(&mut all, &quota, "a\t", now));
             assert_eq!(left, [2, 1, 9, 0], "{period}");
             let taken = Vec::from_iter(all.take(next).rows().map(|(.., counts)| counts.requests));
             assert_eq!((taken, all.balances().len()), (vec![3, 1], 1));
             all.update(&reply);
-            assert_eq!(spend(&mut all, &quota, "a\t", next), 8, "a late reply is for the old period");
+            assert_eq!(
+                spend(&mut all, &quota, "a\t", next),
+                8,
+                "a late reply is for the old period"
+            );
         }
     }
 
     #[test]
     fn million_invented_tenants_keep_the_allowances_bounded() {
-        let (mut all, quota, now) = (Allowances::default(), quota(CalendarUnit::Day), UnixMillis(0));
+        let (mut all, quota, now) =
+            (Allowances::default(), quota(CalendarUnit::Day), UnixMillis(0));
         for tenant in 0..1_000_000 {
             spend(&mut all, &quota, &format!("{tenant}\t"), now);
         }
         assert_eq!(all.balances()[0].1.len(), ROWS_MAX + 1);
-        assert_eq!(all.take(now).rows().map(|(.., counts)| counts.requests).sum::<u64>(), 1_000_000);
+        assert_eq!(
+            all.take(now).rows().map(|(.., counts)| counts.requests).sum::<u64>(),
+            1_000_000
+        );
         assert_eq!(spend(&mut all, &quota, "0\t", now), 8, "a known tenant keeps its allowance");
     }
 }

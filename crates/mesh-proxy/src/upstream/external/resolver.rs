@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hashbrown::HashMap;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
-use mesh_core::resource::{DiscoveredEndpoint, Endpoint, EndpointState, ExternalHost, ServiceEndpoints};
+use mesh_core::resource::{
+    DiscoveredEndpoint, Endpoint, EndpointState, ExternalHost, ServiceEndpoints,
+};
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Checker, patterns};
 use crate::limits::PATTERNS_PER_SERVICE_MAX;
 use crate::name::ServiceName;
-use crate::policy::{
-    ExtensionKind, PatternRule, PolicyFile, PolicyObject, PolicyTable,
-};
+use crate::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject, PolicyTable};
 
 /// What one service can get from `*`, and again from all other patterns. The two are counted
 /// separately, so that a team's rules leave room for an admin's.
@@ -49,7 +47,8 @@ impl Checker<'_> {
         }
         let objects = files.iter().flat_map(|file| &file.objects);
         let services: BTreeSet<_> = objects.filter_map(callee).collect();
-        for service in services.into_iter().filter(|one| scope.is_none_or(|all| all.contains(one))) {
+        for service in services.into_iter().filter(|one| scope.is_none_or(|all| all.contains(one)))
+        {
             let deny = prefixes(service.as_str()).find_map(|one| groups.get(one)?.http_deny);
             if let Some(((file, rule), reason)) = deny.zip(self.non_http_reason(service)) {
                 let message = format!(

@@ -17,7 +17,10 @@ const CASES: &[(&str, &str)] = &[
     ("[[alow.a]]", "1:3: unknown key \"alow\", expected \"allow\""),
     ("[service.a]\nmirror = { attempts = 2 }", "2:1: \"mirror\" is not supported in this version"),
     ("[service.a]\nshed = {}", "2:1: \"shed\" is not supported in this version"),
-    ("[defaults]\nbalance = 'random'", "2:1: balance cannot have a default: set it in [service.NAME]"),
+    (
+        "[defaults]\nbalance = 'random'",
+        "2:1: balance cannot have a default: set it in [service.NAME]",
+    ),
     (
         "[[service.a.route]]\nto = [{}]\ncircuit = {}",
         "3:1: \"circuit\" is not supported in this version",

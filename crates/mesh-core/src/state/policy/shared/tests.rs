@@ -51,7 +51,8 @@ fn each_policy_version_resolves_its_own_patterns() {
     let (mut world, mut versions) = (world_with(""), Vec::new());
     for n in 0..10 {
         versions.push(world.state.clone());
-        let rules = format!("allow.'a*' = [{{ from = ['c{n}'] }}]\nallow.'*' = [{{ from = ['d{n}'] }}]");
+        let rules =
+            format!("allow.'a*' = [{{ from = ['c{n}'] }}]\nallow.'*' = [{{ from = ['d{n}'] }}]");
         world.policy(&format!("{n}.toml"), &rules);
         for (count, state) in versions.iter().enumerate() {
             let found = ["a", "b"].map(|one| state.pattern_rules(&name(one)).len());
