@@ -1,13 +1,14 @@
 """Host groups: joining by token and by JWT, vanishing, revocation and the scaler's rights."""
 
 import json
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
 
 from harness.cluster import Cluster, instance
-from harness.processes import free_port
+from harness.processes import LOOPBACK, free_port
 from harness.servers import APPS
 
 NUMBERS = count()
@@ -50,6 +51,17 @@ class Host:
         command = (self.cluster.binaries / "mesh-agent", "--config", self.config)
         self.cluster.processes.start(self.name, *command, port=self.port)
         wait(self.cluster, "it registers", lambda: self.show().get("instances"))
+
+    def start_with_pool(self, first_port):
+        """Starts the agent with three slots, and a stand-in for systemd."""
+        processes, port = self.cluster.processes, free_port()
+        command = (sys.executable, APPS / "units.py", self.cluster.binaries / "mesh-agent")
+        processes.start(f"{self.name}-systemd", *command, self.home, LOOPBACK, port, port=port)
+        pool = '[pool.web]\nservice = "web"\nunit = "web@.service"\n'
+        self.cluster.set_instances(self.name, f'{pool}ports = "{first_port}-{first_port + 2}"\n')
+        processes.env["MESH_AGENT_UNITS_SOCKET"] = str(self.home / "units.sock")
+        assert self.join(*create_token(self.cluster, self.group)) == ""
+        self.start()
 
     def show(self):
         shown = self.cluster.mesh("node", "show", self.node, "--output=json", check=False)
@@ -114,6 +126,12 @@ def by_jwt(cluster, group, jwt):
     return "--ca-pin", pin, "--jwt-file", cluster.processes.write("jwt", f"{jwt}\n")
 
 
+def script(cluster, text):
+    path = cluster.processes.write(f"script-{next(NUMBERS)}", f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
 def test_fifty_hosts_race_for_twenty_uses_and_half_of_them_vanish(cluster, group):
     token = create_token(cluster, group, "--uses", 20)
     hosts = [Host(cluster, group) for _ in range(50)]
@@ -176,6 +194,52 @@ def test_only_the_right_jwt_joins_and_only_once(cluster, group, issuer, keys):
     assert "mesh group unblock" in clone.join(*credential)
     cluster.mesh("group", "unblock", group, host.node)
     assert host.join(*credential) == ""
+
+
+def test_a_program_supplies_the_jwt(cluster, group, issuer):
+    cluster.mesh(
+        "group", "set", group, "--issuer", issuer, "--audience=mesh", "--claim=scope=write"
+    )
+    host, pin = Host(cluster, group), cluster.query("group", "show", group)["ca_pin"]
+    flags = ("--ca-pin", pin, "--jwt-command")
+    assert "absent" in host.join(*flags, cluster.home / "absent")
+    assert "failed: no role" in host.join(*flags, script(cluster, "echo no role >&2; exit 1"))
+    assert "JWT" in host.join(*flags, script(cluster, "true"))
+    assert host.join(*flags, script(cluster, f"echo {issue(cluster, issuer)}")) == ""
+    host.start()
+    host.kill()
+
+
+def test_the_hook_adds_a_host_and_removes_a_replaced_one(cluster, processes, group):
+    def scale(minimum):
+        rule = f'min = {minimum}\nmax = 6\ntarget = {{ rate = "5/s" }}\nshrink_after = "1s"'
+        cluster.apply("web", f'[service.web]\nprotocol = "http"\n[scale.web]\n{rule}\n')
+
+    def ready():
+        pools = cluster.query("scale", "status")["services"][0]["pools"]
+        return {pool["node"]: pool["ready"] for pool in pools if pool["available"]}
+
+    first, second, calls = Host(cluster, group), Host(cluster, group), processes.write("calls", "")
+    scale(4)
+    first.start_with_pool(11_000)
+    processes.start(
+        *("hook", cluster.binaries / "mesh", "scale", "hosts", group),
+        *("--exec", script(cluster, f'echo "$@" >>{calls}')),
+        *("--grow-after=1s", "--shrink-after=1s", "--drain=1s"),
+        *create_token(cluster, group, "--scaler"),
+        port=cluster.servers["meshd"],  # The hook has no port of its own.
+    )
+    wait(cluster, "it asks for a host", lambda: calls.read_text() == f"{group} 2\n")
+    second.start_with_pool(11_010)
+    wait(cluster, "four instances are ready", lambda: sum(ready().values()) == 4)
+    scale(2)
+    wait(cluster, "it removes a host", lambda: calls.read_text().count("\n") == 2)
+    [(kept, instances)] = ready().items()
+    [removed] = {first.node, second.node} - {kept}
+    assert instances >= 2
+    assert calls.read_text() == f"{group} 2\n{group} 1 {removed} 127.0.0.1\n"
+    for name in ("hook", first.name, second.name):
+        processes.kill(name)
 
 
 def test_revoking_a_host_ends_its_token(cluster, group):
