@@ -222,7 +222,7 @@ def test_operator_sees_only_its_own_services(cluster, web):
     assert "tenants" not in cluster.mesh("usage", "--format", "csv", *operator).stdout
     assert cluster.query("quota", "list", *operator) == []
     assert "user=partners/acme" not in cluster.mesh("events", *operator).stdout
-    assert "user=partners/acme" not in cluster.mesh("audit", "-o", "json", *operator).stdout
+    assert "user=partners/acme" not in str(cluster.query("audit", "list", *operator))
     for command in ("usage tenants", "usage verify", "quota grant files/volume 1KiB"):
         assert cluster.mesh(*command.split(), *operator, check=False).returncode != 0
 
@@ -260,11 +260,12 @@ def test_released_agent_is_a_gap_and_denies_under_a_quota(cluster, web, applicat
     with monkeypatch.context() as patch:
         patch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
         cluster.add_host("old", instance("legacy", application))
-        cluster.add_host("old-caller", Caller("web", "vendor").instance)
-        cluster.add_host("old-unmetered", Caller("web", "legacy").instance)
+        for node, upstream in [("old-unmetered", "legacy"), ("old-caller", "vendor")]:
+            cluster.add_host(node, instance("web", application) + f'upstreams = ["{upstream}"]')
     cluster.add_host("new", caller.instance)
     caller.wait_for(cluster.processes, 200, "legacy")
-    cluster.processes.wait_until("both hosts have a gap", lambda: gaps() == ["old", "old-caller"])
+    cluster.processes.wait_until("both hosts have a gap", lambda: len(gaps()) >= 2)
+    assert gaps() == ["old", "old-caller"]
     assert "old counts no usage" in cluster.mesh("status", check=False).stdout
     cluster.apply("legacy-quota", '[[quota.legacy]]\nname = "q"\nrequests = "100000/day"')
     caller.wait_for(cluster.processes, 403, "legacy")
