@@ -9,7 +9,7 @@ use mesh_net::clock::now;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{comma_list, table};
+use crate::output::{comma_list, note, table};
 use crate::util::time::relative;
 use crate::util::usage::{format_size, parse_key, unique_keys};
 
@@ -69,7 +69,20 @@ pub(crate) async fn run(context: &Context, command: QuotaCommand) -> Result<(), 
             let done = format!("granted {amount} more of {service}/{name} until its period ends");
             let request =
                 GrantQuotaRequest { service, name, key: unique_keys(key)?, amount, replace };
-            let written = context.client()?.grant_quota(&request).await?;
+            let client = context.client()?;
+            let quotas = client.quotas(Some(&request.service)).await?;
+            let written = client.grant_quota(&request).await?;
+            let mut known = quotas
+                .iter()
+                .filter(|quota| quota.name == request.name)
+                .flat_map(|quota| &quota.keys);
+            if !request.key.is_empty()
+                && !known.any(|status| status.key == request.key && status.used > 0)
+            {
+                note(
+                    "warning: this key has no usage in this period; check its spelling with `mesh quota list`",
+                );
+            }
             context.output.show(&written, || done)
         }
     }

@@ -28,7 +28,8 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Runs until it is stopped. The program is called as `PROGRAM GROUP N`, where N is the total number \
-of hosts wanted, so a repeated call must be harmless. To remove a host, which is drained by then, \
+of hosts wanted, and must do nothing if the group is already that large or larger. \
+To remove a host, which is drained by then, \
 the call is `PROGRAM GROUP N NODE ADDRESS`. Use a token from `mesh group token GROUP --scaler`.
 
 Examples:

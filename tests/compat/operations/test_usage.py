@@ -212,6 +212,8 @@ def test_plan_is_enforced_per_api_key_until_more_is_granted(cluster, processes, 
     web.wait_for(processes, 200, "plans", acme)
     assert [web.call("plans", headers=acme).status for _ in range(2)] == [200, 429]
     assert any("quota_granted" in line and "partners/acme" in line for line in events())
+    misspelled = cluster.mesh("quota", "grant", "plans/free", 2, "--key", "user=acme")
+    assert "this key has no usage" in misspelled.stderr
 
 
 def test_operator_sees_only_its_own_services(cluster, web):

@@ -7,7 +7,7 @@ use super::service::{CONNECT_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, protocol, timeout, 
 use super::{PositionedObject, resilience};
 use crate::catalog::ServiceGlob;
 use crate::policy::{Balance, Defaults, Origin, PatternRule, PolicyTable, RuleKind, TableScope};
-use crate::tomltext::{Keys, Table, TomlReader, Value, string};
+use crate::tomltext::{Keys, Table, TomlReader, Value, inline, string};
 
 const DEFAULTS: Keys = Keys {
     known: &[
@@ -97,8 +97,10 @@ impl PolicyTable for Defaults {
         pair(out, "timeout", self.timeout_ms.map(duration));
         pair(out, "connect_timeout", self.connect_timeout_ms.map(duration));
         pair(out, "trace", self.trace.map(|percent| string(&format!("{percent}%"))));
-        pair(out, "balance.slow_start", self.slow_start_ms.map(duration));
-        pair(out, "balance.locality", self.locality.map(print_locality));
+        let slow_start = self.slow_start_ms.map(|ms| ("slow_start", duration(ms)));
+        let locality = self.locality.map(|locality| ("locality", print_locality(locality)));
+        let balance: Vec<_> = slow_start.into_iter().chain(locality).collect();
+        pair(out, "balance", (!balance.is_empty()).then(|| inline(balance)));
         resilience::lines(&self.resilience).iter().for_each(|text| line(out, text));
     }
 }
