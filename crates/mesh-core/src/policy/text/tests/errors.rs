@@ -19,7 +19,7 @@ const CASES: &[(&str, &str)] = &[
     ("[service.a]\nshed = {}", "2:1: \"shed\" is not supported in this version"),
     (
         "[defaults]\nbalance = 'random'",
-        "2:1: balance cannot have a default: set it in [service.NAME]",
+        "2:11: balance is \"random\", expected a table with only slow_start and locality: set the rest in [service.NAME]",
     ),
     (
         "[[service.a.route]]\nto = [{}]\ncircuit = {}",
