@@ -99,16 +99,23 @@ def test_totals_are_exact_through_failures(processes, binaries, service_manager,
 
 @pytest.mark.parametrize("kills", [2, slow(20)])
 def test_kills_never_overcount_and_lose_only_within_gaps(cluster, processes, kills):
-    shop, connections = MeteredShop(cluster, 1), 2
+    shop, connections, killed_at = MeteredShop(cluster, 1), 2, []
     with Load(shop.port, 200, connections=connections) as load:
         for number in range(kills):
             serve(processes, load, 250 + 13 * number)
             processes.kill("app-0")
+            killed_at.append(time.time() * 1000)
             cluster.start_agent("app-0")
         serve(processes, load, 50)
     processes.stop("app-0")
     cluster.start_agent("app-0")
-    processes.wait_until("each kill is declared", lambda: len(shop.gaps()) == kills)
+
+    def are_declared():
+        gaps = [gap for gap in shop.gaps() if gap["cause"] == "unclean_stop"]
+        return all(any(gap["from"] <= at <= gap["to"] for gap in gaps) for at in killed_at)
+
+    # A kill during a seal extends its gap by one record, which can join it to the previous gap.
+    processes.wait_until("each kill is declared", are_declared)
     arrivals = shop.arrivals()
     in_gaps = [[at for at in arrivals if gap["from"] <= at <= gap["to"]] for gap in shop.gaps()]
     # A request that was in flight when a gap began reached the application before it.
