@@ -41,7 +41,7 @@ pub(super) fn load(path: &Path) -> StoredPools {
     loaded
         .inspect_err(|error| {
             tracing::error!(
-                "cannot load the state of the pools, so their instances start anew: {error}"
+                "cannot load the state of the pools, so their instances start again: {error}"
             )
         })
         .unwrap_or_default()

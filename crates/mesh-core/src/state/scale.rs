@@ -12,7 +12,7 @@ use crate::replicated::ScaleOverride;
 use crate::time::UnixMillis;
 
 impl ClusterState {
-    /// Returns the override of `service` that is in force at `now`.
+    /// Returns the override of `service` that applies at `now`.
     pub fn scale_override(&self, service: &ServiceName, now: UnixMillis) -> Option<&ScaleOverride> {
         let stored = self.extensions.scale_overrides.get(service)?;
         stored.until.is_none_or(|until| now < until).then_some(stored)
