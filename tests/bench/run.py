@@ -10,7 +10,7 @@ ROOT = os.path.dirname(os.path.abspath(__file__))
 MB = os.path.join(ROOT, "bin", "meshbench")
 CERTS = os.path.join(ROOT, "state", "certs")
 BE = {"http": "127.0.0.1:9001", "h2": "127.0.0.1:9002", "tcp": "127.0.0.1:9003"}
-DEFAULT_PEERS = "direct,floor,envoy,envoy-h1,haproxy,haproxy-h2,haproxy28,nginx,traefik"
+DEFAULT_PEERS = "direct,floor,envoy,haproxy-h2,haproxy28,nginx"
 
 # name: (port kind, client arguments, seconds factor, headline column, higher is better, group)
 TESTS = {
@@ -34,9 +34,6 @@ TESTS = {
     "conn_tcp":   ("tcp", "tcp --mode connect --conns 16", 1, "rps", True, "conn"),
     **{name: (w.port, w.label, 1, "rps", True, "real") for name, w in realistic.WORKLOADS.items()},
 }
-
-# peers that are opaque to HTTP: shown, but no candidate for "best peer" in the HTTP tests
-L4_ONLY = {"ztunnel"} | set(os.environ.get("MB_L4_ONLY", "").split(","))
 
 def machine():
     """what it ran on, by what the system says of itself"""
@@ -339,7 +336,7 @@ def summarise(path, subject=None):
         direct = med(g("direct", "p50")) or 0
         # the best peer is by the column least harmed by a busy machine: CPU-normalised throughput, or p50
         key = norm if up else "p50"
-        best = {k: ((max if (k != "p50") else min)([(med(g(p, k)), p) for p in real if med(g(p, k)) and not (p in L4_ONLY and TESTS[test][0] != "tcp")], default=(None, ""))) for k in (key, col)}
+        best = {k: ((max if (k != "p50") else min)([(med(g(p, k)), p) for p in real if med(g(p, k))], default=(None, ""))) for k in (key, col)}
         print(f"### {test}  (`{args}`)")
         rows = []
         for p in peers:
@@ -395,7 +392,7 @@ def compact(paths, subject=None):
         rr = [r for r in runs if r["test"] == t]
         if not rr: continue
         v = {p: med([r["res"][key] for r in rr if r["peer"] == p]) for p in peers}
-        cand = [(v[p], p) for p in real if v[p] and not (p in L4_ONLY and TESTS[t][0] != "tcp")]
+        cand = [(v[p], p) for p in real if v[p]]
         if not cand: continue
         b = (max if up else min)(cand)
         rows.append([f"{t} {label}"] + [fmt(v[p]) if v[p] else "-" for p in peers] + [b[1]])

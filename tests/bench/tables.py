@@ -4,15 +4,12 @@
     ./tables.py digest PIN1.jsonl [FREE2.jsonl]      results of run.py, by profile -> tests/results/bench.json
     ./tables.py features results/RUN.jsonl...        what its phase `instructions` counted -> tests/results/features.json
     ./tables.py telemetry results/RUN.jsonl          ours beside ours-telemetry -> tests/results/telemetry.json
-    ./tables.py before results/RUN.jsonl             ours beside the subject `before` -> tests/results/before.json
-    ./tables.py tunnels results/RUN.jsonl            ours beside the subject `tunnels` -> tests/results/tunnels.json
     ./tables.py write                                tests/results -> docs/reference/performance.md
     ./tables.py check                                whether the page says what the results say
-    ./tables.py show goals|before                    prints a table that is not on the page
 """
-import json, os, re, subprocess, sys
+import json, math, os, re, statistics, subprocess, sys
 
-import control, goals
+import control
 import run as harness
 from control import dig, lines_of
 
@@ -92,6 +89,25 @@ def three(values):
     found = [v for v in values if v is not None]
     return [harness.med(found), min(found), max(found)] if found else None
 
+def by_round(recs, peer, test, column):
+    own = (r for r in recs if r["rec"] == "run" and (r["peer"], r["test"]) == (peer, test))
+    return {r["round"]: r["res"][column] for r in own if r["res"] and r["res"].get(column) and not r["res"]["errors"] + r["res"]["non2xx"]}
+
+def interval(ratios):
+    """their median, and the two of them between which the true one lies with 95 % (the sign test); of
+    fewer than six, the least and the most"""
+    ratios, count = sorted(ratios), len(ratios)
+    tail = lambda left_out: sum(math.comb(count, below) for below in range(left_out + 1)) / 2**count
+    left_out = max((some for some in range(count // 2) if tail(some) <= 0.025), default=0)
+    return [statistics.median(ratios), ratios[left_out], ratios[-1 - left_out]] if ratios else None
+
+def paired(recs, subject, other, test, column):
+    own, others = (by_round(recs, peer, test, column) for peer in (subject, other))
+    return interval([own[at] / others[at] for at in own if at in others])
+
+def show(ratio):
+    return f"{ratio[0]:.2f} ({ratio[1]:.2f}-{ratio[2]:.2f})"
+
 def digest(path, free2=None, subject="ours"):
     recs = [json.loads(line) for line in open(path)]
     runs = [r for r in recs if r["rec"] == "run"]
@@ -110,8 +126,8 @@ def digest(path, free2=None, subject="ours"):
     rates = {(peer, n): three([r["res"]["rps_core"] for r in size if r["peer"] == peer and r["services"] == n]) for peer in peers for n in sizes}
     kept = {peer: rates[peer, sizes[-1]][0] / rates[peer, sizes[0]][0] for peer in peers if len(sizes) > 1 and rates[peer, sizes[0]] and rates[peer, sizes[-1]]}
     memory = {peer: {" ".join(path): three([dig(r, path) for r in mem if r["peer"] == peer]) for _, path in MEMORY} for peer in peers}
-    result = {"name": "bench", "commit": described(), "subject": subject, "meta": meta, "peers": peers, "tests": tests, "memory": memory, "kept_with_1000_services": kept, "ratios": goals.ratios(recs, subject)}
-    rate = lambda recs, peer: harness.med(goals.by_round(recs, peer, "h1_c64", "rps_core").values())
+    result = {"name": "bench", "commit": described(), "subject": subject, "meta": meta, "peers": peers, "tests": tests, "memory": memory, "kept_with_1000_services": kept}
+    rate = lambda recs, peer: harness.med(by_round(recs, peer, "h1_c64", "rps_core").values())
     two = [json.loads(line) for line in open(free2)] if free2 else []
     result["kept_with_two_workers"] = {peer: rate(two, peer) / rate(recs, peer) for peer in peers if rate(two, peer) and rate(recs, peer)}
     os.makedirs(RESULTS, exist_ok=True)
@@ -158,31 +174,24 @@ STREAMS = [
 # result: the subject that is compared with and the one that is judged, each with its heading
 PAIRS = {
     "telemetry": {"ours": "Default telemetry", "ours-telemetry": "Every request logged, 1 % traced"},
-    "before": {"before": "without the features", "ours": "with all of them, none configured"},
-    "tunnels": {"ours": "streams", "tunnels": "reused tunnels"},
 }
 
 def pair(name, path):
     recs = [json.loads(line) for line in open(path)]
     (base, subject), tests = PAIRS[name], {}
     for _, test, column, _ in ROWS:
-        ratio = goals.paired(recs, subject, base, test, column)
-        each = {peer: three(goals.by_round(recs, peer, test, column).values()) for peer in PAIRS[name]}
-        if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(goals.by_round(recs, subject, test, column)), **each}
+        ratio = paired(recs, subject, base, test, column)
+        each = {peer: three(by_round(recs, peer, test, column).values()) for peer in PAIRS[name]}
+        if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(by_round(recs, subject, test, column)), **each}
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions", "rounds")}
-    mem = [r for r in recs if r["rec"] == "mem"]
-    memory = {label: {peer: three([dig(r, path) for r in mem if r["peer"] == peer]) for peer in PAIRS[name]} for label, path in MEMORY if mem}
-    result = {"name": name, "commit": described(), "meta": meta, "tests": tests, "memory": list(memory.items())}  # before writing makes the tree dirty
+    result = {"name": name, "commit": described(), "meta": meta, "tests": tests}  # before writing makes the tree dirty
     with open(os.path.join(RESULTS, name + ".json"), "w") as out:
         out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
 
 def pair_table(result):
     heads, meta = PAIRS[result["name"]], result["meta"]
     found = [(label, dig(result["tests"], (test, column))) for label, test, column, _ in ROWS]
-    rows = [[label, *(cell(of[peer]) for peer in heads), str(of["rounds"]), goals.show(of["ratio"])] for label, of in found if of]
-    for label, of in result.get("memory", []):
-        base, subject = (of[peer] for peer in heads)
-        rows.append([label, cell(base), cell(subject), "3", f"{subject[0] / base[0]:.2f}"])
+    rows = [[label, *(cell(of[peer]) for peer in heads), str(of["rounds"]), show(of["ratio"])] for label, of in found if of]
     how = "with both under load at once (fixed-rate tests: five times as long, interleaved)" if meta.get("together") else "interleaved (fixed-rate tests: five times as long)"
     about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s {how}. Median (min-max). The ratio is the median of the per-round ratios, with its 95 % confidence interval."
     return [about, ""] + lines_of(["", *heads.values(), "rounds", "ratio"], rows)
@@ -226,7 +235,7 @@ def bench_table(result):
 def page():
     """the page as the results have it"""
     text = open(PAGE).read()
-    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", pair_table), ("tunnels", pair_table), *control.TABLES):
+    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", pair_table), *control.TABLES):
         result = control.recorded(os.path.join(RESULTS, name))
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
@@ -238,8 +247,6 @@ def main():
     if what == "digest" and len(sys.argv) in (3, 4): digest(*sys.argv[2:])
     elif what == "features" and len(sys.argv) > 2: features(sys.argv[2:])
     elif what in PAIRS and len(sys.argv) == 3: pair(what, sys.argv[2])
-    elif sys.argv[1:] == ["show", "goals"]: print("\n".join(goals.table(control.recorded(os.path.join(RESULTS, "bench")))))
-    elif sys.argv[1:] == ["show", "before"]: print("\n".join(pair_table(control.recorded(os.path.join(RESULTS, "before")))))
     elif what == "write":
         text = page()
         open(PAGE, "w").write(text)
