@@ -66,6 +66,29 @@ fn prints_table_and_cleans_up_on_sigterm() {
 }
 
 #[test]
+fn closed_stdout_stops_the_mesh_without_a_panic() {
+    // The pipe closes during startup, and then while the table is printed.
+    for last_line in ["starting a control server", "Dashboard: "] {
+        let place = tempfile::tempdir().unwrap();
+        let mut command = mesh();
+        command.arg("dev").env("TMPDIR", place.path()).stdout(Stdio::piped());
+        let mut dev = KillOnDrop(command.spawn().unwrap());
+        let mut lines = BufReader::new(dev.0.stdout.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().contains(last_line)), "{last_line}");
+        drop(lines);
+
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while dev.0.try_wait().unwrap().is_none() {
+            assert!(Instant::now() < deadline, "did not stop after {last_line}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        // A panic exits with 101.
+        assert_eq!(dev.0.wait().unwrap().code(), Some(1), "{last_line}");
+        assert_eq!(std::fs::read_dir(place.path()).unwrap().count(), 0, "{last_line}");
+    }
+}
+
+#[test]
 fn demo_cannot_be_checked() {
     let out = mesh().args(["dev", "--demo", "--check"]).output().unwrap();
     assert_eq!(out.status.code(), Some(2));

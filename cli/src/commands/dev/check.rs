@@ -12,6 +12,7 @@ use super::gateway;
 use super::servers::Servers;
 use super::traffic::TrafficStats;
 use crate::error::CliError;
+use crate::output;
 
 /// Timeout for one step of `--check`.
 const CHECK_STEP: Duration = Duration::from_secs(20);
@@ -33,18 +34,14 @@ pub(super) async fn run(
         "requests continue without the leader",
         check_leader_loss(client, servers, stats, gateway).await,
     )?;
-    println!("ok: the mesh works");
-    Ok(())
+    output::line("ok: the mesh works")
 }
 
 fn step(what: &str, outcome: Result<String, String>) -> Result<(), CliError> {
     match outcome {
-        Ok(summary) => {
-            println!("ok    {what}: {summary}");
-            Ok(())
-        }
+        Ok(summary) => output::line(&format!("ok    {what}: {summary}")),
         Err(error) => {
-            println!("FAIL  {what}: {error}");
+            output::line(&format!("FAIL  {what}: {error}"))?;
             Err(CliError::No)
         }
     }

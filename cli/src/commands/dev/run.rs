@@ -1,7 +1,6 @@
 //! Runs `mesh dev`.
 
-use std::convert::Infallible;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
@@ -61,7 +60,7 @@ impl DevMesh {
     async fn start(args: &DevArgs, started_at: Instant) -> Result<Self, CliError> {
         let dev_dir = DevDir::take(args.dir.as_ref())?;
         let block = AddressBlock::take()?;
-        print_progress(started_at, "starting a control server");
+        print_progress(started_at, "starting a control server")?;
         let servers = Servers::first(&block, &dev_dir).await?;
         let client = servers.client()?;
         Ok(Self {
@@ -123,7 +122,7 @@ impl DevMesh {
         &mut self, all: &[SampleHost], started_at: Instant,
     ) -> Result<(), CliError> {
         let what = format!("starting applications, and an agent on each of {} hosts", all.len());
-        print_progress(started_at, &what);
+        print_progress(started_at, &what)?;
         for host in all {
             hosts::start_agent(
                 host,
@@ -198,7 +197,7 @@ impl DevMesh {
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            print_progress(started_at, &format!("{what} answered"));
+            print_progress(started_at, &format!("{what} answered"))?;
         }
         Ok(())
     }
@@ -210,7 +209,7 @@ impl DevMesh {
             ready = ready => ready.map_err(CliError::Unavailable)?,
             Some(result) = self.tasks.join_next() => return Err(unexpected_exit(result)),
         }
-        print_progress(started_at, &format!("the gateway at {} answered", gateway::url(address)));
+        print_progress(started_at, &format!("the gateway at {} answered", gateway::url(address)))?;
         Ok(())
     }
 
@@ -227,14 +226,18 @@ impl DevMesh {
         let dashboard = ui::start(self.client.clone(), None, false).await?;
         let link = ui::new_link(&dashboard)?;
         let another = if demo { "Press Enter" } else { "Run `mesh ui`" };
-        println!("{}", self.hints(demo, keep));
-        println!("Gateway:   {}", gateway::url(self.block.gateway()));
-        println!("Dashboard: {link}");
-        println!("The link works once. {another} for another. Ctrl-C stops the mesh.\n");
+        print(&format!(
+            "{hints}\n\
+             Gateway:   {site}\n\
+             Dashboard: {link}\n\
+             The link works once. {another} for another. Ctrl-C stops the mesh.\n\n",
+            hints = self.hints(demo, keep),
+            site = gateway::url(self.block.gateway()),
+        ))?;
         // Only the shop prints further links, because redrawing the table would erase them.
         tokio::select! {
             never = ui::print_links_on_enter(&dashboard), if demo => match never {},
-            never = print_tables(&self.stats), if !demo => match never {},
+            result = print_tables(&self.stats), if !demo => result,
             _ = interrupted.recv() => stopping(),
             _ = terminated.recv() => stopping(),
             Some(result) = self.tasks.join_next() => Err(unexpected_exit(result)),
@@ -313,8 +316,8 @@ impl DevMesh {
     }
 }
 
-/// Prints the traffic table every second.
-async fn print_tables(stats: &TrafficStats) -> Infallible {
+/// Prints the traffic table every second, until standard output cannot be written.
+async fn print_tables(stats: &TrafficStats) -> Result<(), CliError> {
     let redraw = std::io::stdout().is_terminal();
     let mut before = stats.read();
     let mut sampled_at = Instant::now();
@@ -327,10 +330,10 @@ async fn print_tables(stats: &TrafficStats) -> Infallible {
         let text = table::render(&before, &now, sampled_at.elapsed());
         if redraw && lines > 0 {
             // Move the cursor up and overwrite the previous table.
-            print!("\x1b[{lines}A\x1b[J");
+            print(&format!("\x1b[{lines}A\x1b[J"))?;
         }
         lines = text.lines().count();
-        print!("{text}");
+        print(&text)?;
         before = now;
         sampled_at = Instant::now();
     }
@@ -351,12 +354,19 @@ fn path_hint() -> String {
 }
 
 fn stopping() -> Result<(), CliError> {
-    println!("\nstopping");
+    // Ctrl-C also ends the reader of a pipe, which must not turn a clean stop into a failure.
+    let _ = print("\nstopping\n");
     Ok(())
 }
 
-fn print_progress(started_at: Instant, what: &str) {
-    println!("[{:>5.2} s] {what}", started_at.elapsed().as_secs_f64());
+fn print_progress(started_at: Instant, what: &str) -> Result<(), CliError> {
+    print(&format!("[{:>5.2} s] {what}\n", started_at.elapsed().as_secs_f64()))
+}
+
+/// Writes `text` unchanged to standard output. Unlike `print!`, it does not panic on a closed pipe.
+fn print(text: &str) -> Result<(), CliError> {
+    let mut out = std::io::stdout().lock();
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(CliError::Output)
 }
 
 fn unexpected_exit(result: Result<Result<(), CliError>, tokio::task::JoinError>) -> CliError {
