@@ -1,7 +1,7 @@
 //! `mesh diff` between the active policy and local files.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::FalseyValueParser;
@@ -65,6 +65,7 @@ pub(crate) async fn run(context: &Context, args: DiffTargetArgs) -> Result<(), C
         let text = "expected one path with optional flags, or one or two versions without flags";
         return Err(CliError::Usage(text.to_owned()));
     }
+    reject_missing_path(&args.from)?;
     let local = check_policy(&collect(&[args.from])?);
     if !local.errors.is_empty() {
         return Err(CliError::Files(local.errors));
@@ -87,6 +88,18 @@ pub(crate) async fn run(context: &Context, args: DiffTargetArgs) -> Result<(), C
     if args.exit_code && !changes.is_empty() { Err(CliError::No) } else { Ok(()) }
 }
 
+/// A missing path may be a mistyped version. It is a usage error, because with `--exit-code` the
+/// exit code 1 means that the files differ.
+fn reject_missing_path(path: &Path) -> Result<(), CliError> {
+    if path != Path::new("-") && matches!(path.try_exists(), Ok(false)) {
+        return Err(CliError::Usage(format!(
+            "{} is neither an existing path nor a version such as 12 or v12",
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
 /// Objects are compared by ID, so a second one with the same ID would hide the first.
 fn reject_duplicates(files: &[PolicyFile]) -> Result<(), CliError> {
     let mut seen = BTreeSet::new();
@@ -94,5 +107,17 @@ fn reject_duplicates(files: &[PolicyFile]) -> Result<(), CliError> {
     match ids.find(|id| !seen.insert(id.clone())) {
         Some(id) => Err(CliError::Refused(format!("{id} is declared twice: run `mesh lint`"))),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mistyped_version_is_a_usage_error() {
+        assert!(matches!(reject_missing_path(Path::new("vv1")), Err(CliError::Usage(_))));
+        assert!(reject_missing_path(Path::new(".")).is_ok());
+        assert!(reject_missing_path(Path::new("-")).is_ok());
     }
 }
