@@ -30,10 +30,12 @@ WORKLOADS = {
     "real_h2_16k": Workload("HTTP/2 GET, 16 KiB", "h2", 16),
 }
 CONCURRENCY = {"http": ["--h1", "-c64"], "h2": ["-c4", "-m32"]}
+IN_FLIGHT = {"http": 64, "h2": 128}
+PROBE_REQUESTS = 256
 SUMMARY = re.compile(
     r"(?P<done>\d+) done,.* (?P<errored>\d+) errored.*\n"
     r".* (?P<s3>\d+) 3xx, (?P<s4>\d+) 4xx, (?P<s5>\d+) 5xx\n"
-    r"traffic: \S+ \((?P<bytes>\d+)\) total"
+    r"traffic: \S+ \((?P<bytes>\d+)\) total.* \((?P<body_bytes>\d+)\) data"
 )
 FILES = Path(__file__).resolve().parent / "state/backend"
 
@@ -66,7 +68,12 @@ def prepare_backend(http: str, h2: str) -> list[str]:
                 location / {{ return 200; }}
                 location /api/v2/orders/ {{ alias "{FILES}/"; }}
                 # Mirroring makes nginx read the whole request body before it responds.
-                location /api/v2/checkout/ {{ mirror /; try_files none @created; }}
+                # `return` and `try_files` would run before that, but the 405 for a file runs after.
+                location /api/v2/checkout/ {{
+                    alias "{FILES}/";
+                    mirror /;
+                    error_page 405 = @created;
+                }}
                 location @created {{ return 201 '{(FILES / "1k").read_text()}'; }}
             }}
         }}
@@ -101,6 +108,7 @@ def client_command(workload: Workload, port: str, host: str) -> list[str]:
 
 
 def measure(
+    workload: Workload,
     command: list[str],
     warmup: float,
     seconds: float,
@@ -109,8 +117,17 @@ def measure(
 ) -> dict[str, Any]:
     """Sends `requests`, or else load for `seconds`. Returns a record of run.py without latency.
 
-    The warm-up uses the same connections, because some peers make a handshake for each of them.
+    A probe with a fixed number of requests precedes a timed run. It checks that every body arrives
+    in full, and lasts until a peer has made the handshakes that it needs for this concurrency.
     """
+    response_bytes = workload.response_kib * 1024
+    if not requests:
+        probe = measure(workload, command, 0, seconds, PROBE_REQUESTS, proxy_cpu)
+        if "failed" in probe:
+            return probe
+        if workload.port == "http":
+            # Includes the headers, with a margin for those that vary in length.
+            response_bytes = int(probe["bytes"] / PROBE_REQUESTS * 0.99)
     limits = [f"--warm-up-time={warmup * 1000:.0f}ms", f"--duration={seconds * 1000:.0f}ms"]
     if requests:
         limits = [f"--requests={requests}"]
@@ -131,10 +148,16 @@ def measure(
     # and counts the request as failed. Error pages are smaller than any expected body.
     non2xx = sum(int(found[name]) for name in ("s3", "s4", "s5"))
     ok = int(found["done"]) - int(found["errored"]) - non2xx
-    if ok <= 0 or int(found["bytes"]) < ok * 1000:
+    if requests:
+        is_complete = ok == requests and int(found["body_bytes"]) == ok * response_bytes
+    else:
+        # h2load's body count includes the warm-up, but its total does not.
+        is_complete = int(found["bytes"]) >= (ok - IN_FLIGHT[workload.port]) * response_bytes
+    if ok <= 0 or not is_complete:
         return {"failed": output[-1000:]}
     return {
         "ok": ok,
+        "bytes": int(found["bytes"]),
         "errors": int(found["errored"]),
         "non2xx": non2xx,
         "rps": ok / seconds,

@@ -35,12 +35,22 @@ TESTS = {
     **{name: (w.port, w.label, 1, "rps", True, "real") for name, w in realistic.WORKLOADS.items()},
 }
 
+# These peers make about 100 handshakes a second, and the others 500 or more.
+SLOW_HANDSHAKES = {"haproxy", "haproxy-h2", "nginx"}
+
 def machine():
     """what it ran on, by what the system says of itself"""
     first = lambda path, key: next((l.split(key)[1].strip(" \t:=\n\"") for l in open(path) if l.startswith(key)), "?")
     return {"cpu": first("/proc/cpuinfo", "model name"), "cores": os.cpu_count(), "memory_gib": round(int(first("/proc/meminfo", "MemTotal").split()[0]) / 2**20), "os": first("/etc/os-release", "PRETTY_NAME")}
 
 def sh(cmd, **k): return sp.run(cmd, shell=True, capture_output=True, text=True, **k)
+
+def source():
+    """The commit and Cargo profile of the agent. Changes to documents and results do not make the commit dirty."""
+    commit = sh("git rev-parse --short=12 HEAD", cwd=ROOT).stdout.strip() or "unknown"
+    if sh("git status --porcelain -uno -- :/ ':/!*.md' ':/!docs' ':/!tests/results'", cwd=ROOT).stdout: commit += "-dirty"
+    agent = os.path.realpath(os.path.join(os.environ.get("MESH_BIN") or f"{ROOT}/../../target/dist", "mesh-agent"))
+    return {"commit": os.environ.get("MB_COMMIT") or commit, "build": os.environ.get("MB_BUILD") or os.path.basename(os.path.dirname(agent))}
 
 def certs():
     if os.path.exists(CERTS + "/server.both.pem"): return
@@ -92,6 +102,7 @@ def callgrind(pids, how):
 def instructions(a, peer, tests):
     """yields, for each test, the instructions in user space per request of both proxies, by callgrind: the same however busy the
     machine is. Only for adapters that start their proxies by $MB_WRAP"""
+    peer.call("prepare")
     peer.env["MB_WRAP"] = f"valgrind -q --tool=callgrind --callgrind-out-file={peer.dir}/callgrind.%p"
     def during(what):
         """what `what` says, and the instructions and seconds that it took"""
@@ -199,10 +210,11 @@ def lowest():
     try: open("/proc/self/autogroup", "w").write("19")
     except OSError: pass
 
-def warmup_of(a, args):
+def warmup_of(a, peer, args):
     """what takes long to warm up is a handshake for each call at a time, which some peers make"""
     number = lambda name: int((args.split(name)[1:] or ["1"])[0].split()[0])
     part = 0.75 if "--rate" in args else number("--conns") * number("--streams") / 256
+    if peer.name not in SLOW_HANDSHAKES: part *= 0.3
     return max(0.3, a.warmup * part) if a.warmup > 1 else a.warmup
 
 def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
@@ -211,10 +223,10 @@ def client(a, peer, test, secs=None, rt=False, host=None, requests=None):
     if not port: return None
     extra = peer.call("client_args", kind)
     d = secs or a.secs * factor
-    warmup = warmup_of(a, args)
+    warmup = warmup_of(a, peer, args)
     if test in realistic.WORKLOADS:
         cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + realistic.client_command(realistic.WORKLOADS[test], port, f"svc-{peer.services // 2}.mesh")
-        return realistic.measure(cmd, a.warmup, d, requests, lambda: cpu_of(peer.pids))
+        return realistic.measure(realistic.WORKLOADS[test], cmd, a.warmup, d, requests, lambda: cpu_of(peer.pids))
     cmd = (["taskset", "-c", a.load_cpus] if a.load_cpus else []) + [MB] + args.split() + ["--target", f"127.0.0.1:{port}", "--duration", str(d), "--warmup", str(warmup),
         "--host", host or f"svc-{peer.services // 2}.mesh", "--pids", ",".join(peer.pids) or "0", "--other", str(a.be_pid)] + (["--requests", str(requests)] if requests else []) + extra.split()
     spin = []
@@ -295,7 +307,7 @@ def syscalls(a, peer, test):
         f = l.split()
         if len(f) >= 5 and re.fullmatch(r"[\d.]+", f[0]) and f[3].isdigit() and f[-1] != "total": c[f[-1]] = c.get(f[-1], 0) + int(f[3])
     # the client counts only the measured window; scale to the whole time under strace
-    n = r["ok"] * (r["secs"] + warmup_of(a, TESTS[test][1])) / r["secs"] if r and r.get("ok") else 0
+    n = r["ok"] * (r["secs"] + warmup_of(a, peer, TESTS[test][1])) / r["secs"] if r and r.get("ok") else 0
     return {"per_req": sum(c.values()) / n, "top": {k: round(v / n, 2) for k, v in sorted(c.items(), key=lambda x: -x[1])[:7]}, "requests": n} if n else None
 
 def cpu_of(pids):
@@ -410,9 +422,10 @@ def main():
     ap.add_argument("--subject", action="append", default=[], help="NAME (adapters/NAME.sh, may hold *) or NAME=/path/to/adapter.sh: the thing under test, run beside the peers")
     ap.add_argument("--rounds", type=int, default=3)
     ap.add_argument("--secs", type=float, default=3, help="measured seconds of a saturation run; fixed-rate runs take 5x")
-    ap.add_argument("--warmup", type=float, default=0.5, help="seconds; more than one is for 256 connections, and fewer get their part of it")
+    ap.add_argument("--warmup", type=float, default=0.5, help="seconds; more than one is for 256 connections to a peer with slow handshakes, and other runs get their part of it")
     ap.add_argument("--tests", default="h1,rate,h2,tcp,conn", help="comma list of tests or groups; the group real needs a run of its own")
     ap.add_argument("--profile", choices=("pin1", "free2"), default="pin1", help="pin1: 1 worker each, both proxies on core 0, load+backend on core 1; free2: 2 workers, unpinned")
+    ap.add_argument("--proxy-core", type=int, choices=(0, 1), default=0, help="the core of the proxies in pin1; load and backend use the other")
     ap.add_argument("--phases", default="check,matrix,mem,size")
     ap.add_argument("--rt", type=int, default=1, help="1: fixed-rate and single-connection runs (low CPU) use SCHED_FIFO for proxies, backend and load, so that the tail is not the time slices of other jobs")
     ap.add_argument("--keep-awake", type=int, default=1, help="1: during latency runs a SCHED_IDLE spinner per core keeps the virtual cores from halting (a halted vCPU costs 30-60 us per wake-up)")
@@ -428,7 +441,7 @@ def main():
     subj = dict((s.split("=", 1) if "=" in s else (s, None)) for given in a.subject for s in adapters(given))
     if a.compact: return compact(a.compact, next(iter(subj), None))
     if a.summarise: return summarise(a.summarise, next(iter(subj), None))
-    a.threads, a.proxy_cpus, a.load_cpus = (1, "0", "1") if a.profile == "pin1" else (2, "", "")
+    a.threads, a.proxy_cpus, a.load_cpus = (1, str(a.proxy_core), str(1 - a.proxy_core)) if a.profile == "pin1" else (2, "", "")
     # a private network namespace: no port clash with other jobs, known TCP settings, nothing can leave
     if not os.environ.get("MB_IN_NS"):
         ns = f"mb{os.getpid()}"
@@ -459,7 +472,7 @@ def main():
     try:
         wait_port(9001); wait_port(9002 if real else 9003)
         peers = [Peer(n, a, script=s) for n, s in names]
-        rec(rec="meta", time=time.strftime("%F %T"), profile=a.profile, secs=a.secs, rounds=a.rounds, together=a.together, kernel=os.uname().release, **machine(), cc=open("/proc/sys/net/ipv4/tcp_congestion_control").read().strip(),
+        rec(rec="meta", time=time.strftime("%F %T"), profile=a.profile, secs=a.secs, rounds=a.rounds, together=a.together, kernel=os.uname().release, **machine(), **source(), cc=open("/proc/sys/net/ipv4/tcp_congestion_control").read().strip(),
             versions={p.name: p.call("version") for p in peers})
         phases = a.phases.split(",")
         if "mem" in phases or "size" in phases:
@@ -485,7 +498,7 @@ def main():
                         except Exception as e: print("!!", n, size, e, file=sys.stderr)
                     try:
                         if "size" in phases:
-                            for rep in range(8 if n in subj else 1):
+                            for rep in range(4):
                                 for p in live: rec(rec="size", peer=n, round=rnd, services=p.services, res=client(a, p, "h1_c64"))
                         if "mem" in phases and live:
                             # a host that stopped is out of service until its control server has it back
