@@ -1,22 +1,27 @@
 #!/usr/bin/env python3
 """Writes the tables of docs/reference/performance.md from results, so that no figure is typed by hand.
 
+    ./tables.py real results/RUN.jsonl               the group `real` of run.py -> tests/results/real.json
     ./tables.py digest PIN1.jsonl [FREE2.jsonl]      results of run.py, by profile -> tests/results/bench.json
     ./tables.py features results/RUN.jsonl...        what its phase `instructions` counted -> tests/results/features.json
     ./tables.py telemetry results/RUN.jsonl          ours beside ours-telemetry -> tests/results/telemetry.json
-    ./tables.py write                                tests/results -> docs/reference/performance.md
+    ./tables.py write                                tests/results -> docs/reference/performance.md, its chart, README.md
     ./tables.py check                                whether the page says what the results say
 """
-import json, math, os, re, statistics, subprocess, sys
+import json, math, os, re, statistics, sys
 
-import control
+import chart, control, realistic
 import run as harness
 from control import dig, lines_of
 
 ROOT = os.path.dirname(os.path.abspath(__file__))
 RESULTS = os.path.join(ROOT, "..", "results")
 PAGE = os.path.join(ROOT, "..", "..", "docs", "reference", "performance.md")
+CHART = os.path.join(ROOT, "..", "..", "docs", "images", "performance.svg")
+README = os.path.join(ROOT, "..", "..", "README.md")
 BASELINES = ("direct", "floor")
+# the proxies of the chart and the README
+NAMES = {"ours": "mesh", "haproxy-h2": "HAProxy 2.6", "haproxy28": "HAProxy 2.8", "nginx": "nginx", "envoy": "Envoy"}
 
 # label, test, column of its runs, whether more is better
 ROWS = [
@@ -40,6 +45,22 @@ ROWS = [
     ("HTTP/1.1 without keep-alive: requests/s per proxy core", "conn_http", "rps_core", True),
     ("New TCP connections/s per proxy core", "conn_tcp", "rps_core", True),
 ]
+REAL = [(workload.label, test, "rps_core", True) for test, workload in realistic.WORKLOADS.items()]
+# label, test, column
+CHARTED = [one[:3] for one in REAL] + [
+    ("HTTP/1.1, minimal requests", "h1_c64", "rps_core"),
+    ("HTTP/1.1, minimal, no keep-alive", "conn_http", "rps_core"),
+    ("gRPC, minimal calls", "grpc_4x32", "rps_core"),
+    ("TCP, 64-byte round trips", "tcp_pp64", "rps_core"),
+]
+HEADLINES = [
+    ("HTTP/1.1 requests/s, 12 headers, 1 KiB response", "real_get", "rps_core"),
+    ("HTTP/1.1 requests/s, POST of 2 KiB", "real_post", "rps_core"),
+    ("HTTP/2 requests/s, 12 headers, 1 KiB response", "real_h2_get", "rps_core"),
+    ("Minimal gRPC calls/s", "grpc_4x32", "rps_core"),
+    ("Minimal requests/s with a new connection each", "conn_http", "rps_core"),
+    ("Median latency at 2,000 minimal requests/s, µs", "h1_r2000", "p50"),
+]
 # label, path in a "mem" record
 MEMORY = [
     ("Memory of both proxies, idle, MiB", ("idle_pss",)),
@@ -52,6 +73,7 @@ MEMORY = [
 # adapter, what its services have
 FEATURES = [
     ("ours", "None (baseline)"),
+    ("released", "None, with the released agent (9d4d220)"),
     ("ours-timeouts", "`per_try_timeout`, `idle_timeout`"),
     ("ours-retry", "`retry` on resets, timeouts and 503"),
     ("ours-hedge", "`hedge`, never triggered"),
@@ -73,6 +95,9 @@ FEATURES = [
     ("ours-redirect", "Route with `redirect`, not matched"),
     ("ours-respond", "Direct response (no upstream request)"),
     ("ours-shared", "Global rate limit"),
+    ("ours-meter", "Usage meter"),
+    ("ours-meter-keys", "... keyed by route and a header"),
+    ("ours-quota", "Daily quota by identity"),
     ("ours-slowed", "`bandwidth` throttle, never reached"),
     ("ours-fault", "`fault` configured, no request affected"),
     ("ours-routes", "20 routes on path and header, none matched"),
@@ -108,67 +133,86 @@ def paired(recs, subject, other, test, column):
 def show(ratio):
     return f"{ratio[0]:.2f} ({ratio[1]:.2f}-{ratio[2]:.2f})"
 
+def succeeded(res):
+    return bool(res and (res.get("ok") or res.get("gbps")) and not res["errors"] and not res["non2xx"])
+
+def summaries(runs, peers, rows):
+    """A round with any error has failed and is left out. There is a figure only if most rounds succeeded."""
+    tests = {}
+    for _, test, column, _ in rows:
+        for peer in peers:
+            own = [r["res"] for r in runs if r["peer"] == peer and r["test"] == test]
+            good = [r for r in own if succeeded(r)]
+            entry = tests.setdefault(test, {}).setdefault(peer, {"runs": len(own), "failed": len(own) - len(good)})
+            entry[column] = None if 2 * len(good) <= len(own) or peer == "direct" and column == "cpu_100k" else three([r.get(column) for r in good])
+    return tests
+
+def real(path):
+    recs = [json.loads(line) for line in open(path)]
+    runs = [r for r in recs if r["rec"] == "run"]
+    meta = {k: v for k, v in recs[0].items() if k != "rec"}
+    peers = list(dict.fromkeys(r["peer"] for r in runs))
+    result = {"name": "real", "commit": described(recs), "subject": "ours", "meta": meta, "peers": peers, "tests": summaries(runs, peers, REAL)}
+    with open(os.path.join(RESULTS, "real.json"), "w") as out: out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
+
 def digest(path, free2=None, subject="ours"):
     recs = [json.loads(line) for line in open(path)]
     runs = [r for r in recs if r["rec"] == "run"]
     mem = [r for r in recs if r["rec"] == "mem"]
     meta = {k: v for k, v in recs[0].items() if k != "rec"}
     peers = list(dict.fromkeys(r["peer"] for r in runs + mem))
-    tests = {}
-    for test, column in dict.fromkeys((test, column) for _, test, column, _ in ROWS):
-        for peer in peers:
-            own = [r["res"] for r in runs if r["peer"] == peer and r["test"] == test]
-            good = [r for r in own if r and "failed" not in r]
-            entry = tests.setdefault(test, {}).setdefault(peer, {"runs": len(own), "not_supported": bool(own) and not any(own), "failed": sum(1 for r in own if r and "failed" in r), "errors": sum(r["errors"] + r["non2xx"] for r in good)})
-            entry[column] = None if peer == "direct" and column == "cpu_100k" else three([r.get(column) for r in good])
-    size = [r for r in recs if r["rec"] == "size" and r["res"] and "failed" not in r["res"]]
+    tests = summaries(runs, peers, ROWS)
+    size = [r for r in recs if r["rec"] == "size" and succeeded(r["res"])]
     sizes = sorted({r["services"] for r in size})
     rates = {(peer, n): three([r["res"]["rps_core"] for r in size if r["peer"] == peer and r["services"] == n]) for peer in peers for n in sizes}
     kept = {peer: rates[peer, sizes[-1]][0] / rates[peer, sizes[0]][0] for peer in peers if len(sizes) > 1 and rates[peer, sizes[0]] and rates[peer, sizes[-1]]}
     memory = {peer: {" ".join(path): three([dig(r, path) for r in mem if r["peer"] == peer]) for _, path in MEMORY} for peer in peers}
-    result = {"name": "bench", "commit": described(), "subject": subject, "meta": meta, "peers": peers, "tests": tests, "memory": memory, "kept_with_1000_services": kept}
+    result = {"name": "bench", "commit": described(recs), "subject": subject, "meta": meta, "peers": peers, "tests": tests, "memory": memory, "kept_with_1000_services": kept}
     rate = lambda recs, peer: harness.med(by_round(recs, peer, "h1_c64", "rps_core").values())
     two = [json.loads(line) for line in open(free2)] if free2 else []
     result["kept_with_two_workers"] = {peer: rate(two, peer) / rate(recs, peer) for peer in peers if rate(two, peer) and rate(recs, peer)}
     os.makedirs(RESULTS, exist_ok=True)
     with open(os.path.join(RESULTS, "bench.json"), "w") as out: out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
 
-def described():
+def described(recs):
     """the commit that was measured"""
-    return subprocess.run(["git", "describe", "--always", "--dirty", "--abbrev=12"], cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    return recs[0]["commit"]
+
+def run_of(result):
+    meta = result["meta"]
+    build = f", {meta['build']} build" if "build" in meta else ""
+    return f"Run of {meta['time']} at {result['commit']}{build}, {meta['cpu']}, {meta['cores']} cores"
 
 def features(paths):
     recs = [json.loads(line) for path in paths for line in open(path)]
     counted = [r for r in recs if r["rec"] == "instructions" and r["res"] and "per_req" in r["res"]]
     tests = {}
     for r in counted: tests.setdefault(r["test"], {}).setdefault(r["peer"], []).append(round(r["res"]["per_req"]))
+    failed = {f"{r['peer']} ({r['test']})" for r in recs if r["rec"] == "instructions" and r["peer"] not in tests.get(r["test"], {})}
+    if failed: sys.exit(f"count these again, with --out {paths[0]}: {', '.join(sorted(failed))}")
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions")}
     with open(os.path.join(RESULTS, "features.json"), "w") as out:
-        out.write(json.dumps({"name": "features", "commit": described(), "meta": meta, "tests": tests}, indent=1, sort_keys=True) + "\n")
+        out.write(json.dumps({"name": "features", "commit": described(recs), "meta": meta, "tests": tests}, indent=1, sort_keys=True) + "\n")
 
 def features_table(result):
-    counted = result["tests"]["h1_c64"]
-    plain = harness.med(counted["ours"])
     rows = []
-    for adapter, label in FEATURES:
-        if adapter not in counted: continue
-        of = harness.med(counted[adapter])
-        rows.append([label, f"{of:,.0f}", "" if adapter == "ours" else f"{of - plain:+,.0f}", "" if adapter == "ours" else f"{(of / plain - 1) * 100:+.1f} %"])
-    about = f"Run of {result['meta']['time']} at {result['commit']}: user-space instructions per HTTP/1.1 request in both agents together, on 64 connections."
-    table = [about, ""] + lines_of(["Feature", "Instructions per request", "Added", "Change"], rows)
-    made = {peer: harness.med(counts) for peer, counts in result["tests"].get("conn_tcp", {}).items()}
-    found = [(label, made[peer]) for peer, label in STREAMS if peer in made]
-    if "ours" in made and found:
-        more = [f"{of:,.0f} ({(of / made['ours'] - 1) * 100:+.1f} %) with {label}" for label, of in found]
-        table += ["", f"A TCP connection costs {made['ours']:,.0f} instructions, or {', '.join(more)}."]
-    return table
+    for test, subjects in (("h1_c64", FEATURES), ("conn_tcp", STREAMS)):
+        counted = result["tests"].get(test, {})
+        for adapter, label in subjects:
+            if adapter not in counted or "ours" not in counted: continue
+            of, plain = harness.med(counted[adapter]), harness.med(counted["ours"])
+            rows.append([label, f"{of:,.0f}", "" if adapter == "ours" else f"{of - plain:+,.0f}", "" if adapter == "ours" else f"{(of / plain - 1) * 100:+.1f} %"])
+    about = f"{run_of(result)}: user-space instructions in both agents together, per HTTP/1.1 request on 64 connections or per new TCP connection."
+    return [about, ""] + lines_of(["Feature", "Instructions", "Added", "Change"], rows)
 
 # adapter, what its service of TCP has
 STREAMS = [
-    ("ours-streams", "`retry`, `outlier` and `circuit`"),
-    ("ours-streams-places", "`circuit` alone, which limits connections"),
-    ("ours-streams-split", "a route by weight"),
-    ("ours-streams-limit", "a `[[limit]]`"),
+    ("ours", "TCP connection (baseline)"),
+    ("released", "... with the released agent (9d4d220)"),
+    ("ours-streams", "... with `retry`, `outlier` and `circuit`"),
+    ("ours-streams-places", "... with a `circuit` connection limit"),
+    ("ours-streams-split", "... with a weighted split"),
+    ("ours-streams-limit", "... with a rate limit"),
 ]
 
 # result: the subject that is compared with and the one that is judged, each with its heading
@@ -184,7 +228,7 @@ def pair(name, path):
         each = {peer: three(by_round(recs, peer, test, column).values()) for peer in PAIRS[name]}
         if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(by_round(recs, subject, test, column)), **each}
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions", "rounds")}
-    result = {"name": name, "commit": described(), "meta": meta, "tests": tests}  # before writing makes the tree dirty
+    result = {"name": name, "commit": described(recs), "meta": meta, "tests": tests}
     with open(os.path.join(RESULTS, name + ".json"), "w") as out:
         out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
 
@@ -193,19 +237,18 @@ def pair_table(result):
     found = [(label, dig(result["tests"], (test, column))) for label, test, column, _ in ROWS]
     rows = [[label, *(cell(of[peer]) for peer in heads), str(of["rounds"]), show(of["ratio"])] for label, of in found if of]
     how = "with both under load at once (fixed-rate tests: five times as long, interleaved)" if meta.get("together") else "interleaved (fixed-rate tests: five times as long)"
-    about = f"Run of {meta['time']} at {result['commit']}, rounds of {meta['secs']} s {how}. Median (min-max). The ratio is the median of the per-round ratios, with its 95 % confidence interval."
+    about = f"{run_of(result)}, rounds of {meta['secs']} s {how}. Median (min-max). The ratio is the median of the per-round ratios, with its 95 % confidence interval."
     return [about, ""] + lines_of(["", *heads.values(), "rounds", "ratio"], rows)
 
 def cell(three_, entry=None):
-    if entry and entry.get("not_supported"): return "not supported"
-    if not three_: return "-"
-    bad = sum((entry or {}).get(k, 0) for k in ("errors", "failed"))
+    bad = (entry or {}).get("failed")
+    if not three_: return "failed" if bad else "-"
     spread = f" ({harness.fmt(three_[1])}-{harness.fmt(three_[2])})" if three_[1] != three_[2] else ""
-    return harness.fmt(three_[0]) + spread + (f", {bad} errors" if bad else "")
+    return harness.fmt(three_[0]) + spread + (f", {bad} of {entry['runs']} rounds failed" if bad else "")
 
 def row(label, values, entries, peers, subject, more):
     """best: the best of the real peers, by median"""
-    real = [(values[p][0], p) for p in peers if p not in BASELINES and p != subject and values.get(p) and not (entries or {}).get(p, {}).get("errors")]
+    real = [(values[p][0], p) for p in peers if p not in BASELINES and p != subject and values.get(p)]
     best = (max if more else min)(real, default=None)
     own = values.get(subject)
     ratio = f"{own[0] / best[0]:.2f}" if own and best and best[0] else "-"
@@ -226,32 +269,68 @@ def bench_table(result):
         kept = {p: [share] * 3 for p, share in result[key].items()}
         if kept: rows.append(row(label, kept, None, peers, subject, True))
     about = [
-        f"Run of {meta['time']} at {result['commit']}: {meta.get('cpu', '?')}, {meta.get('cores', '?')} cores, {meta.get('memory_gib', '?')} GiB, {meta.get('os', '?')}, Linux {meta['kernel'].split('-')[0]}, congestion control {meta['cc']}.",
+        f"{run_of(result)}, {meta.get('memory_gib', '?')} GiB, {meta.get('os', '?')}, Linux {meta['kernel'].split('-')[0]}, congestion control {meta['cc']}.",
         f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s (fixed-rate tests: five times as long). Median (min-max). The ratio is {subject} divided by the best peer. Higher is better for throughput; lower is better for latency, CPU and memory.",
     ]
     versions = [f"- `{name}`: {text}" for name, text in meta["versions"].items()]
     return about + [""] + versions + [""] + lines_of(["", subject] + others + ["best peer", "ratio"], rows)
 
-def page():
+def real_table(result):
+    meta, peers, subject, tests = (result[key] for key in ("meta", "peers", "subject", "tests"))
+    rows = [row(label, {p: tests[test][p][column] for p in peers}, tests[test], peers, subject, more) for label, test, column, more in REAL if test in tests]
+    about = f"{run_of(result)}, {meta['rounds']} rounds of {meta['secs']} s. Requests/s per proxy core, median (min-max). The ratio is {subject} divided by the best peer."
+    return [about, ""] + lines_of(["", subject] + [p for p in peers if p != subject] + ["best peer", "ratio"], rows)
+
+def stored(name):
+    return control.recorded(os.path.join(RESULTS, name))
+
+def panels(rows):
+    """the medians of those rows that have been measured"""
+    tests = {**stored("bench")["tests"], **(dig(stored("real"), ("tests",)) or {})}
+    def bar(name, entry, column):
+        if not entry.get(column): return chart.Bar(name, None, cell(None, entry))
+        return chart.Bar(name, entry[column][0], f"{entry[column][0]:,.0f}" + ("†" if entry["failed"] else ""))
+    return [chart.Panel(label, [bar(name, tests[test].get(peer, {}), column) for peer, name in NAMES.items()]) for label, test, column in rows if test in tests]
+
+def footnote(shown):
+    return "† Some rounds failed and are left out." if any("†" in bar.text for panel in shown for bar in panel.bars) else ""
+
+def headline_table(result):
+    shown = panels(HEADLINES)
+    rows = [[panel.title, *(bar.text for bar in panel.bars)] for panel in shown]
+    rows.append(["Idle memory of both proxies, MiB", *(harness.fmt((dig(result, ("memory", peer, "idle_pss")) or [None])[0]) for peer in NAMES)])
+    return lines_of(["", *NAMES.values()], rows) + (["", footnote(shown)] if footnote(shown) else [])
+
+def generated():
+    """the text of each generated file, by path"""
+    shown = panels(CHARTED)
+    return {
+        PAGE: page(PAGE, [("real", real_table), ("bench", bench_table), ("features", features_table), ("telemetry", pair_table), *control.TABLES]),
+        README: page(README, [("bench", headline_table)]),
+        CHART: chart.render("Requests per second and core, through two proxies with mTLS", f"Medians; higher is better. Each panel has its own scale. {footnote(shown)}".strip(), shown),
+    }
+
+def page(path, tables):
     """the page as the results have it"""
-    text = open(PAGE).read()
-    for name, table in (("bench", bench_table), ("features", features_table), ("telemetry", pair_table), *control.TABLES):
-        result = control.recorded(os.path.join(RESULTS, name))
+    text = open(path).read()
+    for name, table in tables:
+        result = [stored("soak"), stored("chaos")] if name == "long" else stored(name)
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
-        if found != 1: sys.exit(f"{PAGE} has {found} places for {name}, expected one")
+        if found != 1: sys.exit(f"{path} has {found} places for {name}, expected one")
     return text
 
 def main():
     what = sys.argv[1] if len(sys.argv) > 1 else ""
     if what == "digest" and len(sys.argv) in (3, 4): digest(*sys.argv[2:])
+    elif what == "real" and len(sys.argv) == 3: real(sys.argv[2])
     elif what == "features" and len(sys.argv) > 2: features(sys.argv[2:])
     elif what in PAIRS and len(sys.argv) == 3: pair(what, sys.argv[2])
     elif what == "write":
-        text = page()
-        open(PAGE, "w").write(text)
+        for path, text in generated().items(): open(path, "w").write(text)
     elif what == "check":
-        if open(PAGE).read() != page(): sys.exit("docs/reference/performance.md is not what the results say: run tests/bench/tables.py write")
+        for path, text in generated().items():
+            if open(path).read() != text: sys.exit(f"{os.path.relpath(path)} is not what the results say: run tests/bench/tables.py write")
     else: sys.exit(__doc__)
 
 if __name__ == "__main__": main()
