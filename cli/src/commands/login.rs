@@ -63,6 +63,9 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
 /// Returns `$USER` as an operator name, if it is a valid one.
 fn default_operator_name() -> Result<OperatorName, CliError> {
     let user = std::env::var("USER").unwrap_or_default().to_lowercase();
+    if user.is_empty() {
+        return Err(CliError::Usage("$USER is not set\n  hint: choose a name with --name".into()));
+    }
     user.parse()
         .map_err(|error| CliError::Usage(format!("{error}\n  hint: choose a name with --name")))
 }

@@ -66,7 +66,11 @@ pub(crate) async fn run(context: &Context, command: QuotaCommand) -> Result<(), 
             context.output.show(&quotas, || render(&quotas, now()))
         }
         QuotaCommand::Grant(QuotaGrantArgs { quota: (service, name), amount, key, replace }) => {
-            let done = format!("granted {amount} more of {service}/{name} until its period ends");
+            let done = if replace {
+                format!("replaced the grants of {service}/{name} with {amount}")
+            } else {
+                format!("granted {amount} more of {service}/{name} until its period ends")
+            };
             let request =
                 GrantQuotaRequest { service, name, key: unique_keys(key)?, amount, replace };
             let client = context.client()?;
