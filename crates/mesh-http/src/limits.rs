@@ -43,7 +43,7 @@ pub(crate) const READ_SPACE_MIN: usize = 8 << 10;
 
 /// The buffer size for reading a head. It is on the stack, so that an idle connection holds no
 /// buffer.
-pub(crate) const HEAD_READ_SIZE: usize = 4 << 10;
+pub(crate) const HEAD_READ_SIZE: usize = 8 << 10;
 
 /// Maximum bytes of a message that are coalesced before writing.
 pub(crate) const COALESCED_BYTES_MAX: usize = 16 << 10;
@@ -113,9 +113,6 @@ pub(crate) const LINGER_READ_COST_MIN: usize = 1 << 10;
 
 /// Maximum HTTP/2 frame payload in bytes, which is the protocol default (RFC 9113 §6.5.2).
 pub(crate) const FRAME_MAX: usize = 16 << 10;
-
-/// Maximum size of one decoded HPACK string. It exceeds every allowed header section size.
-pub(crate) const STRING_BYTES_MAX: usize = 2 * ((ProxyOptions::HEADER_KIB_MAX as usize) << 10);
 
 /// The average size below which the frames of one header block are a flood (CVE-2024-30255).
 pub(crate) const HEADER_FRAME_AVERAGE_MIN: usize = 4 << 10;

@@ -359,7 +359,8 @@ fn not_sent(address: SocketAddr, reason: &'static str) -> SendError {
 
 /// Encodes a request's header block, which is the same on every connection.
 fn head_of(method: &Method, target: &Target, fields: &Fields, is_secure: bool) -> Bytes {
-    let mut head = BytesMut::with_capacity(256);
+    // The margin is for the other pseudo-headers.
+    let mut head = BytesMut::with_capacity(fields.size() + target.path_and_query.len() + 64);
     super::head::put_request(&mut head, (method, is_secure), target, fields);
     head.freeze()
 }

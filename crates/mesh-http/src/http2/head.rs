@@ -43,7 +43,7 @@ const PSEUDO: [&[u8]; 6] =
     [b":method", b":scheme", b":authority", b":path", b":status", b":protocol"];
 /// The typical extra capacity for decoded fields, and below the typical total size of the
 /// pseudo-headers.
-const FIELDS_ROOM: usize = 256;
+const FIELDS_ROOM: usize = 512;
 const PSEUDO_ROOM: usize = 96;
 const METHOD: usize = 0;
 const SCHEME: usize = 1;
@@ -116,7 +116,7 @@ impl HeaderBlock {
         self.cookie_count += usize::from(name == name::COOKIE.as_bytes());
         // RFC 9113 §8.2.1 forbids leading and trailing whitespace, but gRPC libraries send it.
         let value = if has_blanks { value.trim_ascii() } else { value };
-        if let Err(error) = self.fields.append(name, value) {
+        if let Err(error) = self.fields.append_lowercase(name, value) {
             self.too_long = Some(error);
         }
         Ok(())

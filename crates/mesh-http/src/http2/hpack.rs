@@ -1,30 +1,25 @@
-//! HPACK (RFC 7541), built on libraries with added limits.
+//! HPACK header compression (RFC 7541).
 //!
-//! `loona-hpack` maintains the tables, but it builds a new Huffman table for every string (tens of
-//! microseconds each, so a hundred bytes of input could cost milliseconds), accepts table size
-//! changes in the middle of a block, and does not limit its output. Each block is therefore scanned
-//! first: invalid input is rejected, and Huffman-coded strings are replaced with literal ones using
-//! the tables of `octets`.
+//! The decoder makes one pass over a block. It lends each field to its caller, who must limit their
+//! total size, because a one-byte index can stand for a whole table entry.
 //!
 //! The encoder uses only the static table and literals. Bytes are almost free on loopback while
 //! searching a dynamic table is not, and an encoded block is then valid on every connection.
 
-use std::borrow::Cow;
+mod huffman;
+mod table;
 
 use bytes::{BufMut, BytesMut};
-use loona_hpack::encoder::encode_integer_into;
-use octets::Octets;
+use table::{HeaderTable, TableEntry};
 
-use crate::limits::{STRING_BYTES_MAX, TABLE_BYTES_MAX};
+use crate::limits::TABLE_BYTES_MAX;
 
 /// Decodes a connection's header blocks in sequence.
-pub(super) struct Decoder(loona_hpack::Decoder<'static>);
+pub(super) struct Decoder(HeaderTable);
 
 impl Decoder {
     pub(super) fn new() -> Self {
-        let mut inner = loona_hpack::Decoder::new();
-        inner.set_max_allowed_table_size(TABLE_BYTES_MAX);
-        Self(inner)
+        Self(HeaderTable::new())
     }
 
     /// Calls `on_field` for every field of `block`, in order.
@@ -34,75 +29,68 @@ impl Decoder {
     pub(super) fn decode(
         &mut self, block: &[u8], mut on_field: impl FnMut(&[u8], &[u8]),
     ) -> Result<(), &'static str> {
-        let plain = plain(block)?;
-        let decoded = self.0.decode_with_cb(&plain, |name, value| on_field(&name, &value));
-        decoded.map_err(|_| "invalid HPACK table index")
-    }
-}
-
-/// A cursor for the validation pass over a block.
-struct BlockScanner<'a> {
-    block: &'a [u8],
-    at: usize,
-    /// The block with Huffman strings decoded, up to `copied`. It stays empty until the first such
-    /// string.
-    decoded: Vec<u8>,
-    copied: usize,
-}
-
-/// Validates `block` and returns it with all Huffman strings decoded.
-fn plain(block: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
-    let mut scanner = BlockScanner { block, at: 0, decoded: Vec::new(), copied: 0 };
-    let (mut fields, mut size_updates) = (0, 0);
-    while let Some(&first) = block.get(scanner.at) {
-        if first & 0xe0 == 0x20 {
-            size_updates += 1;
-            // RFC 7541 §4.2: a size update is allowed only at the start, and twice if the size
-            // shrank in between.
-            if fields > 0 || size_updates > 2 {
-                return Err("HPACK table size update in the middle of a block");
+        const BAD_INDEX: &str = "invalid HPACK table index";
+        let mut reader = BlockReader(block);
+        self.read_size_updates(&mut reader)?;
+        let (mut name_buffer, mut value_buffer) = (Vec::new(), Vec::new());
+        while let Some(first) = reader.0.first() {
+            // RFC 7541 §6: the first bits select the representation.
+            let (index, adds_entry) = match first {
+                0x80.. => {
+                    let (name, value) = self.0.get(reader.integer(7)?).ok_or(BAD_INDEX)?;
+                    on_field(name, value);
+                    continue;
+                }
+                0x40.. => (reader.integer(6)?, true),
+                0x20.. => return Err("HPACK table size update in the middle of a block"),
+                _ => (reader.integer(4)?, false),
+            };
+            let name = match index {
+                0 => reader.string(&mut name_buffer)?,
+                _ => self.0.get(index).ok_or(BAD_INDEX)?.0,
+            };
+            let value = reader.string(&mut value_buffer)?;
+            on_field(name, value);
+            if adds_entry {
+                self.0.insert(TableEntry::new(name, value));
             }
-            if scanner.integer(5)? > TABLE_BYTES_MAX {
+        }
+        Ok(())
+    }
+
+    /// RFC 7541 §4.2: a block may start with a size update, or two if the size shrank in between.
+    fn read_size_updates(&mut self, reader: &mut BlockReader<'_>) -> Result<(), &'static str> {
+        for _ in 0..2 {
+            let [0x20..0x40, ..] = reader.0 else { break };
+            let size = reader.integer(5)?;
+            if size > TABLE_BYTES_MAX {
                 return Err("HPACK table size exceeds the advertised limit");
             }
-            continue;
+            if reader.0.is_empty() {
+                return Err("header block ends with an HPACK table size update");
+            }
+            self.0.resize(size);
         }
-        fields += 1;
-        if first & 0x80 != 0 {
-            scanner.integer(7)?;
-            continue;
-        }
-        let prefix = if first & 0x40 != 0 { 6 } else { 4 };
-        if scanner.integer(prefix)? == 0 {
-            scanner.string()?;
-        }
-        scanner.string()?;
+        Ok(())
     }
-    if fields == 0 && size_updates > 0 {
-        return Err("header block ends with an HPACK table size update");
-    }
-    if scanner.copied == 0 {
-        return Ok(Cow::Borrowed(block));
-    }
-    scanner.copy(block.len());
-    Ok(Cow::Owned(scanner.decoded))
 }
 
-impl BlockScanner<'_> {
+/// The unread part of a header block.
+struct BlockReader<'a>(&'a [u8]);
+
+impl<'a> BlockReader<'a> {
     /// Reads an integer with a prefix of `prefix` bits (RFC 7541 §5.1).
+    #[inline]
     fn integer(&mut self, prefix: u32) -> Result<usize, &'static str> {
-        const CUT: &str = "HPACK integer is truncated";
+        let mut next = || self.0.split_off_first().copied().ok_or("HPACK integer is truncated");
         let mask = (1_usize << prefix) - 1;
-        let first = self.block.get(self.at).ok_or(CUT)?;
-        self.at += 1;
-        let mut value = usize::from(*first) & mask;
+        let mut value = usize::from(next()?) & mask;
         if value < mask {
             return Ok(value);
         }
         for shift in [0, 7, 14] {
-            let byte = self.block.get(self.at).ok_or(CUT)?;
-            self.at += 1;
-            value += (usize::from(*byte) & 0x7f) << shift;
+            let byte = next()?;
+            value += usize::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 return Ok(value);
             }
@@ -110,37 +98,19 @@ impl BlockScanner<'_> {
         Err("HPACK integer is too large")
     }
 
-    fn string(&mut self) -> Result<(), &'static str> {
-        const CUT: &str = "HPACK string is truncated";
-        let begin = self.at;
-        let first = self.block.get(begin).ok_or(CUT)?;
+    /// Reads a string (RFC 7541 §5.2). A Huffman-coded one is decoded into `buffer`.
+    fn string<'b>(&mut self, buffer: &'b mut Vec<u8>) -> Result<&'b [u8], &'static str>
+    where
+        'a: 'b,
+    {
+        let is_huffman = matches!(self.0, [0x80..=0xff, ..]);
         let len = self.integer(7)?;
-        let coded = self.block.get(self.at..).and_then(|rest| rest.get(..len)).ok_or(CUT)?;
-        self.at += len;
-        if first & 0x80 != 0 {
-            let decoded = Octets::with_slice(coded)
-                .get_huffman_decoded_with_max_length(STRING_BYTES_MAX)
-                .map_err(|_| "invalid Huffman-coded string")?;
-            self.copy(begin);
-            put_integer(&mut self.decoded, decoded.len(), 7, 0);
-            self.decoded.extend_from_slice(&decoded);
-            self.copied = self.at;
+        let bytes = self.0.split_off(..len).ok_or("HPACK string is truncated")?;
+        if !is_huffman {
+            return Ok(bytes);
         }
-        Ok(())
+        huffman::decode(bytes, buffer).ok_or("invalid Huffman-coded string")
     }
-
-    /// Copies the unchanged input up to `end`.
-    fn copy(&mut self, end: usize) {
-        if self.decoded.is_empty() {
-            self.decoded.reserve(self.block.len() * 2);
-        }
-        self.decoded.extend_from_slice(self.block.get(self.copied..end).unwrap_or_default());
-    }
-}
-
-fn put_integer(out: &mut impl std::io::Write, value: usize, prefix: u8, first: u8) {
-    let put = encode_integer_into(value, prefix, first, out);
-    debug_assert!(put.is_ok(), "writing to memory cannot fail");
 }
 
 /// Encodes a field whose name and value are both in the static table.
@@ -176,10 +146,13 @@ fn put_index(out: &mut BytesMut, index: u8) {
 }
 
 fn put_string(out: &mut BytesMut, text: &[u8]) {
-    match u8::try_from(text.len()) {
-        // Fast path for the common case of a short string.
-        Ok(len @ ..0x7f) => out.extend_from_slice(&[len]),
-        Ok(_) | Err(_) => put_integer(&mut out.writer(), text.len(), 7, 0),
+    out.extend_from_slice(&[text.len().min(0x7f) as u8]);
+    if let Some(mut rest) = text.len().checked_sub(0x7f) {
+        while rest > 0x7f {
+            out.put_u8(0x80 | rest as u8);
+            rest >>= 7;
+        }
+        out.put_u8(rest as u8);
     }
     out.extend_from_slice(text);
 }

@@ -123,6 +123,16 @@ impl Fields {
     /// # Errors
     /// Returns `FieldError` if a size limit is exceeded. Nothing is added in that case.
     pub fn append(&mut self, name: &[u8], value: &[u8]) -> Result<(), FieldError> {
+        let name_start = self.block.len() + 1;
+        self.append_lowercase(name, value)?;
+        let stored = self.block.get_mut(name_start..name_start + name.len()).unwrap_or_default();
+        stored.make_ascii_lowercase();
+        Ok(())
+    }
+
+    /// Like `append`, for a name that is already in lower case.
+    #[inline]
+    pub(crate) fn append_lowercase(&mut self, name: &[u8], value: &[u8]) -> Result<(), FieldError> {
         let name_len = u8::try_from(name.len()).ok().filter(|len| *len > 0);
         let name_len = name_len.ok_or(FieldError::Name)?;
         let value_len = u16::try_from(value.len()).map_err(|_| FieldError::Value)?;
@@ -130,11 +140,7 @@ impl Fields {
         self.name_lengths |= length_bit(name);
         self.block.reserve(name.len() + value.len() + 3);
         self.block.push(name_len);
-        let begin = self.block.len();
         self.block.extend_from_slice(name);
-        if let Some(name) = self.block.get_mut(begin..) {
-            name.make_ascii_lowercase();
-        }
         self.block.extend_from_slice(&value_len.to_be_bytes());
         self.block.extend_from_slice(value);
         Ok(())
@@ -294,7 +300,7 @@ pub fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 /// Returns whether `name` is a lower-case token (RFC 9110 §5.6.2).
 pub fn is_name(name: &[u8]) -> bool {
     const NAME_CHARS: [bool; 256] = char_table(b"!#$%&'*+-.^_`|~", false);
-    !name.is_empty() && name.iter().all(|byte| NAME_CHARS[usize::from(*byte)])
+    !name.is_empty() && all_in(&NAME_CHARS, name)
 }
 
 /// Replaces underscores in `name` with hyphens, because many backends (CGI) treat the two as equal.
@@ -308,11 +314,12 @@ pub fn hyphenated(name: &[u8]) -> Cow<'_, [u8]> {
 /// The name that an application could take `name` for, if that is another one. CGI and its
 /// descendants map `-` and `_` to the same variable, PHP also `.`, and some servers any
 /// punctuation.
+#[inline]
 pub fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
     const UNAMBIGUOUS_CHARS: [bool; 256] = char_table(b"-", false);
     let is_plain = |byte: &u8| UNAMBIGUOUS_CHARS[usize::from(*byte)];
     let hyphenate = |byte: &u8| if is_plain(byte) { *byte } else { b'-' };
-    (!name.iter().all(is_plain)).then(|| name.iter().map(hyphenate).collect())
+    (!all_in(&UNAMBIGUOUS_CHARS, name)).then(|| name.iter().map(hyphenate).collect())
 }
 
 /// Returns whether `name` is a hop-by-hop header (RFC 9110 §7.6.1, §11.7; RFC 9113 §8.2.2).
@@ -358,7 +365,13 @@ pub fn is_path(text: &str) -> bool {
 /// Returns whether `text` is a valid host with an optional port and no userinfo (RFC 3986 §3.2).
 pub fn is_authority(text: &str) -> bool {
     const AUTHORITY_CHARS: [bool; 256] = char_table(b"-._~!$&'()*+,;=%:[]", true);
-    !text.is_empty() && text.bytes().all(|byte| AUTHORITY_CHARS[usize::from(byte)])
+    !text.is_empty() && all_in(&AUTHORITY_CHARS, text.as_bytes())
+}
+
+/// Returns whether `table` allows all of `bytes`. Without an early exit, the loop is unrolled.
+#[inline]
+fn all_in(table: &[bool; 256], bytes: &[u8]) -> bool {
+    bytes.iter().fold(true, |all, byte| all & table[usize::from(*byte)])
 }
 
 /// Builds a lookup table that allows the bytes in `extra`, digits, lower-case letters and, if

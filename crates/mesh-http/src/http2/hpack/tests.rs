@@ -110,7 +110,77 @@ fn text() -> impl Strategy<Value = String> {
     "[ -~]{0,300}"
 }
 
+/// Checks that `octets` accepts the same input, with the same result.
+fn compare_huffman(input: &[u8]) {
+    let want = octets::Octets::with_slice(input).get_huffman_decoded().ok();
+    assert_eq!(huffman::decode(input, &mut Vec::new()), want.as_deref(), "{input:x?}");
+}
+
+#[test]
+fn huffman_agrees_with_octets_on_all_short_inputs() {
+    compare_huffman(&[]);
+    (0..=u8::MAX).for_each(|byte| compare_huffman(&[byte]));
+    (0..=u16::MAX).for_each(|pair| compare_huffman(&pair.to_be_bytes()));
+}
+
+#[test]
+fn huffman_buffer_fits_the_shortest_codes() {
+    for len in 630..660 {
+        for last in [0, 1, 3, 7, 15, 31, 63, 127] {
+            compare_huffman(&[vec![0; len], vec![last]].concat());
+        }
+    }
+}
+
+#[test]
+fn oversized_entry_and_size_update_empty_the_table() {
+    let mut oversized = BytesMut::from(&[0x40 | 62][..]);
+    put_string(&mut oversized, &[b'x'; TABLE_BYTES_MAX]);
+    for block in [&oversized[..], &hex("20 3f e1 1f 82")] {
+        let mut decoder = Decoder::new();
+        assert_eq!(decode(&mut decoder, &hex("40 01 61 01 62 be")), Ok(fields(&[("a", "b"); 2])));
+        assert_eq!(decode(&mut decoder, block).unwrap().len(), 1);
+        assert!(decode(&mut decoder, &hex("be")).is_err());
+    }
+}
+
 proptest! {
+    #[test]
+    fn huffman_decodes_what_octets_encodes(
+        text in proptest::collection::vec(any::<u8>(), 0..400), extra: u8,
+    ) {
+        let mut coded = vec![0; text.len() * 4];
+        let mut writer = octets::OctetsMut::with_slice(&mut coded);
+        writer.put_huffman_encoded::<false>(&text).unwrap();
+        let len = writer.off();
+        coded.truncate(len);
+        assert_eq!(huffman::decode(&coded, &mut Vec::new()), Some(&text[..]));
+        compare_huffman(&coded[..len / 2]);
+        compare_huffman(&[&coded[..], &[extra]].concat());
+        compare_huffman(&text);
+    }
+
+    #[test]
+    fn tables_agree_with_loona_hpack(
+        entries in proptest::collection::vec((0..62_u8, text()), 0..80),
+    ) {
+        let (mut ours, mut theirs) = (Decoder::new(), loona_hpack::Decoder::new());
+        let insertions = entries.iter().map(|(index, value)| {
+            let mut block = BytesMut::from(&[0x40 | index][..]);
+            if *index == 0 {
+                put_string(&mut block, b"name");
+            }
+            put_string(&mut block, value.as_bytes());
+            block.to_vec()
+        });
+        for block in insertions.chain((0x80..0xff).map(|index| vec![index])) {
+            let text = |bytes| String::from_utf8(bytes).unwrap();
+            let want: Option<Fields> = (theirs.decode(&block).ok())
+                .map(|all| all.into_iter().map(|(name, value)| (text(name), text(value))).collect());
+            prop_assert_eq!(decode(&mut ours, &block).ok(), want);
+        }
+    }
+
     #[test]
     fn encoded_fields_round_trip(
         given in proptest::collection::vec(("[a-z][a-z-]{0,40}", text()), 0..20),
