@@ -128,6 +128,10 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// received everything.
     fn abort(&self) {}
 
+    /// Hints that a shutdown follows the next flush, so that the FIN can share a packet with the
+    /// last data.
+    fn cork(&self) {}
+
     /// After EOF, returns whether the peer only shut down its sending side and is still reading.
     /// Returns `None` if that cannot be determined.
     fn is_half_closed(&self) -> Option<bool> {
@@ -154,6 +158,10 @@ impl Transport for tokio::io::DuplexStream {}
 impl<T: Transport> Transport for Box<T> {
     fn abort(&self) {
         T::abort(self);
+    }
+
+    fn cork(&self) {
+        T::cork(self);
     }
 
     fn is_half_closed(&self) -> Option<bool> {

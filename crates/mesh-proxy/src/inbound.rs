@@ -176,7 +176,7 @@ impl Worker {
         let access = snapshot.rules(service);
         let options = config.options.of(service);
         let authz_result =
-            align_with_policy_view(context, (&config, options), &policy_view, &mut request)
+            align_with_policy_view(context, (&config, options), access, &policy_view, &mut request)
                 .and_then(|()| {
                     let credential =
                         self.confirm_user(authentication, &config, service, &mut request.fields);
@@ -419,7 +419,7 @@ impl Worker {
         let request = AccessRequest { caller: peer.id(), http };
         let context = policy_view.map(InboundRequest::context).unwrap_or_default();
         let decision = decide_with(access, &request, context);
-        recording::record(self, access, peer.id(), policy_view, !decision.allowed);
+        recording::record(self, access, &request, policy_view, !decision.allowed);
         if decision.allowed {
             credential?;
         } else if http.is_some() && needs_user(access, &request, context) {
@@ -454,7 +454,7 @@ async fn while_allowed<T>(
 /// than `policy_view`, which is what policy saw.
 fn align_with_policy_view(
     context: &InboundContext<'_>, (config, options): (&ActiveConfig, &ProxyOptions),
-    policy_view: &InboundRequest, request: &mut Request<ProxyBody>,
+    access: Option<&ServiceAccess>, policy_view: &InboundRequest, request: &mut Request<ProxyBody>,
 ) -> Result<(), RequestError> {
     let InboundContext { peer, service, .. } = *context;
     let Request { target, fields, body, .. } = request;
@@ -465,7 +465,7 @@ fn align_with_policy_view(
     if fields.style().is_some() && !options.preserve_header_case {
         fields.clear_style();
     }
-    let Some(access) = config.snapshot.rules(service) else { return Ok(()) };
+    let Some(access) = access else { return Ok(()) };
     // Options arrive with the routes, so the rules and the edge can be newer.
     if let Some(hook) = config.edges.of(service).and_then(|edge| edge.authorize.as_ref())
         && options.authorize.is_none()

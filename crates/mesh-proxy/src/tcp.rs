@@ -249,6 +249,10 @@ impl<T: Transport> Transport for CountedIo<T> {
         self.io.abort();
     }
 
+    fn cork(&self) {
+        self.io.cork();
+    }
+
     fn is_half_closed(&self) -> Option<bool> {
         self.io.is_half_closed()
     }

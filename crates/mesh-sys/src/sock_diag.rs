@@ -8,6 +8,7 @@ mod list;
 mod wire;
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
@@ -130,7 +131,7 @@ impl Diag {
 
     fn read_response(&self, query: &wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let mut buffer = [0; RESPONSE_LEN_MAX];
+        let mut buffer = [MaybeUninit::uninit(); RESPONSE_LEN_MAX];
         for _ in 0..DATAGRAMS_MAX {
             let datagram = self.receive(&mut buffer)?;
             match datagram.map(|bytes| parse(bytes, self.sequence, query)).transpose()? {
@@ -151,9 +152,11 @@ impl Diag {
 
     /// Receives the next datagram. Returns `None` if a signal interrupted the call or the sender is
     /// not the kernel.
-    fn receive<'b>(&self, buffer: &'b mut [u8]) -> Result<Option<&'b [u8]>, DiagError> {
-        let (len, from) = match recvfrom(&self.socket, &mut *buffer, RecvFlags::TRUNC) {
-            Ok((_, len, from)) => (len, from),
+    fn receive<'b>(
+        &self, buffer: &'b mut [MaybeUninit<u8>],
+    ) -> Result<Option<&'b [u8]>, DiagError> {
+        let (filled, len, from) = match recvfrom(&self.socket, buffer, RecvFlags::TRUNC) {
+            Ok(((filled, _), len, from)) => (filled, len, from),
             Err(Errno::INTR) => return Ok(None),
             Err(Errno::AGAIN) => return Err(DiagError::NoAnswer),
             Err(error) => return Err(DiagError::Receive(error.into())),
@@ -162,7 +165,7 @@ impl Diag {
         match from.and_then(|from| SocketAddrNetlink::try_from(from).ok()).map(|from| from.pid()) {
             // A datagram larger than the buffer was truncated, and is too long to be a valid
             // response.
-            Some(0) => buffer.get(..len).map(Some).ok_or(DiagError::Malformed("too long")),
+            Some(0) => filled.get(..len).map(Some).ok_or(DiagError::Malformed("too long")),
             Some(_) | None => Ok(None),
         }
     }

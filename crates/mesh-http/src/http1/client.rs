@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use download::{Download, ResponseSource};
 use http::{Method, StatusCode};
 use pool::IdlePool;
@@ -32,6 +32,12 @@ impl Transport for TcpStream {
     fn abort(&self) {
         if let Err(error) = self.set_zero_linger() {
             tracing::debug!(%error, "cannot set SO_LINGER; closing the connection without a reset");
+        }
+    }
+
+    fn cork(&self) {
+        if let Err(error) = rustix::net::sockopt::set_tcp_cork(self, true) {
+            tracing::debug!(%error, "cannot set TCP_CORK");
         }
     }
 
@@ -382,10 +388,14 @@ fn is_interim(status: StatusCode) -> bool {
 fn take_response_head(
     input: &mut BytesMut, scanned: &mut usize, method: &Method, parse_options: ParseOptions,
 ) -> Result<Option<ParsedResponse>, &'static str> {
+    if input.is_empty() {
+        return Ok(None);
+    }
     match head::end(input, *scanned).map_err(|reject| reject.why)? {
         Some(end) if end <= parse_options.max_bytes => {
-            parse_response::parse(&input.split_to(end), method, parse_options.preserve_case)
-                .map(Some)
+            let parsed = parse_response::parse(&input[..end], method, parse_options.preserve_case);
+            input.advance(end);
+            parsed.map(Some)
         }
         None if input.len() < parse_options.max_bytes => {
             *scanned = input.len().saturating_sub(3);

@@ -115,6 +115,8 @@ pub(super) fn interim(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
 #[inline]
 fn status_and_fields(out: &mut BytesMut, status: StatusCode, fields: &Fields) {
     let reason = fields.style().and_then(|style| style.reason.as_deref());
+    // The margin is for the status line, `Connection` and a short body.
+    out.reserve(fields.size() + 256);
     out.put_slice(b"HTTP/1.1 ");
     out.put_slice(status.as_str().as_bytes());
     out.put_u8(b' ');

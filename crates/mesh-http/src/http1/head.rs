@@ -30,16 +30,14 @@ pub(super) struct ParsedRequest {
 /// # Errors
 /// Rejects a bare LF, because parsers disagree on whether it ends a line.
 pub(super) fn end(bytes: &[u8], from: usize) -> Result<Option<usize>, Reject> {
-    let mut at = from;
-    while let Some(found) = bytes.get(at..).and_then(|rest| rest.iter().position(|b| *b == b'\n')) {
-        let lf = at + found;
+    for found in memchr::memchr_iter(b'\n', bytes.get(from..).unwrap_or_default()) {
+        let lf = from + found;
         if lf == 0 || bytes.get(lf - 1) != Some(&b'\r') {
             return Err(Reject::bad("a line ends in LF without CR"));
         }
         if lf >= 3 && bytes.get(lf - 3..lf - 1) == Some(b"\r\n") {
             return Ok(Some(lf + 1));
         }
-        at = lf + 1;
     }
     Ok(None)
 }
@@ -175,9 +173,7 @@ pub(super) fn fields_of(
         fields.style_mut().names = spelled.collect();
     }
     for field in parsed {
-        if !is_value(field.value) {
-            return Err(Reject::bad("a header's value has a control character"));
-        }
+        debug_assert!(is_value(field.value), "httparse rejects control characters");
         fields.append(field.name.as_bytes(), field.value).map_err(|error| match error {
             FieldError::Name => Reject::bad("a header's name has more than 255 bytes"),
             FieldError::Value => Reject::VALUE_TOO_LARGE,
@@ -284,6 +280,18 @@ mod tests {
         }
         let many = "a: b\r\n".repeat(HEADERS_MAX + 1);
         assert_eq!(read(&format!("GET / HTTP/1.1\r\n{many}\r\n")).unwrap_err(), 431);
+    }
+
+    /// httparse validates values with different code depending on their length.
+    #[test]
+    fn control_characters_are_rejected_anywhere_in_a_value() {
+        for byte in (0..b' ').chain([127]).filter(|byte| *byte != b'\t') {
+            for (before, after) in (0..70).flat_map(|before| [0, 1, 9, 40].map(|n| (before, n))) {
+                let value = ["x".repeat(before), char::from(byte).into(), "x".repeat(after)];
+                let head = format!("GET / HTTP/1.1\r\na: {}\r\n\r\n", value.concat());
+                assert_eq!(read(&head).err(), Some(400), "{head:?}");
+            }
+        }
     }
 
     #[test]

@@ -41,6 +41,10 @@ impl<IO: Transport> Transport for Raw<IO> {
         self.io.abort();
     }
 
+    fn cork(&self) {
+        self.io.cork();
+    }
+
     fn is_half_closed(&self) -> Option<bool> {
         self.io.is_half_closed()
     }

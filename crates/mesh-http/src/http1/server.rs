@@ -470,6 +470,9 @@ where
                     return Poll::Ready(Err(Served::Aborted));
                 }
             }
+            if writer.ended && !keep_alive {
+                conn.lock().io.cork();
+            }
             let flushed = ready!(conn.lock().poll_flush(cx));
             match flushed {
                 Err(_) => return Poll::Ready(Err(Served::Gone)),

@@ -261,14 +261,15 @@ fn tokens<'a>(fields: &'a Fields, name: &'a str) -> impl Iterator<Item = &'a [u8
 /// Returns the fields that `Connection` lists, which are hop-by-hop too. `Host` and
 /// `Content-Length` are exempt, because they determine a message's destination and length.
 fn connection_options(fields: &Fields) -> Vec<Box<[u8]>> {
-    let tokens =
-        tokens(fields, name::CONNECTION).map(|token| token.trim_ascii().to_ascii_lowercase());
-    // These are removed whether or not they are listed.
-    let is_implicit = |token: &[u8]| matches!(token, b"" | b"keep-alive" | b"upgrade");
-    let is_exempt = |token: &[u8]| matches!(token, b"host" | b"content-length");
-    tokens
-        .filter(|token| !is_implicit(token) && !is_exempt(token))
-        .map(Vec::into_boxed_slice)
+    let is_any = |token: &[u8], names: &[&str]| {
+        names.iter().any(|name| token.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    tokens(fields, name::CONNECTION)
+        .map(<[u8]>::trim_ascii)
+        // These are removed whether or not they are listed.
+        .filter(|token| !is_any(token, &["", name::KEEP_ALIVE, name::UPGRADE]))
+        .filter(|token| !is_any(token, &[name::HOST, name::CONTENT_LENGTH]))
+        .map(|token| token.to_ascii_lowercase().into())
         .collect()
 }
 

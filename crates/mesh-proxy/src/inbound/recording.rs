@@ -1,6 +1,6 @@
 //! Records the kind of each request that the access rules decide, for `mesh plan`.
 
-use mesh_core::identity::SpiffeId;
+use mesh_core::access::AccessRequest;
 use mesh_core::recording::{DecisionStage, Matchers, ObservedRequest};
 use mesh_core::resource::ServiceAccess;
 use mesh_telemetry::kind_table::KindSample;
@@ -8,19 +8,19 @@ use mesh_telemetry::kind_table::KindSample;
 use crate::connection::tracker::InboundRequest;
 use crate::worker::Worker;
 
-/// Records `request`, or a connection if it is `None`.
+/// Records `request`, or a connection if it is `None`. `decided` is what the rules saw of it.
 pub(super) fn record(
-    worker: &Worker, access: &ServiceAccess, caller: &SpiffeId, request: Option<&InboundRequest>,
-    denied: bool,
+    worker: &Worker, access: &ServiceAccess, decided: &AccessRequest<'_>,
+    request: Option<&InboundRequest>, denied: bool,
 ) {
     let service = &access.service;
     let sample = KindSample {
         service,
         stage: &DecisionStage::Access,
         revision: access.revision,
-        caller,
-        method: request.map_or("", |request| request.method.as_str()),
-        path: request.map_or("", InboundRequest::path),
+        caller: decided.caller,
+        method: decided.http.as_ref().map_or("", |http| http.method),
+        path: decided.http.as_ref().map_or("", |http| http.path),
         ambiguous: request.is_some_and(|request| {
             !request.canonical.has_plain_path()
                 && ObservedRequest::is_ambiguous(&request.target.path_and_query)

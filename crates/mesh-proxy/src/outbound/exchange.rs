@@ -575,18 +575,17 @@ fn decide_route(
     if !declared.is_http() {
         return Err(protocol_mismatch(service, declared, "http"));
     }
-    // Skip collecting the headers if there are no routes to match them.
-    let headers: Vec<_> = match routes.routes.is_empty() {
-        true => Vec::new(),
-        false => normalized.headers(|| {
+    let selection = if routes.routes.is_empty() {
+        RouteSelection::Default
+    } else {
+        let headers = normalized.headers(|| {
             let trusts = |options: &Options| {
                 Inspector::new(None, Some(routes), options.of(service)).trusts_proxy(&source.id)
             };
             worker.shared.config.read_options(trusts)
-        }),
+        });
+        find(routes, Some(&normalized.request(source, &headers)))
     };
-    let request = normalized.request(source, &headers);
-    let selection = find(routes, Some(&request));
     let (service, subset) = match selection.backend(draw) {
         Some(backend) => (backend.service.clone(), backend.subset.clone()),
         None => (service.clone(), None),

@@ -1,5 +1,6 @@
 //! Lists all TCP sockets in this network namespace.
 
+use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 
 use super::wire::{self, FAMILIES};
@@ -30,7 +31,7 @@ impl Diag {
     /// The same as `lookup`.
     pub fn list(&mut self, state: TcpState) -> Result<Vec<Socket>, DiagError> {
         let mut found = Vec::new();
-        let mut buffer = vec![0; DATAGRAM_LEN_MAX];
+        let mut buffer = vec![MaybeUninit::uninit(); DATAGRAM_LEN_MAX];
         for family in FAMILIES {
             self.sequence = self.sequence.wrapping_add(1);
             self.send_request(&wire::list_request(family, state, self.sequence))?;

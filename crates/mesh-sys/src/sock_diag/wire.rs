@@ -203,11 +203,10 @@ fn address(ip: IpAddr) -> [u8; 16] {
 }
 
 fn field<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], DiagError> {
-    bytes
-        .get(at..)
-        .and_then(|tail| tail.first_chunk())
-        .copied()
-        .ok_or(DiagError::Malformed("truncated"))
+    match bytes.get(at..).and_then(|tail| tail.first_chunk()) {
+        Some(field) => Ok(*field),
+        None => Err(DiagError::Malformed("truncated")),
+    }
 }
 
 fn aligned(len: usize) -> usize {

@@ -1,6 +1,6 @@
 //! A per-worker cache of metric handles, which avoids building labels for every request.
 
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -129,13 +129,22 @@ impl MetricCache {
 }
 
 /// A borrowed `RequestLabels`.
-#[derive(Clone, Copy, Debug, Hash)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct RequestLabelsRef<'a> {
     pub(super) side: &'static str,
     pub(super) src: &'a str,
     pub(super) dst: &'a str,
     pub(super) code: &'a str,
     pub(super) flags: &'static str,
+}
+
+/// Leaves out `side` and `flags`, which have few values for the same other labels.
+impl Hash for RequestLabelsRef<'_> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        for label in [self.src, self.dst, self.code] {
+            hasher.write(label.as_bytes());
+        }
+    }
 }
 
 impl<'a> RequestLabelsRef<'a> {
