@@ -51,9 +51,10 @@ impl Options {
         })
     }
 
-    /// Returns whether the run is long enough to measure growth.
+    /// Returns whether the run is long enough to measure growth. Its second half must start after
+    /// the policy history has reached its size limit, which takes almost nine minutes.
     fn judges_growth(&self) -> bool {
-        self.length >= Duration::from_secs(300)
+        self.length >= Duration::from_secs(20 * 60)
     }
 }
 
