@@ -378,7 +378,13 @@ impl Server {
     /// Starts its process.
     pub fn start(&mut self) {
         let mut command = self.host.mesh("meshd");
-        command.arg("--config").arg(self.config()).envs(crate::systemd_unit::allocator());
+        command.arg("--config").arg(self.config());
+        for (name, value) in crate::systemd_unit::allocator() {
+            // A test's own setting takes precedence.
+            if !command.get_envs().any(|(set, _)| set == name) {
+                command.env(name, value);
+            }
+        }
         self.notify = Some(Notify::bind(&self.dir, &mut command));
         self.process = Some(Process::start(command, &self.dir.join("log")));
     }

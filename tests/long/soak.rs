@@ -77,6 +77,10 @@ pub fn run(options: &Options) -> Outcome {
     let mut net = world::net(&[BACK]);
     // Checkpoint often, so that the logs are purged many times during the run.
     net.set_env("MESHD_CHECKPOINT_EVERY", "100");
+    // With delayed purging and huge pages, a server's resident memory swings by 90 MiB, which is
+    // more than the growth that the test looks for.
+    net.set_env("MIMALLOC_PURGE_DELAY", "0");
+    net.set_env("MIMALLOC_ALLOW_THP", "0");
     let clock = (options.clock > 1).then(|| Clock::install(&mut net)).flatten();
     let mut soak = Soak::new(World::start(net, &[BACK], None), clock);
     if options.clock > 1 && soak.clock.is_none() {
