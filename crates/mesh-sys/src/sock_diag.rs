@@ -152,10 +152,8 @@ impl Diag {
 
     /// Receives the next datagram. Returns `None` if a signal interrupted the call or the sender is
     /// not the kernel.
-    fn receive<'b>(
-        &self, buffer: &'b mut [MaybeUninit<u8>],
-    ) -> Result<Option<&'b [u8]>, DiagError> {
-        let (filled, len, from) = match recvfrom(&self.socket, buffer, RecvFlags::TRUNC) {
+    fn receive<'b>(&self, buf: &'b mut [MaybeUninit<u8>]) -> Result<Option<&'b [u8]>, DiagError> {
+        let (filled, len, from) = match recvfrom(&self.socket, buf, RecvFlags::TRUNC) {
             Ok(((filled, _), len, from)) => (filled, len, from),
             Err(Errno::INTR) => return Ok(None),
             Err(Errno::AGAIN) => return Err(DiagError::NoAnswer),
