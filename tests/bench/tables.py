@@ -21,7 +21,7 @@ CHART = os.path.join(ROOT, "..", "..", "docs", "images", "performance.svg")
 README = os.path.join(ROOT, "..", "..", "README.md")
 BASELINES = ("direct", "floor")
 # the proxies of the chart and the README
-NAMES = {"ours": "mesh", "haproxy-h2": "HAProxy 2.6", "haproxy28": "HAProxy 2.8", "nginx": "nginx", "envoy": "Envoy"}
+NAMES = {"ours": "mesh", "haproxy": "HAProxy", "nginx": "nginx", "envoy": "Envoy"}
 
 # label, test, column of its runs, whether more is better
 ROWS = [
@@ -290,7 +290,10 @@ def panels(rows):
     def bar(name, entry, column):
         if not entry.get(column): return chart.Bar(name, None, cell(None, entry))
         return chart.Bar(name, entry[column][0], f"{entry[column][0]:,.0f}" + ("†" if entry["failed"] else ""))
-    return [chart.Panel(label, [bar(name, tests[test].get(peer, {}), column) for peer, name in NAMES.items()]) for label, test, column in rows if test in tests]
+    def best(test, peer, column):
+        setups = [entry for name, entry in tests[test].items() if name.startswith(peer) and entry.get(column)]
+        return (max if column == "rps_core" else min)(setups, key=lambda entry: entry[column][0], default=tests[test].get(peer, {}))
+    return [chart.Panel(label, [bar(name, best(test, peer, column), column) for peer, name in NAMES.items()]) for label, test, column in rows if test in tests]
 
 def footnote(shown):
     return "† Some rounds failed and are left out." if any("†" in bar.text for panel in shown for bar in panel.bars) else ""
@@ -298,7 +301,7 @@ def footnote(shown):
 def headline_table(result):
     shown = panels(HEADLINES)
     rows = [[panel.title, *(bar.text for bar in panel.bars)] for panel in shown]
-    rows.append(["Idle memory of both proxies, MiB", *(harness.fmt((dig(result, ("memory", peer, "idle_pss")) or [None])[0]) for peer in NAMES)])
+    rows.append(["Idle memory of both proxies, MiB", *(harness.fmt(min((entry["idle_pss"][0] for name, entry in result["memory"].items() if name.startswith(peer) and entry.get("idle_pss")), default=None)) for peer in NAMES)])
     return lines_of(["", *NAMES.values()], rows) + (["", footnote(shown)] if footnote(shown) else [])
 
 def generated():
