@@ -37,16 +37,14 @@ pub(super) struct Usage {
 impl Usage {
     /// Reads the usage of the process `pid`. Returns `None` if it has exited.
     pub(super) fn of(pid: i32) -> Option<Self> {
-        let tasks = fs::read_dir(format!("/proc/{pid}/task")).ok()?;
-        let on_core = |task: fs::DirEntry| {
-            let text = fs::read_to_string(task.path().join("schedstat")).ok()?;
-            text.split(' ').next()?.parse::<u64>().ok()
-        };
-        let nanos = tasks.filter_map(|task| on_core(task.ok()?)).sum();
+        // `utime` and `stime`, in ticks of 10 ms, include threads that have exited.
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+        let ticks = times.map(|time| time.parse::<u64>().ok()).sum::<Option<u64>>()?;
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
         let rss_kib = line.split_whitespace().next()?.parse().ok()?;
-        Some(Self { cpu: Duration::from_nanos(nanos), rss_kib })
+        Some(Self { cpu: Duration::from_millis(ticks * 10), rss_kib })
     }
 }
 
@@ -84,10 +82,13 @@ mod tests {
     }
 
     #[test]
-    fn process_usage_is_read() {
+    fn process_usage_includes_exited_threads() {
         let own = i32::try_from(std::process::id()).unwrap();
+        let target = Usage::of(own).unwrap().cpu + Duration::from_millis(50);
+        let spin = move || (0..1_000_000).any(|_| Usage::of(own).unwrap().cpu >= target);
+        assert!(std::thread::spawn(spin).join().unwrap());
         let usage = Usage::of(own).unwrap();
-        assert!(usage.rss_kib > 0 && usage.cpu > Duration::ZERO);
+        assert!(usage.rss_kib > 0 && usage.cpu >= target);
         assert_eq!(Usage::of(-1), None);
     }
 }
