@@ -65,7 +65,7 @@ function Node(props: { node: GraphNode; at: Point; window: Window; isSelected: b
   const { id, members, stats, health } = node;
   const isGroup = members.length > 1;
   const calls = rate(perSecond(stats.calls, window));
-  let detail = stats.calls ? `${calls} · ${latency(stats.p99_us)}` : 'No inbound traffic';
+  let detail = stats.calls ? `${calls} · ${latency(stats.p99_us)}` : 'No mesh callers';
   if (health.tone === 'bad' || health.tone === 'warn')
     detail = `${health.label}${stats.calls ? ` · ${calls}` : ''}`;
   if (isGroup) detail = `${plural(members.length, 'service')} · ${calls}`;
