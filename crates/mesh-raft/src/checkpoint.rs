@@ -266,9 +266,9 @@ fn write_files(
     let older_files = older.as_ref().and_then(|path| read_manifest(path).ok());
     let older_files = older_files.map_or_else(Vec::new, |manifest| manifest.files);
     let content = |source| CheckpointError::Content { path: dir.to_owned(), source };
-    let (rest, segments) = segments::split(state).map_err(content)?;
-    let mut files = vec![write_state(dir, &rest)?];
-    for (name, bytes) in segments {
+    let mut files = vec![write_state(dir, &segments::without_histories(state))?];
+    for segment in segments::encode(state) {
+        let (name, bytes) = segment.map_err(content)?;
         let sha256 = hex::encode(codec::sha256(&[&bytes]));
         let entry = FileEntry { bytes: bytes.len() as u64, sha256, name };
         let reuse_from = older.as_ref().filter(|_| older_files.contains(&entry));

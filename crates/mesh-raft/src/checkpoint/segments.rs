@@ -14,20 +14,30 @@ use crate::codec::{self, CodecError};
 /// The name and content of a segment file.
 pub(super) type Segment = (String, Vec<u8>);
 
-/// Splits `state` into the core without its histories, and the segments that hold the rest.
-pub(super) fn split(state: &ClusterState) -> Result<(MeshState, Vec<Segment>), CodecError> {
+/// Returns the core of `state` without its histories.
+pub(super) fn without_histories(state: &ClusterState) -> MeshState {
     let mut rest = MeshState::clone(state);
-    let versions = std::mem::take(&mut rest.policy.versions);
-    let mut segments = segments(VERSIONS, VERSIONS_EACH, &versions)?;
-    for (kind, scope) in AUDIT {
-        let Some(log) = rest.log_mut(scope) else { continue };
-        let entries = std::mem::take(&mut Arc::make_mut(log).entries);
-        segments.extend(self::segments(kind, AUDIT_EACH, &entries)?);
+    rest.policy.versions.clear();
+    for (_, scope) in AUDIT {
+        if let Some(log) = rest.log_mut(scope) {
+            Arc::make_mut(log).entries.clear();
+        }
     }
-    if !state.extensions.is_empty() {
-        segments.push((EXTENSIONS.to_owned(), codec::encode(&state.extensions)?));
-    }
-    Ok((rest, segments))
+    rest
+}
+
+/// Encodes the segments of `state` one at a time, because together they can be tens of megabytes.
+pub(super) fn encode(state: &ClusterState) -> impl Iterator<Item = Result<Segment, CodecError>> {
+    let audit = AUDIT.into_iter().filter_map(|(kind, scope)| {
+        Some(segments(kind, AUDIT_EACH, &state.audit_log(scope)?.entries))
+    });
+    let extensions = Some(&state.extensions)
+        .into_iter()
+        .filter(|extensions| !extensions.is_empty())
+        .map(|extensions| Ok((EXTENSIONS.to_owned(), codec::encode(extensions)?)));
+    segments(VERSIONS, VERSIONS_EACH, &state.policy.versions)
+        .chain(audit.flatten())
+        .chain(extensions)
 }
 
 /// Merges the segment `name` back into `state`.
@@ -66,15 +76,15 @@ pub(super) enum JoinError {
 /// Groups the entries of `all` into ranges of `per_segment` numbers, so that a full segment never changes.
 fn segments<T: Serialize>(
     kind: &str, per_segment: u64, all: &OrdMap<u64, Arc<T>>,
-) -> Result<Vec<Segment>, CodecError> {
+) -> impl Iterator<Item = Result<Segment, CodecError>> {
     let mut groups: BTreeMap<u64, BTreeMap<u64, &T>> = BTreeMap::new();
     for (number, entry) in all {
         groups.entry(number / per_segment).or_default().insert(*number, entry.as_ref());
     }
-    let encode = |(group, entries): (u64, BTreeMap<u64, &T>)| {
+    let encode = move |(group, entries): (u64, BTreeMap<u64, &T>)| {
         Ok((format!("{kind}{}.msgpack", group * per_segment), codec::encode(&entries)?))
     };
-    groups.into_iter().map(encode).collect()
+    groups.into_iter().map(encode)
 }
 
 const AUDIT: [(&str, AuditScope); 3] = [
