@@ -160,6 +160,7 @@ pub(crate) async fn renew_own_certificate(
         // Wait for a different CA: if the renewal failed, retrying at once with the same CA would
         // fail too.
         let version = CaVersion::of(&state);
+        drop(state);
         let ca_changed = async {
             while version.is_current_in(&credentials.node.state()) {
                 next_change(&mut changed).await?;

@@ -54,7 +54,7 @@ pub(crate) struct Distributor {
     /// The same for sites and secrets. Derived.
     pub(crate) edges: EdgeCache,
     pub(crate) credentials: Arc<Credentials>,
-    /// Recent states that streams were served from. Ephemeral.
+    /// Recent states, as bases for deltas. Ephemeral.
     pub(crate) history: StateHistory,
     /// The index of which streams each change affects. Ephemeral.
     pub(crate) subscribers: Subscribers,

@@ -1,4 +1,4 @@
-//! Recent states that agents were served from, which are the bases for deltas.
+//! Recent states, which are the bases for deltas.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ const HISTORY_MAX: usize = 32;
 pub(crate) struct StateHistory(Mutex<VecDeque<Arc<MeshState>>>);
 
 impl StateHistory {
-    /// Records a state that a stream is about to be served from.
+    /// Records a state that streams may be served from, and evicts outdated ones.
     pub(super) fn record(&self, state: &Arc<MeshState>) {
         let mut states = self.lock();
         if let Some(newest) = states.back() {

@@ -40,12 +40,13 @@ pub(crate) async fn run(distributor: Arc<Distributor>, mut stop: Stop) -> Result
 /// of.
 fn notify_subscribers(distributor: &Distributor, previous: &MeshState) -> Arc<MeshState> {
     let state = distributor.node.state();
+    // Record the state even if there are no streams, because that evicts the old ones.
+    distributor.history.record(&state);
     // Skip the comparison if there are no streams. `Touched::All` wakes any stream that has just
     // connected.
     let touched = if distributor.subscribers.is_empty() {
         Touched::All
     } else {
-        distributor.history.record(&state);
         affected_resources(previous, &state)
     };
     distributor.subscribers.announce(state.revision, &touched);

@@ -11,7 +11,7 @@ use mesh_net::client::{Client, ErrorKind, ReadOptions};
 
 use super::world::TestServer;
 
-fn apply(files: &[(&str, &str)]) -> ApplyRequest {
+pub(super) fn apply(files: &[(&str, &str)]) -> ApplyRequest {
     let files = files.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
     ApplyRequest {
         expected: None,

@@ -22,6 +22,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::until;
+use super::history::apply;
 use super::world::{TestNode, TestServer, spec};
 use crate::distribution::{Caller, open};
 
@@ -118,6 +119,22 @@ async fn receive_updates(
             return;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_without_agents_frees_old_states() {
+    let world = TestServer::new().await;
+    let node = world.enrol("db-1", &["orders"]).await;
+    let caller = CallingAgent::start(&world, "web-1").await;
+    register_instances(&node, "orders", 1).await;
+    caller.until("endpoints", |held| held.count(EndpointState::Healthy) == 1).await;
+    let served = Arc::downgrade(&world.server.node.state());
+    caller.task.abort();
+    until("the stream is closed", LIMIT, async || world.server.metrics.streams.get() == 0).await;
+
+    world.admin.apply_policy(&apply(&[("web.toml", "[service.web]\n")])).await.unwrap();
+    until("the old state is freed", LIMIT, async || served.strong_count() == 0).await;
+    world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
