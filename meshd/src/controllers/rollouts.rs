@@ -68,6 +68,8 @@ impl RolloutController {
     /// Proposes the changes that are due, if this server is the leader.
     pub(crate) async fn reconcile(&self) {
         if !self.node.is_leader() {
+            // A former leader's table can hold a whole old state.
+            drop(self.table_of_current_term());
             return;
         }
         for change in self.due_changes() {
@@ -150,14 +152,21 @@ impl RolloutController {
         Principal::Server(self.node.name().clone())
     }
 
-    /// Returns the table and the state. The state is read under the lock, so that the table never
-    /// sees an older one.
-    fn lock(&self) -> (MutexGuard<'_, RolloutTable>, Arc<ClusterState>) {
+    /// Locks the table, and empties it if it is from an earlier term.
+    fn table_of_current_term(&self) -> MutexGuard<'_, RolloutTable> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        let (term, state) = (self.node.metrics().term, self.node.cluster_state());
+        let term = self.node.metrics().term;
         if table.term != term {
             *table = RolloutTable { term, ..RolloutTable::default() };
         }
+        table
+    }
+
+    /// Returns the table and the state. The state is read under the lock, so that the table never
+    /// sees an older one.
+    fn lock(&self) -> (MutexGuard<'_, RolloutTable>, Arc<ClusterState>) {
+        let mut table = self.table_of_current_term();
+        let state = self.node.cluster_state();
         let version = state.trial_gates().map(|trial| trial.gates.id);
         if table.trial.as_ref().map(|trial| trial.version) != version {
             table.trial = version.map(|version| TrialCounts {
