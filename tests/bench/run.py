@@ -498,8 +498,10 @@ def main():
                         except Exception as e: print("!!", n, size, e, file=sys.stderr)
                     try:
                         if "size" in phases:
-                            for rep in range(4):
-                                for p in live: rec(rec="size", peer=n, round=rnd, services=p.services, res=client(a, p, "h1_c64"))
+                            for p in live: client(a, p, "h1_c64")
+                            for rep in range(6):
+                                with ThreadPoolExecutor() as pool: results = list(pool.map(lambda p: client(a, p, "h1_c64"), live))
+                                for p, res in zip(live, results): rec(rec="size", peer=n, round=rnd, services=p.services, res=res)
                         if "mem" in phases and live:
                             # a host that stopped is out of service until its control server has it back
                             live[0].stop(); live[0].start(); time.sleep(2.5)

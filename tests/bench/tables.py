@@ -145,6 +145,7 @@ def summaries(runs, peers, rows):
             good = [r for r in own if succeeded(r)]
             entry = tests.setdefault(test, {}).setdefault(peer, {"runs": len(own), "failed": len(own) - len(good)})
             entry[column] = None if 2 * len(good) <= len(own) or peer == "direct" and column == "cpu_100k" else three([r.get(column) for r in good])
+            if peer not in ("ours", *BASELINES): entry.setdefault("ratios", {})[column] = paired(runs, "ours", peer, test, column)
     return tests
 
 def real(path):
@@ -246,12 +247,13 @@ def cell(three_, entry=None):
     spread = f" ({harness.fmt(three_[1])}-{harness.fmt(three_[2])})" if three_[1] != three_[2] else ""
     return harness.fmt(three_[0]) + spread + (f", {bad} of {entry['runs']} rounds failed" if bad else "")
 
-def row(label, values, entries, peers, subject, more):
+def row(label, values, entries, peers, subject, more, column=None):
     """best: the best of the real peers, by median"""
     real = [(values[p][0], p) for p in peers if p not in BASELINES and p != subject and values.get(p)]
     best = (max if more else min)(real, default=None)
     own = values.get(subject)
     ratio = f"{own[0] / best[0]:.2f}" if own and best and best[0] else "-"
+    if own and best and (by_rounds := dig(entries, (best[1], "ratios", column))): ratio = show(by_rounds)
     return [label] + [cell(values.get(p), (entries or {}).get(p)) for p in [subject] + [p for p in peers if p != subject]] + [best[1] if best else "-", ratio]
 
 def bench_table(result):
@@ -261,7 +263,7 @@ def bench_table(result):
     for label, test, column, more in ROWS:
         entries = result["tests"].get(test, {})
         if any(e["runs"] for e in entries.values()):
-            rows.append(row(label, {p: entries[p].get(column) for p in peers}, entries, peers, subject, more))
+            rows.append(row(label, {p: entries[p].get(column) for p in peers}, entries, peers, subject, more, column))
     for label, path in MEMORY:
         values = {p: result["memory"].get(p, {}).get(" ".join(path)) for p in peers}
         if any(values.values()): rows.append(row(label, values, None, peers, subject, False))
@@ -270,15 +272,15 @@ def bench_table(result):
         if kept: rows.append(row(label, kept, None, peers, subject, True))
     about = [
         f"{run_of(result)}, {meta.get('memory_gib', '?')} GiB, {meta.get('os', '?')}, Linux {meta['kernel'].split('-')[0]}, congestion control {meta['cc']}.",
-        f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s (fixed-rate tests: five times as long). Median (min-max). The ratio is {subject} divided by the best peer. Higher is better for throughput; lower is better for latency, CPU and memory.",
+        f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s (fixed-rate tests: five times as long). Median (min-max). Higher is better for throughput; lower is better for latency, CPU and memory.",
     ]
     versions = [f"- `{name}`: {text}" for name, text in meta["versions"].items()]
     return about + [""] + versions + [""] + lines_of(["", subject] + others + ["best peer", "ratio"], rows)
 
 def real_table(result):
     meta, peers, subject, tests = (result[key] for key in ("meta", "peers", "subject", "tests"))
-    rows = [row(label, {p: tests[test][p][column] for p in peers}, tests[test], peers, subject, more) for label, test, column, more in REAL if test in tests]
-    about = f"{run_of(result)}, {meta['rounds']} rounds of {meta['secs']} s. Requests/s per proxy core, median (min-max). The ratio is {subject} divided by the best peer."
+    rows = [row(label, {p: tests[test][p][column] for p in peers}, tests[test], peers, subject, more, column) for label, test, column, more in REAL if test in tests]
+    about = f"{run_of(result)}, {meta['rounds']} rounds of {meta['secs']} s. Requests/s per proxy core, median (min-max)."
     return [about, ""] + lines_of(["", subject] + [p for p in peers if p != subject] + ["best peer", "ratio"], rows)
 
 def stored(name):

@@ -19,7 +19,7 @@ from harness.curl import wait_for_status
 from harness.processes import free_port
 from harness.servers import start_nginx
 
-ROUNDS = 5
+ROUNDS = 11
 WORKLOADS = {
     "HTTP/1.1 requests": (30_000, "--h1", "-c64"),
     "HTTP/2 requests": (30_000, "-c8", "-m8"),
