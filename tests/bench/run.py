@@ -429,7 +429,7 @@ def main():
     ap.add_argument("--phases", default="check,matrix,mem,size")
     ap.add_argument("--rt", type=int, default=1, help="1: fixed-rate and single-connection runs (low CPU) use SCHED_FIFO for proxies, backend and load, so that the tail is not the time slices of other jobs")
     ap.add_argument("--keep-awake", type=int, default=1, help="1: during latency runs a SCHED_IDLE spinner per core keeps the virtual cores from halting (a halted vCPU costs 30-60 us per wake-up)")
-    ap.add_argument("--anew", type=int, default=0, help="start the proxies anew every so many rounds: a process is a few percent faster or slower for its life, by where its memory lies")
+    ap.add_argument("--restart-every", "--anew", dest="anew", metavar="N", type=int, default=0, help="restart the proxies every N rounds, because memory layout makes a process a few percent faster or slower")
     ap.add_argument("--together", action="store_true", help="in tests of throughput load all proxies at once: they share the core, and whatever the machine does befalls them alike")
     ap.add_argument("--starts", type=int, default=1, help="how often each round of the phase mem starts the proxies, for the median of how long that takes")
     ap.add_argument("--sizes", default="10,1000")
