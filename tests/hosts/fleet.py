@@ -189,7 +189,7 @@ class Fleet:
             if rate:
                 self.wants(rate=0)
         failed = sum(failures(after).values()) - sum(failures(before).values())
-        expect(not failed, f"{failed} calls failed, such as {after['failures'][-5:]}")
+        expect(not failed, f"{failed} calls failed, such as {after['failures'][-min(failed, 5):]}")
         took = after["at"] - before["at"]
         again = after["again"] - before["again"]
         made = sum(after["done"].values()) - sum(before["done"].values())

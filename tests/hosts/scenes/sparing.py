@@ -53,6 +53,9 @@ def firewall(fleet: Fleet, host: str) -> str:
     (fleet.home / "nftables.conf").write_text(FIREWALL)
     fleet.lab("push", host, str(fleet.home / "nftables.conf"), "/etc/nftables.conf")
     fleet.sh(host, "systemctl enable --now nftables; systemctl reload nftables")
+    # The reload flushes the rule for virtual IPs, and systemctl returns before it is restored.
+    eventually("virtual IPs are redirected again", 15, lambda: fleet.sh(host, "nft list table ip mesh_virtual_ips"))
+    fleet.calls_pass(30)
     return rules(fleet, host)
 
 
