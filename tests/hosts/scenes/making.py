@@ -273,6 +273,8 @@ END
     try:
         known = lambda: "boxed" in fleet.sh("app-1", "mesh service list")
         eventually("the callers are declared", 5, known)
+        # The agent lists an instance before its caller rule is in effect.
+        eventually("the caller rules are in effect", 5, lambda: fleet.sh("app-1", next(iter(callers))).strip() == "200")
         for caller, wanted in callers.items():
             code = fleet.sh("app-1", caller).strip()
             expect(code == wanted, f"{caller}: got {code}, expected {wanted}")

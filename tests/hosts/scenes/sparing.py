@@ -54,7 +54,10 @@ def firewall(fleet: Fleet, host: str) -> str:
     fleet.lab("push", host, str(fleet.home / "nftables.conf"), "/etc/nftables.conf")
     fleet.sh(host, "systemctl enable --now nftables; systemctl reload nftables")
     # The reload flushes the rule for virtual IPs, and systemctl returns before it is restored.
-    eventually("virtual IPs are redirected again", 15, lambda: fleet.sh(host, "nft list table ip mesh_virtual_ips"))
+    pending = "systemctl list-jobs --no-legend mesh-net.service mesh-virtual-ips.service"
+    eventually("the mesh's units have reloaded", 15, lambda: not fleet.sh(host, pending))
+    restored = time.time()
+    eventually("the tally includes the reload", 15, lambda: fleet.tally()["at"] > restored)
     fleet.calls_pass(30)
     return rules(fleet, host)
 
@@ -109,9 +112,9 @@ def locked_out(fleet: Fleet) -> None:
     try:
         login = lambda *words, check=True: fleet.lab("ssh", "app-2", *door, *words, check=check)
         login("true")
-        login("mesh", "intercept", "apply", "--confirm", "6s")
+        login("mesh", "intercept", "apply", "--confirm", "10s")
         expect(login("true", check=False).returncode, "the rules do not close the port: this shows nothing")
-        eventually("the rules are taken back", 6, lambda: rules(fleet, "app-2") == before)
+        eventually("the rules are taken back", 10, lambda: rules(fleet, "app-2") == before)
         login("true")
     finally:
         fleet.sh("app-2", """
