@@ -202,11 +202,24 @@ fn may_report(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
 pub(crate) async fn run(
     flows: Arc<Flows>, node: Node, metrics: Metrics, dir: PathBuf, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    // On shutdown, abandon the startup work.
-    let mut store = tokio::select! {
-        store = load_or_bootstrap(&flows, &node, &dir) => store,
-        () = stop.requested() => return Ok(()),
-    };
+    // Shutdown waits for this: the store's thread would go on writing, and an interrupted opening
+    // counts as a crash.
+    let (mut store, mut table) = load(&dir).await;
+    if table.is_new() {
+        let copied = tokio::select! {
+            copied = copy_from_peers(&node) => copied,
+            () = stop.requested() => {
+                close(store).await;
+                return Ok(());
+            }
+        };
+        if let Some(copied) = copied {
+            table = copied;
+            write_all(table.all(), &mut store).await;
+        }
+    }
+    table.begin(clock::now());
+    *flows.lock() = table;
     let mut replication = ReplicationTasks::default();
     // Do this first, or reports that arrive now would not be queued for the other servers.
     replication.sync_peers(&flows, &node);
@@ -228,29 +241,23 @@ pub(crate) async fn run(
         replication.sync_peers(&flows, &node);
     }
     drop(replication);
-    if let Some(store) = store {
-        store.close().await;
-    }
+    close(store).await;
     Ok(())
 }
 
-/// Loads the flows from disk, or else bootstraps them from another server. Returns `None` if there
-/// is no writable store.
-async fn load_or_bootstrap(flows: &Flows, node: &Node, dir: &Path) -> Option<Store> {
-    let (mut store, mut table) = load(dir).await;
-    if table.is_new() {
-        // A server that has just joined does not know the other servers yet.
-        let mut changed = node.changed();
-        let joined = changed.wait_for(|_| node.state().mesh.is_some());
-        let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
-        if let Some(copied) = bootstrap::bootstrap_from_peers(node, &other_servers(node)).await {
-            table = copied;
-            write_all(table.all(), &mut store).await;
-        }
+async fn close(store: Option<Store>) {
+    if let Some(store) = store {
+        store.close().await;
     }
-    table.begin(clock::now());
-    *flows.lock() = table;
-    store
+}
+
+/// Copies the flows of another server, for a server that has none on disk.
+async fn copy_from_peers(node: &Node) -> Option<FlowTable> {
+    // A server that has just joined does not know the other servers yet.
+    let mut changed = node.changed();
+    let joined = changed.wait_for(|_| node.state().mesh.is_some());
+    let _: Result<_, _> = timeout(JOINED_MAX, joined).await;
+    bootstrap::bootstrap_from_peers(node, &other_servers(node)).await
 }
 
 /// Loads the flows from disk. The store is `None` if the disk is not writable.

@@ -13,7 +13,7 @@ use mesh_net::clock;
 use serde::Serialize;
 
 use super::cluster::{add_server, start_first_server, until, voters};
-use super::world::TestServer;
+use super::world::{TestServer, config, init_options};
 use crate::api::schema::{body, check};
 use crate::flows::tests::{flow, sums};
 
@@ -153,4 +153,18 @@ async fn unidentified_sources_cannot_forge_traffic_to_other_hosts() {
     send_report(&mut stream(&node.client).await, report).await;
     assert_eq!(calls(&world.admin).await, 7);
     world.stop().await;
+}
+
+#[tokio::test]
+async fn stopping_during_startup_does_not_count_as_a_crash_of_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    crate::bootstrap::init::init(init_options(dir.path())).await.unwrap();
+    let store = config(dir.path()).data_dir.join("flows");
+    for _ in 0..5 {
+        let deps = crate::Deps::default();
+        deps.shutdown.cancel();
+        crate::start(config(dir.path()), deps).await.unwrap().wait().await.unwrap();
+        assert!(store.join("sled").exists(), "the store has not been opened yet");
+        assert!(!store.join("opening").exists(), "the store is still being opened");
+    }
 }
