@@ -1,6 +1,5 @@
 //! Notifies an agent once all callers know that its draining instances are out of service.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::catalog::Health;
@@ -12,7 +11,7 @@ use mesh_core::stream::{Drain1, Drained1};
 use tokio::time::timeout;
 
 use super::acks;
-use super::stream::AgentStream;
+use super::stream::{AgentStream, lock};
 
 /// How long an agent's out-of-service change may take to reach the log before its drain query gets
 /// a negative response.
@@ -47,16 +46,27 @@ impl AgentStream<'_> {
     async fn wait_until_out_of_service(
         &self, instances: &[InstanceId],
     ) -> Result<Revision, String> {
-        let node = &self.distributor.node;
-        let mut changed = node.changed();
+        let mut changed = self.distributor.node.changed();
         loop {
             changed.borrow_and_update();
-            let state: Arc<MeshState> = node.state();
-            if are_out_of_service(&state, &self.caller.node, instances) {
-                return Ok(state.revision);
+            if let Some(revision) = self.out_of_service_at(instances).await {
+                return Ok(revision);
             }
             changed.changed().await.map_err(|_| "this server is stopping".to_owned())?;
         }
+    }
+
+    /// Returns the current revision if `instances` are out of service in it, and no health report
+    /// that has arrived is about to put one of them back.
+    async fn out_of_service_at(&self, instances: &[InstanceId]) -> Option<Revision> {
+        let written = self.health_written.lock().await;
+        let (state, queued) = (self.distributor.node.state(), lock(&self.health));
+        let is_returning = |id| queued.get(id).is_some_and(|one| one.health == Health::Passing);
+        // A follower applies a write after the leader has acknowledged it.
+        let is_out = state.revision >= *written
+            && !instances.iter().any(is_returning)
+            && are_out_of_service(&state, &self.caller.node, instances);
+        is_out.then_some(state.revision)
     }
 }
 

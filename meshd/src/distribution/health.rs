@@ -57,11 +57,10 @@ impl AgentStream<'_> {
                 () = self.health_changed.notified() => {}
                 () = self.leaving.cancelled() => break,
             }
-            let changes = std::mem::take(&mut *lock(&self.health));
-            if changes.is_empty() {
+            if lock(&self.health).is_empty() {
                 continue;
             }
-            self.write_health(changes).await;
+            self.write_health().await;
             let pause = tokio::time::sleep(HEALTH_EVERY);
             let _ = self.leaving.run_until_cancelled(pause).await;
         }
@@ -77,10 +76,12 @@ impl AgentStream<'_> {
         std::future::pending().await
     }
 
-    async fn write_health(&self, changes: BTreeMap<InstanceId, HealthChange>) {
+    async fn write_health(&self) {
+        let mut written = self.health_written.lock().await;
+        let changes = std::mem::take(&mut *lock(&self.health));
         let node = &self.caller.node;
         match self.propose_health(changes.clone()).await {
-            Ok(_) => {}
+            Ok(revision) => *written = revision.max(*written),
             // A retry would fail in the same way.
             Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge { .. })) => {
                 static THROTTLE: LogThrottle = LogThrottle::per_minute(LOG_LINES_MAX);

@@ -177,6 +177,8 @@ pub(super) struct AgentStream<'a> {
     pub(super) subscription: Subscription,
     pub(super) health: Mutex<BTreeMap<InstanceId, HealthChange>>,
     pub(super) health_changed: Notify,
+    /// The revision of the last health write. Locked while a write is in progress.
+    pub(super) health_written: tokio::sync::Mutex<Revision>,
     /// Cancelled when the agent announces that it is shutting down.
     pub(super) leaving: CancellationToken,
     /// Whether the agent is restarting and will be back immediately.
@@ -220,6 +222,7 @@ impl<'a> AgentStream<'a> {
             subscription,
             health: Mutex::default(),
             health_changed: Notify::new(),
+            health_written: Revision::ZERO.into(),
             demands: LatestValue::default(),
             shares: LatestValue::default(),
             report: LatestValue::default(),

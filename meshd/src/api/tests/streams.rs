@@ -235,11 +235,14 @@ async fn drain_is_confirmed_once_callers_know() {
         "the caller already knows"
     );
     // An instance that is in service is never confirmed as drained, however often the agent asks.
+    // The first query arrives while the log still shows the earlier drain.
     sender.send(&health(0..1, Health::Passing)).await.unwrap();
-    caller.until("it is back", |held| held.count(EndpointState::Healthy) == 3).await;
-    sender.send(&question(2)).await.unwrap();
-    let drained = timeout(LIMIT, answered()).await.unwrap();
-    assert_eq!(drained, Drained1 { number: 2, known: false });
+    for number in [2, 3] {
+        sender.send(&question(number)).await.unwrap();
+        let drained = timeout(LIMIT, answered()).await.unwrap();
+        assert_eq!(drained, Drained1 { number, known: false });
+        caller.until("it is back", |held| held.count(EndpointState::Healthy) == 3).await;
+    }
     caller.task.abort();
     world.stop().await;
 }
