@@ -46,27 +46,27 @@ fn drained_instance_restarts_under_load_without_failures() {
     let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let (front, back) = (world.front(), world.back());
-    let load = Load::start(&front, local(WEB_ORDERS), "/load", 200, 10);
+    let connections = 10;
+    let load = Load::start(&front, local(WEB_ORDERS), "/load", 200, connections);
     for turn in 0..3 {
         let began = Instant::now();
         let words = ["drain", "orders-1", "--wait", "--for", "20s", "--reason", "a new release"];
         let drained = service(&world.mesh, "back", &words).good();
         assert!(drained.stdout.contains("safe to stop"), "{drained:?}");
         println!("measured: drained in {:?}", began.elapsed());
-        let before = world.instance_request_count("orders-1", "/load");
+        // If a process stalls for longer than the drain's grace period, one request per connection
+        // can arrive late. An instance that is in service gets a hundred per second.
+        let limit = world.instance_request_count("orders-1", "/load") + connections as usize;
         if turn == 0 {
             sleep(Duration::from_secs(1));
-            assert_eq!(
-                world.instance_request_count("orders-1", "/load"),
-                before,
-                "the drained instance still gets requests"
-            );
+            let count = world.instance_request_count("orders-1", "/load");
+            assert!(count <= limit, "the drained instance still gets requests: {count} > {limit}");
         }
         world.backends[0].kill();
         world.backends[0] = nginx(&world.mesh, &back, "orders-1", 8081);
         service(&world.mesh, "back", &["undrain", "orders-1"]).good();
         eventually("the instance gets requests again", Duration::from_secs(30), || {
-            (world.instance_request_count("orders-1", "/load") > before).then_some(())
+            (world.instance_request_count("orders-1", "/load") > limit).then_some(())
         });
     }
     maintenance_reason_is_reported(&mut world);

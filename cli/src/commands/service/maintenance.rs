@@ -6,7 +6,7 @@ use std::time::Duration;
 use mesh_core::api::ProxyView;
 use mesh_core::name::InstanceId;
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::args::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
 use crate::agent_socket::{AgentRequest, DrainStatus, SocketArgs, query_agent};
@@ -18,6 +18,9 @@ use crate::util::prompt::confirm_impact;
 
 /// How often to check whether a drain has finished.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
+/// How long a request may take from its caller to this host, where it starts to count as in flight.
+/// This allows for a TLS handshake and a retransmission.
+const DRAIN_GRACE: Duration = Duration::from_millis(500);
 /// How long the agent may be disconnected from the servers before waiting for a drain is abandoned.
 const DRAIN_DISCONNECTED_MAX: Duration = Duration::from_secs(3);
 /// How long the agent may take to show what a drain breaks. It delays a unit that is stopping.
@@ -120,6 +123,7 @@ pub(super) async fn impact(socket: &Path, name: &InstanceId) -> Vec<String> {
 async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(), CliError> {
     let mut last_blocker = String::new();
     let mut disconnected_since: Option<Instant> = None;
+    let mut is_grace_over = false;
     loop {
         let request = AgentRequest::ServiceDrained { name: name.to_string() };
         let status: DrainStatus = match query_agent(socket, &request).await {
@@ -130,6 +134,12 @@ async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(),
             }
             result => result?,
         };
+        if status.known && !is_grace_over {
+            // Requests that callers sent before they were notified may still be on their way.
+            sleep_until(deadline.min(Instant::now() + DRAIN_GRACE)).await;
+            is_grace_over = true;
+            continue;
+        }
         let Some(blocker) = drain_blocker(&status) else { return Ok(()) };
         // Agents switch servers occasionally, so tolerate a short disconnect. Without a server the
         // callers cannot be notified and will only notice failures, so waiting longer is pointless.
@@ -172,7 +182,36 @@ fn drain_blocker(status: &DrainStatus) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::UnixListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn drain_waits_for_a_request_that_arrives_after_the_confirmation() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("agent.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let mut counts = [0, 1, 1, 0].into_iter();
+        let agent = async {
+            loop {
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                stream.read_line(&mut String::new()).await.unwrap();
+                let status = json!({ "connected": true, "known": true, "open": counts.next() });
+                let response = format!("{}\n", json!({ "ok": true, "result": status }));
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        };
+        let name = "web-1".parse().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        tokio::select! {
+            result = wait(&socket, &name, deadline) => result.unwrap(),
+            () = agent => {}
+        }
+        assert_eq!(counts.len(), 0, "the wait ended before the request did");
+    }
 
     #[test]
     fn drain_is_safe_once_callers_are_notified_and_idle() {
