@@ -1,6 +1,7 @@
 //! Helpers that several commands share.
 
 pub(crate) mod diff;
+pub(crate) mod drain_grace;
 pub(crate) mod files;
 pub(crate) mod github;
 pub(crate) mod host_name;

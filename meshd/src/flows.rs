@@ -202,8 +202,8 @@ fn may_report(state: &MeshState, node: &NodeName, key: &FlowKey) -> bool {
 pub(crate) async fn run(
     flows: Arc<Flows>, node: Node, metrics: Metrics, dir: PathBuf, mut stop: Stop,
 ) -> Result<(), Infallible> {
-    // Shutdown waits for this: the store's thread would go on writing, and an interrupted opening
-    // counts as a crash.
+    // Shutdown waits for this, up to its time limit. Otherwise the store's thread would go on
+    // writing, and an interrupted opening counts as a crash.
     let (mut store, mut table) = load(&dir).await;
     if table.is_new() {
         let copied = tokio::select! {

@@ -19,6 +19,7 @@ use crate::agent_socket::{
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{note, sanitize};
+use crate::util::drain_grace::DrainGrace;
 use crate::util::prompt::confirm;
 use crate::util::time::parse_duration;
 
@@ -132,10 +133,14 @@ async fn drain_and_remove(
 ) -> Result<(), CliError> {
     let started_at = Instant::now();
     set_drain(socket, in_service, Some("leaving the mesh")).await?;
+    let mut grace = DrainGrace::default();
     for name in host.services.iter().map(|instance| &instance.instance) {
         note(&format!("draining {name}"));
         let request = AgentRequest::ServiceDrained { name: name.clone() };
         while let Some(status) = query_instance::<DrainStatus>(socket, name, &request).await? {
+            if grace.wait_if_due(&status).await {
+                continue;
+            }
             if status.known && status.open == 0 {
                 break;
             }

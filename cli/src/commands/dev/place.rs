@@ -102,8 +102,12 @@ impl DevDir {
 
 impl Drop for DevDir {
     fn drop(&mut self) {
-        if !self.keep && std::fs::remove_dir_all(&self.dir).is_err() {
-            tracing::warn!(dir = %self.dir.display(), "the directory could not be removed");
+        let remove = || std::fs::remove_dir_all(&self.dir);
+        // Removal fails if the last write of a stopped agent creates or renames a file meanwhile.
+        if !self.keep
+            && let Err(error) = remove().or_else(|_| remove()).or_else(|_| remove())
+        {
+            tracing::warn!(dir = %self.dir.display(), %error, "the directory could not be removed");
         }
     }
 }

@@ -6,21 +6,19 @@ use std::time::Duration;
 use mesh_core::api::ProxyView;
 use mesh_core::name::InstanceId;
 use serde_json::json;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::args::{DrainArgs, MaintenanceArgs, Switch, WordArgs};
 use crate::agent_socket::{AgentRequest, DrainStatus, SocketArgs, query_agent};
 use crate::context::Context;
 use crate::error::{CliError, count};
 use crate::output::note;
+use crate::util::drain_grace::DrainGrace;
 use crate::util::impact::local_outages;
 use crate::util::prompt::confirm_impact;
 
 /// How often to check whether a drain has finished.
 const DRAIN_POLL: Duration = Duration::from_millis(100);
-/// How long a request may take from its caller to this host, where it starts to count as in flight.
-/// This allows for a TLS handshake and a retransmission.
-const DRAIN_GRACE: Duration = Duration::from_millis(500);
 /// How long the agent may be disconnected from the servers before waiting for a drain is abandoned.
 const DRAIN_DISCONNECTED_MAX: Duration = Duration::from_secs(3);
 /// How long the agent may take to show what a drain breaks. It delays a unit that is stopping.
@@ -123,7 +121,7 @@ pub(super) async fn impact(socket: &Path, name: &InstanceId) -> Vec<String> {
 async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(), CliError> {
     let mut last_blocker = String::new();
     let mut disconnected_since: Option<Instant> = None;
-    let mut is_grace_over = false;
+    let mut grace = DrainGrace::default();
     loop {
         let request = AgentRequest::ServiceDrained { name: name.to_string() };
         let status: DrainStatus = match query_agent(socket, &request).await {
@@ -134,10 +132,7 @@ async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(),
             }
             result => result?,
         };
-        if status.known && !is_grace_over {
-            // Requests that callers sent before they were notified may still be on their way.
-            sleep_until(deadline.min(Instant::now() + DRAIN_GRACE)).await;
-            is_grace_over = true;
+        if grace.wait_if_due(&status).await {
             continue;
         }
         let Some(blocker) = drain_blocker(&status) else { return Ok(()) };
