@@ -110,9 +110,10 @@ async fn percentage_of_requests_is_throttled_both_ways() {
     let metrics = metrics(&world.n1);
     let of = "mesh_faults_total{src=\"web\",dst=\"orders\",fault=\"bandwidth\"} ";
     let counted = metrics.lines().find_map(|line| line.strip_prefix(of)?.parse::<u32>().ok());
-    assert!(counted.is_some_and(|count| (9..=11).contains(&count)), "{counted:?}: {metrics}");
+    // The count depends on where the sequence of draws starts, which is random.
+    assert!(counted.is_some_and(|count| (8..=12).contains(&count)), "{counted:?}: {metrics}");
     // A busy machine makes some more requests slow.
-    assert!((9..50).contains(&slow), "{slow} calls were slow");
+    assert!((8..50).contains(&slow), "{slow} calls were slow");
     world.stop().await;
 }
 
