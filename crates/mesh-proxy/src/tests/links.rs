@@ -1,6 +1,7 @@
 //! The lifecycle of links: prewarming, replacement before expiry, a second link under saturation,
 //! and idle closing. These tests use real TLS and real time.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use mesh_http::message::Fields;
@@ -304,5 +305,31 @@ async fn bulk_stream_causes_a_second_link_and_no_third() {
     reading.abort();
     drop(others);
     until("one link per declared upstream remains", || open(&world.n1) == 3).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retiring_links_loses_no_requests() {
+    let world = World::new().await;
+    let retired = || metric(&world.n1, "mesh_links_retired_total{reason=\"unwanted\"}");
+    let mut client = Client::open(world.to_orders).await;
+    for n in 0..200 {
+        // A request gives up after `STALE_LINKS_MAX` retired links, so stay below that.
+        let limit = retired() + 3;
+        let retiring = async {
+            loop {
+                for worker in world.n1.handle.workers.iter().take_while(|_| retired() < limit) {
+                    worker.links.reconcile(&HashSet::new());
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        let (head, _) = tokio::select! {
+            response = client.get("/") => response.unwrap(),
+            never = retiring => never,
+        };
+        assert!(head.starts_with("HTTP/1.1 200"), "call {n}: {head}");
+    }
+    assert!(retired() > 0, "no link was retired");
     world.stop().await;
 }

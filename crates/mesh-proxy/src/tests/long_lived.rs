@@ -1,6 +1,5 @@
 //! Long-lived requests and connections: what ends them, and what must not.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,25 +116,6 @@ async fn drain_finishes_started_request_and_then_ends() {
     timeout(Duration::from_millis(1_600), stopping).await.expect("the drain ends early").unwrap();
     world.n2.shutdown.cancel();
     world.n2.handle.stopped().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retiring_links_loses_no_requests() {
-    let world = World::new().await;
-    let workers = Arc::clone(&world.n1.handle.workers);
-    let retiring = tokio::spawn(async move {
-        loop {
-            workers.iter().for_each(|worker| worker.links.reconcile(&HashSet::new()));
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    });
-    let mut client = Client::open(world.to_orders).await;
-    for n in 0..200 {
-        let (head, _) = client.get("/").await.unwrap();
-        assert!(head.starts_with("HTTP/1.1 200"), "call {n}: {head}");
-    }
-    retiring.abort();
-    world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
