@@ -14,7 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from fleet import HERE, HOSTS, ROOT, Fleet, eventually, expect, run
 
-FIRST, NEXT = "0.1.0", "0.1.1"
+FIRST = re.search(r'^version = "(.+)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
+NEXT = f"{FIRST}.1"
 # What each package has besides its program.
 CONTENTS = {
     "mesh": [
