@@ -28,6 +28,10 @@ fn acquire_slot() -> SlotGuard {
 
 /// Acquires all slots, for a test that measures timing or loads the machine.
 fn acquire_all_slots() -> SlotGuard {
+    assert!(
+        std::env::var_os("MESH_TESTS_SHARED").is_none(),
+        "other suites run beside this test; add it to exclusive_system_tests in tests/run"
+    );
     acquire_slots(TEST_SLOTS)
 }
 
