@@ -30,7 +30,7 @@ fn acquire_slot() -> SlotGuard {
 fn acquire_all_slots() -> SlotGuard {
     assert!(
         std::env::var_os("MESH_TESTS_SHARED").is_none(),
-        "other suites run beside this test; add it to exclusive_system_tests in tests/run"
+        "other stages run beside this test; add it to exclusive_system_tests in tests/run"
     );
     acquire_slots(TEST_SLOTS)
 }
