@@ -1,8 +1,6 @@
 """Options and fixtures that all compatibility tests share."""
 
 import os
-import socket
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -10,6 +8,7 @@ import pytest
 from harness.cluster import Cluster
 from harness.mesh import Mesh, NoMesh
 from harness.processes import Processes
+from harness.releases import FIRST_RELEASE, released_binaries
 from harness.servers import start_python
 
 
@@ -27,6 +26,12 @@ def binaries():
     if not os.environ.get("MESH_BIN"):
         pytest.exit("MESH_BIN is not set; start these tests with tests/compat/run", returncode=2)
     return Path(os.environ["MESH_BIN"]).resolve()
+
+
+@pytest.fixture(scope="session")
+def first_release():
+    """The directory of the binaries of feature level 3."""
+    return released_binaries(FIRST_RELEASE)
 
 
 @pytest.fixture(scope="session")
@@ -58,12 +63,6 @@ def application(processes):
 
 
 @pytest.fixture
-def service_manager(processes, monkeypatch):
-    """Receives the sd_notify messages of new processes, without which there is no hot restart."""
-    (processes.directory / "notify").unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, ThreadPoolExecutor() as pool:
-        manager.bind(str(processes.directory / "notify"))
-        monkeypatch.setitem(processes.env, "NOTIFY_SOCKET", manager.getsockname())
-        pool.submit(list, iter(lambda: manager.recv(4096), b""))
+def service_manager(processes):
+    with processes.service_manager():
         yield
-        manager.shutdown(socket.SHUT_RD)

@@ -3,6 +3,7 @@
 import json
 import os
 
+from harness.cluster import Cluster
 from harness.processes import LOOPBACK, free_port, is_listening
 
 CALLER = "web"
@@ -19,11 +20,12 @@ class Mesh:
 
     def __init__(self, processes, server, caller, callee):
         self._processes = processes
-        self._cli = server / "mesh"
+        self._cluster = Cluster(processes, server)
+        self._mesh = self._cluster.mesh
         self._upstreams = []
-        self._start_server(server)
-        self._start_agent("caller", caller)
-        self._start_agent("callee", callee)
+        for node, binaries in (("caller", caller), ("callee", callee)):
+            self._cluster.addresses[node] = LOOPBACK
+            self._cluster.add_host(node, "# No instances.", binaries=binaries)
 
     def expose(self, name, port, protocol, settings=""):
         """Makes the application on `port` a service, and returns the port for its clients.
@@ -58,49 +60,6 @@ class Mesh:
             seen["service"] == name and seen["endpoint"]["state"] == "healthy"
             for seen in json.loads(shown)
         )
-
-    def _mesh(self, *arguments, check=True):
-        return self._processes.run(self._cli, *arguments, check=check)
-
-    def _start_server(self, binaries):
-        directory, port = self._processes.directory, free_port()
-        api, raft = f"{LOOPBACK}:{port}", f"{LOOPBACK}:{free_port()}"
-        config, token = directory / "meshd.toml", directory / "admin.token"
-        self._mesh(
-            *("init", "--name", "server", "--config", config, "--token-out", token),
-            *("--data-dir", directory / "server", "--kek-file", directory / "kek"),
-            *("--api", api, "--api-address", api, "--raft", raft, "--raft-address", raft),
-        )
-        self._processes.start("meshd", binaries / "meshd", "--config", config, port=port)
-        self._processes.env.update(MESH_ADDR=api, MESH_TOKEN_FILE=str(token))
-        self._processes.wait_until(
-            "the server has a leader", lambda: self._mesh("status", check=False).returncode <= 1
-        )
-
-    def _start_agent(self, node, binaries):
-        home, inbound = self._processes.directory / node, free_port()
-        (home / "services.d").mkdir(parents=True)
-        self._mesh("token", "create", "--node", node, "--service", "*", "--out", home / "token")
-        # With one worker, all requests share one link and one pool of application connections.
-        config = self._processes.write(
-            f"{node}/agent.toml",
-            f"""
-            node = "{node}"
-            servers = ["{self._processes.env["MESH_ADDR"]}"]
-            token_file = "{home}/token"
-            data_dir = "{home}/data"
-            services_dir = "{home}/services.d"
-            socket = "{home}/agent.sock"
-            address = "{LOOPBACK}"
-            inbound = "{LOOPBACK}:{inbound}"
-            http = ""
-            admin = ""
-            intercept = ""
-            dns = ""
-            workers = 1
-            """,
-        )
-        self._processes.start(node, binaries / "mesh-agent", "--config", config, port=inbound)
 
 
 class NoMesh:

@@ -15,7 +15,7 @@ class Pebble:
 
     def __init__(self, cluster: Cluster, name: str, lifetime_seconds: int) -> None:
         self.cluster, self.name = cluster, name
-        self.port, self._dns_admin, admin, dns = (free_port() for _ in range(4))
+        self.port, self._dns_admin, admin, dns = (cluster.next_port() for _ in range(4))
         self.directory = f"https://{LOOPBACK}:{self.port}/dir"
         processes = cluster.processes
         processes.start(

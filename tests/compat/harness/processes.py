@@ -6,7 +6,9 @@ import signal
 import socket
 import subprocess
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
@@ -96,6 +98,27 @@ class Processes:
         """
         self._replaced.append(self._children.pop(name))
 
+    @contextmanager
+    def service_manager(self) -> Iterator[None]:
+        """Receives the sd_notify messages of new processes, which a hot restart needs."""
+        path = self.directory / "notify"
+        path.unlink(missing_ok=True)
+        with (
+            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager,
+            ThreadPoolExecutor() as pool,
+        ):
+            manager.bind(str(path))
+            self.env["NOTIFY_SOCKET"] = str(path)
+            pool.submit(list, iter(lambda: manager.recv(4096), b""))
+            try:
+                yield
+            finally:
+                del self.env["NOTIFY_SOCKET"]
+                manager.shutdown(socket.SHUT_RD)
+
+    def is_started(self, name: str) -> bool:
+        return name in self._children
+
     def pid(self, name: str) -> int:
         return self._children[name].pid
 
@@ -114,9 +137,10 @@ class Processes:
             raise RuntimeError(f"{' '.join(done.args)} exited with {done.returncode}:\n{output}")
         return done
 
-    def wait_until(self, description, condition):
-        deadline = time.monotonic() + START_SECONDS
-        while not condition():
+    def wait_until(self, description, condition, seconds=START_SECONDS):
+        """Polls `condition` until it returns something true, and returns that."""
+        deadline = time.monotonic() + seconds
+        while not (result := condition()):
             for name, child in self._children.items():
                 if child.poll() is not None:
                     log = (self.directory / f"{name}.log").read_text(errors="replace")
@@ -124,3 +148,4 @@ class Processes:
             if time.monotonic() > deadline:
                 raise TimeoutError(f"waited in vain until {description}; see {self.directory}")
             time.sleep(0.05)
+        return result

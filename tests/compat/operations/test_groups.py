@@ -1,7 +1,6 @@
 """Host groups: joining by token and by JWT, vanishing, revocation and the scaler's rights."""
 
 import json
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
@@ -19,21 +18,12 @@ class Host:
 
     def __init__(self, cluster, group):
         self.cluster, self.group, self.node = cluster, group, None
-        self.name, self.port = f"host-{next(NUMBERS)}", free_port()
+        self.name = f"host-{next(NUMBERS)}"
         self.home = cluster.home / self.name
         # Any open port passes the default health check.
         cluster.set_instances(self.name, instance("web", cluster.servers["meshd"]))
-        settings = {
-            "data_dir": f"{self.home}/data",
-            "services_dir": f"{self.home}/services.d",
-            "socket": f"{self.home}/agent.sock",
-            "address": "127.0.0.1",
-            "inbound": f"127.0.0.1:{self.port}",
-            "workers": 1,
-            **dict.fromkeys(("http", "admin", "intercept", "dns"), ""),
-        }
-        text = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
-        self.config = cluster.processes.write(f"{self.name}/agent.toml", text)
+        cluster.addresses[self.name] = LOOPBACK
+        self.config = cluster.configure_agent(self.name, f'address = "{LOOPBACK}"\n')
 
     def join(self, *credential):
         """Returns the error message, which is empty on success."""
@@ -48,18 +38,14 @@ class Host:
         return ""
 
     def start(self):
-        command = (self.cluster.binaries / "mesh-agent", "--config", self.config)
-        self.cluster.processes.start(self.name, *command, port=self.port)
-        wait(self.cluster, "it registers", lambda: self.show().get("instances"))
+        self.cluster.start_agent(self.name)
+        self.cluster.processes.wait_until("it registers", lambda: self.show().get("instances"))
 
     def start_with_pool(self, first_port):
         """Starts the agent with three slots, and a stand-in for systemd."""
-        processes, port = self.cluster.processes, free_port()
-        command = (sys.executable, APPS / "units.py", self.cluster.binaries / "mesh-agent")
-        processes.start(f"{self.name}-systemd", *command, self.home, LOOPBACK, port, port=port)
+        self.cluster.start_systemd(self.name)
         pool = '[pool.web]\nservice = "web"\nunit = "web@.service"\n'
         self.cluster.set_instances(self.name, f'{pool}ports = "{first_port}-{first_port + 2}"\n')
-        processes.env["MESH_AGENT_UNITS_SOCKET"] = str(self.home / "units.sock")
         assert self.join(*create_token(self.cluster, self.group)) == ""
         self.start()
 
@@ -96,10 +82,6 @@ def issuer(cluster, processes):
     command = ("node", APPS / "oidc_provider.js", port, *cluster.authority.issue("127.0.0.1"))
     processes.start("provider", *command, port=port)
     return f"https://127.0.0.1:{port}"
-
-
-def wait(cluster, description, condition):
-    cluster.processes.wait_until(description, condition)
 
 
 def create_token(cluster, group, *flags):
@@ -143,13 +125,13 @@ def test_fifty_hosts_race_for_twenty_uses_and_half_of_them_vanish(cluster, group
     for host in hosts:
         host.start()
     assert len(cluster.query("nodes")) == 20
-    wait(cluster, "status is green", lambda: cluster.query("status")["ok"])
+    cluster.processes.wait_until("status is green", lambda: cluster.query("status")["ok"])
 
     for host in hosts[:10]:
         host.kill()
     half = ["alive"] * 10 + ["vanished"] * 10
-    wait(cluster, "half have vanished", lambda: states(cluster, group) == half)
-    wait(cluster, "status is green", lambda: cluster.query("status")["ok"])
+    cluster.processes.wait_until("half have vanished", lambda: states(cluster, group) == half)
+    cluster.processes.wait_until("status is green", lambda: cluster.query("status")["ok"])
     assert "10 disconnected hosts" in cluster.mesh("status", check=False).stdout
     assert cluster.query("services")[0]["instances"] == 10
 
@@ -157,9 +139,9 @@ def test_fifty_hosts_race_for_twenty_uses_and_half_of_them_vanish(cluster, group
     name = returned.node
     assert (returned.join(*token), returned.node) == ("", name)
     returned.start()
-    wait(cluster, "it is back", lambda: states(cluster, group).count("alive") == 11)
+    cluster.processes.wait_until("it is back", lambda: states(cluster, group).count("alive") == 11)
     cluster.mesh("group", "set", group, "--forget-after", "2s")
-    wait(cluster, "they are forgotten", lambda: len(cluster.query("nodes")) == 11)
+    cluster.processes.wait_until("they are forgotten", lambda: len(cluster.query("nodes")) == 11)
 
     name = forgotten.node
     assert forgotten.join(*create_token(cluster, group)) == ""
@@ -229,11 +211,11 @@ def test_the_hook_adds_a_host_and_removes_a_replaced_one(cluster, processes, gro
         *create_token(cluster, group, "--scaler"),
         port=cluster.servers["meshd"],  # The hook has no port of its own.
     )
-    wait(cluster, "it asks for a host", lambda: calls.read_text() == f"{group} 2\n")
+    cluster.processes.wait_until("it asks for a host", lambda: calls.read_text() == f"{group} 2\n")
     second.start_with_pool(11_010)
-    wait(cluster, "four instances are ready", lambda: sum(ready().values()) == 4)
+    cluster.processes.wait_until("four instances are ready", lambda: sum(ready().values()) == 4)
     scale(2)
-    wait(cluster, "it removes a host", lambda: calls.read_text().count("\n") == 2)
+    cluster.processes.wait_until("it removes a host", lambda: calls.read_text().count("\n") == 2)
     [(kept, instances)] = ready().items()
     [removed] = {first.node, second.node} - {kept}
     assert instances >= 2

@@ -1,9 +1,7 @@
 """`mesh plan`, saved plans and `mesh suggest`, on three servers."""
 
-import os
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 
@@ -220,15 +218,8 @@ def test_record_survives_restarts_and_the_loss_of_a_copy(cluster, web, monkeypat
     assert "/orders/{id}  (20 requests," in plan(cluster, "orders", nobody)[1]
 
 
-@pytest.mark.skipif("MESH_OLD_BIN" not in os.environ, reason="needs released binaries")
-def test_released_agent_makes_the_effect_unknown(cluster, application, monkeypatch):
-    def start_released(node):
-        agent = Path(os.environ["MESH_OLD_BIN"]) / "mesh-agent"
-        command = (agent, "--config", cluster.home / node / "agent.toml")
-        cluster.processes.start(node, *command, port=cluster.servers["meshd"])
-
-    monkeypatch.setattr(cluster, "start_agent", start_released)
-    cluster.add_host("old-1", instance("orders", application))
+def test_released_agent_makes_the_effect_unknown(first_release, cluster, application):
+    cluster.add_host("old-1", instance("orders", application), binaries=first_release)
     harmless = ORDERS.replace("cron", "other")
     cluster.processes.wait_until(
         "the host is missing from the record",

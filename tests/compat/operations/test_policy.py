@@ -1,8 +1,6 @@
 """Defaults, patterns, stored tests, diff and export, on a running mesh."""
 
-import os
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -71,14 +69,11 @@ def test_shared_policy_reaches_services_without_policy(cluster, processes, appli
     assert "previous release" not in admin.apply(rules=rules).stdout
 
 
-@pytest.mark.skipif(not os.environ.get("MESH_OLD_BIN"), reason="needs the released binaries")
-def test_released_agent_fails_closed(cluster, processes, application, admin, monkeypatch):
+def test_released_agent_fails_closed(first_release, cluster, processes, application, admin):
     admin.apply(defaults="defaults.protocol = 'http'", rules="allow.'old*' = [{ from = ['job'] }]")
     caller = Caller("job", "old")
     cluster.add_host("job", caller.instance)
-    with monkeypatch.context() as patch:
-        patch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
-        cluster.add_host("old", instance("old", application))
+    cluster.add_host("old", instance("old", application), binaries=first_release)
     caller.wait_for(processes, 200, "old")
     admin.apply(deny="deny.'old*' = [{ from = ['j*'] }]")
     caller.wait_for(processes, 403, "old")

@@ -8,7 +8,6 @@ from collections import Counter
 from contextlib import closing, suppress
 from http.client import HTTPConnection
 from itertools import pairwise
-from pathlib import Path
 
 import grpc
 import pytest
@@ -325,13 +324,11 @@ def test_killing_the_leader_at_each_step_skips_none(release):
     assert all(later["at"] - earlier["at"] >= 8000 for earlier, later in pairwise(steps))
 
 
-@pytest.mark.skipif("MESH_OLD_BIN" not in os.environ, reason="needs released binaries")
-def test_released_agent_follows_the_weights(release, monkeypatch):
+def test_released_agent_follows_the_weights(first_release, release):
     caller = Caller("web", "orders")
-    with monkeypatch.context() as patch:
-        patch.setattr(release.cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
-        # A released agent requires a port.
-        release.cluster.add_host("old", f"{caller.instance}port = {free_port()}")
+    # An agent of the first release requires a port.
+    instances = f"{caller.instance}port = {free_port()}"
+    release.cluster.add_host("old", instances, binaries=first_release)
     caller.wait_for(release.processes, 200, "orders")
     release.start(HALF)
     assert release.versions(caller=caller) == {"v1", "v2"}

@@ -2,7 +2,6 @@
 
 import os
 import socket
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -17,7 +16,6 @@ from harness.load import Load
 from harness.processes import LOOPBACK, free_port
 from harness.upstreams import Caller
 
-UNITS = Path(__file__).parent.parent / "apps/units.py"
 HOSTS = ("app-1", "app-2")
 SERVICES = ("elastic", "cycled", "cold", "raw", "offline", "faulty", "kept", "canary", "standby")
 SERVICES += ("busy", "raised", "reloaded")
@@ -33,22 +31,8 @@ class Lab:
         self.cluster.add_host("front", self.web.instance + self.stranger.instance)
         self.next_port = 10_000
         for host in HOSTS:
-            self.start_systemd(host)
+            self.cluster.start_systemd(host)
             self.cluster.add_host(host, "")
-
-    def start_systemd(self, host):
-        """The next agent to start uses this host's starter."""
-        home, port = self.cluster.home / host, free_port()
-        command = (
-            sys.executable,
-            UNITS,
-            self.cluster.binaries / "mesh-agent",
-            home,
-            LOOPBACK,
-            port,
-        )
-        self.processes.start(f"{host}-systemd", *command, port=port)
-        self.processes.env["MESH_AGENT_UNITS_SOCKET"] = str(home / "units.sock")
 
     def systemctl(self, host, *arguments):
         return self.processes.run(self.cluster.home / host / "bin/systemctl", *arguments).stdout
@@ -200,7 +184,13 @@ def test_raising_the_minimum_from_zero_fails_no_request(lab):
     delay = lab.processes.write("app-1/raised.wait", "")
     lab.deploy("raised", "min = 1", hosts=[])
     lab.wait("the unit starts", lambda: lab.running("raised"))
-    time.sleep(1)
+    lab.wait(
+        "the leader knows of it",
+        lambda: any(
+            one["running"] for one in lab.cluster.query("scale", "status", "raised")["services"]
+        ),
+    )
+    lab.mesh("wait")
     with closing(lab.web.connect("raised")) as connection:
         connection.request("POST", "/")
         time.sleep(0.5)
@@ -307,7 +297,7 @@ def test_port_of_another_instance_is_not_a_slot(lab):
 
 
 def test_held_request_outlasts_a_hot_restart(lab, service_manager):
-    lab.start_systemd("app-3")
+    lab.cluster.start_systemd("app-3")
     lab.cluster.add_host("app-3", "")
     lab.deploy("reloaded", "min = 0", hosts=["app-3"])
     lab.wait_until_asleep("reloaded", ["app-3"])
@@ -363,7 +353,7 @@ def test_doubled_load_adds_an_instance_that_a_new_leader_keeps(lab):
     assert caller.call("doubled").status == 200
     print(f"first response after {time.monotonic() - began:.3f} s, of which the unit took 0.5 s")
     with Load(caller.ports["doubled"], 16) as load:
-        time.sleep(12)
+        lab.wait("the load is steady", lambda: load.statuses.total() >= 12 * 16)
         load.rate, began = 32, time.monotonic()
         lab.wait_for_instances("doubled", 2)
         print(f"second instance after {time.monotonic() - began:.1f} s")
@@ -419,14 +409,13 @@ def test_dead_instance_is_replaced_and_maintenance_moves_it(lab):
     lab.wait("the other host runs it", lambda: lab.running("mortal", ["app-2"]))
 
 
-@pytest.mark.skipif("MESH_OLD_BIN" not in os.environ, reason="needs released binaries")
-def test_released_agent_wakes_a_service(lab, monkeypatch):
+def test_released_agent_wakes_a_service(first_release, lab, monkeypatch):
     lab.deploy("legacy", "min = 0")
     lab.wait_until_asleep("legacy")
-    monkeypatch.setattr(lab.cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
     monkeypatch.delitem(lab.processes.env, "MESH_AGENT_UNITS_SOCKET")
     caller = Caller("web", "legacy")
-    lab.cluster.add_host("released", f"{caller.instance}port = {free_port()}\n")
+    instances = f"{caller.instance}port = {free_port()}\n"
+    lab.cluster.add_host("released", instances, binaries=first_release)
     caller.wait_for(lab.processes, 200, "legacy")
     assert {caller.call("legacy").status for _ in range(50)} == {200}
     assert len(lab.journal("legacy", "start")) == 1
@@ -444,7 +433,7 @@ def test_waking_and_restarts_work_without_servers(lab, service_manager):
 
     lab.processes.stop(host)
     lab.processes.kill(f"{host}-systemd")
-    lab.start_systemd(host)
+    lab.cluster.start_systemd(host)
     lab.cluster.start_agent(host)
     lab.wait("the instance returns after a reboot", lambda: lab.running("offline", [host]))
     lab.wait("it serves", lambda: lab.web.call("offline").text == unit)

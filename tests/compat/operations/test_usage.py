@@ -2,11 +2,9 @@
 
 import csv
 import json
-import os
 import socket
 from contextlib import closing
 from decimal import Decimal
-from pathlib import Path
 
 import grpc
 import pytest
@@ -251,19 +249,17 @@ def test_closed_quota_rejects_while_the_servers_are_down(cluster, processes, web
     web.wait_for(processes, 200, "strict")
 
 
-@pytest.mark.skipif("MESH_OLD_BIN" not in os.environ, reason="needs released binaries")
-def test_released_agent_is_a_gap_and_denies_under_a_quota(cluster, web, application, monkeypatch):
+def test_released_agent_is_a_gap_and_denies_under_a_quota(first_release, cluster, web, application):
     def gaps():
         found = cluster.query("usage")["gaps"]
         return sorted(gap["node"] for gap in found if gap["cause"] == "old_agent")
 
     caller = Caller("web", "legacy")
     cluster.apply("legacy", metered("legacy"))
-    with monkeypatch.context() as patch:
-        patch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
-        cluster.add_host("old", instance("legacy", application))
-        for node, upstream in [("old-unmetered", "legacy"), ("old-caller", "vendor")]:
-            cluster.add_host(node, instance("web", application) + f'upstreams = ["{upstream}"]')
+    cluster.add_host("old", instance("legacy", application), binaries=first_release)
+    for node, upstream in [("old-unmetered", "legacy"), ("old-caller", "vendor")]:
+        instances = instance("web", application) + f'upstreams = ["{upstream}"]'
+        cluster.add_host(node, instances, binaries=first_release)
     cluster.add_host("new", caller.instance)
     caller.wait_for(cluster.processes, 200, "legacy")
     cluster.processes.wait_until("both hosts have a gap", lambda: len(gaps()) >= 2)

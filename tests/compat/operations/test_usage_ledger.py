@@ -211,8 +211,11 @@ def test_hosts_share_one_quota(cluster, processes, limit, rate, most):
         started = time.monotonic()
         serve(processes, load, limit * 9 // 10)
         achieved = load.statuses[200] / (time.monotonic() - started)
-        while load.statuses[429] < 3 * rate and load.statuses.total() < 4 * limit:
-            time.sleep(0.1)
+        processes.wait_until(
+            "the quota is exhausted, or clearly not enforced",
+            lambda: load.statuses[429] >= 3 * rate or load.statuses.total() >= 4 * limit,
+            seconds=600,
+        )
     print(f"admitted {len(shop.arrivals())} of {limit} at {achieved:.0f} requests/s")
     assert limit <= len(shop.arrivals()) <= most
 

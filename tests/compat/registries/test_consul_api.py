@@ -234,7 +234,7 @@ def test_restarted_agent_answers_from_its_cache_without_servers(api, cluster, pr
 @pytest.mark.slow
 def test_service_that_stays_critical_is_deregistered(api, processes):
     check = {"TTL": "5s", "DeregisterCriticalServiceAfter": "1s"}
+    started = time.monotonic()
     assert api.put(REGISTER, {"Name": "web", "Port": 8002, "Check": check}).status == 200
-    time.sleep(40)
-    assert api.get("agent/service/web").status == 200
-    processes.wait_until("it is gone", lambda: api.get("agent/service/web").status == 404)
+    processes.wait_until("it is gone", lambda: api.get("agent/service/web").status == 404, 120)
+    assert time.monotonic() - started > 40

@@ -1,15 +1,11 @@
 """Consul's API together with pools, gateways, shared processes, drains and a change of leader."""
 
-import sys
-from pathlib import Path
-
 import pytest
 
 from harness.cluster import Cluster, instance
 from harness.consul_api import THIS_USER, add_api_host, client_instance, send
 from harness.processes import LOOPBACK, free_port
 
-UNITS = Path(__file__).parent.parent / "apps/units.py"
 WEB = client_instance("web", 'upstreams = ["orders", "pooled"]')
 POOL = '[pool.pooled]\nservice = "pooled"\nunit = "pooled@.service"\nports = "10001-10004"\n'
 
@@ -57,8 +53,7 @@ def test_registration_cannot_take_a_port_that_is_declared_for_something_else(clu
 
 
 def test_instances_of_a_pool_have_its_tags(api, cluster, processes):
-    port, starter = free_port(), (sys.executable, UNITS, cluster.binaries / "mesh-agent")
-    processes.start("systemd", *starter, cluster.home / "pool", LOOPBACK, port, port=port)
+    cluster.start_systemd("pool")
     cluster.add_host("pool", POOL + 'tags = ["traefik.enable=true"]')
     cluster.apply("pooled", '[[allow.pooled]]\nfrom = ["web"]\n[scale.pooled]\nmin = 2\nmax = 2')
     tagged = "health/service/pooled?passing&tag=traefik.enable=true"

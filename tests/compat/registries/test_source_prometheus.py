@@ -1,9 +1,7 @@
 """The file and URL sources, and what all sources share: rules, guards and failover."""
 
 import json
-import os
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -110,13 +108,13 @@ def test_standby_takes_over_when_the_url_fails(lab, processes):
     assert lab.status("shared")["node"] == "second"
 
 
-@pytest.mark.skipif(not os.environ.get("MESH_OLD_BIN"), reason="MESH_OLD_BIN is not set")
-def test_released_agent_and_cli_use_discovered_addresses(lab, cluster, monkeypatch):
+def test_released_agent_and_cli_use_discovered_addresses(first_release, lab, cluster, monkeypatch):
     set_targets(lab, A)
     lab.declare("old", JOB)
     monkeypatch.setattr(lab, "caller", Caller("web", "old"))
-    monkeypatch.setattr(cluster, "binaries", Path(os.environ["MESH_OLD_BIN"]))
-    cluster.add_host("released", lab.caller.instance + f"port = {lab.port}\n")
+    monkeypatch.setattr(cluster, "cli", first_release / "mesh")
+    instances = f"{lab.caller.instance}port = {lab.port}\n"
+    cluster.add_host("released", instances, binaries=first_release)
     lab.wait_for_traffic("old", A)
     set_targets(lab, B)
     lab.wait_for_traffic("old", B)

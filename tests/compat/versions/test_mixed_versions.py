@@ -1,14 +1,13 @@
 """Released binaries, from MESH_OLD_BIN, together with the binaries under test.
 
-An old agent keeps its limits. A request beyond them must get a proper response, and must not
-disturb other requests on the link.
+An agent of the first release keeps its limits. A request beyond them must get a proper response,
+and must not disturb other requests on the link.
 """
 
 import os
 import socket
 from contextlib import closing
 from http.server import ThreadingHTTPServer
-from pathlib import Path
 from threading import Semaphore, Thread
 from typing import NamedTuple
 
@@ -17,6 +16,7 @@ import pytest
 from harness.client import TIMEOUT_SECONDS, connect, fetch
 from harness.mesh import CALLER, Mesh, NoMesh
 from harness.processes import LOOPBACK, Processes
+from harness.releases import FIRST_RELEASE, FIXTURES, released_binaries
 from harness.servers import start_ntlm_server
 from versions.application import LARGE_VALUE, Handler
 
@@ -40,17 +40,28 @@ MIXES = {
 }
 
 
+@pytest.fixture(scope="module", params=FIXTURES)
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module", params=MIXES)
 def mix(request):
     return Mix(set()) if request.config.getoption("direct") else MIXES[request.param]
 
 
 @pytest.fixture(scope="module")
-def mixed_mesh(request, tmp_path_factory, binaries, mix):
+def limited(release, mix):
+    """The agents that have the limits of the first release."""
+    return mix.old - {"server"} if release == FIRST_RELEASE else set()
+
+
+@pytest.fixture(scope="module")
+def mixed_mesh(request, tmp_path_factory, binaries, release, mix):
     if request.config.getoption("direct"):
         yield NoMesh()
         return
-    old = Path(os.environ["MESH_OLD_BIN"]).resolve()
+    old = released_binaries(release)
     parts = {part: old if part in mix.old else binaries for part in ("server", "caller", "callee")}
     with Processes(tmp_path_factory.mktemp("mixed")) as processes:
         yield Mesh(processes, **parts)
@@ -86,10 +97,6 @@ def port(service, application):
     assert fetch(service) == (200, "ok")
 
 
-def has_old_agent(mix):
-    return bool(mix.old & {"caller", "callee"})
-
-
 def send_raw(port, request):
     """Returns the connection, read up to the end of the final response's head, and its status."""
     with socket.create_connection((LOOPBACK, port), TIMEOUT_SECONDS) as sock:
@@ -117,14 +124,14 @@ def test_headers_that_old_agents_drop(port):
     assert fetch(port, headers={"api_key": "1", "X-Forwarded-For": LOOPBACK}) == (200, "ok")
 
 
-def test_large_request_headers(port, mix):
+def test_large_request_headers(port, limited):
     response = fetch(port, headers={"X-Large": LARGE_VALUE})
-    assert response.status == (431 if has_old_agent(mix) else 200), response.text
+    assert response.status == (431 if limited else 200), response.text
 
 
-def test_large_response_headers(port, mix):
+def test_large_response_headers(port, limited):
     response = fetch(port, "/large-headers")
-    assert response.status == (502 if has_old_agent(mix) else 200), response.text
+    assert response.status == (502 if limited else 200), response.text
 
 
 def test_websocket(port):
@@ -137,22 +144,22 @@ def test_websocket(port):
         assert stream.readline() == b"ping\n"
 
 
-def test_many_interim_responses(port, mix):
+def test_many_interim_responses(port, limited):
     stream, status = send_raw(
         port, b"GET /processing HTTP/1.1\r\nHost: app\r\nConnection: close\r\n\r\n"
     )
     with stream:
         body = stream.read()
     # An old callee gives up after eight of them.
-    assert status == (502 if "callee" in mix.old else 200), body
+    assert status == (502 if "callee" in limited else 200), body
 
 
-def test_ntlm_login_does_not_leak(mixed_mesh, mix, processes):
-    if "callee" in mix.old:
+def test_ntlm_login_does_not_leak(mixed_mesh, limited, processes):
+    if "callee" in limited:
         pytest.skip("an old callee shares authenticated connections")
     port = mixed_mesh.expose("ntlm", start_ntlm_server(processes), "http")
     login = ("curl", "-sS", "--ntlm", "--user", "CORP\\alice:secret", f"http://{LOOPBACK}:{port}/")
     greeting = processes.run(*login).stdout
     # An old caller does not identify its client connections, so the handshake may fail.
-    assert greeting == "hello alice" or "caller" in mix.old
+    assert greeting == "hello alice" or "caller" in limited
     assert [fetch(port).status for _ in range(20)] == [401] * 20
