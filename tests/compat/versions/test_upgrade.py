@@ -25,7 +25,7 @@ since_level_4 = pytest.mark.parametrize("release", [it for it in FIXTURES if it 
 DISCARDED = re.compile(r" ERROR | WARN .* ignoring ")
 
 VOLATILE = {
-    "audit": "revision",
+    "audit": "revision head",
     "ca": "live away",
     "group": "state",
     "rollout": "instances requests mean_latency_us",
@@ -36,7 +36,7 @@ VOLATILE = {
     "suggest": "to gaps",
     "usage": "gaps",
 }
-"""The fields of each command's output that come from running processes, or from the clock."""
+"""The fields of each command's output that running processes, the clock or the level change."""
 
 RELEASED_CLI_COMMANDS = """
     status
