@@ -1,4 +1,4 @@
-//! The HTTPS API, which serves exactly the routes in `mesh_core::api::ROUTES`.
+//! The HTTPS API, which serves exactly the routes in `mesh_core::api::API_ROUTES`.
 //!
 //! A request passes through plain functions in this order: `listen` accepts the connection and the
 //! client certificate, `auth` authenticates the caller, the route's permission is checked,
@@ -67,7 +67,7 @@ use axum::routing::{MethodFilter, MethodRouter};
 use error::{Failure, FailureKind, excerpt};
 pub(crate) use listen::{Listener, serve};
 use mesh_core::api::{
-    ApiError, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER, ROUTES, RouteId, RouteSpec,
+    API_ROUTES, ApiError, ApiRoute, ApiRouteSpec, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER,
 };
 use mesh_core::name::RequestId;
 use mesh_core::revision::Revision;
@@ -112,11 +112,11 @@ impl HandlerResponse {
 /// Builds the router: every route in the table, and JSON errors for everything else.
 pub(crate) fn router(server: &Arc<Server>) -> Router {
     let mut router = Router::new();
-    let mut paths: Vec<&'static str> = ROUTES.iter().map(|route| route.path).collect();
+    let mut paths: Vec<&'static str> = API_ROUTES.iter().map(|route| route.path).collect();
     paths.sort_unstable();
     paths.dedup();
     for path in paths {
-        let of_path = ROUTES.iter().filter(|route| route.path == path);
+        let of_path = API_ROUTES.iter().filter(|route| route.path == path);
         let methods =
             of_path.fold(MethodRouter::new(), |methods, spec| add_route(methods, spec, server));
         router = router.route(path, methods);
@@ -138,7 +138,7 @@ pub(crate) fn router(server: &Arc<Server>) -> Router {
 }
 
 fn add_route(
-    methods: MethodRouter, spec: &'static RouteSpec, server: &Arc<Server>,
+    methods: MethodRouter, spec: &'static ApiRouteSpec, server: &Arc<Server>,
 ) -> MethodRouter {
     let method = Method::from_bytes(spec.method.as_bytes()).unwrap_or_default();
     let Ok(filter) = MethodFilter::try_from(method) else { return methods };
@@ -150,11 +150,11 @@ fn add_route(
 
 /// Handles one request, from authentication to the response.
 async fn handle_request(
-    server: Arc<Server>, spec: &'static RouteSpec, request: Request<Body>,
+    server: Arc<Server>, spec: &'static ApiRouteSpec, request: Request<Body>,
 ) -> Response<Body> {
     let (id, started_at) = (request_id(), Instant::now());
     let result = serve_route(&server, spec, request, &id).await;
-    let is_long_lived = spec.watch || spec.id == RouteId::Stream;
+    let is_long_lived = spec.watch || spec.id == ApiRoute::Stream;
     if !is_long_lived {
         server.metrics.observe_duration(started_at.elapsed().as_secs_f64());
     }
@@ -167,7 +167,7 @@ async fn handle_request(
 }
 
 async fn serve_route(
-    server: &Arc<Server>, spec: &'static RouteSpec, request: Request<Body>, id: &RequestId,
+    server: &Arc<Server>, spec: &'static ApiRouteSpec, request: Request<Body>, id: &RequestId,
 ) -> Result<HandlerResponse, Failure> {
     let (head, body) = request.into_parts();
     let peer = head.extensions.get::<Peer>();

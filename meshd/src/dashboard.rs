@@ -26,7 +26,7 @@ mod session;
 mod shared;
 
 pub use axum::body::Body;
-pub use backend::{ApiBackend, ApiCall};
+pub use backend::{ApiBackend, ApiCall, DashboardCall};
 pub use local::LocalDashboard;
 pub use rejection::error_response;
 pub(crate) use shared::SharedDashboard;

@@ -5,7 +5,7 @@ mod sites;
 
 use std::sync::atomic::AtomicU64;
 
-use mesh_core::api::{RouteId, TrafficProblem};
+use mesh_core::api::{ApiRoute, TrafficProblem};
 use mesh_core::catalog::Liveness;
 use mesh_core::diagnosis::ProblemKind;
 use mesh_core::identity::CaRole;
@@ -272,7 +272,7 @@ impl Metrics {
     }
 
     /// Counts one completed request.
-    pub(crate) fn count_response(&self, route: RouteId, code: u16) {
+    pub(crate) fn count_response(&self, route: ApiRoute, code: u16) {
         let labels = RequestLabels { route: format!("{route:?}"), code: u32::from(code) };
         self.requests.get_or_create(&labels).inc();
     }

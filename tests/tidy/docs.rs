@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-use mesh_core::api::ROUTES;
+use mesh_core::api::API_ROUTES;
 use mesh_core::{hostfile, intercept, policy};
 
 use crate::{files, manifest_of, members, relative, root};
@@ -304,7 +304,7 @@ fn every_metric_is_in_the_tables() {
 #[test]
 fn every_route_is_in_the_table() {
     let page = read("docs/reference/http-api.md");
-    let rows = ROUTES.iter().map(|route| format!("\n| `{} {}` |", route.method, route.path));
+    let rows = API_ROUTES.iter().map(|route| format!("\n| `{} {}` |", route.method, route.path));
     let absent: Vec<String> = rows.filter(|row| !page.contains(row)).collect();
     assert!(absent.is_empty(), "docs/reference/http-api.md has no row for {absent:?}");
 }

@@ -1,5 +1,5 @@
-//! The client for the servers' API, with one typed method per route. It is used by agents, the CLI
-//! and third-party tools.
+//! The client for the servers' API, which agents, the CLI and third-party tools use.
+//! [`Client::route`] calls any JSON route, and most routes also have a method of their own.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,19 +23,19 @@
 //! have been applied, and is reported as `ClientError::Unknown`.
 
 mod builder;
+mod call;
 mod duplex;
 mod error;
 mod failover;
 mod forward;
-mod plan;
 mod request;
 mod routes;
 mod shared;
 mod tap;
-mod usage;
 mod watch;
 
 pub use builder::{ClientBuilder, Trust};
+pub use call::RouteCall;
 pub use duplex::{StreamReceiver, StreamSender};
 pub use error::{ClientError, ErrorKind};
 pub use forward::ForwardedResponse;

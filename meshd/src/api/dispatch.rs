@@ -1,9 +1,8 @@
-//! Maps route IDs to handlers. The match is exhaustive, so a route without a handler does not
-//! compile.
+//! Maps route IDs to handlers. Clippy rejects a route without one.
 
 use axum::body::Body;
 use axum::http::Version;
-use mesh_core::api::RouteId;
+use mesh_core::api::ApiRoute;
 use mesh_core::query::AgentQuery;
 use mesh_net::metrics::MetricsResponse;
 
@@ -17,127 +16,129 @@ use super::{
 use super::{group_join, groups};
 use crate::distribution::{self, Caller};
 
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) async fn dispatch(
     request: ApiRequest, stream: Option<Body>,
 ) -> Result<HandlerResponse, Failure> {
     match request.spec.id {
-        RouteId::Ready => read::ready(&request),
-        RouteId::OpenApi => Ok(HandlerResponse::of(openapi::text(), JSON, None)),
-        RouteId::Metrics => metrics(&request),
-        RouteId::Scrape => scrape::targets(&request),
-        RouteId::Status => read::status(&request),
-        RouteId::Agents => read::agents(&request).await,
-        RouteId::Why => read::why(&request),
-        RouteId::PolicyAuthors => authors::list(&request),
-        RouteId::NodeWhy => node_commands::why(&request),
-        RouteId::LeaveNode => node_commands::leave(&request).await,
-        RouteId::CheckLeave => node_commands::check_leave(&request).await,
-        RouteId::Bundle
-        | RouteId::Servers
-        | RouteId::Tokens
-        | RouteId::Logins
-        | RouteId::Audit
-        | RouteId::OwnInstances
-        | RouteId::OwnSources
-        | RouteId::CatalogSummary
-        | RouteId::Nodes
-        | RouteId::Node
-        | RouteId::Services
-        | RouteId::Service
-        | RouteId::Health
-        | RouteId::Policy
-        | RouteId::PolicyObject
-        | RouteId::PolicyVersions
-        | RouteId::PolicyVersion => read::blocking_read(&request).await,
-        RouteId::JoinServer => servers::join(&request).await,
-        RouteId::TransferLeader => servers::transfer(&request).await,
-        RouteId::RemoveServer => servers::remove(&request).await,
-        RouteId::CreateToken => tokens::create(&request).await,
-        RouteId::DeleteToken => tokens::delete(&request).await,
-        RouteId::WhoAmI => super::whoami::whoami(&request),
-        RouteId::Login => logins::login(&request).await,
-        RouteId::Enrol => enrol::enrol(&request).await,
-        RouteId::CheckEnrol => enrol::check(&request).await,
-        RouteId::Renew => enrol::renew(&request),
-        RouteId::Issue => enrol::issue(&request).await,
-        RouteId::Stream => open_stream(request, stream),
-        RouteId::SyncInstances => nodes::sync(&request).await,
-        RouteId::SetAddress => nodes::set_address(&request).await,
-        RouteId::SetNodePolicy => nodes::set_policy(&request).await,
-        RouteId::RemoveNode => nodes::remove(&request).await,
-        RouteId::DrainNode => node_lifecycle::drain(&request).await,
-        RouteId::AcceptLoss => node_lifecycle::accept_loss(&request).await,
-        RouteId::PruneNodes => node_lifecycle::prune(&request).await,
-        RouteId::Revoke => nodes::revoke(&request).await,
-        RouteId::ApplyPolicy => policy::apply(&request).await,
-        RouteId::DeletePolicy => policy::delete(&request).await,
-        RouteId::ConfirmPolicy => policy::confirm(&request).await,
-        RouteId::RollbackPolicy => policy::rollback(&request).await,
-        RouteId::SetAccess => access::set(&request).await,
-        RouteId::Ca => ca::status(&request).await,
-        RouteId::RotateCa => ca::rotate(&request).await,
-        RouteId::StepCa => ca::step(&request).await,
-        RouteId::CaCsr => ca::csr(&request).await,
-        RouteId::ImportCa => ca::import(&request).await,
-        RouteId::Flows => flows::flows(&request),
-        RouteId::Edges => flows::edges(&request),
-        RouteId::SaveSnapshot => backup::save(&request).await,
-        RouteId::RestoreSnapshot => backup::restore(&request).await,
-        RouteId::NodeProxy => diagnostics::node(&request, AgentQuery::Proxy).await,
-        RouteId::NodeSockets => diagnostics::node(&request, AgentQuery::Sockets).await,
-        RouteId::NodeReport => diagnostics::node(&request, AgentQuery::Report).await,
-        RouteId::Report => diagnostics::report(&request).await,
-        RouteId::Slow => diagnostics::slow(&request).await,
-        RouteId::Tap => diagnostics::tap(&request).await,
-        RouteId::Events => read::events(&request),
-        RouteId::Problems => problems::problems(&request).await,
-        RouteId::Time => problems::time(&request),
-        RouteId::Live => live::open(request),
-        RouteId::Series => series::series(&request).await,
-        RouteId::Topology => series::topology(&request),
-        RouteId::ServiceRules => rules::get(&request),
-        RouteId::PlanPolicy => policy::plan::plan(&request).await,
-        RouteId::WatchPolicy => policy::plan::watch(&request).await,
-        RouteId::SuggestRules => super::recording::suggest(&request).await,
-        RouteId::ReportRequests => super::recording::report(&request).await,
-        RouteId::LintPolicy => policy::lint::lint(&request).await,
-        RouteId::SetMaintenance => diagnostics::set_maintenance(&request).await,
-        RouteId::Secrets => secrets::list(&request),
-        RouteId::SetSecret => secrets::set(&request).await,
-        RouteId::DeleteSecret => secrets::delete(&request).await,
-        RouteId::PutManagedSecret => secrets::put_managed(&request).await,
-        RouteId::Keys => keys::list(&request),
-        RouteId::CreateKey => keys::create(&request).await,
-        RouteId::RevokeKey => keys::revoke(&request).await,
-        RouteId::CatalogPage => super::node_catalog::page(&request),
-        RouteId::Sources => sources::list(&request),
-        RouteId::ReportSources => sources::report(&request).await,
-        RouteId::Rollouts => super::rollouts::list(&request).await,
-        RouteId::ChangeRollout => super::rollouts::act(&request).await,
-        RouteId::SetPolicyGates => super::rollouts::set_gates(&request).await,
-        RouteId::ScaleList => super::scale::list(&request).await,
-        RouteId::ScaleDetail => super::scale::detail(&request).await,
-        RouteId::OverrideScaling => super::scale::set_override(&request).await,
-        RouteId::ResumeScaling => super::scale::resume(&request).await,
-        RouteId::Usage => usage::query(&request).await,
-        RouteId::ExportUsage => usage::export(&request).await,
-        RouteId::UsageChains => usage::chains(&request).await,
-        RouteId::VerifyUsage => usage::verify(&request).await,
-        RouteId::UploadUsage => usage::upload(&request).await,
-        RouteId::Quotas => usage::list_quotas(&request).await,
-        RouteId::GrantQuota => usage::grant(&request).await,
-        RouteId::Sites => sites::list(&request),
-        RouteId::RenewSite => sites::renew(&request).await,
-        RouteId::RevokeUser => sites::revoke_user(&request).await,
-        RouteId::Groups => groups::list(&request),
-        RouteId::Group => groups::get(&request).await,
-        RouteId::SetGroup => groups::set(&request).await,
-        RouteId::DeleteGroup => groups::delete(&request).await,
-        RouteId::CreateGroupToken => groups::create_token(&request).await,
-        RouteId::JoinGroup => group_join::join(&request).await,
-        RouteId::UnblockHost => groups::unblock(&request).await,
-        RouteId::DrainGroupHost => groups::drain(&request).await,
-        RouteId::Explain => read::explain(&request),
+        ApiRoute::Ready => read::ready(&request),
+        ApiRoute::OpenApi => Ok(HandlerResponse::of(openapi::text(), JSON, None)),
+        ApiRoute::Metrics => metrics(&request),
+        ApiRoute::Scrape => scrape::targets(&request),
+        ApiRoute::Status => read::status(&request),
+        ApiRoute::Agents => read::agents(&request).await,
+        ApiRoute::Why => read::why(&request),
+        ApiRoute::PolicyAuthors => authors::list(&request),
+        ApiRoute::NodeWhy => node_commands::why(&request),
+        ApiRoute::LeaveNode => node_commands::leave(&request).await,
+        ApiRoute::CheckLeave => node_commands::check_leave(&request).await,
+        ApiRoute::Bundle
+        | ApiRoute::Servers
+        | ApiRoute::Tokens
+        | ApiRoute::Logins
+        | ApiRoute::Audit
+        | ApiRoute::OwnInstances
+        | ApiRoute::OwnSources
+        | ApiRoute::CatalogSummary
+        | ApiRoute::Nodes
+        | ApiRoute::Node
+        | ApiRoute::Services
+        | ApiRoute::Service
+        | ApiRoute::Health
+        | ApiRoute::Policy
+        | ApiRoute::PolicyObject
+        | ApiRoute::PolicyVersions
+        | ApiRoute::PolicyVersion => read::blocking_read(&request).await,
+        ApiRoute::JoinServer => servers::join(&request).await,
+        ApiRoute::TransferLeader => servers::transfer(&request).await,
+        ApiRoute::RemoveServer => servers::remove(&request).await,
+        ApiRoute::CreateToken => tokens::create(&request).await,
+        ApiRoute::DeleteToken => tokens::delete(&request).await,
+        ApiRoute::WhoAmI => super::whoami::whoami(&request),
+        ApiRoute::Login => logins::login(&request).await,
+        ApiRoute::Enrol => enrol::enrol(&request).await,
+        ApiRoute::CheckEnrol => enrol::check(&request).await,
+        ApiRoute::Renew => enrol::renew(&request),
+        ApiRoute::Issue => enrol::issue(&request).await,
+        ApiRoute::Stream => open_stream(request, stream),
+        ApiRoute::SyncInstances => nodes::sync(&request).await,
+        ApiRoute::SetAddress => nodes::set_address(&request).await,
+        ApiRoute::SetNodePolicy => nodes::set_policy(&request).await,
+        ApiRoute::RemoveNode => nodes::remove(&request).await,
+        ApiRoute::DrainNode => node_lifecycle::drain(&request).await,
+        ApiRoute::AcceptLoss => node_lifecycle::accept_loss(&request).await,
+        ApiRoute::PruneNodes => node_lifecycle::prune(&request).await,
+        ApiRoute::Revoke => nodes::revoke(&request).await,
+        ApiRoute::ApplyPolicy => policy::apply(&request).await,
+        ApiRoute::DeletePolicy => policy::delete(&request).await,
+        ApiRoute::ConfirmPolicy => policy::confirm(&request).await,
+        ApiRoute::RollbackPolicy => policy::rollback(&request).await,
+        ApiRoute::SetAccess => access::set(&request).await,
+        ApiRoute::Ca => ca::status(&request).await,
+        ApiRoute::RotateCa => ca::rotate(&request).await,
+        ApiRoute::StepCa => ca::step(&request).await,
+        ApiRoute::CaCsr => ca::csr(&request).await,
+        ApiRoute::ImportCa => ca::import(&request).await,
+        ApiRoute::Flows => flows::flows(&request),
+        ApiRoute::Edges => flows::edges(&request),
+        ApiRoute::SaveSnapshot => backup::save(&request).await,
+        ApiRoute::RestoreSnapshot => backup::restore(&request).await,
+        ApiRoute::NodeProxy => diagnostics::node(&request, AgentQuery::Proxy).await,
+        ApiRoute::NodeSockets => diagnostics::node(&request, AgentQuery::Sockets).await,
+        ApiRoute::NodeReport => diagnostics::node(&request, AgentQuery::Report).await,
+        ApiRoute::Report => diagnostics::report(&request).await,
+        ApiRoute::Slow => diagnostics::slow(&request).await,
+        ApiRoute::Tap => diagnostics::tap(&request).await,
+        ApiRoute::Events => read::events(&request),
+        ApiRoute::Problems => problems::problems(&request).await,
+        ApiRoute::Time => problems::time(&request),
+        ApiRoute::Live => live::open(request),
+        ApiRoute::Series => series::series(&request).await,
+        ApiRoute::Topology => series::topology(&request),
+        ApiRoute::ServiceRules => rules::get(&request),
+        ApiRoute::PlanPolicy => policy::plan::plan(&request).await,
+        ApiRoute::WatchPolicy => policy::plan::watch(&request).await,
+        ApiRoute::SuggestRules => super::recording::suggest(&request).await,
+        ApiRoute::ReportRequests => super::recording::report(&request).await,
+        ApiRoute::LintPolicy => policy::lint::lint(&request).await,
+        ApiRoute::SetMaintenance => diagnostics::set_maintenance(&request).await,
+        ApiRoute::Secrets => secrets::list(&request),
+        ApiRoute::SetSecret => secrets::set(&request).await,
+        ApiRoute::DeleteSecret => secrets::delete(&request).await,
+        ApiRoute::PutManagedSecret => secrets::put_managed(&request).await,
+        ApiRoute::Keys => keys::list(&request),
+        ApiRoute::CreateKey => keys::create(&request).await,
+        ApiRoute::RevokeKey => keys::revoke(&request).await,
+        ApiRoute::CatalogPage => super::node_catalog::page(&request),
+        ApiRoute::Sources => sources::list(&request),
+        ApiRoute::ReportSources => sources::report(&request).await,
+        ApiRoute::Rollouts => super::rollouts::list(&request).await,
+        ApiRoute::ChangeRollout => super::rollouts::act(&request).await,
+        ApiRoute::SetPolicyGates => super::rollouts::set_gates(&request).await,
+        ApiRoute::ScaleList => super::scale::list(&request).await,
+        ApiRoute::ScaleDetail => super::scale::detail(&request).await,
+        ApiRoute::OverrideScaling => super::scale::set_override(&request).await,
+        ApiRoute::ResumeScaling => super::scale::resume(&request).await,
+        ApiRoute::Usage => usage::query(&request).await,
+        ApiRoute::ExportUsage => usage::export(&request).await,
+        ApiRoute::UsageChains => usage::chains(&request).await,
+        ApiRoute::VerifyUsage => usage::verify(&request).await,
+        ApiRoute::UploadUsage => usage::upload(&request).await,
+        ApiRoute::Quotas => usage::list_quotas(&request).await,
+        ApiRoute::GrantQuota => usage::grant(&request).await,
+        ApiRoute::Sites => sites::list(&request),
+        ApiRoute::RenewSite => sites::renew(&request).await,
+        ApiRoute::RevokeUser => sites::revoke_user(&request).await,
+        ApiRoute::Groups => groups::list(&request),
+        ApiRoute::Group => groups::get(&request).await,
+        ApiRoute::SetGroup => groups::set(&request).await,
+        ApiRoute::DeleteGroup => groups::delete(&request).await,
+        ApiRoute::CreateGroupToken => groups::create_token(&request).await,
+        ApiRoute::JoinGroup => group_join::join(&request).await,
+        ApiRoute::UnblockHost => groups::unblock(&request).await,
+        ApiRoute::DrainGroupHost => groups::drain(&request).await,
+        ApiRoute::Explain => read::explain(&request),
+        _ => Err(Failure::new(FailureKind::NotFound, "no_route", "the route has no handler")),
     }
 }
 
@@ -179,7 +180,7 @@ fn open_stream(request: ApiRequest, stream: Option<Body>) -> Result<HandlerRespo
     let incoming = body.into_data_stream().map_err(|error| error.to_string());
     let outgoing = distribution::open(
         &request.server.distributor,
-        Caller { node, peer, level: request.agent_level },
+        Caller { node, peer, level: request.client_level },
         incoming,
     );
     Ok(HandlerResponse::of(Body::new(outgoing), BINARY, None))

@@ -1,7 +1,7 @@
 //! Maps every API error to an HTTP status and a stable error code.
 
 use axum::http::StatusCode;
-use mesh_core::api::RouteSpec;
+use mesh_core::api::ApiRouteSpec;
 use mesh_core::command::Rejected;
 use mesh_core::name::RequestId;
 use mesh_net::log_throttle::LogThrottle;
@@ -114,7 +114,7 @@ impl Failure {
     /// Logs the failure. Callers can cause refusals at will, so those beyond a few per minute are
     /// only counted, and logged at debug level. Each kind has its own allowance, so that strangers
     /// cannot hide the denials of known callers.
-    pub(super) fn log(&self, spec: &RouteSpec, request_id: &RequestId) {
+    pub(super) fn log(&self, spec: &ApiRouteSpec, request_id: &RequestId) {
         static RATE_LIMITED: LogThrottle = LogThrottle::per_minute(1);
         static UNAUTHENTICATED: LogThrottle = LogThrottle::per_minute(20);
         static FORBIDDEN: LogThrottle = LogThrottle::per_minute(20);

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use mesh_core::api::{Body, ROUTES, RouteSpec};
+use mesh_core::api::{API_ROUTES, ApiRouteSpec, Body};
 use mesh_core::trust::Permission;
 use serde_json::{Map, Value, json};
 
@@ -18,7 +18,7 @@ pub(super) fn text() -> String {
 /// The document.
 fn document() -> Value {
     let mut paths = Map::new();
-    for route in ROUTES {
+    for route in API_ROUTES {
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
         if let Some(path) = path.as_object_mut() {
             path.insert(route.method.to_lowercase(), operation(route));
@@ -42,7 +42,7 @@ fn document() -> Value {
     })
 }
 
-fn operation(route: &RouteSpec) -> Value {
+fn operation(route: &ApiRouteSpec) -> Value {
     let mut operation = json!({
         "operationId": format!("{:?}", route.id),
         "summary": route.summary,
@@ -57,6 +57,9 @@ fn operation(route: &RouteSpec) -> Value {
             },
         },
     });
+    if let Some(name) = route.companion {
+        operation["x-mesh-companion"] = schema::body(name);
+    }
     let request = match route.request {
         Body::None => return operation,
         Body::Json(name) => content("application/json", schema::body(name)),
@@ -67,7 +70,7 @@ fn operation(route: &RouteSpec) -> Value {
     operation
 }
 
-fn answer(route: &RouteSpec) -> Value {
+fn answer(route: &ApiRouteSpec) -> Value {
     let content = match route.response {
         Body::None => json!({}),
         Body::Json(name) => content("application/json", schema::body(name)),
@@ -102,7 +105,7 @@ fn security(permission: Permission) -> Value {
     }
 }
 
-fn parameters(route: &RouteSpec) -> Vec<Value> {
+fn parameters(route: &ApiRouteSpec) -> Vec<Value> {
     let segment = route.path.split('/').filter_map(|part| {
         let name = part.strip_prefix('{')?.strip_suffix('}')?;
         let schema = schema::body("Name");
@@ -131,7 +134,7 @@ mod tests {
     #[test]
     fn every_route_is_described_and_every_name_has_a_schema() {
         let document = document();
-        for route in ROUTES {
+        for route in API_ROUTES {
             let method = route.method.to_lowercase();
             let operation = &document["paths"][route.path][&method];
             assert_eq!(operation["operationId"], format!("{:?}", route.id));
@@ -175,6 +178,24 @@ mod tests {
             for property in properties.split_whitespace() {
                 let found = &schemas[name]["properties"][property];
                 assert!(found.is_object(), "property {name}.{property} is missing");
+            }
+        }
+    }
+
+    #[test]
+    fn companions_add_only_optional_fields_with_new_names() {
+        let schemas = Value::Object(schema::schemas());
+        for route in API_ROUTES {
+            let (Some(name), Body::Json(body)) = (route.companion, route.response) else {
+                continue;
+            };
+            let (companion, body) = (&schemas[name], body.trim_start_matches("Vec<"));
+            let released = &schemas[body.trim_end_matches('>')]["properties"];
+            assert!(released.is_object(), "{name} does not extend a struct");
+            let required = companion["required"].as_array();
+            assert!(required.is_none_or(Vec::is_empty), "{name} needs #[serde(default)]");
+            for (field, _) in companion["properties"].as_object().into_iter().flatten() {
+                assert!(released[field].is_null(), "{name}.{field} hides a released field");
             }
         }
     }

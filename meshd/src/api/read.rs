@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{
-    AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService, PolicyEntry,
-    PolicyList, PolicyText, Ready, RouteId, ServerHealth, ServerInfo, ServerStatus,
+    ApiRoute, AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService,
+    PolicyEntry, PolicyList, PolicyText, Ready, ServerHealth, ServerInfo, ServerStatus,
     ServiceResponse, ServiceSummary,
 };
 use mesh_core::catalog::{Instance, Node};
@@ -47,7 +47,7 @@ pub(super) async fn blocking_read(request: &ApiRequest) -> Result<HandlerRespons
         check_leader(request)?;
     }
     let state = request.server.node.state();
-    if request.spec.id == RouteId::Servers {
+    if request.spec.id == ApiRoute::Servers {
         let healths = autopilot::view(&request.server.autopilot).await;
         return HandlerResponse::json(&servers(request, &state, &healths), state.revision);
     }
@@ -108,7 +108,7 @@ async fn block(request: &ApiRequest, index: Revision) {
     let deadline = Instant::now() + wait + jitter(wait);
     let mut changed = node.changed();
     // Computed once, because it scans the policy. A change to it ends the wait.
-    let is_catalog = request.spec.id == RouteId::CatalogSummary;
+    let is_catalog = request.spec.id == ApiRoute::CatalogSummary;
     let catalog = is_catalog.then(|| CatalogAccess::of(request, &node.state()).ok()).flatten();
     loop {
         changed.borrow_and_update();
@@ -151,12 +151,12 @@ fn modified(request: &ApiRequest, state: &MeshState) -> Revision {
         routes.max(compile::modified(state, &ResourceKey::Endpoints(name)))
     };
     match request.spec.id {
-        RouteId::Bundle => state.trust_modified,
-        RouteId::Audit => audit::modified(state, &request.query),
-        RouteId::Service | RouteId::Health => {
+        ApiRoute::Bundle => state.trust_modified,
+        ApiRoute::Audit => audit::modified(state, &request.query),
+        ApiRoute::Service | ApiRoute::Health => {
             request.name().map_or(state.revision, service_modified)
         }
-        RouteId::Policy | RouteId::PolicyObject | RouteId::PolicyVersion => policy_modified(),
+        ApiRoute::Policy | ApiRoute::PolicyObject | ApiRoute::PolicyVersion => policy_modified(),
         // The version list shows whether the last version is pending confirmation, which can end
         // without a new version.
         _ => state.revision,
@@ -166,45 +166,45 @@ fn modified(request: &ApiRequest, state: &MeshState) -> Revision {
 fn render(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failure> {
     let revision = state.revision;
     match request.spec.id {
-        RouteId::Bundle => HandlerResponse::json(&bundle(state)?, revision),
-        RouteId::Tokens => HandlerResponse::json(&tokens::list(state), revision),
-        RouteId::Logins => HandlerResponse::json(&logins::list(state), revision),
-        RouteId::PolicyVersions => {
+        ApiRoute::Bundle => HandlerResponse::json(&bundle(state)?, revision),
+        ApiRoute::Tokens => HandlerResponse::json(&tokens::list(state), revision),
+        ApiRoute::Logins => HandlerResponse::json(&logins::list(state), revision),
+        ApiRoute::PolicyVersions => {
             HandlerResponse::json(&policies::page(state, &request.query), revision)
         }
-        RouteId::PolicyVersion => {
+        ApiRoute::PolicyVersion => {
             HandlerResponse::json(&policies::texts(state, request.name()?)?, revision)
         }
-        RouteId::Audit => HandlerResponse::json(&audit::page(state, &request.query), revision),
-        RouteId::OwnSources => {
+        ApiRoute::Audit => HandlerResponse::json(&audit::page(state, &request.query), revision),
+        ApiRoute::OwnSources => {
             let node = nodes::calling_node(request)?;
             HandlerResponse::json(&super::sources::assignments(state, &node), revision)
         }
-        RouteId::CatalogSummary => node_catalog::summary(request, state),
-        RouteId::OwnInstances => {
+        ApiRoute::CatalogSummary => node_catalog::summary(request, state),
+        ApiRoute::OwnInstances => {
             HandlerResponse::json(&instances_on(state, &nodes::calling_node(request)?), revision)
         }
-        RouteId::Nodes => {
+        ApiRoute::Nodes => {
             let all: Vec<&Node> = state.nodes.values().map(Arc::as_ref).collect();
             HandlerResponse::json(&all, revision)
         }
-        RouteId::Node => {
+        ApiRoute::Node => {
             let name: NodeName = request.name()?;
             let node = state.nodes.get(&name).ok_or_else(|| Failure::not_found("node", &name))?;
             let (node, instances) = (Node::clone(node), instances_on(state, &name));
             HandlerResponse::json(&NodeResponse { node, instances }, revision)
         }
-        RouteId::Services => {
+        ApiRoute::Services => {
             let names = state.service_names();
             let all: Vec<_> = names.iter().map(|name| summary(state, name)).collect();
             HandlerResponse::json(&all, revision)
         }
-        RouteId::Service => HandlerResponse::json(&service(state, &request.name()?)?, revision),
-        RouteId::Health => {
+        ApiRoute::Service => HandlerResponse::json(&service(state, &request.name()?)?, revision),
+        ApiRoute::Health => {
             HandlerResponse::json(&health(state, &request.name()?, request.query.passing), revision)
         }
-        RouteId::Policy => HandlerResponse::json(&policy(state), revision),
-        RouteId::PolicyObject => {
+        ApiRoute::Policy => HandlerResponse::json(&policy(state), revision),
+        ApiRoute::PolicyObject => {
             let id = request.query.id.as_deref();
             let id = id.ok_or_else(|| Failure::field("id", "id is missing, expected ?id=..."))?;
             HandlerResponse::json(&policy_object(state, id)?, revision)

@@ -10,7 +10,7 @@ use axum::extract::Query as Pairs;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri, Version, header};
 use bytes::Bytes;
-use mesh_core::api::{Body as Kinds, GroupBy, RouteId, RouteSpec};
+use mesh_core::api::{ApiRoute, ApiRouteSpec, Body as Kinds, GroupBy};
 use mesh_core::audit::AuditScope;
 use mesh_core::command::{Asked1, CommandKind, Outcome};
 use mesh_core::limits::{
@@ -36,7 +36,7 @@ const RESTORE_WAIT: Duration = Duration::from_secs(120);
 /// An authorized API request.
 pub(super) struct ApiRequest {
     pub(super) server: Arc<Server>,
-    pub(super) spec: &'static RouteSpec,
+    pub(super) spec: &'static ApiRouteSpec,
     pub(super) principal: Principal,
     /// The request ID, which appears in the response and in the log.
     pub(super) id: RequestId,
@@ -46,8 +46,8 @@ pub(super) struct ApiRequest {
     pub(super) version: Version,
     /// The value of the `Accept` header.
     pub(super) accept: String,
-    /// The feature level that an agent declares for its stream, or 0 if it declares none.
-    pub(super) agent_level: u32,
+    /// The feature level that the client states, or 0 if it states none.
+    pub(super) client_level: u32,
     pub(super) query: Query,
     /// The value of the `{name}` path parameter.
     path_param: Option<String>,
@@ -94,7 +94,7 @@ pub(super) struct Query {
 impl ApiRequest {
     /// Reads the whole request. The body of a streaming route is returned unread.
     pub(super) async fn read(
-        server: &Arc<Server>, spec: &'static RouteSpec, principal: Principal, id: RequestId,
+        server: &Arc<Server>, spec: &'static ApiRouteSpec, principal: Principal, id: RequestId,
         head: &Parts, body: Body,
     ) -> Result<(Self, Option<Body>), Failure> {
         let query = Query::read(spec, &head.uri)?;
@@ -122,7 +122,7 @@ impl ApiRequest {
         let accept = head.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
         let accept = accept.unwrap_or_default().to_owned();
         let level = head.headers.get(mesh_core::stream::LEVEL_HEADER);
-        let agent_level = level.and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
+        let client_level = level.and_then(|level| level.to_str().ok()?.parse().ok()).unwrap_or(0);
         let request = Self {
             server,
             spec,
@@ -132,7 +132,7 @@ impl ApiRequest {
             authorization,
             version,
             accept,
-            agent_level,
+            client_level,
             query,
             path_param,
             body,
@@ -199,7 +199,7 @@ impl ApiRequest {
 }
 
 impl Query {
-    fn read(spec: &RouteSpec, uri: &Uri) -> Result<Self, Failure> {
+    fn read(spec: &ApiRouteSpec, uri: &Uri) -> Result<Self, Failure> {
         let pairs = Pairs::<Vec<(String, String)>>::try_from_uri(uri);
         let Pairs(pairs) = pairs.map_err(|error| Failure::field("query", error.to_string()))?;
         let mut query = Self::default();
@@ -275,32 +275,33 @@ impl Query {
 }
 
 /// Returns the query parameters that a route accepts.
-pub(super) fn allowed_parameters(spec: &RouteSpec) -> Vec<&'static str> {
+pub(super) fn allowed_parameters(spec: &ApiRouteSpec) -> Vec<&'static str> {
     let mut allowed = match spec.watch {
         true => vec!["index", "wait", "stale", "consistent"],
         false => Vec::new(),
     };
-    allowed.extend(matches!(spec.id, RouteId::Agents | RouteId::Ca).then_some("stale"));
-    allowed.extend((spec.id == RouteId::Health).then_some("passing"));
+    allowed.extend(matches!(spec.id, ApiRoute::Agents | ApiRoute::Ca).then_some("stale"));
+    allowed.extend((spec.id == ApiRoute::Health).then_some("passing"));
     let audit: &[&str] = &["after", "limit", "of"];
-    allowed.extend(if spec.id == RouteId::Audit { audit } else { &[] });
+    allowed.extend(if spec.id == ApiRoute::Audit { audit } else { &[] });
     let events: &[&str] = &["after", "limit"];
-    allowed.extend(if spec.id == RouteId::Events { events } else { &[] });
-    let versions = (spec.id == RouteId::PolicyVersions).then_some(["before", "limit"]);
+    allowed.extend(if spec.id == ApiRoute::Events { events } else { &[] });
+    let versions = (spec.id == ApiRoute::PolicyVersions).then_some(["before", "limit"]);
     allowed.extend(versions.into_iter().flatten());
-    allowed.extend((spec.id == RouteId::PolicyObject).then_some("id"));
+    allowed.extend((spec.id == ApiRoute::PolicyObject).then_some("id"));
     let flows = matches!(
         spec.id,
-        RouteId::Flows | RouteId::Edges | RouteId::Slow | RouteId::Series | RouteId::Topology
+        ApiRoute::Flows | ApiRoute::Edges | ApiRoute::Slow | ApiRoute::Series | ApiRoute::Topology
     );
     let flows = flows.then_some(["since", "service"]);
     allowed.extend(flows.into_iter().flatten());
-    allowed.extend((spec.id == RouteId::Flows).then_some("denied"));
-    allowed.extend((spec.id == RouteId::Edges).then_some("series"));
-    allowed.extend((spec.id == RouteId::Series).then_some("by"));
-    allowed.extend((spec.id == RouteId::Live).then_some("wait"));
+    allowed.extend((spec.id == ApiRoute::Flows).then_some("denied"));
+    allowed.extend((spec.id == ApiRoute::Edges).then_some("series"));
+    allowed.extend((spec.id == ApiRoute::Series).then_some("by"));
+    allowed.extend((spec.id == ApiRoute::Live).then_some("wait"));
     allowed.extend(
-        matches!(spec.id, RouteId::Secrets | RouteId::Keys | RouteId::Quotas).then_some("service"),
+        matches!(spec.id, ApiRoute::Secrets | ApiRoute::Keys | ApiRoute::Quotas)
+            .then_some("service"),
     );
     allowed
 }
@@ -346,25 +347,25 @@ fn path_parameter(pattern: &str, path: &str) -> Option<String> {
 }
 
 /// Returns the maximum body size of a route, in bytes.
-fn body_max(id: RouteId) -> usize {
+fn body_max(id: ApiRoute) -> usize {
     if matches!(
         id,
-        RouteId::ApplyPolicy | RouteId::LintPolicy | RouteId::PlanPolicy | RouteId::WatchPolicy
+        ApiRoute::ApplyPolicy | ApiRoute::LintPolicy | ApiRoute::PlanPolicy | ApiRoute::WatchPolicy
     ) {
         // Leave headroom for JSON escaping of newlines and quotes. The texts themselves are
         // measured later.
         POLICY_APPLY_BYTES_MAX * 3 / 2
-    } else if id == RouteId::RestoreSnapshot {
+    } else if id == ApiRoute::RestoreSnapshot {
         RESTORE_BYTES_MAX
     } else if matches!(
         id,
-        RouteId::Enrol
-            | RouteId::CheckEnrol
-            | RouteId::JoinServer
-            | RouteId::JoinGroup
-            | RouteId::Renew
-            | RouteId::Issue
-            | RouteId::Login
+        ApiRoute::Enrol
+            | ApiRoute::CheckEnrol
+            | ApiRoute::JoinServer
+            | ApiRoute::JoinGroup
+            | ApiRoute::Renew
+            | ApiRoute::Issue
+            | ApiRoute::Login
     ) {
         // The first four routes are unauthenticated. A body holds a CSR or a JWT, and a few names.
         JOIN_BYTES_MAX
@@ -374,14 +375,14 @@ fn body_max(id: RouteId) -> usize {
 }
 
 /// Returns how many bytes reading `body` can take: its declared length, or else the route's limit.
-fn expected_bytes(id: RouteId, body: &Body) -> usize {
+fn expected_bytes(id: ApiRoute, body: &Body) -> usize {
     let declared = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
     declared.unwrap_or(usize::MAX).min(body_max(id))
 }
 
-async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
+async fn read_body(id: ApiRoute, body: Body) -> Result<Bytes, Failure> {
     let max = body_max(id);
-    let limit = if id == RouteId::RestoreSnapshot { RESTORE_WAIT } else { BODY_WAIT };
+    let limit = if id == ApiRoute::RestoreSnapshot { RESTORE_WAIT } else { BODY_WAIT };
     let collected = timeout(limit, read_whole(body, max)).await.map_err(|_| {
         Failure::new(
             FailureKind::RequestTimeout,
@@ -401,10 +402,10 @@ async fn read_body(id: RouteId, body: Body) -> Result<Bytes, Failure> {
     })
 }
 
-fn body_too_large(id: RouteId) -> Failure {
+fn body_too_large(id: ApiRoute) -> Failure {
     let max = body_max(id);
     let mut text = format!("the body has over {max} bytes, expected at most {max}");
-    if id == RouteId::ApplyPolicy {
+    if id == ApiRoute::ApplyPolicy {
         let files_max = POLICY_APPLY_BYTES_MAX >> 20;
         text.push_str(&format!(" as JSON, for at most {files_max} MiB of policy files"));
     }
@@ -422,23 +423,23 @@ fn quoted_field(text: &str) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use mesh_core::api::ROUTES;
+    use mesh_core::api::API_ROUTES;
     use mesh_core::trust::Permission;
 
     use super::*;
 
-    fn query(id: RouteId, text: &str) -> Result<Query, Failure> {
-        let spec = ROUTES.iter().find(|route| route.id == id).unwrap();
+    fn query(id: ApiRoute, text: &str) -> Result<Query, Failure> {
+        let spec = API_ROUTES.iter().find(|route| route.id == id).unwrap();
         Query::read(spec, &format!("/x?{text}").parse().unwrap())
     }
 
     #[test]
     fn queries_are_strict() {
-        let read = query(RouteId::Health, "index=1.4&wait=1500ms&stale&passing=true").unwrap();
+        let read = query(ApiRoute::Health, "index=1.4&wait=1500ms&stale&passing=true").unwrap();
         assert_eq!(read.index, Some(Revision::new(1, 4)));
         assert_eq!(read.wait, Some(Duration::from_millis(1500)));
         assert!(read.stale && read.passing && !read.consistent);
-        let id = query(RouteId::PolicyObject, "id=allow.orders%2Freaders").unwrap().id;
+        let id = query(ApiRoute::PolicyObject, "id=allow.orders%2Freaders").unwrap().id;
         assert_eq!(id.as_deref(), Some("allow.orders/readers"));
         let bad = [
             "index=1",
@@ -454,13 +455,13 @@ mod tests {
             "index=%FF",
         ];
         for text in bad {
-            let failure = query(RouteId::Health, text).unwrap_err();
+            let failure = query(ApiRoute::Health, text).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Invalid, "{text}");
         }
-        assert!(query(RouteId::Status, "stale").is_err());
-        assert!(query(RouteId::Ca, "stale").unwrap().stale);
+        assert!(query(ApiRoute::Status, "stale").is_err());
+        assert!(query(ApiRoute::Ca, "stale").unwrap().stale);
         for long in ["x".repeat(9_000), format!("wait={}", "x".repeat(9_000))] {
-            assert!(query(RouteId::Health, &long).unwrap_err().message.len() < 400);
+            assert!(query(ApiRoute::Health, &long).unwrap_err().message.len() < 400);
         }
     }
 
@@ -473,7 +474,7 @@ mod tests {
 
     #[test]
     fn public_routes_have_small_body_limits() {
-        let open = ROUTES.iter().filter(|route| route.permission == Permission::Public);
+        let open = API_ROUTES.iter().filter(|route| route.permission == Permission::Public);
         for route in open.filter(|route| route.request != Kinds::None) {
             assert!(body_max(route.id) <= 64 << 10, "{}", route.path);
         }

@@ -2,16 +2,13 @@
 //!
 //! Descriptions come from the doc comments of those types.
 
-use mesh_core::{api, catalog, why};
+use mesh_core::api;
 use schemars::Schema;
-use schemars::generate::{SchemaGenerator, SchemaSettings};
+use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use serde_json::{Map, Value, json};
 
-/// All schemas, by name.
-///
-/// Every type that a route names as its body must be listed here. The types of their fields are
-/// added automatically.
+/// The schemas of all bodies and of the types of their fields, by name.
 pub(super) fn schemas() -> Map<String, Value> {
     let mut generator = SchemaSettings::draft2020_12()
         .for_serialize()
@@ -20,144 +17,9 @@ pub(super) fn schemas() -> Map<String, Value> {
         .with_transform(RecursiveTransform(merge_string_variants))
         .with_transform(RecursiveTransform(strip_doc_links))
         .into_generator();
-    generator.subschema_for::<api::AddressRequest>();
-    generator.subschema_for::<api::AgentStatus>();
     generator.subschema_for::<api::ApiError>();
-    generator.subschema_for::<api::ApplyResponse>();
-    generator.subschema_for::<api::ScopedApplyRequest>();
-    generator.subschema_for::<api::AuditResponse>();
-    generator.subschema_for::<api::BundleResponse>();
-    generator.subschema_for::<api::CaStatus>();
-    generator.subschema_for::<api::CaStepRequest>();
-    generator.subschema_for::<api::CaWriteResponse>();
-    generator.subschema_for::<api::ConfirmRequest>();
-    generator.subschema_for::<api::CreateTokenResponse>();
-    generator.subschema_for::<api::CreateTokenRequest>();
-    generator.subschema_for::<api::CsrResponse>();
-    generator.subschema_for::<api::DeleteRequest>();
-    generator.subschema_for::<api::DrainRequest>();
-    generator.subschema_for::<api::EdgesResponse>();
-    generator.subschema_for::<api::EnrolCheckRequest>();
-    generator.subschema_for::<api::EnrolResponse>();
-    generator.subschema_for::<api::EnrolRequest>();
-    generator.subschema_for::<api::EventsResponse>();
-    generator.subschema_for::<api::FlowsResponse>();
-    generator.subschema_for::<api::HostSockets>();
-    generator.subschema_for::<api::Identity>();
-    generator.subschema_for::<api::ImportRequest>();
-    generator.subschema_for::<api::InstanceHealth>();
-    generator.subschema_for::<api::IssueRequest>();
-    generator.subschema_for::<api::JoinServerResponse>();
-    generator.subschema_for::<api::JoinServerRequest>();
-    generator.subschema_for::<api::LeafResponse>();
-    generator.subschema_for::<api::LintRequest>();
-    generator.subschema_for::<api::LintResponse>();
-    generator.subschema_for::<api::LiveLine>();
-    generator.subschema_for::<api::LoginInfo>();
-    generator.subschema_for::<api::LoginRequest>();
-    generator.subschema_for::<api::MaintenanceRequest>();
-    generator.subschema_for::<api::NodeResponse>();
-    generator.subschema_for::<api::NodesWriteResponse>();
-    generator.subschema_for::<api::PolicyHistory>();
-    generator.subschema_for::<api::PolicyList>();
-    generator.subschema_for::<api::PolicyText>();
-    generator.subschema_for::<api::ProblemsResponse>();
-    generator.subschema_for::<api::ProxyView>();
-    generator.subschema_for::<api::PruneRequest>();
-    generator.subschema_for::<api::Ready>();
-    generator.subschema_for::<api::RenewRequest>();
-    generator.subschema_for::<api::Report>();
-    generator.subschema_for::<api::RevokeRequest>();
-    generator.subschema_for::<api::RollbackRequest>();
-    generator.subschema_for::<api::RotateRequest>();
-    generator.subschema_for::<api::ScaleDetail>();
-    generator.subschema_for::<api::ScaleList>();
-    generator.subschema_for::<api::ScaleOverrideRequest>();
-    generator.subschema_for::<api::ScrapeGroup>();
-    generator.subschema_for::<api::SeriesResponse>();
-    generator.subschema_for::<api::ServerInfo>();
-    generator.subschema_for::<api::ServerStatus>();
-    generator.subschema_for::<api::ServerTime>();
-    generator.subschema_for::<api::ServiceResponse>();
-    generator.subschema_for::<api::ServiceRules>();
-    generator.subschema_for::<api::ServiceSummary>();
-    generator.subschema_for::<api::SetAccessResponse>();
-    generator.subschema_for::<api::SetAccessRequest>();
-    generator.subschema_for::<api::SlowResponse>();
-    generator.subschema_for::<api::SyncRequest>();
-    generator.subschema_for::<api::TapLine>();
-    generator.subschema_for::<api::TapRequest>();
-    generator.subschema_for::<api::TokenInfo>();
-    generator.subschema_for::<api::TopologyResponse>();
-    generator.subschema_for::<api::TransferRequest>();
-    generator.subschema_for::<api::VersionTexts>();
-    generator.subschema_for::<api::WriteResponse>();
-    generator.subschema_for::<catalog::Instance>();
-    generator.subschema_for::<catalog::Node>();
-    generator.subschema_for::<catalog::NodePolicy>();
-    generator.subschema_for::<why::WhyResponse>();
-    generator.subschema_for::<why::WhyQuery>();
-    add_gateway_schemas(&mut generator);
-    add_plan_schemas(&mut generator);
-    add_group_schemas(&mut generator);
+    api::add_body_schemas(&mut generator);
     generator.take_definitions(true)
-}
-
-/// Adds the bodies of the routes for host groups.
-fn add_group_schemas(generator: &mut SchemaGenerator) {
-    generator.subschema_for::<api::GroupDrainRequest>();
-    generator.subschema_for::<api::GroupInfo>();
-    generator.subschema_for::<api::GroupTokenRequest>();
-    generator.subschema_for::<api::JoinGroupRequest>();
-    generator.subschema_for::<api::JoinGroupResponse>();
-    generator.subschema_for::<api::UnblockHostRequest>();
-}
-
-/// Adds the bodies of the routes for plans and recorded requests.
-fn add_plan_schemas(generator: &mut SchemaGenerator) {
-    generator.subschema_for::<api::PlanRequest>();
-    generator.subschema_for::<api::PlanResponse>();
-    generator.subschema_for::<api::PolicyWatchRequest>();
-    generator.subschema_for::<api::PolicyWatchResponse>();
-    generator.subschema_for::<api::SuggestRequest>();
-    generator.subschema_for::<api::SuggestResponse>();
-    generator.subschema_for::<mesh_core::recording::RecordingReport>();
-}
-
-/// Adds the bodies of the routes for sites, secrets and end users.
-fn add_gateway_schemas(generator: &mut SchemaGenerator) {
-    generator.subschema_for::<api::ApiKeyInfo>();
-    generator.subschema_for::<api::CreateKeyRequest>();
-    generator.subschema_for::<api::CreateKeyResponse>();
-    generator.subschema_for::<api::RolloutList>();
-    generator.subschema_for::<api::RolloutRequest>();
-    generator.subschema_for::<api::PolicyGatesRequest>();
-    generator.subschema_for::<api::DeleteSecretRequest>();
-    generator.subschema_for::<api::ManagedSecretRequest>();
-    generator.subschema_for::<api::ManagedSecretResponse>();
-    generator.subschema_for::<api::RevokeKeyRequest>();
-    generator.subschema_for::<api::RevokeKeyResponse>();
-    generator.subschema_for::<api::RevokeUserRequest>();
-    generator.subschema_for::<api::SecretInfo>();
-    generator.subschema_for::<api::SetSecretRequest>();
-    generator.subschema_for::<api::SiteStatus>();
-    generator.subschema_for::<api::UsageReport>();
-    generator.subschema_for::<api::UsageExportRequest>();
-    generator.subschema_for::<api::UsageExport>();
-    generator.subschema_for::<api::UsageChains>();
-    generator.subschema_for::<api::ChainAudit>();
-    generator.subschema_for::<api::UsageUpload>();
-    generator.subschema_for::<api::UsagePositions>();
-    generator.subschema_for::<api::QuotaStatus>();
-    generator.subschema_for::<api::GrantQuotaRequest>();
-    generator.subschema_for::<api::CatalogPage>();
-    generator.subschema_for::<api::CatalogRequest>();
-    generator.subschema_for::<api::CatalogSummary>();
-    generator.subschema_for::<api::SourceAssignment>();
-    generator.subschema_for::<api::SourceInfo>();
-    generator.subschema_for::<api::SourceReportRequest>();
-    generator.subschema_for::<why::ExplainQuery>();
-    generator.subschema_for::<why::ExplainResponse>();
 }
 
 /// The schema of the body that a route names, such as `Vec<Node>`.

@@ -3,7 +3,7 @@
 //! A session is weaker than its token, because it lives in a browser. It cannot obtain a credential
 //! that outlives it, read key material or change whom the mesh trusts.
 
-use mesh_core::api::{ROUTES, RouteId, RouteSpec};
+use mesh_core::api::{API_ROUTES, ApiRoute, ApiRouteSpec};
 use mesh_core::trust::Permission;
 
 use super::rejection::Rejection;
@@ -11,9 +11,9 @@ use super::rejection::Rejection;
 /// Returns the route of a request, if a session may use it.
 pub(super) fn find_route(
     method: &str, path: &str, read_only: bool,
-) -> Result<&'static RouteSpec, Rejection> {
+) -> Result<&'static ApiRouteSpec, Rejection> {
     // As in the API's router, a literal segment takes precedence over a variable one.
-    let route = ROUTES
+    let route = API_ROUTES
         .iter()
         .filter(|route| route.method == method && matches_path(route.path, path))
         .min_by_key(|route| route.path.matches('{').count())
@@ -29,18 +29,18 @@ pub(super) fn find_route(
     }
 }
 
-fn is_allowed_read(route: &RouteSpec) -> bool {
-    use RouteId::{Bundle, Logins, OpenApi, Ready, Tokens};
-    (route.permission == Permission::Read && route.id != RouteId::DrainGroupHost)
+fn is_allowed_read(route: &ApiRouteSpec) -> bool {
+    use ApiRoute::{Bundle, Logins, OpenApi, Ready, Tokens};
+    (route.permission == Permission::Read && route.id != ApiRoute::DrainGroupHost)
         || matches!(route.id, Ready | OpenApi | Bundle | Tokens | Logins)
 }
 
 /// A tap counts as a write, because it adds to the audit log and needs the right to write.
-fn is_allowed_write(route: &RouteSpec) -> bool {
-    use RouteId::{ApplyPolicy, ConfirmPolicy, DeletePolicy, RollbackPolicy};
+fn is_allowed_write(route: &ApiRouteSpec) -> bool {
+    use ApiRoute::{ApplyPolicy, ConfirmPolicy, DeletePolicy, RollbackPolicy};
     matches!(route.id, ApplyPolicy | ConfirmPolicy | DeletePolicy | RollbackPolicy)
-        || matches!(route.id, RouteId::Tap | RouteId::DrainNode | RouteId::SetMaintenance)
-        || route.id == RouteId::ChangeRollout
+        || matches!(route.id, ApiRoute::Tap | ApiRoute::DrainNode | ApiRoute::SetMaintenance)
+        || route.id == ApiRoute::ChangeRollout
 }
 
 fn matches_path(pattern: &str, path: &str) -> bool {
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn read_only_dashboard_reaches_no_write() {
-        for route in ROUTES.iter().filter(|route| is_allowed_read(route)) {
+        for route in API_ROUTES.iter().filter(|route| is_allowed_read(route)) {
             assert!(route.method == "GET" || route.permission == Permission::Read, "{route:?}");
         }
     }

@@ -8,7 +8,7 @@ use axum::body::Body;
 use futures_util::StreamExt;
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode};
-use mesh_core::api::{Body as BodyKind, Identity, RouteId};
+use mesh_core::api::{ApiRoute, Body as BodyKind, Identity};
 use mesh_net::body::read_whole;
 use mesh_net::clock;
 use mesh_net::token::{JoinToken, Secret};
@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::backend::{ApiBackend, ApiCall};
+use super::backend::{ApiBackend, DashboardCall};
 use super::guard::{AllowedHosts, add_security_headers};
 use super::links::LinkCodes;
 use super::rejection::{Rejection, json_response};
@@ -124,12 +124,13 @@ impl Dashboard {
         let session = self.session(head)?;
         let route = allowlist::find_route(head.method.as_str(), head.uri.path(), self.read_only)?;
         let target = head.uri.path_and_query().map(ToString::to_string).unwrap_or_default();
-        let call = ApiCall { route, target, token: session.token.clone(), client, body };
-        let response = self.backend.execute(call).await;
+        let token = session.token.clone();
+        let call = DashboardCall { route: route.id, target, token, client, body };
+        let response = self.backend.execute_route(call).await;
         if !response.status().is_success() {
             return Ok(response);
         }
-        if route.id == RouteId::WhoAmI && self.read_only {
+        if route.id == ApiRoute::WhoAmI && self.read_only {
             let identity = read_identity(response.into_body()).await?;
             return Ok(json_response(&identity.into_read_only()));
         }
@@ -160,9 +161,10 @@ impl Dashboard {
     async fn whoami(
         &self, token: Option<Secret>, client: SocketAddr,
     ) -> Result<Response<Body>, Rejection> {
-        let route = allowlist::find_route("GET", WHOAMI, self.read_only)?;
-        let call = ApiCall { route, target: WHOAMI.to_owned(), token, client, body: Body::empty() };
-        Ok(self.backend.execute(call).await)
+        let route = allowlist::find_route("GET", WHOAMI, self.read_only)?.id;
+        let call =
+            DashboardCall { route, target: WHOAMI.to_owned(), token, client, body: Body::empty() };
+        Ok(self.backend.execute_route(call).await)
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tower::ServiceExt;
 
-use super::backend::{ApiBackend, ApiCall};
+use super::backend::{ApiBackend, ApiCall, DashboardCall};
 use super::certificate::{CertificateFiles, LoadedCertificate};
 use super::guard::AllowedHosts;
 use super::handler::Dashboard;
@@ -76,8 +76,12 @@ struct InProcessApi(Router);
 
 impl ApiBackend for InProcessApi {
     fn execute(&self, call: ApiCall) -> BoxFuture<'static, Response<Body>> {
+        self.execute_route(call.into())
+    }
+
+    fn execute_route(&self, call: DashboardCall) -> BoxFuture<'static, Response<Body>> {
         let mut request = Request::builder()
-            .method(call.route.method)
+            .method(call.route.spec().method)
             .uri(call.target)
             .extension(Peer { address: call.client, identity: None });
         if let Some(token) = &call.token {

@@ -10,7 +10,7 @@ use mesh_core::limits::POLICY_APPLY_BYTES_MAX;
 use mesh_net::body::read_whole;
 use mesh_net::client::{Client, ClientError, ErrorKind, ForwardedResponse};
 use mesh_net::telemetry::Chain;
-use meshd::dashboard::{ApiBackend, ApiCall, Body, error_response};
+use meshd::dashboard::{ApiBackend, ApiCall, Body, DashboardCall, error_response};
 
 /// The size of the largest body that the API accepts from a session: a policy apply as JSON.
 const BODY_BYTES_MAX: usize = POLICY_APPLY_BYTES_MAX * 3 / 2;
@@ -23,12 +23,16 @@ pub(super) struct RemoteApi(pub(super) Client);
 
 impl ApiBackend for RemoteApi {
     fn execute(&self, call: ApiCall) -> BoxFuture<'static, Response<Body>> {
+        self.execute_route(call.into())
+    }
+
+    fn execute_route(&self, call: DashboardCall) -> BoxFuture<'static, Response<Body>> {
         Box::pin(forward(self.0.clone(), call))
     }
 }
 
-async fn forward(client: Client, call: ApiCall) -> Response<Body> {
-    let ApiCall { route, target, token, body, .. } = call;
+async fn forward(client: Client, call: DashboardCall) -> Response<Body> {
+    let DashboardCall { route, target, token, body, .. } = call;
     let client = match token.map(|token| client.with_token(&token)).transpose() {
         Ok(signed_in) => signed_in.unwrap_or(client),
         Err(error) => return client_failure(&error),
@@ -42,7 +46,7 @@ async fn forward(client: Client, call: ApiCall) -> Response<Body> {
             return failure(StatusCode::REQUEST_TIMEOUT, "slow_body", message);
         }
     };
-    match client.forward(route, target, body).await {
+    match client.forward_route(route, target, body).await {
         Ok(forwarded) => success(forwarded),
         Err(error) => client_failure(&error),
     }

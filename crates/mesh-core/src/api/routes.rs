@@ -1,197 +1,166 @@
-//! The API route table. The server builds its router and its OpenAPI document from this table, so
-//! no other routes exist. Every route declares the permission that it requires.
+//! The API route table. The server's router, its OpenAPI document and the client's types all come
+//! from this table, so no other routes exist.
+//!
+//! A row holds the route's name, method, path and permission, whether it supports blocking queries,
+//! its request and response bodies, and a summary. A body is `Empty`, `Json(Type)`,
+//! `Json(Vec<Type>)`, `Lines(Type)`, `Binary`, `Stream`, or `Object` for JSON without a schema.
+//! `Json(Type) + Companion` declares an [`Extended`] response.
 
-use crate::trust::Permission::{
-    self, Admin, Login, Metrics, Node, Public, Read, Renew, Tap, Tokens, WritePolicy,
-};
+mod declare;
+mod spec;
 
-/// The type of a request or response body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Body {
-    /// No body.
-    None,
-    /// JSON of this type.
-    Json(&'static str),
-    /// A checkpoint file.
-    Binary,
-    /// Messages of the agent stream, in both directions.
-    Stream,
-    /// Streamed JSON of this type, one object per line.
-    Lines(&'static str),
-}
+use declare::{all_routes, body, json_route, published_name, released_routes, routes};
+pub use spec::{ApiRouteSpec, Body, ExtendedRoute, JsonRoute, RouteSpec};
 
-/// One route.
-#[derive(Clone, Copy, Debug)]
-pub struct RouteSpec {
-    /// Identifies the handler.
-    pub id: RouteId,
-    /// The HTTP method.
-    pub method: &'static str,
-    /// The path, with `{name}` for a variable segment.
-    pub path: &'static str,
-    /// The permission that the caller needs.
-    pub permission: Permission,
-    /// Whether the route supports blocking queries (`index` and `wait`) and the `stale` and
-    /// `consistent` read modes.
-    pub watch: bool,
-    /// The request body.
-    pub request: Body,
-    /// The response body.
-    pub response: Body,
-    /// A one-line description.
-    pub summary: &'static str,
-}
-
-macro_rules! routes {
-    ($($id:ident $method:literal $path:literal $permission:ident $watch:literal $request:expr, $response:expr, $summary:literal;)*) => {
-        /// Identifies the handler of a route.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum RouteId { $(#[doc = $summary] $id,)* }
-
-        /// All routes.
-        pub const ROUTES: &[RouteSpec] = &[$(RouteSpec {
-            id: RouteId::$id,
-            method: $method,
-            path: $path,
-            permission: $permission,
-            watch: $watch,
-            request: $request,
-            response: $response,
-            summary: $summary,
-        },)*];
-    };
-}
-
-use Body::{Binary, Json, Lines, None as Empty, Stream};
+use super::*;
+use crate::catalog::{Instance, Node, NodePolicy};
+use crate::group::GroupSettings;
+use crate::recording::RecordingReport;
+use crate::trust::Permission;
+use crate::why::{ExplainQuery, ExplainResponse, WhyQuery, WhyResponse};
 
 routes! {
-    Ready "GET" "/v1/ready" Public false Empty, Json("Ready"), "Check whether this server is ready to serve requests";
-    OpenApi "GET" "/v1/openapi.json" Public false Empty, Json("object"), "Get the OpenAPI document for this API";
-    Bundle "GET" "/v1/bundle" Public true Empty, Json("BundleAnswer"), "Get the trust bundle of root CA certificates";
-    Metrics "GET" "/v1/metrics" Metrics false Empty, Binary, "Get this server's metrics as OpenMetrics text";
-    Scrape "GET" "/v1/scrape" Metrics false Empty, Json("Vec<ScrapeGroup>"), "List every agent and server as a Prometheus http_sd target";
-    Status "GET" "/v1/status" Read false Empty, Json("ServerStatus"), "Get the status of this server and of the mesh";
-    Servers "GET" "/v1/servers" Read true Empty, Json("Vec<ServerInfo>"), "List the control servers";
-    JoinServer "POST" "/v1/servers/join" Public false Json("JoinServerRequest"), Json("JoinServerAnswer"), "Add a server using its join token";
-    TransferLeader "POST" "/v1/servers/transfer" Admin false Json("TransferRequest"), Json("Written"), "Transfer leadership to another server";
-    RemoveServer "DELETE" "/v1/servers/{server}" Admin false Empty, Json("Written"), "Remove a server";
-    Tokens "GET" "/v1/tokens" Admin true Empty, Json("Vec<TokenInfo>"), "List tokens, without their secrets";
-    CreateToken "POST" "/v1/tokens" Tokens false Json("CreateTokenRequest"), Json("CreateTokenAnswer"), "Create a token; its secret appears only in this response";
-    DeleteToken "DELETE" "/v1/tokens/{token}" Admin false Empty, Json("Written"), "Delete a token";
-    Login "POST" "/v1/login" Login false Json("LoginRequest"), Json("LeafAnswer"), "Issue a short-lived certificate in exchange for the presented token";
-    Logins "GET" "/v1/logins" Admin true Empty, Json("Vec<LoginInfo>"), "List valid operator certificates";
-    Enrol "POST" "/v1/enrol" Public false Json("EnrolRequest"), Json("EnrolAnswer"), "Enroll a node using its join token";
-    Renew "POST" "/v1/renew" Renew false Json("RenewRequest"), Json("LeafAnswer"), "Renew a node's certificate, even if it has expired";
-    Issue "POST" "/v1/issue" Node false Json("IssueRequest"), Json("LeafAnswer"), "Issue a certificate for a service that the node hosts";
-    Stream "POST" "/v1/stream" Node false Stream, Stream, "Open the agent stream";
-    SyncInstances "PUT" "/v1/node/instances" Node false Json("SyncRequest"), Json("Written"), "Add, update or remove instances of the calling node";
-    OwnInstances "GET" "/v1/node/instances" Node true Empty, Json("Vec<Instance>"), "List the instances of the calling node";
-    SetAddress "PUT" "/v1/node/address" Node false Json("AddressRequest"), Json("Written"), "Set the address of the calling node's agent";
-    Nodes "GET" "/v1/nodes" Read true Empty, Json("Vec<Node>"), "List nodes";
-    Node "GET" "/v1/nodes/{node}" Read true Empty, Json("NodeAnswer"), "Get a node and its instances";
-    SetNodePolicy "PUT" "/v1/nodes/{node}/policy" Admin false Json("NodePolicy"), Json("Written"), "Set which services a node may host";
-    RemoveNode "DELETE" "/v1/nodes/{node}" Admin false Empty, Json("Written"), "Remove a node and revoke its key";
-    DrainNode "PUT" "/v1/nodes/{node}/drain" Admin false Json("DrainRequest"), Json("Written"), "Drain a node, or return it to service";
-    AcceptLoss "POST" "/v1/accept-loss" Admin false Empty, Json("NodesWritten"), "Mark all suspect nodes as gone";
-    PruneNodes "POST" "/v1/prune" Admin false Json("PruneRequest"), Json("NodesWritten"), "Remove nodes that have been unreachable for a long time, or only list them";
-    Agents "GET" "/v1/agents" Read false Empty, Json("Vec<AgentStatus>"), "List agent status: sync state, certificates and exposed ports";
-    Services "GET" "/v1/services" Read true Empty, Json("Vec<ServiceSummary>"), "List services";
-    Service "GET" "/v1/services/{service}" Read true Empty, Json("ServiceAnswer"), "Get a service with its policy, routes and instances";
-    Health "GET" "/v1/health/{service}" Read true Empty, Json("Vec<InstanceHealth>"), "List a service's instances and their health; `passing` returns only healthy ones";
-    Policy "GET" "/v1/policy" Read true Empty, Json("PolicyList"), "List the active policy objects";
-    PolicyObject "GET" "/v1/policy/object" Read true Empty, Json("PolicyText"), "Get one policy object as TOML, by `id`";
-    ApplyPolicy "POST" "/v1/policy/apply" WritePolicy false Json("ApplyRequest"), Json("ApplyAnswer"), "Apply policy files";
-    DeletePolicy "POST" "/v1/policy/delete" WritePolicy false Json("DeleteRequest"), Json("ApplyAnswer"), "Delete policy files or objects";
-    ConfirmPolicy "POST" "/v1/policy/confirm" WritePolicy false Json("ConfirmRequest"), Json("ApplyAnswer"), "Confirm or roll back the version that is pending confirmation";
-    RollbackPolicy "POST" "/v1/policy/rollback" WritePolicy false Json("RollbackRequest"), Json("ApplyAnswer"), "Apply the files of an earlier version as a new version";
-    SetAccess "PUT" "/v1/access" Admin false Json("SetAccessRequest"), Json("SetAccessAnswer"), "Set the default handling of requests that no rule allows, and list the services that have no allow rule";
-    PolicyVersions "GET" "/v1/policy/versions" Read true Empty, Json("PolicyHistory"), "List policy versions with author, time and changes, newest first; page with `before` and `limit`";
-    PolicyVersion "GET" "/v1/policy/versions/{version}" Read true Empty, Json("VersionTexts"), "Get the files of a policy version";
-    Why "POST" "/v1/why" Read false Json("WhyQuery"), Json("WhyAnswer"), "Explain how a request would be handled";
-    Revoke "POST" "/v1/revocations" Admin false Json("RevokeRequest"), Json("Written"), "Add an entry to the deny list";
-    Audit "GET" "/v1/audit" Read true Empty, Json("AuditAnswer"), "Read the audit log; page with `after` and `limit`, and select admins, operators or nodes with `of`";
-    Ca "GET" "/v1/ca" Read false Empty, Json("CaStatus"), "Get the CA's certificates, the progress of a rotation and the nodes that it is waiting for";
-    RotateCa "POST" "/v1/ca/rotate" Admin false Json("RotateRequest"), Json("CaWritten"), "Start rotating the root CA or the intermediates";
-    StepCa "POST" "/v1/ca/step" Admin false Json("CaStepRequest"), Json("CaWritten"), "Force or abort a rotation";
-    CaCsr "POST" "/v1/ca/csr" Admin false Empty, Json("CsrAnswer"), "Generate a root key and a CSR for an external CA to sign";
-    ImportCa "POST" "/v1/ca/import" Admin false Json("ImportRequest"), Json("CaWritten"), "Start rotating to a root that an external CA signed";
-    Flows "GET" "/v1/flows" Read false Empty, Json("FlowsAnswer"), "List the flows of the period `since` (up to one hour) with caller, destination, route and outcome; filter by `service` or `denied`";
-    Edges "GET" "/v1/edges" Read false Empty, Json("EdgesAnswer"), "Get the service graph for the period `since` (up to six hours); filter by `service` and add a time `series`. An edge with no calls and `plain` in `wires` means that traffic bypassing the service's agents is being counted";
-    SaveSnapshot "GET" "/v1/snapshot" Admin false Empty, Binary, "Download a backup of the whole state";
-    RestoreSnapshot "POST" "/v1/snapshot" Admin false Binary, Json("Written"), "Restore the whole state from a backup, starting a new epoch";
-    NodeProxy "GET" "/v1/nodes/{node}/proxy" Read false Empty, Json("ProxyView"), "Get the live state of a node's proxy from its agent";
-    NodeReport "GET" "/v1/nodes/{node}/report" Admin false Empty, Json("Report"), "Get a diagnostic report from a node's agent: status, settings, config, metrics and recent log lines";
-    NodeSockets "GET" "/v1/nodes/{node}/sockets" Admin false Empty, Json("HostSockets"), "List a node's listening sockets and connections";
-    Report "GET" "/v1/report" Admin false Empty, Json("Report"), "Get a diagnostic report from this server";
-    Events "GET" "/v1/events" Read false Empty, Json("EventsAnswer"), "List the mesh events known to this server; page with `after` and `limit`";
-    Slow "GET" "/v1/slow" Read false Empty, Json("SlowAnswer"), "List the slowest requests of the period `since` (up to one hour) with a timing breakdown from the calling hosts; filter by `service`";
-    Tap "POST" "/v1/tap" Tap false Json("TapRequest"), Lines("TapLine"), "Stream a service's completed requests from the hosts that run it, as one JSON object per line";
-    NodeWhy "POST" "/v1/node/why" Node false Json("WhyQuery"), Json("WhyAnswer"), "Explain how a request from or to the calling node would be handled, without header values";
-    LeaveNode "POST" "/v1/nodes/{node}/leave" Node false Empty, Json("Written"), "Remove the calling node and revoke its key";
-    PolicyAuthors "GET" "/v1/policy/authors" Read false Empty, Json("object"), "Map each token that wrote a policy version to its note, or to its role if it has none";
-    Problems "GET" "/v1/problems" Read false Empty, Json("ProblemsResponse"), "List the problems that break traffic, each with its cause and a suggested fix";
-    Time "GET" "/v1/time" Node false Empty, Json("ServerTime"), "Get the servers' time, from which an agent measures its clock skew";
-    CheckEnrol "POST" "/v1/enrol/check" Public false Json("EnrolCheckRequest"), Json("Ready"), "Check whether a join token can enroll a node, without using it up";
-    CheckLeave "GET" "/v1/nodes/{node}/leave" Node false Empty, Json("object"), "Check whether the calling node can leave the mesh";
-    Live "GET" "/v1/live" Read false Empty, Lines("LiveLine"), "Stream revisions, events, problems and traffic totals, as one JSON object per line; `wait` limits the duration";
-    Series "GET" "/v1/series" Read false Empty, Json("SeriesResponse"), "Get request counts, errors and latency over the period `since` (up to six hours) for the mesh or for one `service`, optionally `by` subset or instance";
-    Topology "GET" "/v1/topology" Read false Empty, Json("TopologyResponse"), "Get the service graph for the period `since` (up to six hours) with latency percentiles and the share of mTLS; filter by `service`";
-    ServiceRules "GET" "/v1/services/{service}/rules" Read false Empty, Json("ServiceRules"), "Get a service's subsets, routes, access rules and rate limits, each with its file, line and author";
-    LintPolicy "POST" "/v1/policy/lint" Read false Json("LintRequest"), Json("LintResponse"), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
-    SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json("MaintenanceRequest"), Json("Written"), "Start or end the maintenance of an instance through its node's agent";
-    WhoAmI "GET" "/v1/whoami" Read false Empty, Json("Identity"), "Get the caller's name, role and permissions";
-    Rollouts "GET" "/v1/rollouts" Read false Empty, Json("RolloutList"), "List rollouts with their step and the counts of stable and canary";
-    ChangeRollout "POST" "/v1/rollouts" WritePolicy false Json("RolloutRequest"), Json("Written"), "Pause, resume, promote, abort or retry a rollout";
-    SetPolicyGates "POST" "/v1/policy/gates" WritePolicy false Json("PolicyGatesRequest"), Json("Written"), "Roll back the unconfirmed policy version early if it fails these gates";
-    Secrets "GET" "/v1/secrets" Read false Empty, Json("Vec<SecretInfo>"), "List secrets, without their values; filter by `service`";
-    SetSecret "PUT" "/v1/secrets" WritePolicy false Json("SetSecretRequest"), Json("Written"), "Create or replace a secret of a service";
-    DeleteSecret "POST" "/v1/secrets/delete" WritePolicy false Json("DeleteSecretRequest"), Json("Written"), "Delete a secret of a service";
-    PutManagedSecret "PUT" "/v1/node/secrets" Node false Json("ManagedSecretRequest"), Json("ManagedSecretResponse"), "Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set";
-    Keys "GET" "/v1/keys" Read false Empty, Json("Vec<ApiKeyInfo>"), "List the names and claims of end users' API keys; filter by `service`";
-    CreateKey "POST" "/v1/keys" WritePolicy false Json("CreateKeyRequest"), Json("CreateKeyResponse"), "Create an API key, which appears only in this response";
-    RevokeKey "POST" "/v1/keys/revoke" WritePolicy false Json("RevokeKeyRequest"), Json("RevokeKeyResponse"), "Revoke an API key";
-    Sites "GET" "/v1/sites" Read false Empty, Json("Vec<SiteStatus>"), "List sites with their gateway hosts, destinations, certificates and problems";
-    RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json("Written"), "Ask a site's gateways to order a new ACME certificate now";
-    RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json("RevokeUserRequest"), Json("Written"), "End a user's login sessions at a site";
-    Explain "POST" "/v1/explain" Read false Json("ExplainQuery"), Json("ExplainResponse"), "Explain a request to a site, or one with an end user";
-    PlanPolicy "POST" "/v1/policy/plan" Read false Json("PlanRequest"), Json("PlanResponse"), "Show what an apply would change, and replay recorded requests against it";
-    WatchPolicy "POST" "/v1/policy/watch" WritePolicy false Json("PolicyWatchRequest"), Json("PolicyWatchResponse"), "Have agents evaluate policy files on live requests without enforcing them";
-    SuggestRules "POST" "/v1/policy/suggest" Read false Json("SuggestRequest"), Json("SuggestResponse"), "Suggest allow rules from a service's recorded requests, and list its unused rules";
-    ReportRequests "POST" "/v1/node/requests" Node false Json("RecordingReport"), Json("Written"), "Upload the kinds of requests that the calling node has recorded";
-    ScaleList "GET" "/v1/scale" Read false Empty, Json("ScaleList"), "List the autoscaled services with their load and pools";
-    ScaleDetail "GET" "/v1/scale/{service}" Read false Empty, Json("ScaleDetail"), "Get a service's scaling with its history and latest changes";
-    OverrideScaling "PUT" "/v1/scale/{service}/override" WritePolicy false Json("ScaleOverrideRequest"), Json("Written"), "Pause a service's autoscaling, or set its number of instances";
-    ResumeScaling "DELETE" "/v1/scale/{service}/override" WritePolicy false Empty, Json("Written"), "Resume a service's autoscaling";
-    Groups "GET" "/v1/groups" Read false Empty, Json("Vec<GroupInfo>"), "List host groups with their hosts";
-    Group "GET" "/v1/groups/{group}" Read false Empty, Json("GroupInfo"), "Get a host group";
-    SetGroup "PUT" "/v1/groups/{group}" Admin false Json("GroupSettings"), Json("Written"), "Create a host group or replace its settings";
-    DeleteGroup "DELETE" "/v1/groups/{group}" Admin false Empty, Json("Written"), "Delete a host group, and remove and revoke its hosts";
-    CreateGroupToken "POST" "/v1/groups/{group}/tokens" Admin false Json("GroupTokenRequest"), Json("CreateTokenAnswer"), "Create a group's join token or scaler token";
-    JoinGroup "POST" "/v1/groups/{group}/join" Public false Json("JoinGroupRequest"), Json("JoinGroupResponse"), "Exchange a group's token or a JWT for a node name and a single-use join token";
-    UnblockHost "POST" "/v1/groups/{group}/unblock" Admin false Json("UnblockHostRequest"), Json("Written"), "Let a removed or revoked host join its group again";
-    DrainGroupHost "PUT" "/v1/groups/{group}/drain" Read false Json("GroupDrainRequest"), Json("Written"), "Drain a group's host or return it to service; only for admins and the group's scaler tokens";
-    Usage "POST" "/v1/usage" Read false Json("UsageQuery"), Json("UsageReport"), "Get metered usage and its cost by key and period, with the gaps in it";
-    ExportUsage "POST" "/v1/usage/export" Read false Json("UsageExportRequest"), Json("UsageExport"), "Get metered usage as CSV, FOCUS or CloudEvents";
-    UsageChains "GET" "/v1/usage/chains" Admin false Empty, Json("UsageChains"), "List the chains of usage records, and check the totals against their sum";
-    VerifyUsage "POST" "/v1/usage/verify" Admin false Json("UsageChain"), Json("ChainAudit"), "Compare a chain of usage records on its host with the ledger";
-    UploadUsage "POST" "/v1/node/usage" Node false Json("UsageUpload"), Json("UsagePositions"), "Add the calling node's signed usage records to the ledger";
-    Quotas "GET" "/v1/quotas" Read false Empty, Json("Vec<QuotaStatus>"), "List quotas with the amount that each key has used; filter by `service`";
-    GrantQuota "POST" "/v1/quotas/grant" WritePolicy false Json("GrantQuotaRequest"), Json("Written"), "Allow one key of a quota more until its period ends";
-    Sources "GET" "/v1/sources" Read false Empty, Json("Vec<SourceInfo>"), "List the external services that have a registry source, with their endpoints, age and errors";
-    CatalogSummary "GET" "/v1/node/catalog" Node true Empty, Json("CatalogSummary"), "List the services that the calling node may show in Consul's API, with their revisions";
-    CatalogPage "POST" "/v1/node/catalog" Node false Json("CatalogRequest"), Json("CatalogPage"), "Get the instances of services that the calling node may show in Consul's API";
-    OwnSources "GET" "/v1/node/sources" Node true Empty, Json("Vec<SourceAssignment>"), "List the registry queries that the calling node may run";
-    ReportSources "PUT" "/v1/node/sources" Node false Json("SourceReportRequest"), Json("Written"), "Store the results of the calling node's registry queries";
+    // These also make up `RouteId`, which is exhaustive. A new route goes under `added`.
+    released {
+        Ready "GET" "/v1/ready" Public false Empty, Json(Ready), "Check whether this server is ready to serve requests";
+        OpenApi "GET" "/v1/openapi.json" Public false Empty, Object, "Get the OpenAPI document for this API";
+        Bundle "GET" "/v1/bundle" Public true Empty, Json(BundleResponse), "Get the trust bundle of root CA certificates";
+        Metrics "GET" "/v1/metrics" Metrics false Empty, Binary, "Get this server's metrics as OpenMetrics text";
+        Scrape "GET" "/v1/scrape" Metrics false Empty, Json(Vec<ScrapeGroup>), "List every agent and server as a Prometheus http_sd target";
+        Status "GET" "/v1/status" Read false Empty, Json(ServerStatus), "Get the status of this server and of the mesh";
+        Servers "GET" "/v1/servers" Read true Empty, Json(Vec<ServerInfo>), "List the control servers";
+        JoinServer "POST" "/v1/servers/join" Public false Json(JoinServerRequest), Json(JoinServerResponse), "Add a server using its join token";
+        TransferLeader "POST" "/v1/servers/transfer" Admin false Json(TransferRequest), Json(WriteResponse), "Transfer leadership to another server";
+        RemoveServer "DELETE" "/v1/servers/{server}" Admin false Empty, Json(WriteResponse), "Remove a server";
+        Tokens "GET" "/v1/tokens" Admin true Empty, Json(Vec<TokenInfo>), "List tokens, without their secrets";
+        CreateToken "POST" "/v1/tokens" Tokens false Json(CreateTokenRequest), Json(CreateTokenResponse), "Create a token; its secret appears only in this response";
+        DeleteToken "DELETE" "/v1/tokens/{token}" Admin false Empty, Json(WriteResponse), "Delete a token";
+        Login "POST" "/v1/login" Login false Json(LoginRequest), Json(LeafResponse), "Issue a short-lived certificate in exchange for the presented token";
+        Logins "GET" "/v1/logins" Admin true Empty, Json(Vec<LoginInfo>), "List valid operator certificates";
+        Enrol "POST" "/v1/enrol" Public false Json(EnrolRequest), Json(EnrolResponse), "Enroll a node using its join token";
+        Renew "POST" "/v1/renew" Renew false Json(RenewRequest), Json(LeafResponse), "Renew a node's certificate, even if it has expired";
+        Issue "POST" "/v1/issue" Node false Json(IssueRequest), Json(LeafResponse), "Issue a certificate for a service that the node hosts";
+        Stream "POST" "/v1/stream" Node false Stream, Stream, "Open the agent stream";
+        SyncInstances "PUT" "/v1/node/instances" Node false Json(SyncRequest), Json(WriteResponse), "Add, update or remove instances of the calling node";
+        OwnInstances "GET" "/v1/node/instances" Node true Empty, Json(Vec<Instance>), "List the instances of the calling node";
+        SetAddress "PUT" "/v1/node/address" Node false Json(AddressRequest), Json(WriteResponse), "Set the address of the calling node's agent";
+        Nodes "GET" "/v1/nodes" Read true Empty, Json(Vec<Node>), "List nodes";
+        Node "GET" "/v1/nodes/{node}" Read true Empty, Json(NodeResponse), "Get a node and its instances";
+        SetNodePolicy "PUT" "/v1/nodes/{node}/policy" Admin false Json(NodePolicy), Json(WriteResponse), "Set which services a node may host";
+        RemoveNode "DELETE" "/v1/nodes/{node}" Admin false Empty, Json(WriteResponse), "Remove a node and revoke its key";
+        DrainNode "PUT" "/v1/nodes/{node}/drain" Admin false Json(DrainRequest), Json(WriteResponse), "Drain a node, or return it to service";
+        AcceptLoss "POST" "/v1/accept-loss" Admin false Empty, Json(NodesWriteResponse), "Mark all suspect nodes as gone";
+        PruneNodes "POST" "/v1/prune" Admin false Json(PruneRequest), Json(NodesWriteResponse), "Remove nodes that have been unreachable for a long time, or only list them";
+        Agents "GET" "/v1/agents" Read false Empty, Json(Vec<AgentStatus>), "List agent status: sync state, certificates and exposed ports";
+        Services "GET" "/v1/services" Read true Empty, Json(Vec<ServiceSummary>), "List services";
+        Service "GET" "/v1/services/{service}" Read true Empty, Json(ServiceResponse), "Get a service with its policy, routes and instances";
+        Health "GET" "/v1/health/{service}" Read true Empty, Json(Vec<InstanceHealth>), "List a service's instances and their health; `passing` returns only healthy ones";
+        Policy "GET" "/v1/policy" Read true Empty, Json(PolicyList), "List the active policy objects";
+        PolicyObject "GET" "/v1/policy/object" Read true Empty, Json(PolicyText), "Get one policy object as TOML, by `id`";
+        ApplyPolicy "POST" "/v1/policy/apply" WritePolicy false Json(ScopedApplyRequest), Json(ApplyResponse), "Apply policy files";
+        DeletePolicy "POST" "/v1/policy/delete" WritePolicy false Json(DeleteRequest), Json(ApplyResponse), "Delete policy files or objects";
+        ConfirmPolicy "POST" "/v1/policy/confirm" WritePolicy false Json(ConfirmRequest), Json(ApplyResponse), "Confirm or roll back the version that is pending confirmation";
+        RollbackPolicy "POST" "/v1/policy/rollback" WritePolicy false Json(RollbackRequest), Json(ApplyResponse), "Apply the files of an earlier version as a new version";
+        SetAccess "PUT" "/v1/access" Admin false Json(SetAccessRequest), Json(SetAccessResponse), "Set the default handling of requests that no rule allows, and list the services that have no allow rule";
+        PolicyVersions "GET" "/v1/policy/versions" Read true Empty, Json(PolicyHistory), "List policy versions with author, time and changes, newest first; page with `before` and `limit`";
+        PolicyVersion "GET" "/v1/policy/versions/{version}" Read true Empty, Json(VersionTexts), "Get the files of a policy version";
+        Why "POST" "/v1/why" Read false Json(WhyQuery), Json(WhyResponse), "Explain how a request would be handled";
+        Revoke "POST" "/v1/revocations" Admin false Json(RevokeRequest), Json(WriteResponse), "Add an entry to the deny list";
+        Audit "GET" "/v1/audit" Read true Empty, Json(AuditResponse), "Read the audit log; page with `after` and `limit`, and select admins, operators or nodes with `of`";
+        Ca "GET" "/v1/ca" Read false Empty, Json(CaStatus), "Get the CA's certificates, the progress of a rotation and the nodes that it is waiting for";
+        RotateCa "POST" "/v1/ca/rotate" Admin false Json(RotateRequest), Json(CaWriteResponse), "Start rotating the root CA or the intermediates";
+        StepCa "POST" "/v1/ca/step" Admin false Json(CaStepRequest), Json(CaWriteResponse), "Force or abort a rotation";
+        CaCsr "POST" "/v1/ca/csr" Admin false Empty, Json(CsrResponse), "Generate a root key and a CSR for an external CA to sign";
+        ImportCa "POST" "/v1/ca/import" Admin false Json(ImportRequest), Json(CaWriteResponse), "Start rotating to a root that an external CA signed";
+        Flows "GET" "/v1/flows" Read false Empty, Json(FlowsResponse), "List the flows of the period `since` (up to one hour) with caller, destination, route and outcome; filter by `service` or `denied`";
+        Edges "GET" "/v1/edges" Read false Empty, Json(EdgesResponse), "Get the service graph for the period `since` (up to six hours); filter by `service` and add a time `series`. An edge with no calls and `plain` in `wires` means that traffic bypassing the service's agents is being counted";
+        SaveSnapshot "GET" "/v1/snapshot" Admin false Empty, Binary, "Download a backup of the whole state";
+        RestoreSnapshot "POST" "/v1/snapshot" Admin false Binary, Json(WriteResponse), "Restore the whole state from a backup, starting a new epoch";
+        NodeProxy "GET" "/v1/nodes/{node}/proxy" Read false Empty, Json(ProxyView), "Get the live state of a node's proxy from its agent";
+        NodeReport "GET" "/v1/nodes/{node}/report" Admin false Empty, Json(Report), "Get a diagnostic report from a node's agent: status, settings, config, metrics and recent log lines";
+        NodeSockets "GET" "/v1/nodes/{node}/sockets" Admin false Empty, Json(HostSockets), "List a node's listening sockets and connections";
+        Report "GET" "/v1/report" Admin false Empty, Json(Report), "Get a diagnostic report from this server";
+        Events "GET" "/v1/events" Read false Empty, Json(EventsResponse), "List the mesh events known to this server; page with `after` and `limit`";
+        Slow "GET" "/v1/slow" Read false Empty, Json(SlowResponse), "List the slowest requests of the period `since` (up to one hour) with a timing breakdown from the calling hosts; filter by `service`";
+        Tap "POST" "/v1/tap" Tap false Json(TapRequest), Lines(TapLine), "Stream a service's completed requests from the hosts that run it, as one JSON object per line";
+        NodeWhy "POST" "/v1/node/why" Node false Json(WhyQuery), Json(WhyResponse), "Explain how a request from or to the calling node would be handled, without header values";
+        LeaveNode "POST" "/v1/nodes/{node}/leave" Node false Empty, Json(WriteResponse), "Remove the calling node and revoke its key";
+        PolicyAuthors "GET" "/v1/policy/authors" Read false Empty, Object, "Map each token that wrote a policy version to its note, or to its role if it has none";
+        Problems "GET" "/v1/problems" Read false Empty, Json(ProblemsResponse), "List the problems that break traffic, each with its cause and a suggested fix";
+        Time "GET" "/v1/time" Node false Empty, Json(ServerTime), "Get the servers' time, from which an agent measures its clock skew";
+        CheckEnrol "POST" "/v1/enrol/check" Public false Json(EnrolCheckRequest), Json(Ready), "Check whether a join token can enroll a node, without using it up";
+        CheckLeave "GET" "/v1/nodes/{node}/leave" Node false Empty, Object, "Check whether the calling node can leave the mesh";
+        Live "GET" "/v1/live" Read false Empty, Lines(LiveLine), "Stream revisions, events, problems and traffic totals, as one JSON object per line; `wait` limits the duration";
+        Series "GET" "/v1/series" Read false Empty, Json(SeriesResponse), "Get request counts, errors and latency over the period `since` (up to six hours) for the mesh or for one `service`, optionally `by` subset or instance";
+        Topology "GET" "/v1/topology" Read false Empty, Json(TopologyResponse), "Get the service graph for the period `since` (up to six hours) with latency percentiles and the share of mTLS; filter by `service`";
+        ServiceRules "GET" "/v1/services/{service}/rules" Read false Empty, Json(ServiceRules), "Get a service's subsets, routes, access rules and rate limits, each with its file, line and author";
+        LintPolicy "POST" "/v1/policy/lint" Read false Json(LintRequest), Json(LintResponse), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
+        SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json(MaintenanceRequest), Json(WriteResponse), "Start or end the maintenance of an instance through its node's agent";
+        WhoAmI "GET" "/v1/whoami" Read false Empty, Json(Identity), "Get the caller's name, role and permissions";
+        Rollouts "GET" "/v1/rollouts" Read false Empty, Json(RolloutList), "List rollouts with their step and the counts of stable and canary";
+        ChangeRollout "POST" "/v1/rollouts" WritePolicy false Json(RolloutRequest), Json(WriteResponse), "Pause, resume, promote, abort or retry a rollout";
+        SetPolicyGates "POST" "/v1/policy/gates" WritePolicy false Json(PolicyGatesRequest), Json(WriteResponse), "Roll back the unconfirmed policy version early if it fails these gates";
+        Secrets "GET" "/v1/secrets" Read false Empty, Json(Vec<SecretInfo>), "List secrets, without their values; filter by `service`";
+        SetSecret "PUT" "/v1/secrets" WritePolicy false Json(SetSecretRequest), Json(WriteResponse), "Create or replace a secret of a service";
+        DeleteSecret "POST" "/v1/secrets/delete" WritePolicy false Json(DeleteSecretRequest), Json(WriteResponse), "Delete a secret of a service";
+        PutManagedSecret "PUT" "/v1/node/secrets" Node false Json(ManagedSecretRequest), Json(ManagedSecretResponse), "Store an ACME or login secret of a gateway that the calling node hosts, by compare-and-set";
+        Keys "GET" "/v1/keys" Read false Empty, Json(Vec<ApiKeyInfo>), "List the names and claims of end users' API keys; filter by `service`";
+        CreateKey "POST" "/v1/keys" WritePolicy false Json(CreateKeyRequest), Json(CreateKeyResponse), "Create an API key, which appears only in this response";
+        RevokeKey "POST" "/v1/keys/revoke" WritePolicy false Json(RevokeKeyRequest), Json(RevokeKeyResponse), "Revoke an API key";
+        Sites "GET" "/v1/sites" Read false Empty, Json(Vec<SiteStatus>), "List sites with their gateway hosts, destinations, certificates and problems";
+        RenewSite "POST" "/v1/sites/{site}/renew" WritePolicy false Empty, Json(WriteResponse), "Ask a site's gateways to order a new ACME certificate now";
+        RevokeUser "POST" "/v1/sites/{site}/revocations" WritePolicy false Json(RevokeUserRequest), Json(WriteResponse), "End a user's login sessions at a site";
+        Explain "POST" "/v1/explain" Read false Json(ExplainQuery), Json(ExplainResponse), "Explain a request to a site, or one with an end user";
+        PlanPolicy "POST" "/v1/policy/plan" Read false Json(PlanRequest), Json(PlanResponse), "Show what an apply would change, and replay recorded requests against it";
+        WatchPolicy "POST" "/v1/policy/watch" WritePolicy false Json(PolicyWatchRequest), Json(PolicyWatchResponse), "Have agents evaluate policy files on live requests without enforcing them";
+        SuggestRules "POST" "/v1/policy/suggest" Read false Json(SuggestRequest), Json(SuggestResponse), "Suggest allow rules from a service's recorded requests, and list its unused rules";
+        ReportRequests "POST" "/v1/node/requests" Node false Json(RecordingReport), Json(WriteResponse), "Upload the kinds of requests that the calling node has recorded";
+        ScaleList "GET" "/v1/scale" Read false Empty, Json(ScaleList), "List the autoscaled services with their load and pools";
+        ScaleDetail "GET" "/v1/scale/{service}" Read false Empty, Json(ScaleDetail), "Get a service's scaling with its history and latest changes";
+        OverrideScaling "PUT" "/v1/scale/{service}/override" WritePolicy false Json(ScaleOverrideRequest), Json(WriteResponse), "Pause a service's autoscaling, or set its number of instances";
+        ResumeScaling "DELETE" "/v1/scale/{service}/override" WritePolicy false Empty, Json(WriteResponse), "Resume a service's autoscaling";
+        Groups "GET" "/v1/groups" Read false Empty, Json(Vec<GroupInfo>), "List host groups with their hosts";
+        Group "GET" "/v1/groups/{group}" Read false Empty, Json(GroupInfo), "Get a host group";
+        SetGroup "PUT" "/v1/groups/{group}" Admin false Json(GroupSettings), Json(WriteResponse), "Create a host group or replace its settings";
+        DeleteGroup "DELETE" "/v1/groups/{group}" Admin false Empty, Json(WriteResponse), "Delete a host group, and remove and revoke its hosts";
+        CreateGroupToken "POST" "/v1/groups/{group}/tokens" Admin false Json(GroupTokenRequest), Json(CreateTokenResponse), "Create a group's join token or scaler token";
+        JoinGroup "POST" "/v1/groups/{group}/join" Public false Json(JoinGroupRequest), Json(JoinGroupResponse), "Exchange a group's token or a JWT for a node name and a single-use join token";
+        UnblockHost "POST" "/v1/groups/{group}/unblock" Admin false Json(UnblockHostRequest), Json(WriteResponse), "Let a removed or revoked host join its group again";
+        DrainGroupHost "PUT" "/v1/groups/{group}/drain" Read false Json(GroupDrainRequest), Json(WriteResponse), "Drain a group's host or return it to service; only for admins and the group's scaler tokens";
+        Usage "POST" "/v1/usage" Read false Json(UsageQuery), Json(UsageReport), "Get metered usage and its cost by key and period, with the gaps in it";
+        ExportUsage "POST" "/v1/usage/export" Read false Json(UsageExportRequest), Json(UsageExport), "Get metered usage as CSV, FOCUS or CloudEvents";
+        UsageChains "GET" "/v1/usage/chains" Admin false Empty, Json(UsageChains), "List the chains of usage records, and check the totals against their sum";
+        VerifyUsage "POST" "/v1/usage/verify" Admin false Json(UsageChain), Json(ChainAudit), "Compare a chain of usage records on its host with the ledger";
+        UploadUsage "POST" "/v1/node/usage" Node false Json(UsageUpload), Json(UsagePositions), "Add the calling node's signed usage records to the ledger";
+        Quotas "GET" "/v1/quotas" Read false Empty, Json(Vec<QuotaStatus>), "List quotas with the amount that each key has used; filter by `service`";
+        GrantQuota "POST" "/v1/quotas/grant" WritePolicy false Json(GrantQuotaRequest), Json(WriteResponse), "Allow one key of a quota more until its period ends";
+        Sources "GET" "/v1/sources" Read false Empty, Json(Vec<SourceInfo>), "List the external services that have a registry source, with their endpoints, age and errors";
+        CatalogSummary "GET" "/v1/node/catalog" Node true Empty, Json(CatalogSummary), "List the services that the calling node may show in Consul's API, with their revisions";
+        CatalogPage "POST" "/v1/node/catalog" Node false Json(CatalogRequest), Json(CatalogPage), "Get the instances of services that the calling node may show in Consul's API";
+        OwnSources "GET" "/v1/node/sources" Node true Empty, Json(Vec<SourceAssignment>), "List the registry queries that the calling node may run";
+        ReportSources "PUT" "/v1/node/sources" Node false Json(SourceReportRequest), Json(WriteResponse), "Store the results of the calling node's registry queries";
+    }
+    added {}
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::trust::Permission::{Admin, Metrics, Read, Tokens, WritePolicy};
+
+    #[test]
+    fn released_routes_convert_both_ways() {
+        for released in ROUTES {
+            let route = ApiRoute::from(released.id);
+            assert_eq!((route.spec().method, route.spec().path), (released.method, released.path));
+            assert_eq!(route.released().map(|spec| spec.id), Some(released.id));
+        }
+    }
 
     #[test]
     fn routes_are_unique_and_reads_do_not_write() {
         let mut seen = std::collections::BTreeSet::new();
-        for route in ROUTES {
+        for route in API_ROUTES {
             assert!(seen.insert((route.method, route.path)), "duplicate route: {}", route.path);
             assert!(route.path.starts_with("/v1/"), "{}", route.path);
             let writes =
@@ -199,16 +168,16 @@ mod tests {
             assert!(!(writes && route.watch), "{} watches and writes", route.path);
             // Scalers have the viewer role, and the state machine checks their right to drain.
             let reads =
-                matches!(route.permission, Read | Metrics) && route.id != RouteId::DrainGroupHost;
+                matches!(route.permission, Read | Metrics) && route.id != ApiRoute::DrainGroupHost;
             let asks = matches!(
                 route.id,
-                RouteId::Why
-                    | RouteId::Usage
-                    | RouteId::ExportUsage
-                    | RouteId::PlanPolicy
-                    | RouteId::SuggestRules
-                    | RouteId::Explain
-                    | RouteId::LintPolicy
+                ApiRoute::Why
+                    | ApiRoute::Usage
+                    | ApiRoute::ExportUsage
+                    | ApiRoute::PlanPolicy
+                    | ApiRoute::SuggestRules
+                    | ApiRoute::Explain
+                    | ApiRoute::LintPolicy
             );
             assert!(
                 !reads || asks || route.method == "GET",

@@ -5,15 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http::HeaderMap;
-use mesh_core::api::RouteSpec;
+use mesh_core::api::{ApiRoute, RouteSpec};
 use mesh_core::limits::WAIT_SECONDS_MAX;
 use mesh_core::trust::Permission;
 use tokio::time::Instant;
 
 use super::ClientError;
 use super::builder::bearer;
+use super::call::call;
 use super::request::{ApiRequest, Client, RawResponse, next_chunk};
-use super::routes::call;
 use crate::token::Secret;
 
 /// A successful response whose body is still arriving.
@@ -43,6 +43,17 @@ impl Client {
     pub async fn forward(
         &self, route: &RouteSpec, target: String, body: Bytes,
     ) -> Result<ForwardedResponse, ClientError> {
+        self.forward_route(route.id.into(), target, body).await
+    }
+
+    /// Like `forward`, for any route.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn forward_route(
+        &self, route: ApiRoute, target: String, body: Bytes,
+    ) -> Result<ForwardedResponse, ClientError> {
+        let route = route.spec();
         let is_blocking = route.watch && (target.contains("?index=") || target.contains("&index="));
         let wait = Duration::from_secs(if is_blocking { WAIT_SECONDS_MAX } else { 0 });
         let body = (!body.is_empty()).then_some(("application/json", body));

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderValue, Method, header};
 use mesh_core::api::{ApiError, LEADER_HEADER, REVISION_HEADER};
+use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::revision::Revision;
+use mesh_core::stream::LEVEL_HEADER;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -113,6 +115,8 @@ pub(super) struct ApiRequest {
     pub(super) idempotent: bool,
     /// How long the server may block before responding.
     pub(super) wait: Duration,
+    /// Whether to state the feature level, so that the response may have newer fields.
+    pub(super) extended: bool,
 }
 
 /// A response whose body has not been read yet, with the server's address.
@@ -301,6 +305,9 @@ impl Client {
         if let Some(value) = &self.authorization {
             request = request.header(header::AUTHORIZATION, value.clone());
         }
+        if api_request.extended {
+            request = request.header(LEVEL_HEADER, FEATURE_LEVEL);
+        }
         if let Some((content_type, body)) = &api_request.body {
             request = request.header(header::CONTENT_TYPE, *content_type).body(body.clone());
         }
@@ -337,7 +344,7 @@ impl Client {
         let request =
             http.client.post(url).header(header::CONTENT_TYPE, super::duplex::STREAM_CONTENT_TYPE);
         let request = match level {
-            Some(level) => request.header(mesh_core::stream::LEVEL_HEADER, level),
+            Some(level) => request.header(LEVEL_HEADER, level),
             None => request,
         };
         let sent = tokio::time::timeout_at(deadline, request.body(body()).send()).await;
@@ -402,6 +409,7 @@ impl ApiRequest {
             body: None,
             idempotent: true,
             wait: Duration::ZERO,
+            extended: false,
         }
     }
 

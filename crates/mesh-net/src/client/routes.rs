@@ -1,12 +1,11 @@
-//! One client method for each route in `mesh_core::api::ROUTES`.
+//! The client methods of single routes. The compiler checks their types against the route table.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Method;
 use mesh_core::api::{
-    AddressRequest, AgentStatus, ApiKeyInfo, ApplyRequest, ApplyResponse, AuditResponse,
+    AddressRequest, AgentStatus, ApiKeyInfo, ApiRoute, ApplyRequest, ApplyResponse, AuditResponse,
     BundleResponse, CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateKeyRequest,
     CreateKeyResponse, CreateTokenRequest, CreateTokenResponse, CsrResponse, DeleteRequest,
     DeleteSecretRequest, DrainRequest, EdgesResponse, EnrolCheckRequest, EnrolRequest,
@@ -14,14 +13,19 @@ use mesh_core::api::{
     InstanceHealth, IssueRequest, JoinServerRequest, JoinServerResponse, LeafResponse, LintRequest,
     LintResponse, LoginInfo, LoginRequest, MaintenanceRequest, ManagedSecretRequest,
     ManagedSecretResponse, NodeResponse, NodesWriteResponse, PolicyHistory, PolicyList, PolicyText,
-    ProblemsResponse, ProxyView, PruneRequest, ROUTES, Ready, RenewRequest, Report,
-    RevokeKeyRequest, RevokeKeyResponse, RevokeRequest, RevokeUserRequest, RollbackRequest,
-    RotateRequest, RouteId, RouteSpec, ScrapeGroup, SecretInfo, SeriesResponse, ServerInfo,
-    ServerStatus, ServerTime, ServiceResponse, ServiceRules, ServiceSummary, SetAccessRequest,
-    SetAccessResponse, SetSecretRequest, SiteStatus, SlowResponse, SyncRequest, TokenInfo,
-    TopologyResponse, TransferRequest, VersionTexts, WriteResponse,
+    ProblemsResponse, ProxyView, PruneRequest, Ready, RenewRequest, Report, RevokeKeyRequest,
+    RevokeKeyResponse, RevokeRequest, RevokeUserRequest, RollbackRequest, RotateRequest,
+    ScrapeGroup, SecretInfo, SeriesResponse, ServerInfo, ServerStatus, ServerTime, ServiceResponse,
+    ServiceRules, ServiceSummary, SetAccessRequest, SetAccessResponse, SetSecretRequest,
+    SiteStatus, SlowResponse, SyncRequest, TokenInfo, TopologyResponse, TransferRequest,
+    VersionTexts, WriteResponse,
 };
 use mesh_core::api::{CatalogPage, CatalogRequest, CatalogSummary};
+use mesh_core::api::{
+    ChainAudit, GrantQuotaRequest, PlanRequest, PlanResponse, PolicyWatchRequest,
+    PolicyWatchResponse, QuotaStatus, SuggestRequest, SuggestResponse, UsageChain, UsageChains,
+    UsageExport, UsageExportRequest, UsagePositions, UsageQuery, UsageReport, UsageUpload, route,
+};
 use mesh_core::api::{
     GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse,
     UnblockHostRequest,
@@ -33,16 +37,21 @@ use mesh_core::catalog::{Instance, Node, NodePolicy};
 use mesh_core::group::GroupSettings;
 use mesh_core::name::GroupName;
 use mesh_core::name::{NodeName, ServerName, ServiceName, SiteName, TokenId};
+use mesh_core::recording::RecordingReport;
 use mesh_core::why::{ExplainQuery, ExplainResponse, WhyQuery, WhyResponse};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::request::{ApiRequest, Client, ReadOptions, Response, next_chunk};
+use super::call::{call, json};
+use super::request::{Client, ReadOptions, Response, next_chunk};
 use super::{ANSWER_BYTES_MAX, ClientError, SNAPSHOT_BYTES_MAX};
 
-/// Defines client methods, which all get the same `# Errors` section.
+/// The extra time in which a server collects the agents' requests and replays them.
+const REPLAY_WAIT: Duration = Duration::from_secs(30);
+
+/// Defines client methods. `get` and `query` return a `Response`, and the others only its value.
+/// `query` and `repeat` send a body that is safe to send again.
 macro_rules! methods {
     ($(
         $(#[$doc:meta])*
@@ -54,35 +63,33 @@ macro_rules! methods {
             /// # Errors
             /// [`ClientError`]; its [kind](ClientError::kind) says what to do.
             pub async fn $name(&self, $($arg: $ty),*) -> Result<$out, ClientError> {
-                methods!(@ self $id $segment, $how)
+                methods!(@ self.route::<route::$id>().name(&$segment), $how)
             }
         )*}
     };
-    (@ $self:ident $id:ident $segment:expr, (get $options:expr)) => {
-        $self.get(RouteId::$id, &$segment, $options, []).await
+    (@ $call:expr, (get $options:expr $(, $query:expr)?)) => {
+        $call.options($options)$(.query($query))?.send(&()).await
     };
-    (@ $self:ident $id:ident $segment:expr, (get $options:expr, $query:expr)) => {
-        $self.get(RouteId::$id, &$segment, $options, $query).await
+    (@ $call:expr, (ask $($query:expr)?)) => {
+        Ok($call$(.query($query))?.send(&()).await?.value)
     };
-    (@ $self:ident $id:ident $segment:expr, (ask)) => {
-        Ok($self.get(RouteId::$id, &$segment, ReadOptions::default(), []).await?.value)
+    (@ $call:expr, (send)) => {
+        Ok($call.send(&()).await?.value)
     };
-    (@ $self:ident $id:ident $segment:expr, (ask $query:expr)) => {
-        Ok($self.get(RouteId::$id, &$segment, ReadOptions::default(), $query).await?.value)
+    (@ $call:expr, (send $body:expr)) => {
+        Ok($call.send($body).await?.value)
     };
-    (@ $self:ident $id:ident $segment:expr, (send)) => {
-        $self.write(RouteId::$id, &$segment, None).await
+    (@ $call:expr, (query $body:expr)) => {
+        $call.idempotent().send($body).await
     };
-    (@ $self:ident $id:ident $segment:expr, (send $body:expr)) => {
-        $self.write(RouteId::$id, &$segment, Some(json($body)?)).await
+    (@ $call:expr, (repeat $body:expr $(, $wait:expr)?)) => {
+        Ok($call.idempotent()$(.extra_time($wait))?.send($body).await?.value)
     };
 }
 
 methods! {
     /// Checks whether the responding server is ready to serve requests.
     ready() -> Ready = Ready "", (ask);
-    /// Returns the API's OpenAPI document.
-    openapi() -> serde_json::Value = OpenApi "", (ask);
     /// Returns the caller's name, role and permissions.
     whoami() -> mesh_core::api::Identity = WhoAmI "", (ask);
     /// Returns the trust bundle.
@@ -164,10 +171,6 @@ methods! {
     remove_node(node: &NodeName) -> WriteResponse = RemoveNode node.as_str(), (send);
     /// Removes the calling node and revokes its key.
     leave_node(node: &NodeName) -> WriteResponse = LeaveNode node.as_str(), (send);
-    /// Fails if `leave_node` would be rejected. Changes nothing.
-    check_leave(node: &NodeName) -> serde_json::Value = CheckLeave node.as_str(), (ask);
-    /// Describes the tokens that wrote policy versions, keyed by `VersionInfo::by`.
-    policy_authors() -> BTreeMap<String, String> = PolicyAuthors "", (ask);
     /// Drains or undrains a node.
     drain_node(node: &NodeName, request: &DrainRequest) -> WriteResponse
         = DrainNode node.as_str(), (send request);
@@ -196,8 +199,6 @@ methods! {
     /// Returns one policy object, such as `service.orders`, as TOML.
     policy_object(id: &str, options: ReadOptions) -> Response<PolicyText>
         = PolicyObject "", (get options, Some(("id", id.to_owned())));
-    /// Applies policy files.
-    apply_policy(request: &ApplyRequest) -> ApplyResponse = ApplyPolicy "", (send request);
     /// Applies policy files with a source, or with `force`.
     apply_scoped_policy(request: &mesh_core::api::ScopedApplyRequest) -> ApplyResponse
         = ApplyPolicy "", (send request);
@@ -311,57 +312,75 @@ methods! {
     /// Ends a user's login sessions at a site.
     revoke_user(site: &SiteName, request: &RevokeUserRequest) -> WriteResponse
         = RevokeUser site.as_str(), (send request);
+    /// Explains how a request would be routed and authorized.
+    why(query: &WhyQuery) -> Response<WhyResponse> = Why "", (query query);
+    /// Like `why`, for a request to a site or one with an end user.
+    explain(query: &ExplainQuery) -> Response<ExplainResponse> = Explain "", (query query);
+    /// Like `why`, for a request from or to the calling node. Header values are omitted.
+    node_why(query: &WhyQuery) -> Response<WhyResponse> = NodeWhy "", (query query);
+    /// Gets the instances of services that this node may show in Consul's API.
+    catalog_page(request: &CatalogRequest) -> Response<CatalogPage>
+        = CatalogPage "", (query request);
+    /// Checks policy files against the active policy without applying them.
+    lint_policy(files: &LintRequest) -> LintResponse = LintPolicy "", (repeat files);
+    /// Returns the effects that an apply would have.
+    plan_policy(plan: &PlanRequest) -> PlanResponse = PlanPolicy "", (repeat plan, REPLAY_WAIT);
+    /// Has agents evaluate candidate policy on live requests.
+    watch_policy(watch: &PolicyWatchRequest) -> PolicyWatchResponse
+        = WatchPolicy "", (repeat watch, REPLAY_WAIT);
+    /// Returns allow rules for a service's recorded requests.
+    suggest_rules(query: &SuggestRequest) -> SuggestResponse
+        = SuggestRules "", (repeat query, REPLAY_WAIT);
+    /// Uploads the requests that this node has recorded.
+    report_requests(report: &RecordingReport) -> WriteResponse = ReportRequests "", (repeat report);
+    /// Returns usage totals.
+    usage(request: &UsageQuery) -> UsageReport = Usage "", (repeat request);
+    /// Returns usage totals as a file.
+    export_usage(request: &UsageExportRequest) -> UsageExport = ExportUsage "", (repeat request);
+    /// Sends the calling node's usage records.
+    upload_usage(request: &UsageUpload) -> UsagePositions = UploadUsage "", (repeat request);
+    /// Lists the chains of usage records.
+    usage_chains() -> UsageChains = UsageChains "", (ask);
+    /// Compares a chain on its host with the ledger.
+    verify_usage(request: &UsageChain) -> ChainAudit = VerifyUsage "", (repeat request);
+    /// Lists the quotas of one service or of all.
+    quotas(service: Option<&ServiceName>) -> Vec<QuotaStatus>
+        = Quotas "", (ask service.map(|service| ("service", service.to_string())));
+    /// Raises one allowance of a quota.
+    grant_quota(request: &GrantQuotaRequest) -> WriteResponse = GrantQuota "", (send request);
 }
 
 impl Client {
-    /// Explains how a request would be routed and authorized.
+    /// Returns the API's OpenAPI document.
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn why(&self, query: &WhyQuery) -> Result<Response<WhyResponse>, ClientError> {
-        // The request is a POST but changes nothing, so it is safe to retry.
-        let request = ApiRequest { idempotent: true, ..call(RouteId::Why, "", Some(json(query)?)) };
-        self.read(request).await
+    pub async fn openapi(&self) -> Result<serde_json::Value, ClientError> {
+        self.untyped(ApiRoute::OpenApi, "", None).await
     }
 
-    /// Gets the instances of services that this node may show in Consul's API.
+    /// Fails if `leave_node` would be rejected. Changes nothing.
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn catalog_page(
-        &self, request: &CatalogRequest,
-    ) -> Result<Response<CatalogPage>, ClientError> {
-        let request = call(RouteId::CatalogPage, "", Some(json(request)?));
-        self.read(ApiRequest { idempotent: true, ..request }).await
+    pub async fn check_leave(&self, node: &NodeName) -> Result<serde_json::Value, ClientError> {
+        self.untyped(ApiRoute::CheckLeave, node.as_str(), None).await
     }
 
-    /// Like `why`, for a request to a site or one with an end user.
+    /// Describes the tokens that wrote policy versions, keyed by `VersionInfo::by`.
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn explain(
-        &self, query: &ExplainQuery,
-    ) -> Result<Response<ExplainResponse>, ClientError> {
-        let request = call(RouteId::Explain, "", Some(json(query)?));
-        self.read(ApiRequest { idempotent: true, ..request }).await
+    pub async fn policy_authors(&self) -> Result<BTreeMap<String, String>, ClientError> {
+        self.untyped(ApiRoute::PolicyAuthors, "", None).await
     }
 
-    /// Checks policy files against the active policy without applying them.
+    /// Applies policy files.
     ///
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn lint_policy(&self, files: &LintRequest) -> Result<LintResponse, ClientError> {
-        let request = call(RouteId::LintPolicy, "", Some(json(files)?));
-        Ok(self.read(ApiRequest { idempotent: true, ..request }).await?.value)
-    }
-
-    /// Like `why`, for a request from or to the calling node. Header values are omitted.
-    ///
-    /// # Errors
-    /// Returns a `ClientError`, whose `kind` indicates how to react.
-    pub async fn node_why(&self, query: &WhyQuery) -> Result<Response<WhyResponse>, ClientError> {
-        let request = call(RouteId::NodeWhy, "", Some(json(query)?));
-        self.read(ApiRequest { idempotent: true, ..request }).await
+    pub async fn apply_policy(&self, request: &ApplyRequest) -> Result<ApplyResponse, ClientError> {
+        self.untyped(ApiRoute::ApplyPolicy, "", Some(json(request)?)).await
     }
 
     /// Returns the responding server's metrics as OpenMetrics text.
@@ -369,7 +388,7 @@ impl Client {
     /// # Errors
     /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn metrics(&self) -> Result<String, ClientError> {
-        let request = call(RouteId::Metrics, "", None);
+        let request = call(ApiRoute::Metrics, "", None);
         let (_, address, body) = self.bytes(request, ANSWER_BYTES_MAX).await?;
         String::from_utf8(body.into())
             .map_err(|error| ClientError::Malformed { address, why: error.to_string() })
@@ -386,7 +405,7 @@ impl Client {
         &self, sink: &mut (impl AsyncWrite + Unpin),
     ) -> Result<u64, ClientError> {
         let deadline = Instant::now() + self.call_timeout;
-        let mut response = self.send(call(RouteId::SaveSnapshot, "", None), deadline).await?;
+        let mut response = self.send(call(ApiRoute::SaveSnapshot, "", None), deadline).await?;
         let mut written = 0;
         loop {
             let next = tokio::time::timeout(self.call_timeout, next_chunk(&mut response)).await;
@@ -413,20 +432,12 @@ impl Client {
     pub async fn restore_snapshot(&self, snapshot: Bytes) -> Result<WriteResponse, ClientError> {
         let body = ("application/octet-stream", snapshot);
         let slow = self.with_timeout(self.call_timeout.max(Duration::from_secs(120)));
-        slow.write(RouteId::RestoreSnapshot, "", Some(body)).await
+        slow.untyped(ApiRoute::RestoreSnapshot, "", Some(body)).await
     }
 
-    async fn get<T: DeserializeOwned>(
-        &self, id: RouteId, segment: &str, options: ReadOptions,
-        query: impl IntoIterator<Item = (&'static str, String)>,
-    ) -> Result<Response<T>, ClientError> {
-        let (mut queries, wait) = ApiRequest::query_of(&options);
-        queries.extend(query);
-        self.read(ApiRequest { query: queries, wait, ..call(id, segment, None) }).await
-    }
-
-    async fn write<T: DeserializeOwned>(
-        &self, id: RouteId, segment: &str, body: Option<(&'static str, Bytes)>,
+    /// Calls a route whose bodies are not the JSON types of the table.
+    async fn untyped<T: DeserializeOwned>(
+        &self, id: ApiRoute, segment: &str, body: Option<(&'static str, Bytes)>,
     ) -> Result<T, ClientError> {
         Ok(self.read(call(id, segment, body)).await?.value)
     }
@@ -448,30 +459,4 @@ fn series_query(
     let mut query = flow_query(since, service, None);
     query.extend(by.map(|by| ("by", by.as_str().to_owned())));
     query
-}
-
-fn spec(id: RouteId) -> &'static RouteSpec {
-    #[expect(clippy::expect_used, reason = "RouteId and ROUTES are generated by the same macro")]
-    ROUTES.iter().find(|route| route.id == id).expect("every id has a route")
-}
-
-/// Returns a route's path with `segment` in place of its `{name}` parameter. Names never need
-/// escaping.
-pub(super) fn path(id: RouteId, segment: &str) -> String {
-    let path = spec(id).path;
-    match (path.find('{'), path.find('}')) {
-        (Some(from), Some(to)) => format!("{}{segment}{}", &path[..from], &path[to + 1..]),
-        _ => path.to_owned(),
-    }
-}
-
-pub(super) fn call(id: RouteId, segment: &str, body: Option<(&'static str, Bytes)>) -> ApiRequest {
-    let method = Method::from_bytes(spec(id).method.as_bytes()).unwrap_or_default();
-    let (safe, path) = (method == Method::GET, path(id, segment));
-    ApiRequest { method, path, query: Vec::new(), body, idempotent: safe, wait: Duration::ZERO }
-}
-
-pub(super) fn json(body: &impl Serialize) -> Result<(&'static str, Bytes), ClientError> {
-    let bytes = serde_json::to_vec(body).map_err(ClientError::Encode)?;
-    Ok(("application/json", bytes.into()))
 }

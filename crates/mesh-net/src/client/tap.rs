@@ -1,12 +1,12 @@
 //! Clients for the routes that stream JSON lines: taps and the live stream.
 
 use bytes::{Buf, BytesMut};
-use mesh_core::api::{LiveLine, RouteId, TapLine, TapRequest};
+use mesh_core::api::{ApiRoute, LiveLine, TapLine, TapRequest};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
+use super::call::{call, json};
 use super::request::{ApiRequest, Client, RawResponse, next_chunk};
-use super::routes::{call, json};
 use super::{ANSWER_BYTES_MAX, ClientError};
 use crate::limits::client::TAP_IDLE_TIMEOUT;
 
@@ -28,7 +28,7 @@ impl Client {
     /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn live(&self) -> Result<LiveStream, ClientError> {
         let deadline = Instant::now() + self.call_timeout;
-        let response = self.send(call(RouteId::Live, "", None), deadline).await?;
+        let response = self.send(call(ApiRoute::Live, "", None), deadline).await?;
         Ok(LiveStream(TapStream { response, buffer: BytesMut::new() }))
     }
 
@@ -38,7 +38,7 @@ impl Client {
     /// Returns a `ClientError`, whose `kind` indicates how to react.
     pub async fn tap(&self, request: &TapRequest) -> Result<TapStream, ClientError> {
         // Safe to retry: a duplicate only adds a second audit log entry.
-        let call = ApiRequest { idempotent: true, ..call(RouteId::Tap, "", Some(json(request)?)) };
+        let call = ApiRequest { idempotent: true, ..call(ApiRoute::Tap, "", Some(json(request)?)) };
         let response = self.send(call, Instant::now() + self.call_timeout).await?;
         Ok(TapStream { response, buffer: BytesMut::new() })
     }

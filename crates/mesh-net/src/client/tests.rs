@@ -200,6 +200,7 @@ async fn response_size_is_limited() {
         body: None,
         idempotent: true,
         wait: Duration::ZERO,
+        extended: false,
     };
     assert!(client.bytes(call(), 5_000).await.is_ok());
     let error = client.bytes(call(), 4_999).await.unwrap_err();

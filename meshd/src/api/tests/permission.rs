@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
 use mesh_core::api::{
-    ApiError, Body as Kinds, IssueRequest, ROUTES, RouteId, RouteSpec, TokenPurpose,
+    API_ROUTES, ApiError, ApiRoute, ApiRouteSpec, Body as Kinds, IssueRequest, TokenPurpose,
 };
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Permission, Principal, Role, permits};
@@ -99,7 +99,7 @@ fn table() -> String {
         .to_owned();
     writeln!(text, "| Route | Permission | {} |", CALLERS.join(" | ")).unwrap();
     writeln!(text, "|---|---|{}", "---|".repeat(CALLERS.len())).unwrap();
-    for route in ROUTES {
+    for route in API_ROUTES {
         let may = CALLERS.map(|caller| match permits(&principal(caller), route.permission) {
             true => "yes",
             false => "-",
@@ -140,8 +140,8 @@ fn permission_table_matches_committed_file() {
         now == was,
         "the permissions changed; if that is intended, regenerate the table with MESH_GOLDEN=write:\n{now}"
     );
-    assert_eq!(rights().len(), ROUTES.len());
-    let public = ROUTES.iter().filter(|route| route.permission == Permission::Public).count();
+    assert_eq!(rights().len(), API_ROUTES.len());
+    let public = API_ROUTES.iter().filter(|route| route.permission == Permission::Public).count();
     assert_eq!(public, 7, "review what a new public route exposes before changing this count");
 }
 
@@ -201,7 +201,7 @@ async fn callers(world: &TestServer) -> Vec<(&'static str, TestCredentials)> {
 /// Calls the route with a nonexistent name in its path and an invalid body. Authorization runs
 /// before either is looked at.
 async fn try_route(
-    world: &TestServer, shown: &TestCredentials, route: &RouteSpec,
+    world: &TestServer, shown: &TestCredentials, route: &ApiRouteSpec,
 ) -> (StatusCode, Vec<u8>) {
     let part = |part: &'static str| if part.starts_with('{') { "nothing" } else { part };
     let path: Vec<&str> = route.path.split('/').map(part).collect();
@@ -210,7 +210,7 @@ async fn try_route(
         Kinds::Json(_) | Kinds::Lines(_) | Kinds::Binary | Kinds::Stream => "nonsense",
     };
     // The live stream would never end by itself.
-    let path = path.join("/") + if route.id == RouteId::Live { "?wait=0s" } else { "" };
+    let path = path.join("/") + if route.id == ApiRoute::Live { "?wait=0s" } else { "" };
     let (status, _, body) = raw_request(world, shown, route.method, &path, body).await;
     (status, body)
 }
@@ -222,7 +222,7 @@ async fn roles_get_exactly_the_permissions_in_the_table() {
     let callers = callers(&world).await;
     assert_eq!(callers.len(), CALLERS.len());
     for (caller, shown) in &callers {
-        for route in ROUTES {
+        for route in API_ROUTES {
             let name = format!("{} {}", route.method, route.path);
             let (status, body) = try_route(&world, shown, route).await;
             let refused = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&status);
@@ -255,7 +255,7 @@ async fn invalid_token_is_rejected_on_every_route() {
     world.admin.delete_token(&id).await.unwrap();
     for (what, text) in [("a join token", join), ("a deleted one", viewer), ("none", "x".into())] {
         let shown = TestCredentials { token: Some(text), ..TestCredentials::default() };
-        for route in ROUTES {
+        for route in API_ROUTES {
             let (status, _) = try_route(&world, &shown, route).await;
             assert_eq!(status, StatusCode::UNAUTHORIZED, "{what} at {}", route.path);
         }

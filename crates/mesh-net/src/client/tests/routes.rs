@@ -1,4 +1,4 @@
-//! Checks that every route has a client method, and that the methods request the right routes.
+//! Checks that every released route has a client method, and that the methods request the right routes.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +21,19 @@ use serde_json::{from_value, json};
 
 use super::server::{TestServer, json_response};
 use super::*;
+
+#[tokio::test]
+async fn name_cannot_select_another_route() {
+    let ca = TestCa::new("td.example");
+    let server = TestServer::start(&ca, async |_| json_response(200, "1.7", "{}")).await;
+    let client = client(&ca, &[&server.address]);
+    for name in ["..", "a/drain", "a?stale", "a#", "%2e%2e", "a\\b", ".\t."] {
+        let call = client.route::<mesh_core::api::route::RemoveNode>().name(name);
+        let error = call.send(&()).await.unwrap_err();
+        assert!(matches!(error, ClientError::Encode(_)), "{name}: {error}");
+    }
+    assert!(server.received_requests().is_empty());
+}
 
 #[tokio::test]
 async fn every_route_has_a_method() {
