@@ -1,9 +1,11 @@
 //! The command tree and its parser.
 //!
 //! Every flag has an environment variable, `MESH_<COMMAND>_<FLAG>`, and every command has an
-//! example. Tests walk the tree to check both.
+//! example. Tests walk the tree to check both. The public types here are released, so new commands
+//! and flags go into `additions`.
 
-mod help;
+pub(crate) mod additions;
+pub(crate) mod help;
 #[cfg(test)]
 mod reference;
 mod released;
@@ -353,44 +355,49 @@ Examples:
     Schema,
 }
 
-/// Parses a command line.
+/// Parses a command line of release 0.1.1. [`Invocation`](crate::Invocation) also accepts newer
+/// commands and flags.
 ///
 /// # Errors
 /// The exit code: 2 after printing a usage error, or 0 after printing the help or the version.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, u8> {
     let read = || {
         let matches = help::format(Cli::command()).try_get_matches_from(args)?;
-        let mut cli = Cli::from_arg_matches(&matches)?;
-        cli.command = released::to_released(cli.command);
-        prefer_flag(&matches, &mut cli.global);
-        if let Command::ScopedApply(ScopedApplyArgs {
+        Ok(Cli { global: read_global(&matches)?, command: read_command(&matches)? })
+    };
+    read().map_err(print_error)
+}
+
+/// Prints a usage error, the help or the version, and returns the exit code.
+pub(crate) fn print_error(error: clap::Error) -> u8 {
+    // A failure to print cannot be reported anywhere.
+    let _ = error.print();
+    u8::try_from(error.exit_code()).unwrap_or(2)
+}
+
+pub(crate) fn read_command(matches: &ArgMatches) -> Result<Command, clap::Error> {
+    Ok(match released::to_released(Command::from_arg_matches(matches)?) {
+        Command::ScopedApply(ScopedApplyArgs {
             apply,
             source: None,
             force: false,
             yes: false,
             gate,
-        }) = &cli.command
-            && gate.is_empty()
-        {
-            cli.command = Command::Apply(apply.clone());
-        }
-        Ok(cli)
-    };
-    read().map_err(|error: clap::Error| {
-        // A failure to print cannot be reported anywhere.
-        let _ = error.print();
-        u8::try_from(error.exit_code()).unwrap_or(2)
+        }) if gate.is_empty() => Command::Apply(apply),
+        command => command,
     })
 }
 
 /// `--token` overrides `MESH_TOKEN_FILE`, and `--token-file` overrides `MESH_TOKEN`.
-fn prefer_flag(matches: &ArgMatches, global: &mut GlobalArgs) {
+pub(crate) fn read_global(matches: &ArgMatches) -> Result<GlobalArgs, clap::Error> {
+    let mut global = GlobalArgs::from_arg_matches(matches)?;
     let by_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     match (by_flag("token"), by_flag("token_file")) {
         (true, false) => global.token_file = None,
         (false, true) => global.token = None,
         (true, true) | (false, false) => {}
     }
+    Ok(global)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use args::GlobalArgs;
+use clap::{ArgMatches, FromArgMatches};
 use known_servers::KnownServers;
 use login::Login;
 use mesh_core::name::TokenId;
@@ -40,6 +41,8 @@ pub struct Context {
     /// The credentials that the command used, if any. A token from standard input can be read only
     /// once.
     used_credentials: OnceLock<Credentials>,
+    /// The arguments of a command that has an entry in `args::additions`.
+    added_args: Option<ArgMatches>,
     /// Prints results in the selected format.
     pub output: Output,
 }
@@ -115,7 +118,20 @@ impl Context {
         let configured = non_empty(&settings.addr);
         let known_servers = (non_empty(&args.addr).is_empty() && !configured.is_empty())
             .then(|| KnownServers::read(&path, configured));
-        Ok(Self { args, settings, known_servers, used_credentials: OnceLock::new(), output })
+        let used_credentials = OnceLock::new();
+        Ok(Self { args, settings, known_servers, used_credentials, added_args: None, output })
+    }
+
+    pub(crate) fn with_added_args(self, added_args: Option<ArgMatches>) -> Self {
+        Self { added_args, ..self }
+    }
+
+    /// Returns the arguments that `args::additions` declares for the running command. They are
+    /// `None` if a program runs the command through `mesh_cli::run`.
+    #[cfg_attr(not(test), expect(dead_code, reason = "the list of additions is empty"))]
+    pub(crate) fn added_args<T: FromArgMatches>(&self) -> Result<Option<T>, CliError> {
+        let args = self.added_args.as_ref().map(T::from_arg_matches).transpose();
+        args.map_err(|error| CliError::Usage(error.to_string()))
     }
 
     /// Creates a client with this context's servers and credentials, without connecting yet.

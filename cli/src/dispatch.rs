@@ -1,8 +1,7 @@
 //! Maps a parsed command to the function that runs it.
 
-use clap::CommandFactory;
-
-use crate::args::{Cli, Command};
+use crate::args::Command;
+use crate::args::additions::{ADDITIONS, command_tree};
 use crate::commands::{
     access, adopt, agent, apply, audit, ca, completions, confirm, debug, delete, denied, dev, diff,
     diff_files, doctor, edges, events, exec, export, fmt, get, group, import, init, intercept,
@@ -23,7 +22,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     // These may have deleted the token that they used.
     let keeps_credentials = !matches!(command, Command::Token(_) | Command::Revoke(_));
     let result = run_command(context, command).await;
-    if keeps_credentials && matches!(result, Ok(()) | Err(CliError::No)) {
+    if keeps_credentials { learn_servers(context, result).await } else { result }
+}
+
+/// Refreshes the list of servers, unless `result` is a failure.
+pub(crate) async fn learn_servers(
+    context: &Context, result: Result<(), CliError>,
+) -> Result<(), CliError> {
+    if matches!(result, Ok(()) | Err(CliError::No)) {
         context.learn_servers().await;
     }
     result
@@ -90,8 +96,10 @@ async fn run_command(context: &Context, command: Command) -> Result<(), CliError
         Command::Snapshot(command) => snapshot::run(context, command).await,
         Command::Dev(args) => dev::run(args, false).await,
         Command::DevMesh { args, demo } => dev::run(args, demo).await,
-        Command::Completions { shell } => line(&completions::completions(shell, Cli::command())),
-        Command::Man { dir } => man::run(&dir, Cli::command()),
+        Command::Completions { shell } => {
+            line(&completions::completions(shell, command_tree(ADDITIONS)))
+        }
+        Command::Man { dir } => man::run(&dir, command_tree(ADDITIONS)),
         Command::Version => version::run(context),
         Command::Exec(args) => exec::run(args).await,
         Command::Setup(args) => setup::run(context, args).await,

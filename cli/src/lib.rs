@@ -1,4 +1,5 @@
-//! `mesh`, the command-line client. [`run`] executes a parsed command line; only `main` exits.
+//! `mesh`, the command-line client. [`Invocation`] parses and runs a command line; only `main`
+//! exits.
 //!
 //! [`args`] defines the command tree, and [`context`] finds the servers and credentials. Each
 //! command lives in `commands/<name>` with its flags, logic and output.
@@ -11,12 +12,14 @@ pub mod context;
 mod dispatch;
 pub mod error;
 mod interception;
+mod invocation;
 pub mod output;
 mod util;
 
 use args::Cli;
 use context::Context;
 use error::CliError;
+pub use invocation::Invocation;
 
 /// Runs the parsed command line.
 ///

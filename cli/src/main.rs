@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
-use mesh_cli::args;
+use mesh_cli::Invocation;
 use mesh_cli::error::CliError;
 use mesh_cli::output::note;
 
 fn main() -> ExitCode {
-    let cli = match args::parse(std::env::args_os()) {
-        Ok(cli) => cli,
+    let invocation = match Invocation::parse(std::env::args_os()) {
+        Ok(invocation) => invocation,
         Err(code) => return ExitCode::from(code),
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    match runtime.block_on(mesh_cli::run(cli)) {
+    match runtime.block_on(invocation.run()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(CliError::Exited(code)) => ExitCode::from(code),
         Err(error) => {

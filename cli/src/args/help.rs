@@ -42,7 +42,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 /// Groups the commands under headings, and moves environment variables from `-h` to `--help`.
-pub(super) fn format(root: Command) -> Command {
+pub(crate) fn format(root: Command) -> Command {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
     let mut template = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, names) in GROUPS {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::additions::{ADDITIONS, Addition, command_tree};
 use super::*;
 use crate::commands::{completions, man};
 
@@ -12,7 +13,17 @@ fn parsed(words: &str) -> Result<Cli, clap::Error> {
 
 #[test]
 fn command_tree_passes_clap_assertions() {
-    help::format(Cli::command()).debug_assert();
+    help::format(command_tree(ADDITIONS)).debug_assert();
+}
+
+#[test]
+fn every_addition_names_its_own_command() {
+    let commands = all_commands(&command_tree(ADDITIONS), &[]);
+    for Addition { path, .. } in ADDITIONS {
+        assert!(commands.iter().any(|(words, _)| words[1..] == **path), "no command {path:?}");
+        let below = ADDITIONS.iter().filter(|other| other.path.starts_with(path));
+        assert_eq!(below.count(), 1, "{path:?} hides another addition");
+    }
 }
 
 #[test]
@@ -61,7 +72,7 @@ fn flags(command: &clap::Command, path: &str, all: &mut BTreeMap<String, String>
 #[test]
 fn every_flag_has_its_own_environment_variable() {
     let mut all = BTreeMap::new();
-    flags(&Cli::command(), "", &mut all);
+    flags(&command_tree(ADDITIONS), "", &mut all);
     let mut owners: BTreeMap<&str, &str> = BTreeMap::new();
     for (flag, env) in &all {
         assert!(env.starts_with("MESH_"), "{flag} has {env}");
@@ -235,18 +246,18 @@ fn all_commands(command: &clap::Command, parent: &[String]) -> Vec<(Vec<String>,
 
 fn help_screen(path: &[String], flag: &str) -> String {
     let words = path.iter().map(String::as_str).chain([flag]);
-    help::format(Cli::command()).try_get_matches_from(words).unwrap_err().to_string()
+    help::format(command_tree(ADDITIONS)).try_get_matches_from(words).unwrap_err().to_string()
 }
 
 #[test]
 fn every_command_has_an_example_and_every_example_parses() {
-    for (path, command) in all_commands(&Cli::command(), &[]) {
+    for (path, command) in all_commands(&command_tree(ADDITIONS), &[]) {
         let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
         let examples = text.split_once("Examples:\n").unwrap_or_default().1.replace("\\\n", " ");
         let examples: Vec<_> = examples.lines().flat_map(commands).collect();
         assert!(examples.iter().any(|words| words.starts_with(&path)), "{path:?} has no example");
         for words in examples.iter().filter(|words| words[0] == "mesh") {
-            let got = Cli::try_parse_from(words);
+            let got = command_tree(ADDITIONS).try_get_matches_from(words);
             assert!(got.is_ok(), "{words:?}: {}", got.unwrap_err());
         }
     }
@@ -254,7 +265,7 @@ fn every_command_has_an_example_and_every_example_parses() {
 
 #[test]
 fn root_help_lists_every_command_once_except_the_shortcuts() {
-    let root = Cli::command();
+    let root = command_tree(ADDITIONS);
     let screen = help_screen(&["mesh".to_owned()], "-h");
     let (listing, _) = screen.split_once("Global options:").unwrap();
     let rows = listing.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
@@ -268,7 +279,7 @@ fn root_help_lists_every_command_once_except_the_shortcuts() {
 
 #[test]
 fn only_long_help_names_environment_variables_and_never_their_values() {
-    for (path, command) in all_commands(&Cli::command(), &[]) {
+    for (path, command) in all_commands(&command_tree(ADDITIONS), &[]) {
         assert!(!help_screen(&path, "-h").contains("[env:"), "{path:?}");
         let long = help_screen(&path, "--help");
         let own = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
@@ -280,10 +291,10 @@ fn only_long_help_names_environment_variables_and_never_their_values() {
 
 #[test]
 fn completions_and_man_pages_cover_the_commands() {
-    let bash = completions::completions(clap_complete::Shell::Bash, Cli::command());
+    let bash = completions::completions(clap_complete::Shell::Bash, command_tree(ADDITIONS));
     assert!(bash.contains("snapshot") && bash.contains("--if-version"));
     let dir = tempfile::tempdir().unwrap();
-    man::run(dir.path(), Cli::command()).unwrap();
+    man::run(dir.path(), command_tree(ADDITIONS)).unwrap();
     for page in ["mesh.1", "mesh-why.1", "mesh-token-create.1", "mesh-tokens.1"] {
         assert!(dir.path().join(page).is_file(), "{page}");
     }
@@ -292,7 +303,7 @@ fn completions_and_man_pages_cover_the_commands() {
 #[test]
 fn man_pages_cover_the_daemons() {
     let dir = tempfile::tempdir().unwrap();
-    man::run(dir.path(), Cli::command()).unwrap();
+    man::run(dir.path(), command_tree(ADDITIONS)).unwrap();
     for (page, want) in [("meshd.8", "autopilot"), ("mesh-agent.8", "limits"), ("meshd-init.8", "")]
     {
         let text = std::fs::read_to_string(dir.path().join(page)).unwrap();
@@ -315,8 +326,10 @@ fn commands_in_the_manual_parse() {
         for words in shell_lines(&text).flat_map(commands).filter(|words| words[0] == "mesh") {
             count += 1;
             // `--help` and `--version` are errors with exit code 0.
-            if let Some(reason) =
-                Cli::try_parse_from(&words).err().filter(|reason| reason.exit_code() != 0)
+            if let Some(reason) = command_tree(ADDITIONS)
+                .try_get_matches_from(&words)
+                .err()
+                .filter(|reason| reason.exit_code() != 0)
             {
                 failures.push(format!("{}: {words:?}: {reason}", page.display()));
             }

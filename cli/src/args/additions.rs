@@ -1,0 +1,53 @@
+//! The flags and commands that were added after release 0.1.1.
+//!
+//! The public types of the command tree are exhaustive, so they cannot grow. The binary parses that
+//! tree together with [`ADDITIONS`], whose types are private.
+
+use clap::{ArgMatches, Command, CommandFactory};
+use futures_util::future::LocalBoxFuture;
+
+use super::Cli;
+use crate::context::Context;
+use crate::error::CliError;
+
+/// At most one entry for each command.
+pub(crate) const ADDITIONS: &[Addition] = &[];
+
+/// New flags of a released command, or a new command.
+pub(crate) struct Addition {
+    /// The words after `mesh`, such as `["node", "drain"]`.
+    pub(crate) path: &'static [&'static str],
+    /// `Args::augment_args` of the type that the command reads with `Context::added_args`.
+    pub(crate) args: fn(Command) -> Command,
+    /// Runs a new command. `None` for a released one.
+    pub(crate) run: Option<RunCommand>,
+}
+
+pub(crate) type RunCommand = fn(&Context) -> LocalBoxFuture<'_, Result<(), CliError>>;
+
+/// Returns the released command tree with `additions`.
+pub(crate) fn command_tree(additions: &[Addition]) -> Command {
+    additions.iter().fold(Cli::command(), |root, addition| addition.add_to(root, addition.path))
+}
+
+impl Addition {
+    /// Returns the arguments of this addition's command, if the command line selects it.
+    pub(crate) fn matches<'a>(&self, root: &'a ArgMatches) -> Option<&'a ArgMatches> {
+        self.path.iter().try_fold(root, |matches, name| matches.subcommand_matches(name))
+    }
+
+    fn add_to(&self, command: Command, path: &'static [&'static str]) -> Command {
+        match path {
+            [] => {
+                // clap would replace the summary with the doc comment of the flags' type.
+                let about = command.get_about().cloned().unwrap_or_default();
+                (self.args)(command).about(about).long_about(None)
+            }
+            [name] if self.run.is_some() => command.subcommand((self.args)(Command::new(*name))),
+            [name, rest @ ..] => command.mut_subcommands(|child| match child.get_name() == *name {
+                true => self.add_to(child, rest),
+                false => child,
+            }),
+        }
+    }
+}
