@@ -36,7 +36,7 @@ use crate::time::UnixMillis;
 use crate::trust::{self, CertAuthority, Login, Principal, Revocation, SealedKey, Token};
 
 /// The highest feature level that this release supports.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = crate::feature::FEATURE_LEVEL;
 
 /// A Raft log entry: an action, its principal and the proposer's timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

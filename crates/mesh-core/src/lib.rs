@@ -18,6 +18,8 @@
 #[cfg(feature = "schema")]
 mod schema;
 
+pub mod feature;
+
 pub mod name;
 
 pub mod identity;

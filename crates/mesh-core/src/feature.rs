@@ -1,0 +1,190 @@
+//! The table of features, and the feature level that each one needs.
+//!
+//! A feature is anything that a server or an agent of an earlier release could not decode, or would
+//! treat differently. Code asks this table instead of comparing levels. The mesh's level decides
+//! what may enter the Raft log, and an agent's own level what it is sent.
+//!
+//! The level of a released feature never changes.
+
+use std::fmt;
+
+/// The highest feature level that this release supports.
+pub(crate) const FEATURE_LEVEL: u32 = 5;
+
+/// What happens on an agent below the level of a feature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OlderAgent {
+    /// The agent is not told of the feature. That lets no request through that it would reject.
+    Ignores,
+    /// The agent is sent a configuration that rejects what the feature could reject.
+    Denies,
+}
+
+macro_rules! features {
+    ($($(#[$attribute:meta])* $name:ident = ($level:literal, $older:ident, $text:literal),)*) => {
+        /// A capability that has a feature level.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Feature {
+            $(#[doc = concat!("Level ", $level, ": ", $text, ".")] $(#[$attribute])* $name,)*
+        }
+
+        impl Feature {
+            const fn row(self) -> (u32, OlderAgent, &'static str) {
+                match self {
+                    $($(#[$attribute])* Self::$name => ($level, OlderAgent::$older, $text),)*
+                }
+            }
+        }
+
+        #[cfg(test)]
+        const ALL: &[Feature] = &[$(Feature::$name,)*];
+    };
+}
+
+features! {
+    Catalog = (1, Ignores, "the catalog, tokens and basic policy"),
+
+    AuditLog = (2, Ignores, "the audit log"),
+    CaRotation = (2, Ignores, "CA rotation"),
+    NodeLifecycle = (2, Ignores, "draining and pruning nodes"),
+    OperatorLogins = (2, Ignores, "operator certificates"),
+    PolicyHistory = (2, Ignores, "policy history and confirmation"),
+    RequestIds = (2, Ignores, "request IDs in the audit log"),
+    SerialRevocation = (2, Ignores, "revoking all certificates of a removed node"),
+    ServerReplacement = (2, Ignores, "replacing a server"),
+    Taps = (2, Ignores, "auditing taps"),
+    VirtualIps = (2, Ignores, "virtual IPs"),
+
+    AccessMode = (3, Ignores, "changing the access mode"),
+    NodePolicyRestore = (3, Ignores, "keeping node policies across a restore"),
+    PolicyEviction = (3, Ignores, "evicting services that no longer have policy"),
+
+    CallerPatterns = (4, Denies, "patterns of callers"),
+    ClientOnlyInstances = (4, Ignores, "instances without a port"),
+    ConsulApi = (4, Ignores, "policy for Consul's API"),
+    EndpointReports = (4, Ignores, "traffic by endpoint"),
+    EndUsers = (4, Denies, "end users and client addresses"),
+    ExternalAuthorization = (4, Denies, "external authorization"),
+    HostGroups = (4, Ignores, "host groups"),
+    IncrementalPolicy = (4, Ignores, "validating only the changed policy"),
+    Metering = (4, Ignores, "usage metering"),
+    NodeLeave = (4, Ignores, "a host that removes itself"),
+    NodeRecords = (4, Ignores, "telling agents of changes to their node"),
+    PolicySources = (4, Ignores, "policy sources"),
+    PolicyTests = (4, Ignores, "policy tests"),
+    ProxyOptions = (4, Ignores, "proxy options"),
+    ProxyProtocol = (4, Denies, "the PROXY protocol"),
+    Quotas = (4, Denies, "quotas"),
+    Recording = (4, Ignores, "recording requests for plans"),
+    RegistrySources = (4, Denies, "registry sources"),
+    RemoteMaintenance = (4, Ignores, "remote maintenance of instances"),
+    RemoteOnlyHosts = (4, Denies, "remote-only external hosts"),
+    Rollouts = (4, Ignores, "rollouts and gates"),
+    Scaling = (4, Ignores, "autoscaling"),
+    Secrets = (4, Denies, "secrets and API keys"),
+    SharedPolicy = (4, Ignores, "defaults and rules for patterns"),
+    Sites = (4, Denies, "sites"),
+    StateExtensions = (4, Ignores, "backups with replicated tables"),
+
+    InstanceAttributes = (5, Ignores, "instance attributes"),
+    ExtendedResponses = (5, Ignores, "further fields in API responses"),
+
+    #[cfg(test)]
+    SampleRestriction = (5, Denies, "a restriction that only tests have"),
+    #[cfg(test)]
+    SampleSetting = (5, Ignores, "a setting that only tests have"),
+}
+
+impl Feature {
+    /// Returns the feature level that introduced the feature.
+    pub const fn level(self) -> u32 {
+        self.row().0
+    }
+
+    /// Returns what happens on an agent that does not support the feature.
+    pub fn older_agent(self) -> OlderAgent {
+        self.row().1
+    }
+
+    /// Returns whether a mesh, an agent or a client at `level` supports the feature.
+    pub fn is_supported_at(self, level: u32) -> bool {
+        level >= self.level()
+    }
+
+    /// Returns whether an agent at `level` must reject what this feature could reject.
+    pub(crate) fn denies_at(self, level: u32) -> bool {
+        !self.is_supported_at(level) && self.older_agent() == OlderAgent::Denies
+    }
+
+    /// Checks that a mesh at `level` supports the feature.
+    ///
+    /// # Errors
+    /// Returns an error for the user that names the feature and the fix.
+    pub fn require(self, level: u32) -> Result<(), Unsupported> {
+        if self.is_supported_at(level) { Ok(()) } else { Err(Unsupported { feature: self, level }) }
+    }
+
+    /// Returns the one of `features` that has the highest level.
+    pub(crate) fn newest(features: impl IntoIterator<Item = Self>) -> Option<Self> {
+        features.into_iter().max_by_key(|feature| feature.level())
+    }
+}
+
+impl fmt::Display for Feature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.row().2)
+    }
+}
+
+/// The error for a feature above the mesh's level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the mesh is at feature level {level}, expected level {needed} for {feature}: upgrade all \
+     servers first (`mesh server list`)",
+    needed = feature.level()
+)]
+pub struct Unsupported {
+    feature: Feature,
+    level: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each release with its feature level and its number of features. A release that is out never
+    /// changes its line. Packages are installed only if their version differs, so a higher level
+    /// needs a new version.
+    const RELEASES: [(&str, u32, Option<usize>); 3] =
+        [("0.1.0", 3, Some(14)), ("0.1.1", 4, Some(39)), ("0.1.2", 5, None)];
+
+    #[test]
+    fn higher_level_needs_a_new_version() {
+        let version = env!("CARGO_PKG_VERSION");
+        let [.., (newest, level, _)] = RELEASES;
+        assert_eq!((version, FEATURE_LEVEL), (newest, level), "add a line to RELEASES");
+        assert_eq!(RELEASES.iter().filter(|(name, ..)| *name == version).count(), 1);
+        assert!(RELEASES.is_sorted_by_key(|(_, level, _)| *level));
+    }
+
+    #[test]
+    fn released_levels_gain_no_feature() {
+        for (version, level, released) in RELEASES {
+            let found = ALL.iter().filter(|feature| feature.is_supported_at(level)).count();
+            assert_eq!(found, released.unwrap_or(ALL.len()), "the features of {version}");
+        }
+    }
+
+    #[test]
+    fn error_names_the_feature_both_levels_and_the_fix() {
+        assert_eq!(Feature::Sites.require(4), Ok(()));
+        assert_eq!(
+            Feature::Sites.require(3).map_err(|error| error.to_string()),
+            Err("the mesh is at feature level 3, expected level 4 for sites: upgrade all servers \
+                 first (`mesh server list`)"
+                .to_owned())
+        );
+    }
+}
