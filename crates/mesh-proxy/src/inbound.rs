@@ -5,6 +5,7 @@
 //! chosen. Requests from the same host also go through `handle_inbound` and `accept_inbound_tcp`,
 //! so they pass the same stages.
 
+mod admission;
 pub(crate) mod end_user;
 mod exchange;
 mod ext_authz;
@@ -16,6 +17,7 @@ mod proxy_protocol;
 mod rate_limit;
 mod recorder;
 mod recording;
+mod response;
 mod stream;
 mod target;
 mod upgrade;
@@ -34,6 +36,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use admission::AdmissionChecks;
 pub(crate) use exchange::validate_link_request;
 use mesh_auth::Verified;
 use mesh_core::access::{AccessRequest, Decision, decide_with, needs_user};
@@ -43,29 +46,26 @@ use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
 use mesh_http::http1::Sent;
 use mesh_http::message::{Body, Request, Response, name};
 use mesh_http::{
-    HEAD_BYTES_MIN, Interim, PoolKey, RecvBody, Reject, Uploading, Upstream, declared_length,
-    http1, http2,
+    HEAD_BYTES_MIN, Interim, PoolKey, Reject, Upstream, declared_length, http1, http2,
 };
 use mesh_link::{Open, Responder, Target};
-use mesh_telemetry::flow_table::FlowCounters;
-use metering::UsageSubject;
-use recorder::{InboundRecorder, InboundTrace, ResponseTelemetry};
+use recorder::InboundTrace;
 use stream::INBOUND_IDLE_TIMEOUT;
-pub(crate) use target::{LocalTarget, resolve_target};
+pub(crate) use target::LocalTarget;
 use tokio::time::{Instant, timeout};
 pub(crate) use upgrade::normalize_upgrade_for_policy;
 
 use crate::body::ProxyBody;
-use crate::connection::peer::{Peer, PeerTransport};
+use crate::connection::peer::Peer;
 use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
 use crate::error::{AuthFailure, RequestError};
+use crate::http::headers::Annotations;
 use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
 use crate::http::{grpc, headers};
 use crate::state::config_store::ActiveConfig;
 use crate::state::meters::MeteredRequest;
 use crate::tcp::tunnel::AppStream;
 use crate::telemetry::flow::ByteCounter;
-use crate::upstream::binding::authenticates_connection;
 use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
 use crate::worker::task_pool::StreamJob;
@@ -142,161 +142,80 @@ impl Worker {
         self: &Arc<Self>, context: &InboundContext<'_>, mut request: Request<ProxyBody>,
         canonical: Canonical,
     ) -> Result<InboundResponse, RequestError> {
-        let started_at = Instant::now();
-        let InboundContext { peer, service, target, .. } = *context;
-        let trusts_proxy =
-            || self.shared.config.load_active().inspector(service).trusts_proxy(peer.id());
-        let annotations = headers::to_app(&mut request.fields, &peer.uri, trusts_proxy);
-        if !context.upgrade.is_empty() {
-            upgrade::offer(
-                &mut request.fields,
-                context.upgrade,
-                service,
-                &self.shared.config.load_active(),
-            );
-        }
+        let (started_at, service) = (Instant::now(), context.service);
+        let annotations = self.prepare_headers(context, &mut request.fields);
         let trace = InboundTrace::start(self, service, &mut request.fields, annotations.trace);
+
+        // Authenticate the end user.
         let authentication = self.authenticate(service, &mut request.fields).await;
         let user = authentication.user.clone();
         let policy_view = Arc::new(self.build_policy_view(context, &request, canonical, user));
-        let declared = || declared_length(&policy_view.fields);
-        let size = if request.body.is_end() { Some(0) } else { declared() };
+        let size = declared_size(&request.body, &policy_view);
         if size != Some(0) {
             request.body =
                 request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&policy_view)));
         }
-        let (service_name, tracked_view) = (service.clone(), Arc::clone(&policy_view));
-        let check = AuthzCheck::Http {
-            peer: Arc::clone(peer),
-            service: service_name,
-            request: tracked_view,
-        };
-        let (registration, config) = self.register_and_load(check);
-        let snapshot = &*config.snapshot;
-        let access = snapshot.rules(service);
-        let options = config.options.of(service);
-        let authz_result =
-            align_with_policy_view(context, (&config, options), access, &policy_view, &mut request)
-                .and_then(|()| {
-                    let credential =
-                        self.confirm_user(authentication, &config, service, &mut request.fields);
-                    self.authorize(access, peer, service, Some(&policy_view), credential)
-                });
-        let mut admission = authz_result.as_ref().map_err(Clone::clone).and_then(|_| {
-            let destination = resolve_target(snapshot, service, target)?;
-            Ok((
-                destination,
-                self.charge_rate_limits((snapshot, access), peer, Some(&policy_view))?,
-            ))
-        });
-        let mut recorder = InboundRecorder {
-            worker: self,
-            peer,
-            service,
-            instance: &target.instance,
-            policy_view: &policy_view,
-            snapshot,
-            authz_result: &authz_result,
-            size,
-            is_mirror: annotations.is_mirror,
-            is_external: matches!(admission, Ok((LocalTarget::External(..), _))),
-            started_at,
-            sent_at: Instant::now(),
-            trace,
-            is_recorded: false,
-        };
-        if let Some(hook) = options.authorize.as_ref().filter(|_| admission.is_ok()) {
+
+        // Authorize.
+        let (registration, config) = self.register_request(context, &policy_view);
+        let checks = AdmissionChecks::new(self, context, &config, &policy_view);
+        let authz_result = checks.authorize(authentication, &mut request);
+        let mut admission = checks.charge_rate_limits(&authz_result);
+        let mut recorder =
+            checks.recorder((&authz_result, &admission), &annotations, size, (started_at, trace));
+        if let Some(hook) = checks.options.authorize.as_ref().filter(|_| admission.is_ok()) {
             // Boxed, so that other requests do not carry this future's state.
             let mut check =
                 Box::pin(self.authorize_externally(hook, context, &policy_view, &mut request));
             admission = while_allowed(&registration, service, check.as_mut()).await.and(admission);
             recorder.sent_at = Instant::now();
         }
-        let mut usage = None;
-        if let Some(metering) = &options.metering
-            && admission.is_ok()
-            && !annotations.is_mirror
-        {
-            let (http, is_retry) = (Some(&*policy_view), annotations.is_retry);
-            match (UsageSubject { metering, snapshot, service, peer, http, is_retry }).admit(self) {
-                Ok(admitted) => usage.insert(admitted).count_request(&mut request.body),
-                Err(error) => admission = Err(error),
-            }
-        }
+        let usage = checks.charge_quotas(&mut admission, &annotations, &mut request.body);
+
+        // Forward.
         let (outcome, rate_limit) = match admission {
             Err(error) => (Err(error), None),
             Ok((destination, rate_limit)) => {
-                let declared = access.and_then(|access| access.protocol).unwrap_or_default();
-                // There is no client connection id if the caller's agent is older, or if a route
-                // sets `Authorization`.
-                let single_use =
-                    annotations.connection.is_none() && authenticates_connection(&request.fields);
-                let connection_id =
-                    annotations.connection.or_else(|| single_use.then(|| self.ids.unique()));
-                let usage = usage.as_ref().map(|usage| &*usage.request);
-                let params = AppSendParams { usage, context, options, connection_id, single_use };
-                (
-                    self.forward_to_app(destination, &params, declared, request, &registration)
-                        .await,
-                    rate_limit,
-                )
+                let params = checks.send_params(&annotations, &request.fields, usage.as_ref());
+                let declared = checks.declared_protocol();
+                let sent =
+                    self.forward_to_app(destination, &params, declared, request, &registration);
+                (sent.await, rate_limit)
             }
         };
-        let ResponseTelemetry { flow_counters, tracker, grpc_status, app_time } =
-            recorder.record(&outcome);
+
+        // Respond.
+        let telemetry = recorder.record(&outcome);
         drop(recorder);
         match outcome {
             Ok(Sent::Answered(response)) => {
-                if let Some(upload) = response.body.uploading() {
-                    self.finish_upload(upload, registration.duplicate());
-                }
-                let mut response =
-                    wrap_app_response(response, registration, flow_counters.zip(Some(policy_view)));
-                if peer.transport != PeerTransport::Native {
-                    headers::set_app_time(&mut response.fields, app_time);
-                }
-                response =
-                    response.map(|body| body.with_tracker(tracker).with_grpc_status(grpc_status));
-                rate_limit
-                    .iter()
-                    .for_each(|rate_limit| rate_limit.add_rate_limit_headers(&mut response.fields));
-                if let Some(usage) = usage {
-                    usage.count_response(&mut response);
-                }
+                let (tracking, charges) = ((telemetry, policy_view), (rate_limit.as_ref(), usage));
+                let response =
+                    self.relay_response(response, context, registration, tracking, charges);
                 Ok(InboundResponse::Http(response))
             }
             Ok(Sent::Switched(response)) => {
                 let rule = authz_result.map(|decision| decision.reason.id()).unwrap_or_default();
-                let accounting = (rule, flow_counters);
-                let into_stream = |app_time| {
-                    self.new_app_stream(
-                        (app_time, Instant::now()),
-                        registration,
-                        (peer, service),
-                        accounting,
-                    )
-                };
-                let mut response = response.map(into_stream);
-                response.body.usage = usage.map(|usage| usage.into_stream("1xx"));
-                headers::switching_from_app(&mut response.fields);
+                let accounting = (rule, telemetry.flow_counters);
+                let response =
+                    self.relay_upgrade(response, context, registration, accounting, usage);
                 Ok(InboundResponse::Upgraded(response))
             }
-            Err(
-                error @ (RequestError::NotHosted(_)
-                | RequestError::NoEndpoint(_)
-                | RequestError::Connect(_)),
-            ) => {
-                usage.iter().for_each(|usage| usage.request.set_sent(false));
-                if rate_limit.is_some() {
-                    self.refund_rate_limits((snapshot, access), peer, Some(&policy_view));
-                }
-                Err(error)
-            }
-            Err(error) => {
-                let is_grpc = grpc::is_grpc_content_type(&policy_view.fields);
-                Ok(InboundResponse::Http(error.response_to(is_grpc)))
-            }
+            Err(error) => checks.reject(error, rate_limit.as_ref(), usage.as_ref()),
         }
+    }
+
+    /// Removes the headers that the caller may not set, and adds its identity and the upgrades that
+    /// the service allows. Returns what the caller's agent attached to the request.
+    fn prepare_headers(&self, context: &InboundContext<'_>, fields: &mut Fields) -> Annotations {
+        let InboundContext { peer, service, upgrade: offered, .. } = *context;
+        let trusts_proxy =
+            || self.shared.config.load_active().inspector(service).trusts_proxy(peer.id());
+        let annotations = headers::to_app(fields, &peer.uri, trusts_proxy);
+        if !offered.is_empty() {
+            upgrade::offer(fields, offered, service, &self.shared.config.load_active());
+        }
+        annotations
     }
 
     /// Builds the view of `request` that access rules and rate limits match on.
@@ -326,16 +245,16 @@ impl Worker {
         }
     }
 
-    /// Sends the `upload` of a request body after the response has started, for as long as the
-    /// request stays authorized.
-    fn finish_upload(&self, upload: Uploading, registration: Registration) {
-        self.spawn(async move {
-            tokio::select! {
-                () = upload => {}
-                () = registration.close.closed() => {}
-            }
-            drop(registration);
-        });
+    /// Registers a request, so that a policy change can end it, and loads the configuration that
+    /// decides it.
+    fn register_request(
+        &self, context: &InboundContext<'_>, policy_view: &Arc<InboundRequest>,
+    ) -> (Registration, Arc<ActiveConfig>) {
+        self.register_and_load(AuthzCheck::Http {
+            peer: Arc::clone(context.peer),
+            service: context.service.clone(),
+            request: Arc::clone(policy_view),
+        })
     }
 
     /// Forwards an authorized request to `destination`, and aborts it if it loses its authorization.
@@ -511,22 +430,9 @@ fn align_with_policy_view(
     Ok(())
 }
 
-/// Prepares the application's response for the next hop. `flow_counters` counts the remaining bytes of the
-/// exchange.
-fn wrap_app_response(
-    response: Response<RecvBody>, registration: Registration,
-    flow_counters: Option<(Arc<FlowCounters>, Arc<InboundRequest>)>,
-) -> Response<ProxyBody> {
-    let mut response = response.map(|body| ProxyBody::from_app(body).while_allowed(registration));
-    if let Some((flow_counters, policy_view)) = flow_counters {
-        if response.body.is_end() && grpc::has_failed(&response.fields) {
-            flow_counters.fail();
-        }
-        response = response
-            .map(|body| body.with_byte_counter(ByteCounter::Response(flow_counters, policy_view)));
-    }
-    headers::from_app(&mut response.fields);
-    response
+/// Returns the size of a request's `body`, if its headers declare one.
+fn declared_size(body: &ProxyBody, policy_view: &InboundRequest) -> Option<u64> {
+    if body.is_end() { Some(0) } else { declared_length(&policy_view.fields) }
 }
 
 /// Drops fields that an application could mistake for a header that the policy of `inspector`

@@ -14,11 +14,11 @@ use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwa
 use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::offered_protocols;
-use mesh_http::message::{Body, Request, Response, name};
+use mesh_http::message::{Body, Fields, Request, Response, name};
 use mesh_http::{Interim, RecvBody, Reject};
 use mesh_link::{RequestHead, Target};
 use mesh_telemetry::access_log::{LogValue, put_short};
-use mesh_telemetry::trace::TraceContext;
+use mesh_telemetry::trace::{SpanId, TraceContext};
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::low_discrepancy::Draw;
 use tokio::time::Instant;
@@ -229,6 +229,14 @@ impl RouteDecision {
         }
     }
 
+    /// Shortens the timeout to the one that a gRPC client set in `fields`, and returns the latter.
+    fn apply_grpc_timeout(&mut self, fields: &Fields) -> Option<Duration> {
+        let limit = grpc::deadline(fields)?;
+        self.is_timeout_shortened |= limit < self.timeout;
+        self.timeout = self.timeout.min(limit);
+        Some(limit)
+    }
+
     /// Returns the resilience policy of the matched route.
     pub(super) fn resilience(&self) -> &Resilience {
         self.site_resilience
@@ -330,51 +338,119 @@ pub(super) fn reject_request(
     error.response()
 }
 
+/// Takes a request from an identified caller through the stages of the caller's agent, and collects
+/// what is recorded about it in `info`.
 async fn exchange(
     local: &LocalConnection, source: &CallerIdentity, mut site: Option<&mut SiteRequest<'_>>,
-    (mut request, interim): (Request<RecvBody>, &dyn Interim), started_at: Instant,
+    (request, interim): (Request<RecvBody>, &dyn Interim), started_at: Instant,
     info: &mut RequestInfo,
 ) -> Result<Response<ProxyBody>, RequestError> {
-    let LocalConnection { worker, target_mode, binding, .. } = local;
+    let LocalConnection { worker, target_mode, .. } = local;
     info.method = Some(request.method.clone());
     if request.method == Method::CONNECT && site.is_none() {
         // Boxed, so that other requests do not carry this future's state.
         let recorded = (&mut info.service, &mut info.flags);
         return Box::pin(tunnel::open(worker, source, target_mode, &request, recorded)).await;
     }
-    let fixed_service = match target_mode {
-        TargetMode::Fixed(service) => Some(service),
-        TargetMode::Instance(target) => Some(&target.service),
-        TargetMode::ByHost => None,
-    };
+
+    // Parse.
+    let (normalized, bound, mut body) =
+        parse(local, source, site.as_deref_mut(), (request, interim), &mut info.normalized)?;
+
+    // Route: by the routes of the site, if there is one, and then by those of the service.
+    if let Some(site) = site.as_mut().filter(|site| site.has_routes()) {
+        info.service = Some(site.gateway().clone());
+        let routing = site.route(worker, source, bound, (normalized, &mut info.flags), body);
+        // Boxed, so that other requests do not carry this future's state.
+        match Box::pin(routing).await? {
+            ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
+            ActionOutcome::Respond(direct_response) => return Ok(direct_response),
+        }
+    }
+    let site = site.as_deref();
+    let service = requested_service(local, site, normalized)?;
+    let is_grpc = grpc::is_grpc_content_type(&normalized.head.fields);
+    let routed = (&service, &*normalized, is_grpc);
+    let mut decision = select_route(local, source, site, routed, bound, &mut info.service).await?;
+    align_with_routes(worker, source, &decision, normalized, &mut body)?;
+    let fields = &mut normalized.head.fields;
+    info.span = start_span(worker, info.trace, &decision, fields);
+    info.route = decision.route.map(|at| RouteRef(service.clone(), at));
+    let grpc_timeout = is_grpc.then(|| decision.apply_grpc_timeout(fields)).flatten();
+    info.service = Some(decision.service.clone());
+    if !normalized.head.upgrade.is_empty() {
+        fields.remove(name::UPGRADE);
+        let idle = pause_max(&decision, fields, worker.shared.limits.idle);
+        body = Box::pin(read_whole(body, idle)).await?;
+    }
+
+    // Apply the route's actions.
+    info.actions = decision.actions.take();
+    if let Some(actions) = &mut info.actions {
+        let request = (&mut *normalized, &mut info.flags);
+        let applying = actions.apply_to_request(worker, source, &mut decision, request, body);
+        // Boxed, so that most requests do not carry this future's state.
+        match Box::pin(applying).await? {
+            ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
+            ActionOutcome::Respond(direct_response) => return Ok(direct_response),
+        }
+    }
+
+    // Pick an endpoint and send.
+    let grpc_timeout = grpc_timeout.map(|timeout| (started_at, timeout));
+    let routed = (&decision, ClientContext { interim, bound, grpc_timeout });
+    let recorded = (&mut info.service, &mut info.attempts, &mut info.fallback_cause);
+    let message = (&mut normalized.head, body);
+    let response = send_or_fall_back(worker, source, routed, message, recorded).await?;
+    Ok(match &info.actions {
+        Some(actions) => actions.apply_to_response(response),
+        None => response,
+    })
+}
+
+/// Validates `request`, removes the headers that a caller may not send, and stores its head in
+/// `slot`. Also returns the client's connection, if it uses connection-bound authentication.
+fn parse<'a, 'l>(
+    local: &'l LocalConnection, source: &CallerIdentity, mut site: Option<&mut SiteRequest<'_>>,
+    (mut request, interim): (Request<RecvBody>, &dyn Interim),
+    slot: &'a mut Option<NormalizedRequest>,
+) -> Result<(&'a mut NormalizedRequest, Option<&'l BoundConnection>, ProxyBody), RequestError> {
+    let LocalConnection { worker, target_mode, binding, .. } = local;
     let validated = site.as_mut().and_then(|site| site.target.take());
     let ValidatedTarget { target, authority, canonical } =
-        validated.map_or_else(|| validate_request(&mut request, fixed_service), Ok)?;
+        validated.map_or_else(|| validate_request(&mut request, fixed_service(target_mode)), Ok)?;
     let Request { method, version, fields, body, .. } = request;
-    let RequestInfo { trace, span, route: matched_route, method: _, normalized, .. } = info;
-    let RequestInfo { service: recorded, attempts, fallback_cause, actions, flags, .. } = info;
     let (path, authority, upgrade) = (Some(target), Some(authority), String::new());
     let head = RequestHead { target: Target::default(), method, path, authority, upgrade, fields };
-    let normalized = normalized.insert(NormalizedRequest { head, canonical });
+    let normalized = slot.insert(NormalizedRequest { head, canonical });
     let RequestHead { method, upgrade, fields, .. } = &mut normalized.head;
     *upgrade = offered_protocols(method, version, fields, body.length())
         .map_err(RequestError::Rejected)?;
     headers::from_caller(fields);
     headers::pass_expectation(fields, version, upgrade, interim);
     let bound = binding.mark(fields, &worker.ids);
-    let mut body = ProxyBody::from_caller(body);
-    if let Some(site) = &site {
+    if let Some(site) = site {
         site.record(worker, source, normalized);
     }
-    if let Some(site) = site.as_mut().filter(|site| site.has_routes()) {
-        *recorded = Some(site.gateway().clone());
-        // Boxed, so that other requests do not carry this future's state.
-        match Box::pin(site.route(worker, source, bound, (normalized, flags), body)).await? {
-            ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
-            ActionOutcome::Respond(direct_response) => return Ok(direct_response),
-        }
+    Ok((normalized, bound, ProxyBody::from_caller(body)))
+}
+
+/// Returns the service that every request of a connection goes to, unless the host decides.
+fn fixed_service(target_mode: &TargetMode) -> Option<&ServiceName> {
+    match target_mode {
+        TargetMode::Fixed(service) => Some(service),
+        TargetMode::Instance(target) => Some(&target.service),
+        TargetMode::ByHost => None,
     }
-    let service = match (&site, fixed_service) {
+}
+
+/// Returns the service that a request is for, and spells its upgrade protocols as that service's
+/// routes expect them.
+fn requested_service(
+    local: &LocalConnection, site: Option<&SiteRequest<'_>>, normalized: &mut NormalizedRequest,
+) -> Result<ServiceName, RequestError> {
+    let LocalConnection { worker, target_mode, .. } = local;
+    let service = match (site, fixed_service(target_mode)) {
         (Some(site), _) => site.destination()?,
         (None, Some(service)) => service.clone(),
         (None, None) => service_for_host(worker, &host_of(normalized.authority()))?,
@@ -385,13 +461,22 @@ async fn exchange(
             normalize_upgrade_for_policy(fields, upgrade, options.of(&service))
         });
     }
-    let is_grpc = grpc::is_grpc_content_type(fields);
-    let snapshot_and_routes = worker.wait_for_routes(&service).await?;
-    check_protocol(&service, snapshot_and_routes.1.protocol.unwrap_or_default(), is_grpc)?;
+    Ok(service)
+}
+
+/// Selects the route and the backend of a request to `service`.
+async fn select_route(
+    local: &LocalConnection, source: &CallerIdentity, site: Option<&SiteRequest<'_>>,
+    (service, normalized, is_grpc): (&ServiceName, &NormalizedRequest, bool),
+    bound: Option<&BoundConnection>, recorded_service: &mut Option<ServiceName>,
+) -> Result<RouteDecision, RequestError> {
+    let LocalConnection { worker, target_mode, .. } = local;
+    let snapshot_and_routes = worker.wait_for_routes(service).await?;
+    check_protocol(service, snapshot_and_routes.1.protocol.unwrap_or_default(), is_grpc)?;
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
-    *recorded = Some(service.clone());
-    let mut decision = match (site.as_ref().and_then(|site| site.subset), target_mode) {
+    *recorded_service = Some(service.clone());
+    let mut decision = match (site.and_then(|site| site.subset), target_mode) {
         (Some(subset), _) => {
             RouteDecision::without_route(snapshot_and_routes, Some(subset.clone()))
         }
@@ -400,67 +485,42 @@ async fn exchange(
             ..RouteDecision::without_route(snapshot_and_routes, None)
         },
         (None, TargetMode::Fixed(_) | TargetMode::ByHost) => {
-            route_request(worker, source, &service, snapshot_and_routes, normalized, bound).await?
+            route_request(worker, source, service, snapshot_and_routes, normalized, bound).await?
         }
     };
-    if let Some(site) = &site {
+    if let Some(site) = site {
         site.apply_to_decision(&mut decision);
     }
     if worker.shared.config.canaries().is_used() {
         super::canary::split(worker, source, &mut decision, &normalized.head.fields, bound);
     }
-    if !decision.routes.routes.is_empty() || decision.session.is_some() {
-        worker.shared.config.read_options(|options| {
-            normalized.prepare(source, &decision.routes, options, false, &mut body)
-        })?;
+    Ok(decision)
+}
+
+/// Makes the request agree with what its routes or its session affinity saw.
+fn align_with_routes(
+    worker: &Worker, source: &CallerIdentity, decision: &RouteDecision,
+    normalized: &mut NormalizedRequest, body: &mut ProxyBody,
+) -> Result<(), RequestError> {
+    if decision.routes.routes.is_empty() && decision.session.is_none() {
+        return Ok(());
     }
-    let head = &mut normalized.head;
-    *span = worker.recorder.tracer.begin(*trace, &worker.ids, || decision.routes.trace);
+    let config = &worker.shared.config;
+    config
+        .read_options(|options| normalized.prepare(source, &decision.routes, options, false, body))
+}
+
+/// Starts this hop's span if the request is sampled, and propagates `trace` in `fields`.
+fn start_span(
+    worker: &Worker, trace: TraceContext, decision: &RouteDecision, fields: &mut Fields,
+) -> Option<SpanId> {
+    let span = worker.recorder.tracer.begin(trace, &worker.ids, || decision.routes.trace);
     match span {
-        Some(span) => trace.child_of(*span).inject(&mut head.fields),
-        None if trace.is_new() => head.fields.set(headers::TRACE_ID, &trace.trace.digits()),
+        Some(span) => trace.child_of(span).inject(fields),
+        None if trace.is_new() => fields.set(headers::TRACE_ID, &trace.trace.digits()),
         None => {}
     }
-    *matched_route = decision.route.map(|at| RouteRef(service.clone(), at));
-    let grpc_timeout = is_grpc.then(|| grpc::deadline(&head.fields)).flatten();
-    if let Some(limit) = grpc_timeout {
-        decision.is_timeout_shortened |= limit < decision.timeout;
-        decision.timeout = decision.timeout.min(limit);
-    }
-    *recorded = Some(decision.service.clone());
-    if !head.upgrade.is_empty() {
-        head.fields.remove(name::UPGRADE);
-        let idle = pause_max(&decision, &head.fields, worker.shared.limits.idle);
-        body = Box::pin(read_whole(body, idle)).await?;
-    }
-    *actions = decision.actions.take();
-    if let Some(actions) = actions {
-        // Boxed, so that most requests do not carry this future's state.
-        let applying =
-            actions.apply_to_request(worker, source, &mut decision, (normalized, flags), body);
-        match Box::pin(applying).await? {
-            ActionOutcome::Forward(forwarded_body) => body = forwarded_body,
-            ActionOutcome::Respond(direct_response) => return Ok(direct_response),
-        }
-    }
-    let message = (&mut normalized.head, body);
-    let client = ClientContext {
-        interim,
-        bound,
-        grpc_timeout: grpc_timeout.map(|timeout| (started_at, timeout)),
-    };
-    let sent = send_or_fall_back(
-        worker,
-        source,
-        (&decision, client),
-        message,
-        (recorded, attempts, fallback_cause),
-    );
-    let response = sent.await?;
-    Ok(match actions {
-        Some(actions) => actions.apply_to_response(response),
-        None => response,
-    })
+    span
 }
 
 /// Sends the request according to `decision`, or uses the fallback that policy specifies.

@@ -126,11 +126,21 @@ impl RetryableBody {
         self.unsent.take().or_else(empty).or_else(replayed)
     }
 
-    fn restore(&mut self, body: ProxyBody) {
-        if self.replay.is_none() {
-            self.unsent = Some(body);
+    /// Takes back the body of a failed attempt, if that left it `unread`.
+    fn restore(&mut self, unread: Option<Box<ProxyBody>>) {
+        if let Some(body) = unread.filter(|_| self.replay.is_none()) {
+            self.unsent = Some(*body);
         }
     }
+}
+
+/// How the attempts of a request are timed while its body is sent.
+struct UploadPlan {
+    is_grpc: bool,
+    /// Whether the timeout of an attempt starts at the end of the body.
+    starts_after_upload: bool,
+    /// Counts the progress of the exchange, if a timeout depends on it.
+    activity: Option<ActivityCounter>,
 }
 
 /// An endpoint and the result of the attempt on it.
@@ -234,143 +244,165 @@ impl<'a> OutboundRequest<'a> {
         &self, head: &mut RequestHead, retryable_body: &mut RetryableBody,
         attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
-        let RouteDecision { snapshot, service, subset, .. } = self.decision;
-        let policy = self.decision.resilience();
-        let no_endpoint = || RequestError::no_endpoint(service, subset.as_ref());
-        let callee_routes = self.decision.backend_routes();
-        let external = match callee_routes.and_then(|routes| routes.outside.as_deref()) {
+        let external = match self.decision.backend_routes().and_then(|it| it.outside.as_deref()) {
             // Boxed, so that requests within the mesh do not carry this future's state.
             Some(external_service) => Some(
                 Box::pin(self.resolve_external_endpoints(external_service, retryable_body)).await?,
             ),
             None => None,
         };
-        let pick_params = PickParams::for_service(
-            snapshot,
-            (service, callee_routes),
-            subset.as_ref(),
-            self.affinity_key,
-        );
-        let pick_params = &pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
-        // Even without a retry policy, a request that never reached the application is retried.
-        // Buffer its body if another endpoint could take it.
-        let has_other =
-            pick_params.endpoints.endpoints.len() > 1 || self.resilience_state.is_some();
-        if policy.retry.is_none() && !retryable_body.is_long && has_other {
-            retryable_body.enable_replay((Retry::REPLAY_KIB as usize) << 10);
-        }
-        if let Some(resilience_state) = &self.resilience_state {
-            let percent = policy.retry.as_ref().map(|retry| retry.budget_percent);
-            resilience_state.budget.earn(percent.unwrap_or(Retry::BUDGET_PERCENT));
-            if resilience_state.has_ejections() {
-                attempts.flags.add(RequestFlags::EJECTED);
-            }
-        }
-        // A streaming gRPC client expects responses while it is still sending.
-        let is_grpc = grpc::is_grpc_content_type(&head.fields);
-        let starts_after_upload = (retryable_body.is_long || retryable_body.is_pending) && !is_grpc;
-        let activity = (policy.is_bounded() || starts_after_upload).then(ActivityCounter::default);
+        let pick_params = &self.pick_params(external.as_ref())?;
+        self.prepare_retries(pick_params, retryable_body, attempts);
+        let upload = self.plan_upload(head, retryable_body);
         let mut tried: Vec<&Endpoint> = Vec::new();
         let (mut last_error, mut retryable_response) = (None, None);
         for number in 0.. {
+            // Pick an endpoint.
             let Some(endpoint) = self.pick(pick_params, &mut tried) else { break };
-            let Some(mut body) = retryable_body.take() else { break };
+            let Some(body) = retryable_body.take() else { break };
             // There is another attempt, so the previous response is no longer needed.
             drop(retryable_response.take());
-            if let Some(activity) = &activity {
-                body = body.with_activity(activity);
-            }
-            if is_grpc {
-                self.update_grpc_headers(head, u64::from(number > 0));
-            }
-            let deadline = AttemptDeadline { starts_after_upload, ..self.attempt_deadline() };
-            let (endpoint, sent) = match policy.hedge {
-                // A hedge would start a second instance of a service that is scaled to zero.
-                Some(hedge)
-                    if self.may_repeat(head)
-                        && !endpoint.is_idle_pool()
-                        && self.client.bound.is_none()
-                        && self.decision.instance.is_none() =>
-                {
-                    tried.push(endpoint);
-                    let tried_before = tried.len();
-                    let sending = self.send_hedge(head.clone(), endpoint, body, deadline);
-                    let hedged = self.send_with_hedging(
-                        hedge,
-                        (head, retryable_body),
-                        sending,
-                        pick_params,
-                        &mut tried,
-                    );
-                    let sent = Box::pin(hedged).await;
-                    if tried.len() > tried_before {
-                        attempts.flags.add(RequestFlags::HEDGED);
-                    }
-                    sent
-                }
-                Some(_) | None => {
-                    head.target.instance = endpoint.instance.as_str().to_owned();
-                    (endpoint, self.send_to(endpoint, head, body, deadline).await)
-                }
+
+            // Send.
+            let (body, deadline) = self.start_attempt(number, (head, body), &upload);
+            let (endpoint, sent) = if let Some(hedge) = self.hedge_policy(head, endpoint) {
+                let (request, first) = ((&*head, &*retryable_body), (endpoint, body, deadline));
+                let candidates = (pick_params, &mut tried);
+                Box::pin(self.send_hedged(hedge, request, first, candidates, attempts)).await
+            } else {
+                head.target.instance = endpoint.instance.as_str().to_owned();
+                (endpoint, self.send_to(endpoint, head, body, deadline).await)
             };
             attempts.upstream =
                 Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
-            let pushback = sent.as_ref().ok().and_then(|response| grpc::pushback(&response.fields));
-            let (outcome, wait) = match sent {
+
+            // Decide whether to retry.
+            let outcome = match sent {
                 Ok(response) => {
-                    match self.retryable_outcome(&response, pick_params, (&tried, endpoint)) {
-                        Some(failure) => {
-                            let wait = headers::retry_after(&response);
-                            retryable_response = Some(response);
-                            (Some(failure), wait.unwrap_or_default())
-                        }
-                        None => return Ok(self.apply_body_timeouts(response, activity)),
+                    let outcome =
+                        self.retryable_outcome(&response, pick_params, (&tried, endpoint));
+                    if outcome.is_none() {
+                        return Ok(self.apply_body_timeouts(response, upload.activity));
                     }
+                    retryable_response = Some(response);
+                    outcome
                 }
                 Err(FailedAttempt { error, body, outcome, .. }) => {
-                    if let Some(body) = body {
-                        retryable_body.restore(*body);
-                    }
+                    retryable_body.restore(body);
                     last_error = Some(error);
-                    (outcome, Duration::ZERO)
+                    outcome
                 }
             };
             tried.push(endpoint);
-            if self.decision.instance.is_some() {
-                break;
-            }
-            let pushback_delay = match pushback {
-                Some(Pushback::Stop) => break,
-                Some(Pushback::Wait(pause)) => Some(pause),
-                None => None,
-            };
-            let candidates = (pick_params, tried.as_slice(), wait);
-            let plan_retry = |reason| {
-                Some((
-                    reason,
-                    self.next_backoff(
-                        reason,
-                        number,
-                        (head, retryable_body),
-                        candidates,
-                        pushback_delay,
-                    )?,
-                ))
-            };
-            let Some((outcome, pause)) = outcome.and_then(plan_retry) else { break };
-            self.worker.shared.resilience.metrics.retried(service, outcome);
-            attempts.record_retry(outcome);
-            mark_retry(head, outcome, retryable_response.as_ref());
-            if !pause.is_zero() {
-                sleep(pause).await;
+            let failure = (number, outcome, retryable_response.as_ref());
+            let retry =
+                self.plan_retry(failure, (head, retryable_body), (pick_params, &tried), attempts);
+            match retry {
+                Some(Duration::ZERO) => {}
+                Some(pause) => sleep(pause).await,
+                None => break,
             }
         }
         // A fallback service has not seen the request.
         head.fields.remove(headers::RETRY);
         match retryable_response {
-            Some(response) => Ok(self.apply_body_timeouts(response, activity)),
-            None => Err(last_error.unwrap_or_else(no_endpoint)),
+            Some(response) => Ok(self.apply_body_timeouts(response, upload.activity)),
+            None => Err(last_error.unwrap_or_else(|| self.no_endpoint())),
         }
+    }
+
+    fn no_endpoint(&self) -> RequestError {
+        RequestError::no_endpoint(&self.decision.service, self.decision.subset.as_ref())
+    }
+
+    /// Returns the candidates of the load balancer: the backend's endpoints, or the `external`
+    /// addresses that its names resolved to.
+    fn pick_params<'e>(
+        &'e self, external: Option<&'e Arc<ServiceEndpoints>>,
+    ) -> Result<PickParams<'e>, RequestError> {
+        let RouteDecision { snapshot, service, subset, .. } = self.decision;
+        let backend = (service, self.decision.backend_routes());
+        let params = PickParams::for_service(snapshot, backend, subset.as_ref(), self.affinity_key);
+        Ok(params.ok_or_else(|| self.no_endpoint())?.with_external(external))
+    }
+
+    /// Buffers the body if a retry may need it, and earns this request's share of the retry budget.
+    fn prepare_retries(
+        &self, pick_params: &PickParams<'_>, retryable_body: &mut RetryableBody,
+        attempts: &mut AttemptLog,
+    ) {
+        let policy = self.decision.resilience().retry.as_ref();
+        // Even without a retry policy, a request that never reached the application is retried.
+        // Buffer its body if another endpoint could take it.
+        let has_other =
+            pick_params.endpoints.endpoints.len() > 1 || self.resilience_state.is_some();
+        if policy.is_none() && !retryable_body.is_long && has_other {
+            retryable_body.enable_replay((Retry::REPLAY_KIB as usize) << 10);
+        }
+        if let Some(resilience_state) = &self.resilience_state {
+            let percent = policy.map(|retry| retry.budget_percent);
+            resilience_state.budget.earn(percent.unwrap_or(Retry::BUDGET_PERCENT));
+            if resilience_state.has_ejections() {
+                attempts.flags.add(RequestFlags::EJECTED);
+            }
+        }
+    }
+
+    /// Decides how the attempts of a request are timed while its body is sent.
+    fn plan_upload(&self, head: &RequestHead, retryable_body: &RetryableBody) -> UploadPlan {
+        // A streaming gRPC client expects responses while it is still sending.
+        let is_grpc = grpc::is_grpc_content_type(&head.fields);
+        let starts_after_upload = (retryable_body.is_long || retryable_body.is_pending) && !is_grpc;
+        let is_watched = self.decision.resilience().is_bounded() || starts_after_upload;
+        let activity = is_watched.then(ActivityCounter::default);
+        UploadPlan { is_grpc, starts_after_upload, activity }
+    }
+
+    /// Prepares the request for the zero-based attempt `number`. Returns its body and its deadline.
+    fn start_attempt(
+        &self, number: u32, (head, mut body): (&mut RequestHead, ProxyBody), upload: &UploadPlan,
+    ) -> (ProxyBody, AttemptDeadline) {
+        if let Some(activity) = &upload.activity {
+            body = body.with_activity(activity);
+        }
+        if upload.is_grpc {
+            self.update_grpc_headers(head, u64::from(number > 0));
+        }
+        let starts_after_upload = upload.starts_after_upload;
+        (body, AttemptDeadline { starts_after_upload, ..self.attempt_deadline() })
+    }
+
+    /// Returns the hedging policy, if an attempt on `endpoint` may be hedged.
+    fn hedge_policy(&self, head: &RequestHead, endpoint: &Endpoint) -> Option<Hedge> {
+        self.decision.resilience().hedge.filter(|_| {
+            self.may_repeat(head)
+                // A hedge would start a second instance of a service that is scaled to zero.
+                && !endpoint.is_idle_pool()
+                && self.client.bound.is_none()
+                && self.decision.instance.is_none()
+        })
+    }
+
+    /// Decides whether to retry after the attempt `number`, which failed with `outcome` and may have
+    /// got a `response`. If so, records the retry and returns the pause before it.
+    fn plan_retry(
+        &self, (number, outcome, response): (u32, Option<Outcome>, Option<&Response<ProxyBody>>),
+        (head, retryable_body): (&mut RequestHead, &RetryableBody),
+        (pick_params, tried): (&PickParams<'_>, &[&Endpoint]), attempts: &mut AttemptLog,
+    ) -> Option<Duration> {
+        let outcome = outcome.filter(|_| self.decision.instance.is_none())?;
+        let pushback_delay = match response.and_then(|response| grpc::pushback(&response.fields)) {
+            Some(Pushback::Stop) => return None,
+            Some(Pushback::Wait(pause)) => Some(pause),
+            None => None,
+        };
+        let retry_after = response.and_then(headers::retry_after).unwrap_or_default();
+        let (request, candidates) = ((&*head, retryable_body), (pick_params, tried, retry_after));
+        let pause = self.next_backoff(outcome, number, request, candidates, pushback_delay)?;
+        self.worker.shared.resilience.metrics.retried(&self.decision.service, outcome);
+        attempts.record_retry(outcome);
+        mark_retry(head, outcome, response);
+        Some(pause)
     }
 
     /// Updates the `head` of a gRPC call with the remaining time and `previous_attempts` previous attempts.
@@ -532,6 +564,23 @@ impl<'a> OutboundRequest<'a> {
         let draw = self.worker.balancer.draw();
         let pause = Duration::from_millis(retry::backoff_ms(policy, number, draw));
         if has_other { pause } else { pause.max(retry_after) }
+    }
+
+    /// Sends an attempt to `endpoint` with hedging, and flags the request if a hedge was sent.
+    async fn send_hedged<'e>(
+        &self, hedge: Hedge, (head, retryable_body): (&RequestHead, &RetryableBody),
+        (endpoint, body, deadline): (&'e Endpoint, ProxyBody, AttemptDeadline),
+        (pick_params, tried): (&PickParams<'e>, &mut Vec<&'e Endpoint>), attempts: &mut AttemptLog,
+    ) -> AttemptResult<'e> {
+        tried.push(endpoint);
+        let tried_before = tried.len();
+        let first = self.send_hedge(head.clone(), endpoint, body, deadline);
+        let request = (head, retryable_body);
+        let sent = self.send_with_hedging(hedge, request, first, pick_params, tried).await;
+        if tried.len() > tried_before {
+            attempts.flags.add(RequestFlags::HEDGED);
+        }
+        sent
     }
 
     /// Awaits `first`, and sends hedged attempts to other endpoints while there is no response,

@@ -1,0 +1,161 @@
+//! The stages that decide whether an inbound request may reach the application: access rules, rate
+//! limits and quotas.
+//!
+//! They are synchronous, so they add nothing to the state of a request in flight.
+
+use std::sync::Arc;
+
+use mesh_core::access::Decision;
+use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
+use mesh_http::message::{Fields, Request};
+use tokio::time::Instant;
+
+use super::end_user::Authentication;
+use super::metering::{AdmittedUsage, UsageSubject};
+use super::recorder::{InboundRecorder, InboundTrace};
+use super::target::{LocalTarget, resolve_target};
+use super::{AppSendParams, InboundContext, InboundResponse, align_with_policy_view};
+use crate::body::ProxyBody;
+use crate::connection::tracker::InboundRequest;
+use crate::error::{RateLimitStatus, RequestError};
+use crate::http::grpc;
+use crate::http::headers::Annotations;
+use crate::state::config_store::ActiveConfig;
+use crate::upstream::binding::authenticates_connection;
+use crate::worker::Worker;
+
+/// The destination of a request and the state of its rate limit, or why it was rejected.
+type Admission<'a> = Result<(LocalTarget<'a>, Option<RateLimitStatus>), RequestError>;
+
+/// One inbound request, and the configuration that all of its checks use.
+pub(super) struct AdmissionChecks<'a> {
+    worker: &'a Arc<Worker>,
+    context: &'a InboundContext<'a>,
+    config: &'a ActiveConfig,
+    policy_view: &'a InboundRequest,
+    /// The rules of the service, if it is hosted here.
+    access: Option<&'a ServiceAccess>,
+    pub(super) options: &'a ProxyOptions,
+}
+
+impl<'a> AdmissionChecks<'a> {
+    pub(super) fn new(
+        worker: &'a Arc<Worker>, context: &'a InboundContext<'a>, config: &'a ActiveConfig,
+        policy_view: &'a InboundRequest,
+    ) -> Self {
+        let access = config.snapshot.rules(context.service);
+        let options = config.options.of(context.service);
+        Self { worker, context, config, policy_view, access, options }
+    }
+
+    /// Evaluates the access rules, and makes `request` agree with what they saw.
+    pub(super) fn authorize(
+        &self, authentication: Authentication, request: &mut Request<ProxyBody>,
+    ) -> Result<Decision, RequestError> {
+        let Self { worker, context, config, policy_view, access, options } = *self;
+        let InboundContext { peer, service, .. } = *context;
+        align_with_policy_view(context, (config, options), access, policy_view, request)?;
+        let credential = worker.confirm_user(authentication, config, service, &mut request.fields);
+        worker.authorize(access, peer, service, Some(policy_view), credential)
+    }
+
+    /// Finds the destination of an authorized request, and charges its rate limits.
+    pub(super) fn charge_rate_limits(
+        &self, authz_result: &Result<Decision, RequestError>,
+    ) -> Admission<'a> {
+        authz_result.as_ref().map_err(Clone::clone)?;
+        let InboundContext { peer, service, target, .. } = *self.context;
+        let snapshot = &*self.config.snapshot;
+        let destination = resolve_target(snapshot, service, target)?;
+        let limits = (snapshot, self.access);
+        Ok((destination, self.worker.charge_rate_limits(limits, peer, Some(self.policy_view))?))
+    }
+
+    /// Charges the quotas of an admitted request and starts metering its `body`. If a quota is used
+    /// up, `admission` becomes the error.
+    pub(super) fn charge_quotas(
+        &self, admission: &mut Admission<'_>, annotations: &Annotations, body: &mut ProxyBody,
+    ) -> Option<AdmittedUsage> {
+        let metering = self.options.metering.as_ref();
+        let subject = UsageSubject {
+            metering: metering.filter(|_| admission.is_ok() && !annotations.is_mirror)?,
+            snapshot: &self.config.snapshot,
+            service: self.context.service,
+            peer: self.context.peer,
+            http: Some(self.policy_view),
+            is_retry: annotations.is_retry,
+        };
+        match subject.admit(self.worker) {
+            Ok(usage) => {
+                usage.count_request(body);
+                Some(usage)
+            }
+            Err(error) => {
+                *admission = Err(error);
+                None
+            }
+        }
+    }
+
+    /// Returns the recorder of the request, whose body has the declared `size`.
+    pub(super) fn recorder(
+        &self, (authz_result, admission): (&'a Result<Decision, RequestError>, &Admission<'_>),
+        annotations: &Annotations, size: Option<u64>, (started_at, trace): (Instant, InboundTrace),
+    ) -> InboundRecorder<'a> {
+        InboundRecorder {
+            worker: self.worker,
+            peer: self.context.peer,
+            service: self.context.service,
+            instance: &self.context.target.instance,
+            policy_view: self.policy_view,
+            snapshot: &self.config.snapshot,
+            authz_result,
+            size,
+            is_mirror: annotations.is_mirror,
+            is_external: matches!(admission, Ok((LocalTarget::External(..), _))),
+            started_at,
+            sent_at: Instant::now(),
+            trace,
+            is_recorded: false,
+        }
+    }
+
+    /// Returns the protocol that the service declares.
+    pub(super) fn declared_protocol(&self) -> Protocol {
+        self.access.and_then(|access| access.protocol).unwrap_or_default()
+    }
+
+    /// Returns which application connections the request with these `fields` may use.
+    pub(super) fn send_params(
+        &self, annotations: &Annotations, fields: &Fields, usage: Option<&'a AdmittedUsage>,
+    ) -> AppSendParams<'a> {
+        // There is no client connection id if the caller's agent is older, or if a route sets
+        // `Authorization`.
+        let single_use = annotations.connection.is_none() && authenticates_connection(fields);
+        let connection_id =
+            annotations.connection.or_else(|| single_use.then(|| self.worker.ids.unique()));
+        let (context, options) = (self.context, self.options);
+        let usage = usage.map(|usage| &*usage.request);
+        AppSendParams { context, options, connection_id, single_use, usage }
+    }
+
+    /// Turns `error` into a response. If another endpoint may take the request, refunds what it was
+    /// charged and returns the error instead.
+    pub(super) fn reject(
+        &self, error: RequestError, rate_limit: Option<&RateLimitStatus>,
+        usage: Option<&AdmittedUsage>,
+    ) -> Result<InboundResponse, RequestError> {
+        if !error.is_not_sent() {
+            let is_grpc = grpc::is_grpc_content_type(&self.policy_view.fields);
+            return Ok(InboundResponse::Http(error.response_to(is_grpc)));
+        }
+        if let Some(usage) = usage {
+            usage.request.set_sent(false);
+        }
+        if rate_limit.is_some() {
+            let limits = (&*self.config.snapshot, self.access);
+            self.worker.refund_rate_limits(limits, self.context.peer, Some(self.policy_view));
+        }
+        Err(error)
+    }
+}
