@@ -1,4 +1,9 @@
 //! Strict MessagePack encoding and decoding, used for all of the mesh's binary formats.
+//!
+//! serde compiles a type's code once for every reader and writer type that it meets. This module
+//! therefore has exactly one of each, and nothing else calls rmp-serde.
+
+use std::io::{self, Write};
 
 use mesh_core::stream::{Decode, Encode};
 use serde::Serialize;
@@ -25,7 +30,9 @@ pub enum PackError {
 /// # Errors
 /// `PackError::Write`, only for types that MessagePack cannot represent.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, PackError> {
-    rmp_serde::to_vec_named(value).map_err(PackError::Write)
+    let mut buffer = Vec::with_capacity(INITIAL_BYTES);
+    to_buffer(&mut buffer, value)?;
+    Ok(buffer)
 }
 
 /// Like `to_vec`, but replaces the contents of `buffer` to reuse its allocation.
@@ -36,8 +43,26 @@ pub fn to_buffer<'a, T: Serialize + ?Sized>(
     buffer: &'a mut Vec<u8>, value: &T,
 ) -> Result<&'a [u8], PackError> {
     buffer.clear();
-    rmp_serde::encode::write_named(buffer, value).map_err(PackError::Write)?;
+    Output::new(buffer, None).encode(value)?;
     Ok(buffer)
+}
+
+/// Like `to_vec`, but passes the bytes to `sink` in chunks instead of keeping them all in memory.
+///
+/// # Errors
+/// The outer error is that of `to_vec`, and the inner one comes from `sink`.
+pub fn to_writer<T: Serialize + ?Sized>(
+    sink: &mut dyn Write, value: &T,
+) -> Result<io::Result<()>, PackError> {
+    let mut buffer = Vec::with_capacity(INITIAL_BYTES);
+    let encoded = Output::new(&mut buffer, Some(sink)).encode(value);
+    match encoded {
+        Ok(()) => Ok(sink.write_all(&buffer)),
+        Err(PackError::Write(rmp_serde::encode::Error::InvalidValueWrite(error))) => {
+            Ok(Err(error.into()))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns the encoded size of `value` in bytes.
@@ -46,21 +71,61 @@ pub fn to_buffer<'a, T: Serialize + ?Sized>(
 /// The same as `to_vec`.
 pub fn len<T: Serialize + ?Sized>(value: &T) -> Result<usize, PackError> {
     let mut counted = CountingWriter(0);
-    rmp_serde::encode::write_named(&mut counted, value).map_err(PackError::Write)?;
-    Ok(counted.0)
+    // Counting never fails.
+    to_writer(&mut counted, value).map(|_| counted.0)
+}
+
+/// The capacity that a new buffer starts with.
+const INITIAL_BYTES: usize = 128;
+/// How much is buffered before it goes to a sink.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// The only writer: a buffer, which is emptied into `sink` whenever it holds a chunk.
+struct Output<'a> {
+    buffer: &'a mut Vec<u8>,
+    sink: Option<&'a mut dyn Write>,
+}
+
+impl<'a> Output<'a> {
+    fn new(buffer: &'a mut Vec<u8>, sink: Option<&'a mut (dyn Write + '_)>) -> Self {
+        Self { buffer, sink: sink.map(|sink| sink as &mut dyn Write) }
+    }
+
+    fn encode<T: Serialize + ?Sized>(mut self, value: &T) -> Result<(), PackError> {
+        rmp_serde::encode::write_named(&mut self, value).map_err(PackError::Write)
+    }
+}
+
+impl Write for Output<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.buffer.extend_from_slice(bytes);
+        if self.sink.is_some() && self.buffer.len() >= CHUNK_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if let Some(sink) = &mut self.sink {
+            sink.write_all(self.buffer)?;
+            self.buffer.clear();
+        }
+        Ok(())
+    }
 }
 
 /// A writer that counts bytes and discards them.
 struct CountingWriter(usize);
 
-impl std::io::Write for CountingWriter {
-    #[inline]
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+impl Write for CountingWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 += bytes.len();
         Ok(bytes.len())
     }
 
-    fn flush(&mut self) -> std::io::Result<()> {
+    fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
@@ -118,6 +183,26 @@ mod tests {
         }
         assert!(bytes.len() < 1010, "{} bytes", bytes.len());
         assert_eq!(from_slice::<CertDer>(&bytes).unwrap(), cert);
+    }
+
+    #[test]
+    fn every_output_gets_the_bytes_of_the_library() {
+        for count in [0, 1, CHUNK_BYTES / 8, CHUNK_BYTES] {
+            let value: Vec<_> =
+                (0..count as u64).map(|index| Ack1 { revision: Revision::new(2, index) }).collect();
+            let want = rmp_serde::to_vec_named(&value).unwrap();
+            assert_eq!(to_vec(&value).unwrap(), want);
+            assert_eq!(to_buffer(&mut vec![7; 9], &value).unwrap(), want);
+            assert_eq!(len(&value).unwrap(), want.len());
+            let mut sink = Vec::new();
+            to_writer(&mut sink, &value).unwrap().unwrap();
+            assert_eq!(sink, want);
+            // A sink fails at its first chunk, or at the last byte.
+            for capacity in [0, want.len() - 1] {
+                let error = to_writer(&mut &mut sink[..capacity], &value).unwrap().unwrap_err();
+                assert_eq!(error.kind(), io::ErrorKind::WriteZero);
+            }
+        }
     }
 
     #[test]

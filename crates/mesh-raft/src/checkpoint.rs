@@ -298,15 +298,9 @@ fn write_state(dir: &Path, state: &MeshState) -> Result<FileEntry, CheckpointErr
     let file = File::create_new(&path).map_err(|e| failed("create", &path, e))?;
     let context = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     let mut out = HashingWriter { out: BufWriter::with_capacity(CHUNK, file), context, bytes: 0 };
-    rmp_serde::encode::write_named(&mut out, state).map_err(|error| match error {
-        rmp_serde::encode::Error::InvalidValueWrite(error) => {
-            failed("write", &path, io::Error::other(error))
-        }
-        source => {
-            let source = CodecError::Write(source);
-            CheckpointError::Content { path: path.clone(), source }
-        }
-    })?;
+    mesh_net::msgpack::to_writer(&mut out, state)
+        .map_err(|source| CheckpointError::Content { path: path.clone(), source })?
+        .map_err(|e| failed("write", &path, e))?;
     let HashingWriter { out, context, bytes } = out;
     let file = out.into_inner().map_err(|e| failed("write", &path, e.into_error()))?;
     file.sync_all().map_err(|e| failed("sync", &path, e))?;

@@ -13,12 +13,11 @@ use mesh_core::trust::Principal;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::codec;
+use crate::codec::{self, CodecError};
 use crate::commit_times::Commits;
 use crate::leader_lease::Quorum;
 use crate::peers::{CallError, Peer, Peers, describe};
@@ -107,7 +106,7 @@ impl Cluster {
                     let timeout_ms = millis(remaining);
                     let Command { by: principal, kind, .. } = Command::clone(&command);
                     let body = Propose { by: principal, kind, timeout_ms };
-                    match call_peer(&peer, wire::PROPOSE, &body, remaining).await {
+                    match call_peer(&peer, wire::PROPOSE, body.encode(), remaining).await {
                         Ok(reply) => reply,
                         Err(error) if error.was_not_done() => {
                             ProposeReply::Unavailable(error.to_string())
@@ -178,7 +177,8 @@ impl Cluster {
                 Leader::Me => self.read_index_here(remaining).await,
                 Leader::Other(peer) => {
                     let body = ReadIndex { timeout_ms: millis(remaining) };
-                    let reply = call_peer(&peer, wire::READ_INDEX, &body, remaining).await;
+                    let reply =
+                        call_peer(&peer, wire::READ_INDEX, codec::encode(&body), remaining).await;
                     reply.unwrap_or_else(|error| ReadReply::Failed(error.to_string()))
                 }
                 Leader::Unknown => ReadReply::NotLeader,
@@ -222,7 +222,7 @@ impl Cluster {
                     .await
                     .unwrap_or_else(|_| ChangeReply::Failed(format!("not done in {limit:?}"))),
                 Leader::Other(peer) => {
-                    match call_peer(&peer, wire::MEMBERS, &change, remaining).await {
+                    match call_peer(&peer, wire::MEMBERS, codec::encode(&change), remaining).await {
                         Ok(reply) => reply,
                         Err(error) if error.was_not_done() => {
                             last_error = error.to_string();
@@ -325,12 +325,12 @@ pub(crate) fn check_size(kind: &CommandKind) -> Result<(), ProposeError> {
     if found <= max { Ok(()) } else { Err(ProposeError::TooLarge { found, max }) }
 }
 
-async fn call_peer<A: Serialize, B: DeserializeOwned>(
-    peer: &Peer, route: &str, message: &A, limit: Duration,
+async fn call_peer<B: DeserializeOwned>(
+    peer: &Peer, route: &str, message: Result<Vec<u8>, CodecError>, limit: Duration,
 ) -> Result<B, CallError> {
     let peer_name = || peer.name().clone();
-    let body = codec::encode(message)
-        .map_err(|e| CallError::Unreachable { peer: peer_name(), why: e.to_string() })?;
+    let body =
+        message.map_err(|e| CallError::Unreachable { peer: peer_name(), why: e.to_string() })?;
     let response = peer.call(route, body.into(), wire::META_BYTES_MAX, limit).await?;
     codec::decode(&response).map_err(|e| CallError::Lost { peer: peer_name(), why: describe(&e) })
 }

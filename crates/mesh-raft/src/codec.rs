@@ -1,4 +1,7 @@
 //! Encoding and hashing of messages and states.
+//!
+//! Commands and states are encoded and decoded only in functions that are neither generic nor
+//! async. Other functions are compiled again in each crate that uses them, along with serde's code.
 
 #[cfg(test)]
 use mesh_core::state::MeshState;

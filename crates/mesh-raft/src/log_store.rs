@@ -6,6 +6,7 @@
 mod arena;
 mod entry_cache;
 
+use std::error::Error as _;
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::RangeBounds;
@@ -152,8 +153,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut buffer = Vec::with_capacity(ENTRY_SIZE);
         let entries = entries.into_iter().map(|entry| {
-            let body =
-                mesh_net::msgpack::to_buffer(&mut buffer, &entry).map_err(io::Error::other)?;
+            let body = encode_entry(&mut buffer, &entry)?;
             let (index, body) = (entry.index(), self.arena.alloc_copy(body));
             // The leader applies the original entry and its followers the decoded one, so they must
             // be equal.
@@ -204,6 +204,10 @@ fn decode_mark(what: &str, position: &LogPosition) -> io::Result<LogIdOf<TypeCon
     same_index(position.index, log_id.index()).map(|()| log_id)
 }
 
+fn encode_entry<'a>(buffer: &'a mut Vec<u8>, entry: &EntryOf<TypeConfig>) -> io::Result<&'a [u8]> {
+    mesh_net::msgpack::to_buffer(buffer, entry).map_err(io::Error::other)
+}
+
 fn decode_entry(index: u64, body: &[u8]) -> io::Result<EntryOf<TypeConfig>> {
     let entry: EntryOf<TypeConfig> = decode(format_args!("entry {index}"), body)?;
     same_index(index, entry.index()).map(|()| entry)
@@ -219,8 +223,9 @@ fn same_index(expected: u64, found: u64) -> io::Result<()> {
 
 /// The bytes passed their checksum, so a failure here means that another release wrote them.
 fn decode<T: DeserializeOwned>(what: impl Display, bytes: &[u8]) -> io::Result<T> {
-    rmp_serde::from_slice(bytes).map_err(|error| {
-        let text = format!("{what} in the log cannot be decoded by this release: {error}");
+    mesh_net::msgpack::from_slice(bytes).map_err(|error| {
+        let cause = error.source().unwrap_or(&error);
+        let text = format!("{what} in the log cannot be decoded by this release: {cause}");
         io::Error::new(io::ErrorKind::InvalidData, text)
     })
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backup::encode_cluster_backup;
 use crate::coalesce::{Message, coalesce};
-use crate::codec;
+use crate::codec::{self, CodecError};
 use crate::commit_times::{CommitProgress, Commits};
 use crate::leader_lease::Quorum;
 use crate::peers::{Peer, Peers};
@@ -156,6 +156,14 @@ impl Message for AppendEntriesRequest<TypeConfig> {
 /// Large enough for most entries.
 const ENTRY_SIZE: usize = 640;
 
+fn encode_append(
+    append: &Append<&AppendEntriesRequest<TypeConfig>>,
+) -> Result<Vec<u8>, CodecError> {
+    let mut body = Vec::with_capacity((append.rpc.entries.len() + 1) * ENTRY_SIZE);
+    mesh_net::msgpack::to_buffer(&mut body, append)?;
+    Ok(body)
+}
+
 /// The stream of a follower's responses, one per message.
 type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
@@ -170,8 +178,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let committed = self.commit_progress.next(rpc.leader_commit.map(|last| last.index));
         let committed = committed.and_then(|index| self.commits.at(index));
         let commit_us = committed.and_then(|at| at.elapsed().as_micros().try_into().ok());
-        let mut body = Vec::with_capacity((rpc.entries.len() + 1) * ENTRY_SIZE);
-        mesh_net::msgpack::to_buffer(&mut body, &Append { quorum_ms, commit_us, rpc: &rpc })
+        let body = encode_append(&Append { quorum_ms, commit_us, rpc: &rpc })
             .map_err(|e| Unreachable::new(&e))?;
         let deadline = Instant::now() + limit;
         if let Some(stream) = &mut self.stream

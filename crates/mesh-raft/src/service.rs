@@ -110,8 +110,10 @@ impl Service {
             }
             wire::SNAPSHOT => self.snapshot(read_body(body, wire::SNAPSHOT_BYTES_MAX).await?).await,
             wire::PROPOSE => {
+                let proposal =
+                    wire::Propose::decode(&read_body(body, wire::COMMAND_BYTES_MAX).await?);
                 let wire::Propose { by, kind, timeout_ms } =
-                    read(body, wire::COMMAND_BYTES_MAX).await?;
+                    proposal.map_err(|e| unreadable(&e))?;
                 write::<ProposeReply>(&self.cluster.propose_here(by, kind, limit(timeout_ms)).await)
             }
             wire::READ_INDEX => {
@@ -276,11 +278,13 @@ async fn read_body(body: Body, max: usize) -> Result<Bytes, RpcFailure> {
 
 async fn read<T: DeserializeOwned>(body: Body, max: usize) -> Result<T, RpcFailure> {
     let body = read_body(body, max).await?;
-    codec::decode(&body).map_err(|error| {
-        let reason = describe(&error);
-        tracing::error!(why = reason, "a member sent a message that this release cannot read");
-        bad_request(reason)
-    })
+    codec::decode(&body).map_err(|error| unreadable(&error))
+}
+
+fn unreadable(error: &CodecError) -> RpcFailure {
+    let reason = describe(error);
+    tracing::error!(why = reason, "a member sent a message that this release cannot read");
+    bad_request(reason)
 }
 
 fn write<T: Serialize>(response: &T) -> Result<Bytes, RpcFailure> {

@@ -12,6 +12,7 @@ use mesh_core::name::{RequestId, ServerName};
 use mesh_core::trust::Principal;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::{self, CodecError};
 use crate::types::{SnapshotMeta, Vote};
 
 pub(crate) const SERVER_HANDSHAKE_MAX: Duration = Duration::from_secs(5);
@@ -74,6 +75,16 @@ pub(crate) struct Propose {
     pub(crate) by: Principal,
     pub(crate) kind: CommandKind,
     pub(crate) timeout_ms: u64,
+}
+
+impl Propose {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, CodecError> {
+        codec::encode(self)
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
+        codec::decode(body)
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
