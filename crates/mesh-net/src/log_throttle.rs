@@ -3,12 +3,13 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-const WINDOW: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_secs(60);
 
-/// A limit on the lines of one kind per minute. State kind: *ephemeral*.
+/// A limit on the lines of one kind per period. State kind: *ephemeral*.
 #[derive(Debug)]
 pub struct LogThrottle {
     lines_max: u32,
+    period: Duration,
     window: Mutex<LogWindow>,
 }
 
@@ -23,8 +24,13 @@ struct LogWindow {
 impl LogThrottle {
     /// Creates a throttle that allows `lines_max` lines per minute.
     pub const fn per_minute(lines_max: u32) -> Self {
+        Self::new(lines_max, MINUTE)
+    }
+
+    /// Creates a throttle that allows `lines_max` lines per `period`.
+    pub const fn new(lines_max: u32, period: Duration) -> Self {
         let window = LogWindow { started_at: None, lines: 0, suppressed: 0 };
-        Self { lines_max, window: Mutex::new(window) }
+        Self { lines_max, period, window: Mutex::new(window) }
     }
 
     /// Counts a line. If it may be logged, returns the number of lines that were suppressed since
@@ -35,7 +41,7 @@ impl LogThrottle {
 
     fn allow_at(&self, now: Instant) -> Option<u64> {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
-        if window.started_at.is_none_or(|start| now.duration_since(start) >= WINDOW) {
+        if window.started_at.is_none_or(|start| now.duration_since(start) >= self.period) {
             window.started_at = Some(now);
             window.lines = 0;
         }
@@ -56,7 +62,18 @@ mod tests {
     fn excess_lines_are_counted_and_reported_in_the_next_window() {
         let (throttle, start) = (LogThrottle::per_minute(2), Instant::now());
         assert_eq!([(); 3].map(|()| throttle.allow_at(start)), [Some(0), Some(0), None]);
-        assert_eq!(throttle.allow_at(start + WINDOW / 2), None);
-        assert_eq!([(); 3].map(|()| throttle.allow_at(start + WINDOW)), [Some(2), Some(0), None]);
+        assert_eq!(throttle.allow_at(start + MINUTE / 2), None);
+        assert_eq!([(); 3].map(|()| throttle.allow_at(start + MINUTE)), [Some(2), Some(0), None]);
+    }
+
+    #[test]
+    fn window_lasts_for_the_given_period() {
+        let (period, start) = (Duration::from_secs(10), Instant::now());
+        let throttle = LogThrottle::new(1, period);
+        assert_eq!(throttle.allow_at(start), Some(0));
+        for millis in 1..10_000 {
+            assert_eq!(throttle.allow_at(start + Duration::from_millis(millis)), None);
+        }
+        assert_eq!([(); 2].map(|()| throttle.allow_at(start + period)), [Some(9_999), None]);
     }
 }

@@ -8,7 +8,6 @@ mod response;
 
 use std::mem;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -27,6 +26,7 @@ use crate::limits::otlp::{
     ANSWER_BYTES_MAX, AUTHORITIES_BYTES_MAX, BATCH_MAX, BATCH_WAIT, FINAL_FLUSH_TIMEOUT,
     HEADERS_BYTES_MAX, PAUSE, PAUSE_MAX, POLL_EVERY, TRIES, WARN_EVERY,
 };
+use crate::log_throttle::LogThrottle;
 use crate::telemetry::Chain;
 
 /// The path for spans, relative to the collector's URL.
@@ -129,15 +129,15 @@ async fn fill_batch<T>(items: &mut mpsc::Receiver<T>, batch: &mut Vec<T>) {
 pub struct Exporter {
     collector: Collector,
     client: OnceCell<reqwest::Client>,
-    /// When a partial success was last logged.
-    warned_at: Mutex<Option<Instant>>,
+    /// Limits the log lines about partial successes.
+    warnings: LogThrottle,
 }
 
 impl Exporter {
     /// Creates an exporter for `collector`. No file is read and no connection is opened until there
     /// is something to send.
     pub fn new(collector: Collector) -> Self {
-        Self { collector, client: OnceCell::new(), warned_at: Mutex::new(None) }
+        Self { collector, client: OnceCell::new(), warnings: LogThrottle::new(1, WARN_EVERY) }
     }
 
     /// Exports `items` to `path` in batches, until `stop` completes or all senders are dropped.
@@ -261,12 +261,9 @@ impl Exporter {
 
     /// Logs a partial success, at most once per `WARN_EVERY`.
     fn warn(&self, path: &str, partial: &PartialSuccess) {
-        let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned_at.is_some_and(|at| at.elapsed() < WARN_EVERY) {
+        if self.warnings.allow().is_none() {
             return;
         }
-        *warned_at = Some(Instant::now());
-        drop(warned_at);
         let (rejected, reason) = (partial.rejected(), partial.reason());
         match rejected {
             0 => tracing::warn!(path, reason, "the collector accepted a batch with a warning"),

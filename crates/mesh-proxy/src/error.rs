@@ -13,8 +13,7 @@ use mesh_http::Reject;
 use mesh_http::http1::SendError;
 use mesh_http::message::Fields;
 use mesh_link::{Code, LinkError};
-
-use crate::log_throttle::Throttle;
+use mesh_net::log_throttle::LogThrottle;
 
 /// The header that carries the error code.
 pub(crate) const ERROR_HEADER: &str = "mesh-error";
@@ -159,11 +158,16 @@ pub(crate) struct RateLimitExceeded {
     pub(crate) status: RateLimitStatus,
 }
 
+/// Returns the throttle for a warning that any request can cause.
+pub(crate) const fn request_log_throttle() -> LogThrottle {
+    LogThrottle::new(20, std::time::Duration::from_secs(10))
+}
+
 /// Logs that a response from `upstream` was rejected. This is a warning, because only the operator can
 /// fix the cause.
 pub(crate) fn log_rejected_response(upstream: &str, reason: &str) {
-    static THROTTLE: Throttle = Throttle::new();
-    if THROTTLE.allows() {
+    static THROTTLE: LogThrottle = request_log_throttle();
+    if THROTTLE.allow().is_some() {
         tracing::warn!("rejected a response of {upstream}: {reason}");
     }
 }
@@ -229,9 +233,9 @@ impl RequestError {
         tracing::debug!(%error, "exchange with {upstream} failed");
         match error {
             SendError::Connect { address, source } => {
-                static THROTTLE: Throttle = Throttle::new();
+                static THROTTLE: LogThrottle = request_log_throttle();
                 // The caller's agent is told no more than that the application is unavailable.
-                if THROTTLE.allows() {
+                if THROTTLE.allow().is_some() {
                     tracing::warn!("cannot connect to {upstream} on {address}: {source}");
                 }
                 Self::Connect(format!("{upstream} on {address}: {source}"))

@@ -19,7 +19,6 @@ mod http;
 mod inbound;
 mod inspect;
 pub mod listener;
-mod log_throttle;
 mod non_service_limit;
 mod outbound;
 pub mod runtime;

@@ -126,7 +126,7 @@ async fn partial_success_is_counted_and_not_retried() {
         let exporter = exporter(url, None);
         exporter.run(TRACES, from, join, count, sleep(stop_after)).await;
         assert_eq!(lost.into_inner(), 2);
-        assert!(exporter.warned_at.lock().unwrap().is_some());
+        assert_eq!(exporter.warnings.allow(), None, "a warning was logged");
         assert!(requests.recv().await.is_some() && requests.is_empty());
     }
 }

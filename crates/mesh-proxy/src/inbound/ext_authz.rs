@@ -20,14 +20,14 @@ use mesh_core::name::ServiceName;
 use mesh_core::policy::{AuthzProtocol, EndUser, ExternalAuthz};
 use mesh_http::RecvBody;
 use mesh_http::message::{Body, FieldError, Fields, Part, Request, Response, alias_of, name};
+use mesh_net::log_throttle::LogThrottle;
 use tokio::time::{Instant, timeout_at};
 
 use super::InboundContext;
 use crate::body::ProxyBody;
 use crate::connection::tracker::InboundRequest;
-use crate::error::{AuthFailure, AuthzDenial, ERROR_HEADER, RequestError};
+use crate::error::{AuthFailure, AuthzDenial, ERROR_HEADER, RequestError, request_log_throttle};
 use crate::http::headers;
-use crate::log_throttle::Throttle;
 use crate::worker::Worker;
 
 /// The largest response body that is read from an authorization service.
@@ -231,8 +231,8 @@ fn responded_with(status: StatusCode) -> String {
 }
 
 fn log_failed_open(service: &ServiceName, failure: &AuthFailure) {
-    static THROTTLE: Throttle = Throttle::new();
-    if THROTTLE.allows() {
+    static THROTTLE: LogThrottle = request_log_throttle();
+    if THROTTLE.allow().is_some() {
         tracing::warn!("allowed a request to {service} because on_error = \"allow\": {failure}");
     }
 }

@@ -3,21 +3,22 @@
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ProxyOptions, is_upgrade_protocol};
 use mesh_http::message::{Fields, name};
+use mesh_net::log_throttle::LogThrottle;
 
-use crate::log_throttle::Throttle;
+use crate::error::request_log_throttle;
 use crate::state::config_store::ActiveConfig;
 
 /// Sets the `Upgrade` header in `fields` to those of the `offered` protocols that `service` allows.
 pub(super) fn offer(
     fields: &mut Fields, offered: &str, service: &ServiceName, config: &ActiveConfig,
 ) {
-    static THROTTLE: Throttle = Throttle::new();
+    static THROTTLE: LogThrottle = request_log_throttle();
     let inspector = config.inspector(service);
     let offered =
         offered.split(',').map(str::trim).filter(|protocol| is_upgrade_protocol(protocol));
     let (allowed, denied): (Vec<_>, Vec<_>) =
         offered.partition(|protocol| inspector.allows_upgrade(protocol));
-    if !denied.is_empty() && THROTTLE.allows() {
+    if !denied.is_empty() && THROTTLE.allow().is_some() {
         tracing::warn!(
             "did not offer an upgrade to {denied:?} to {service}, because its HTTP rules cannot see into \
              a tunnel; to allow one, list it under `upgrades` in [service.{service}]"

@@ -3,16 +3,14 @@
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use mesh_net::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::log_throttle::REFUSAL_LOG_INTERVAL;
 use crate::state::overload::ACCEPT_PAUSE;
 use crate::worker::Worker;
 
@@ -67,7 +65,8 @@ where
 {
     let Some(first) = workers.first() else { return Ok(()) };
     let max = first.shared.limits.connections_max;
-    let (permits, last_logged) = (Arc::new(Semaphore::new(max)), Arc::new(Mutex::new(None)));
+    let permits = Arc::new(Semaphore::new(max));
+    let limit_warnings = Arc::new(LogThrottle::per_minute(1));
     let open: Arc<[AtomicUsize]> = workers.iter().map(|_| AtomicUsize::new(0)).collect();
     // Duplicate all descriptors first, so that no loop is left running if a later one fails.
     let files = acceptors.clone().map(|_| listener.try_clone()).collect::<io::Result<Vec<_>>>()?;
@@ -80,7 +79,7 @@ where
             spread,
             permits: Arc::clone(&permits),
             max,
-            last_logged: Arc::clone(&last_logged),
+            limit_warnings: Arc::clone(&limit_warnings),
         };
         let (stop, serve) = (stop.clone(), serve.clone());
         worker.spawn_accepting(async move {
@@ -105,8 +104,7 @@ struct AcceptLoop {
     permits: Arc<Semaphore>,
     /// The connection limit.
     max: usize,
-    /// When reaching the limit was last logged.
-    last_logged: Arc<Mutex<Option<Instant>>>,
+    limit_warnings: Arc<LogThrottle>,
 }
 
 impl AcceptLoop {
@@ -152,7 +150,7 @@ impl AcceptLoop {
         let total_open: usize = self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum();
         // Count open connections rather than permits, because each worker may hold one for its next
         // accept.
-        if total_open >= self.max && should_log(&self.last_logged, Instant::now()) {
+        if total_open >= self.max && self.limit_warnings.allow().is_some() {
             let (address, max) = (listener.local_addr().ok(), self.max);
             tracing::warn!(at = ?address, max, "limits.connections is reached: new connections wait");
         }
@@ -206,16 +204,6 @@ impl AcceptLoop {
     }
 }
 
-/// Returns whether enough time has passed since `last_logged` to log again, and if so updates it.
-fn should_log(last_logged: &Mutex<Option<Instant>>, now: Instant) -> bool {
-    let mut last_logged = last_logged.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_due = last_logged.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
-    if is_due {
-        *last_logged = Some(now);
-    }
-    is_due
-}
-
 /// Chooses the worker for a connection accepted on `own_index`. It stays there unless that worker has
 /// over `slack` more connections than the least loaded one.
 fn choose(mut open: impl Iterator<Item = usize> + Clone, own_index: usize, slack: usize) -> usize {
@@ -253,14 +241,6 @@ impl Drop for ConnectionGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn connection_limit_warning_is_throttled() {
-        let (last_logged, began) = (Mutex::new(None), Instant::now());
-        assert!(should_log(&last_logged, began));
-        assert!(!should_log(&last_logged, began + REFUSAL_LOG_INTERVAL / 2));
-        assert!(should_log(&last_logged, began + REFUSAL_LOG_INTERVAL));
-    }
 
     #[test]
     fn connection_stays_on_accepting_worker_unless_unbalanced() {

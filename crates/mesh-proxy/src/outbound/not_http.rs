@@ -6,12 +6,12 @@ use std::time::Duration;
 use mesh_http::http1::{self, Raw};
 use mesh_http::message::Response;
 use mesh_http::{DetectedProtocol, Reject, Transport, detect_protocol};
+use mesh_net::log_throttle::LogThrottle;
 use tokio::time::Instant;
 
 use super::{CallerIdentity, LocalConnection, TargetMode, caller_name, exchange};
 use crate::body::ProxyBody;
-use crate::error::RequestError;
-use crate::log_throttle::Throttle;
+use crate::error::{RequestError, request_log_throttle};
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
@@ -25,13 +25,13 @@ const ADVICE: &str = "if the service does not speak HTTP, set protocol = \"tcp\"
 pub(super) async fn detect<IO: Transport>(
     local: &LocalConnection, stream: IO, config: &http1::Config<'_>,
 ) -> Option<(DetectedProtocol, Raw<IO>)> {
-    static THROTTLE: Throttle = Throttle::new();
+    static THROTTLE: LogThrottle = request_log_throttle();
     let (started_at, close_idle) = (Instant::now(), &local.worker.shared.close_idle);
     let detected = detect_protocol(stream, config, close_idle).await;
     if let (None, TargetMode::Fixed(service)) = (&detected, &local.target_mode)
         && started_at.elapsed() >= SILENCE_MIN
         && !close_idle.is_cancelled()
-        && THROTTLE.allows()
+        && THROTTLE.allow().is_some()
     {
         let src = caller_name(&local.source);
         tracing::info!(src, dst = %service, "a connection ended without an HTTP request; {ADVICE}");
@@ -54,9 +54,9 @@ pub(super) fn reject(local: &LocalConnection, reject: &Reject) -> Response<Proxy
 }
 
 fn record(worker: &Arc<Worker>, source: &Result<CallerIdentity, RequestError>, dst: &str) {
-    static THROTTLE: Throttle = Throttle::new();
+    static THROTTLE: LogThrottle = request_log_throttle();
     let src = caller_name(source);
-    if THROTTLE.allows() {
+    if THROTTLE.allow().is_some() {
         tracing::warn!(src, dst, "a client sent data that is not HTTP; {ADVICE}");
     }
     let service = dst.to_owned();

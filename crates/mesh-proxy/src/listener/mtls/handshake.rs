@@ -6,12 +6,12 @@
 //! neither the log nor memory.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
 use mesh_link::ReadAhead;
 use mesh_link::tls::Session;
+use mesh_net::log_throttle::LogThrottle;
 use mesh_net::tls::{self, PeerIdentity};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -23,7 +23,6 @@ use tokio_rustls::{StartHandshake, TlsAcceptor};
 
 use super::client_hello::{BadHello, HelloReader, USER_CANCELED, alert};
 use crate::listener::mtls::client_hello::HELLO_READ_SIZE;
-use crate::log_throttle::REFUSAL_LOG_INTERVAL;
 use crate::worker::Worker;
 
 /// How long a rejected handshake lingers so that the alert is not lost, and below how many bytes it
@@ -111,31 +110,12 @@ pub(crate) enum InboundSession {
 /// The handshake state of one listener.
 pub(crate) struct TlsAcceptorState {
     acceptor: TlsAcceptor,
-    rejections: Mutex<RejectionLog>,
-}
-
-/// Counts the handshakes rejected since the last log message.
-#[derive(Debug, Default)]
-struct RejectionLog {
-    last: Option<Instant>,
-    unreported: u64,
-}
-
-impl RejectionLog {
-    /// Counts a rejection. If a log message is due, returns the number of rejections to report.
-    fn count(&mut self, now: Instant) -> Option<u64> {
-        self.unreported += 1;
-        let due = self.last.is_none_or(|last| now.duration_since(last) >= REFUSAL_LOG_INTERVAL);
-        due.then(|| {
-            self.last = Some(now);
-            std::mem::take(&mut self.unreported)
-        })
-    }
+    rejections: LogThrottle,
 }
 
 impl TlsAcceptorState {
     pub(crate) fn new(acceptor: TlsAcceptor) -> Self {
-        Self { acceptor, rejections: Mutex::default() }
+        Self { acceptor, rejections: LogThrottle::per_minute(1) }
     }
 
     /// Performs the handshake. On failure, alerts the peer, counts and possibly logs the failure,
@@ -222,8 +202,8 @@ impl TlsAcceptorState {
     ) {
         worker.recorder.metrics.handshake_refused(reason.as_str());
         tracing::debug!(%from, why = reason.as_str(), %error, "handshake refused");
-        let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(refused) = rejections.count(Instant::now()) {
+        if let Some(suppressed) = self.rejections.allow() {
+            let refused = suppressed + 1;
             tracing::info!(refused, last = %from, why = reason.as_str(), %error, "inbound TLS handshakes refused; see the metric mesh_handshakes_refused");
         }
     }
@@ -268,22 +248,4 @@ async fn close_with_alert(mut io: impl AsyncReadExt + AsyncWriteExt + Unpin, ale
     };
     // The connection is closed even if the alert does not get through.
     let _result = timeout(REFUSAL_LINGER, ending).await;
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn first_rejection_is_logged_and_later_ones_are_throttled() {
-        let (mut rejections, began) = (RejectionLog::default(), Instant::now());
-        assert_eq!(rejections.count(began), Some(1));
-        for millis in 1..10_000 {
-            assert_eq!(rejections.count(began + Duration::from_millis(millis)), None);
-        }
-        assert_eq!(rejections.count(began + REFUSAL_LOG_INTERVAL), Some(10_000));
-        assert_eq!(rejections.count(began + REFUSAL_LOG_INTERVAL), None);
-    }
 }
