@@ -71,6 +71,8 @@ pub mod resource;
 
 pub mod path;
 
+pub mod url;
+
 pub mod access;
 
 pub mod route;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use mesh_core::name::{ServiceName, UserSourceName};
+use mesh_core::url::UrlParts;
 use mesh_core::why::{ExplainTarget, ExplainUrl, WhyCaller, WhyHttp, WhyQuery};
 
 use crate::util::host_name::parse_node;
@@ -161,7 +162,7 @@ impl WhyArgs {
 }
 
 fn is_url(text: &str) -> bool {
-    text.split_once("://").is_some_and(|(scheme, _)| scheme != "spiffe")
+    UrlParts::split(text).is_some_and(|url| url.scheme != "spiffe")
 }
 
 fn caller_or_url(text: &str) -> Result<String, String> {

@@ -4,6 +4,7 @@
 use mesh_core::policy::Claims;
 use mesh_core::time::UnixMillis;
 use mesh_net::log_throttle::LogThrottle;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use reqwest::Url;
 use serde_json::Value;
 
@@ -118,14 +119,9 @@ fn selects(name: &str, claim: &str) -> bool {
     claim.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
+/// Encodes everything but the unreserved characters (RFC 3986 §2.3).
 fn percent_encode(text: impl AsRef<[u8]>) -> String {
-    let mut encoded = String::new();
-    for byte in text.as_ref() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(byte) {
-            encoded.push(char::from(*byte));
-        } else {
-            encoded += &format!("%{byte:02X}");
-        }
-    }
-    encoded
+    const ENCODED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    percent_encoding::percent_encode(text.as_ref(), ENCODED).to_string()
 }

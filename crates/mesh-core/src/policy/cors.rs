@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{HttpRequest, Method};
-use crate::path::host_and_port;
+use crate::url::UrlParts;
 
 /// `cors = { origins, methods, headers, expose, credentials, max_age }`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,18 +42,18 @@ pub struct InvalidOrigin(String);
 /// default port.
 pub(crate) fn origin(text: &str) -> Result<String, InvalidOrigin> {
     let is_origin = || {
-        let (scheme, host) = text.split_once("://")?;
-        let default_port = match scheme {
+        let url = UrlParts::split(text)?;
+        let default_port = match url.scheme {
             "http" => 80,
             "https" => 443,
             _ => return None,
         };
-        let (name, port) = host_and_port(host).ok()?;
+        let (name, port) = url.host_and_port().ok()?;
         let same = match port {
-            Some(port) => port.get() != default_port && host == format!("{name}:{port}"),
-            None => host == name,
+            Some(port) => port.get() != default_port && url.authority == format!("{name}:{port}"),
+            None => url.authority == name,
         };
-        same.then_some(())
+        (same && url.target.is_empty() && url.fragment.is_none()).then_some(())
     };
     match text == "*" || is_origin().is_some() {
         true => Ok(text.to_owned()),

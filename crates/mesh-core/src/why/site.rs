@@ -15,6 +15,7 @@ use crate::policy::{Site, SiteMode, UserSource, is_forwarding_header, strip_segm
 use crate::secret::SecretStore;
 use crate::state::MeshState;
 use crate::time::UnixMillis;
+use crate::url::UrlParts;
 use crate::{compile, path};
 
 /// The parts of a URL.
@@ -60,17 +61,15 @@ pub(super) fn explain(
 
 impl SiteUrl {
     fn parse(text: &str) -> Result<Self, String> {
-        let (scheme, rest) = text.split_once("://").unwrap_or_default();
-        let scheme = scheme.to_ascii_lowercase();
+        let expected = "expected https://HOST/PATH, http://HOST/PATH or tcp://GATEWAY:PORT";
+        let url = UrlParts::split(text).ok_or(expected)?;
+        let scheme = url.scheme.to_ascii_lowercase();
         if !["https", "http", "tcp"].contains(&scheme.as_str()) {
-            return Err(
-                "expected https://HOST/PATH, http://HOST/PATH or tcp://GATEWAY:PORT".to_owned()
-            );
+            return Err(expected.to_owned());
         }
+        let (host, port) = url.host_and_port().map_err(|error| error.to_string())?;
         // Clients never send the fragment.
-        let rest = rest.split('#').next().unwrap_or_default();
-        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let (host, port) = path::host_and_port(authority).map_err(|error| error.to_string())?;
+        let UrlParts { authority, target, .. } = url;
         Ok(Self {
             scheme,
             authority: authority.to_owned(),

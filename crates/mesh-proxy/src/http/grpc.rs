@@ -1,12 +1,12 @@
 //! gRPC support. Proxy errors are returned as gRPC statuses, and the caller's deadline is honored.
 //! See gRPC's PROTOCOL-HTTP2.md and its mapping of HTTP statuses.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
 use mesh_http::message::{Fields, Request, Response, name};
 use mesh_traffic::retry::Outcome;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::time::Instant;
 
 use crate::error::RequestError;
@@ -188,18 +188,8 @@ pub(crate) fn status_name(status: u16) -> &'static str {
 
 /// Percent-encodes `%` and every byte that is not printable ASCII.
 pub(crate) fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'%' => out.push_str("%25"),
-            b' '..=b'~' => out.push(char::from(byte)),
-            _ => {
-                // Writing to a `String` never fails.
-                let _ = write!(out, "%{byte:02X}");
-            }
-        }
-    }
-    out
+    const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
+    utf8_percent_encode(text, ENCODED).to_string()
 }
 
 const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";

@@ -3,10 +3,10 @@
 //! Agents fetch these URLs, with access to loopback and link-local addresses that no other host has.
 //! A name that merely resolves to such an address gets no request, because TLS verifies the name.
 
-use mesh_core::path::host_and_port;
 use mesh_core::policy::{PolicyFile, PolicyObject, is_host_local};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
+use mesh_core::url::UrlParts;
 
 use super::ownership::{forbidden, is_admin};
 use crate::api::error::Failure;
@@ -49,9 +49,8 @@ fn urls(object: &PolicyObject) -> impl Iterator<Item = &String> {
 
 /// Returns whether `url` uses HTTPS and unambiguously names another host.
 fn is_remote(url: &str) -> bool {
-    let authority =
-        url.strip_prefix("https://").and_then(|rest| rest.split(['/', '?', '#']).next());
-    let Some(Ok((host, _))) = authority.map(host_and_port) else { return false };
+    let url = UrlParts::split(url).filter(|url| url.scheme == "https");
+    let Some(Ok((host, _))) = url.map(|url| url.host_and_port()) else { return false };
     host.rsplit('.').next() != Some("localhost")
         && !host.trim_matches(['[', ']']).parse().is_ok_and(is_host_local)
 }

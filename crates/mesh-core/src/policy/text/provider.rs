@@ -6,6 +6,7 @@ use crate::name::ServiceName;
 use crate::path::canonical_host;
 use crate::policy::{AcmeChallenge, AcmeProvider, Issuer, PolicyObject};
 use crate::tomltext::{Keys, Table, TomlReader, Value, string, strings};
+use crate::url::UrlParts;
 
 const ISSUER: Keys = Keys { known: &["url", "jwks_url", "algorithms"], reserved: &[] };
 const ACME: Keys =
@@ -68,12 +69,11 @@ pub(super) fn read_acme(
 fn url(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<String> {
     let expected = "an https:// URL without credentials or a fragment (http:// only on loopback)";
     reader.string_if(key, value, expected, |text| {
-        let Some((scheme, rest)) = text.split_once("://") else { return false };
-        let authority = rest.split(['/', '?']).next().unwrap_or_default();
-        let Ok(host) = canonical_host(authority) else { return false };
+        let Some(url) = UrlParts::split(text) else { return false };
+        let Ok((host, _)) = url.host_and_port() else { return false };
         text.len() <= URL_BYTES_MAX
             && text.bytes().all(|byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte))
-            && (scheme == "https" || (scheme == "http" && is_loopback_host(&host)))
+            && (url.scheme == "https" || (url.scheme == "http" && is_loopback_host(&host)))
     })
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::{Range, RangeInclusive};
 
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 use toml::de::DeValue;
 
 use crate::path::canonical;
@@ -87,11 +88,7 @@ pub(super) fn encode_non_ascii(path: &str) -> Option<String> {
     if path.is_ascii() {
         return None;
     }
-    let encode = |byte: u8| match byte.is_ascii() {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    let encoded: String = path.bytes().map(encode).collect();
+    let encoded = utf8_percent_encode(path, &AsciiSet::EMPTY).to_string();
     Some(canonical(&encoded).ok()?.into_owned())
 }
 
