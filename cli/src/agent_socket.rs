@@ -203,7 +203,7 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
         CliError::Unavailable(format!("invalid response from the agent at {socket}: {reason}"))
     };
     let response: AgentResponse = serde_json::from_slice(&line).map_err(invalid_response)?;
-    if response.error.starts_with("invalid request: unknown variant") {
+    if mesh_agent::admin::socket::is_unknown_request(&response.error) {
         let hint = "upgrade mesh-agent, then run `systemctl reload mesh-agent`";
         return Err(CliError::Refused(format!(
             "the running agent is too old for this command\n  hint: {hint}"

@@ -316,12 +316,22 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
                     }),
                 Err(error) => Err(error),
             },
-            Err(cause) => Err(format!("invalid request: {cause}")),
+            Err(cause) => Err(invalid_request(&cause)),
         };
         if send(&mut write, &SocketResponse::of(result)).await.is_err() {
             return;
         }
     }
+}
+
+fn invalid_request(cause: &serde_json::Error) -> String {
+    format!("invalid request: {cause}")
+}
+
+/// Returns whether `error`, from an agent's response, means that the agent is too old to know the
+/// request. Released agents say so only in this text.
+pub fn is_unknown_request(error: &str) -> bool {
+    error.starts_with("invalid request: unknown variant")
 }
 
 /// Rejects the requests for which membership of the socket's group is not enough.
@@ -455,6 +465,13 @@ const GROUP: &str = "mesh";
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_request_is_recognized_by_its_error() {
+        let error = |line| invalid_request(&serde_json::from_str::<Request>(line).unwrap_err());
+        assert!(is_unknown_request(&error(r#"{"op":"from_a_later_release"}"#)));
+        assert!(!is_unknown_request(&error(r#"{"op":"exec"}"#)));
+    }
 
     #[test]
     fn privileged_requests_need_root() {

@@ -139,7 +139,7 @@ pub(super) fn apply_error(cause: ClientError, files: &[InputFile]) -> CliError {
         ("policy_test_failed", _) => format!("a policy test fails; nothing was changed\n{message}"),
         // The message names the fix, and another token is not it.
         ("forbidden", Some("files")) => format!("{message} (forbidden)"),
-        ("invalid", Some("source")) if message.contains("unknown field") => {
+        _ if error.is_unknown_field("source") => {
             "this server does not support --source: upgrade all servers first".to_owned()
         }
         ("on_trial", _) => format!(

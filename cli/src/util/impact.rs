@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mesh_core::api::{ApplyResponse, EMPTY_TARGET_WARNING, ProxyView};
+use mesh_core::api::{ApplyResponse, ProxyView};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
 use mesh_core::policy::{PolicyObject, text};
 use mesh_core::resource::Endpoint;
@@ -58,15 +58,15 @@ pub(crate) async fn confirm_apply(
     if yes || !is_interactive() {
         return Ok(());
     }
-    let mut plan = match dry_run.await {
+    let plan = match dry_run.await {
         Ok(plan) => plan,
         // The real apply explains why the policy is rejected.
         Err(ClientError::Api { status: 400..500, .. }) => return Ok(()),
         Err(error) => return Err(error.into()),
     };
     let has_changes = !plan.added.is_empty() || !plan.changed.is_empty();
-    plan.warnings.retain(|warning| has_changes && warning.contains(EMPTY_TARGET_WARNING));
-    confirm_impact(&plan.warnings, false)
+    let warnings: Vec<_> = plan.empty_target_warnings().filter(|_| has_changes).cloned().collect();
+    confirm_impact(&warnings, false)
 }
 
 async fn find_node_outages(

@@ -26,6 +26,7 @@ mod services;
 mod sites;
 mod sources;
 mod usage;
+mod wording;
 
 pub use auth::*;
 pub use ca::*;

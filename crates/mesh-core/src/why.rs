@@ -18,7 +18,7 @@ pub use explain::{
     ExplainUser, explain,
 };
 use normalize::NormalizedRequest;
-pub use origins::ORIGIN_NOTE_PREFIX;
+pub use origins::{ORIGIN_NOTE_PREFIX, parse_origin_note};
 use route_actions::HeaderValues;
 use serde::{Deserialize, Serialize};
 use user::Requester;

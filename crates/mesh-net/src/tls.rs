@@ -19,7 +19,7 @@ pub use config::{
     ClientAuth, Expected, Resolver, SvidBySni, client_config, pinned_client_config, server_config,
 };
 pub(crate) use error::find_rustls_error;
-pub use error::{TlsError, describe};
+pub use error::{TlsError, WrongPeer, describe};
 pub use profile::{PeerIdentity, peer_identity};
 use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, SupportedCipherSuite};

@@ -28,7 +28,7 @@ use mesh_core::command::{ApplyPolicy1, Command, CommandKind, Outcome};
 use mesh_core::limits::{
     CONFIRM_MS_MAX, DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX,
 };
-use mesh_core::policy::text::{self, Diagnostic};
+use mesh_core::policy::text::{self, CheckError, CheckErrorKind, Diagnostic};
 use mesh_core::policy::{PolicyFile, PolicyObject, ProxyOptions};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
@@ -331,16 +331,19 @@ fn authorize(
 
 /// Validates the policy that results from `change`. An error that involves another file gets a hint.
 fn check_resulting_policy(state: &MeshState, change: &PolicyChange) -> Result<(), Failure> {
-    let errors = state.check_policy_change(&change.files, &change.remove);
-    let Err(mut failure) = reject_diagnostics(&errors) else { return Ok(()) };
-    // A limit of the whole policy is reported at an arbitrary file.
-    let is_elsewhere = |error: &Diagnostic| {
-        !error.message.starts_with("policy has ")
-            && change.files.iter().all(|file| file.name != error.file)
+    let errors = state.policy_change_errors(&change.files, &change.remove);
+    let is_elsewhere = |error: &CheckError| {
+        error.kind != CheckErrorKind::TooLarge
+            && change.files.iter().all(|file| file.name != error.diagnostic.file)
     };
-    if errors.iter().any(|error| error.message.contains(" twice, first at ")) {
+    let has_duplicate = errors.iter().any(|error| error.kind == CheckErrorKind::Duplicate);
+    let has_error_elsewhere = errors.iter().any(is_elsewhere);
+    let Err(mut failure) = reject_diagnostics(&CheckError::diagnostics(errors)) else {
+        return Ok(());
+    };
+    if has_duplicate {
         failure.message += "\n  hint: if a file was renamed, apply its directory with --prune";
-    } else if errors.iter().any(is_elsewhere) {
+    } else if has_error_elsewhere {
         failure.message += "\n  hint: an active file depends on this policy: its owner must change it first, or an admin can change both in one apply";
     }
     Err(failure)

@@ -76,6 +76,8 @@ fn is_application(unit: &str) -> bool {
 pub(super) struct Proposal {
     pub(super) host: String,
     pub(super) policy: String,
+    /// Whether the host file mentions any service.
+    pub(super) has_services: bool,
 }
 
 /// A service on this host.
@@ -143,6 +145,7 @@ pub(super) fn propose(
     Proposal {
         host: render_host_file(&services, &observed.used_ports),
         policy: render_policy_file(&services, &external, observed, &by_port),
+        has_services: !services.is_empty(),
     }
 }
 
@@ -344,7 +347,7 @@ from = [\"orders\"]
         let known = [(address(80), "pages"), (address(8080), "shop")]
             .map(|(address, name)| (address, name.to_owned()));
         let own_ips = BTreeSet::from([address(0).ip()]);
-        let Proposal { host, policy } = propose(&observed, &own_ips, &known);
+        let Proposal { host, policy, .. } = propose(&observed, &own_ips, &known);
         let want = "[instance.new]
 service = \"new\"
 port = 90

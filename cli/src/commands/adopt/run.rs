@@ -62,8 +62,8 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     own_ips.insert(loopback);
     let declared = declared_services(context, args.host.as_ref()).await.unwrap_or_default();
     known.extend(declared.into_iter().map(|(port, name)| (SocketAddr::new(loopback, port), name)));
-    let Proposal { host, policy } = propose(&observed, &own_ips, &known);
-    if !host.contains("[instance.") && !host.contains("already in the mesh") {
+    let Proposal { host, policy, has_services } = propose(&observed, &own_ips, &known);
+    if !has_services {
         let hint = if args.host.is_none() { "; run as root to see all units" } else { "" };
         note(&format!(
             "found no systemd unit that listens or opens connections, apart from any in the mesh{hint}"

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use mesh_core::api::EnrolCheckRequest;
 use mesh_core::name::NodeName;
 use mesh_net::client::{Client, ClientBuilder, ClientError, ErrorKind, Trust};
+use mesh_net::tls::WrongPeer;
 use mesh_net::token::JoinToken;
 
 use crate::error::CliError;
@@ -65,16 +66,15 @@ async fn check_ready(client: &Client) -> Result<(), ClientError> {
 
 /// Explains `error` if it shows that what listens at `server` is not the API of the token's mesh.
 fn wrong_server(server: &str, error: &ClientError) -> Option<String> {
-    let text = error.to_string();
-    if text.contains("no certificate in the chain has") {
+    let wrong_peer = WrongPeer::from_description(&error.to_string());
+    if wrong_peer == Some(WrongPeer::OtherCa) {
         return Some(format!(
             "{server} does not have the CA that the token names: it belongs to another mesh, or the CA was rotated after the token was created"
         ));
     }
     // The Raft port closes the connection after the handshake, and its alert may not arrive.
     let is_other_port = matches!(error, ClientError::Rejected { .. } | ClientError::Lost { .. })
-        || text.contains("received corrupt message")
-        || text.contains("received fatal alert");
+        || wrong_peer == Some(WrongPeer::OtherProtocol);
     is_other_port.then(|| {
         format!("{server} is not the API port of a control server, which is {API_PORT} by default")
     })

@@ -1,7 +1,7 @@
 //! The text output of `mesh service`.
 
 use mesh_core::api::{OutOfService, ServiceResponse, ServiceSummary, TrafficProblem};
-use mesh_core::catalog::{Instance, MAINTENANCE};
+use mesh_core::catalog::{Instance, OutOfServiceReason};
 use mesh_core::policy::Protocol;
 use mesh_core::resource::EndpointState;
 
@@ -32,7 +32,7 @@ pub(super) fn services(summaries: &[ServiceSummary]) -> String {
 /// it.
 pub(crate) fn out_of_service(summary: &ServiceSummary) -> Vec<String> {
     let line = |OutOfService { node, instance, reason }: &OutOfService| {
-        let undo = match reason.starts_with(MAINTENANCE) {
+        let undo = match OutOfServiceReason::from_reason(reason).maintenance.is_some() {
             true => format!("mesh service maintenance {instance} off"),
             false => format!("mesh service undrain {instance}"),
         };

@@ -68,7 +68,7 @@ fn details(response: &WhyResponse) -> String {
         line(format!("applies   {}", sanitize(&text)));
     }
     for note in &response.notes {
-        line(match note.strip_prefix(mesh_core::why::ORIGIN_NOTE_PREFIX) {
+        line(match mesh_core::why::parse_origin_note(note) {
             Some(origin) => format!("origin    {}", sanitize(origin)),
             None => format!("note      {}", sanitize(note)),
         });

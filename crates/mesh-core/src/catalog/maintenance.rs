@@ -38,6 +38,13 @@ impl OutOfServiceReason {
         describe(MAINTENANCE, &self.maintenance).or_else(|| describe(DRAINED, &self.drained))
     }
 
+    /// Parses the result of [`reason`](Self::reason), which is all that the API sends.
+    pub fn from_reason(text: &str) -> Self {
+        let (what, reason) = text.split_once(": ").unwrap_or((text, ""));
+        let reason_for = |name| (what == name).then(|| reason.to_owned());
+        Self { maintenance: reason_for(MAINTENANCE), drained: reason_for(DRAINED) }
+    }
+
     /// Returns the instance's effective health, given the `health` from its checks. Each reason is
     /// added to `checks` as a failing check, so that other hosts can see it. A critical instance
     /// stays critical.
@@ -67,6 +74,14 @@ impl InstanceSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reason_round_trips() {
+        for text in ["maintenance", "maintenance: a: b", "drained", "drained: maintenance"] {
+            assert_eq!(OutOfServiceReason::from_reason(text).reason().as_deref(), Some(text));
+        }
+        assert!(OutOfServiceReason::from_reason("another reason").is_none());
+    }
 
     #[test]
     fn out_of_service_instance_drains_and_reports_reason() {

@@ -32,7 +32,7 @@ mod user;
 mod values;
 
 pub(crate) use check::run_checks;
-pub use check::{check, check_proposed};
+pub use check::{CheckError, CheckErrorKind, check, check_proposed};
 pub use options::option_keys;
 pub use print::{print, print_route_match};
 pub use resilience::lines as resilience_lines;

@@ -15,7 +15,7 @@ use super::{ActiveFile, MeshState, PolicyOfService};
 use crate::command::{ApplyPolicy1, Outcome, Rejected};
 use crate::limits;
 use crate::name::ServiceName;
-use crate::policy::text::{self, Diagnostic};
+use crate::policy::text::{self, CheckError, Diagnostic};
 use crate::policy::{PolicyFile, PolicyObject, ServiceOptions, ServicePolicy};
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write_object};
@@ -87,12 +87,17 @@ impl MeshState {
         if problems.is_empty() {
             return Ok(entries);
         }
-        Err(Rejected::Policy(problems.iter().map(ToString::to_string).collect()))
+        Err(Rejected::Policy(problems.iter().map(|it| it.diagnostic.to_string()).collect()))
     }
 
     /// Runs `text::check_proposed` for the policy that results from applying `files` and removing
     /// the files `remove`. Only the services that the change can affect are validated.
     pub fn check_policy_change(&self, files: &[PolicyFile], remove: &[String]) -> Vec<Diagnostic> {
+        CheckError::diagnostics(self.policy_change_errors(files, remove))
+    }
+
+    /// Like `check_policy_change`, but also returns the kind of each error.
+    pub fn policy_change_errors(&self, files: &[PolicyFile], remove: &[String]) -> Vec<CheckError> {
         let mut after = self.policy.files.clone();
         for name in remove {
             after.remove(name);
@@ -228,7 +233,7 @@ impl PolicyOfService {
 }
 
 /// Validates every service in `files`.
-fn check_all(files: &Files, is_proposed: bool) -> Vec<Diagnostic> {
+fn check_all(files: &Files, is_proposed: bool) -> Vec<CheckError> {
     let parsed: Vec<_> = files.values().map(|active_file| &active_file.file).collect();
     text::run_checks(&parsed, None, is_proposed)
 }

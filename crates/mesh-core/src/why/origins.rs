@@ -12,6 +12,11 @@ use crate::state::MeshState;
 /// The start of each note in a `WhyResponse` that tells where values come from.
 pub const ORIGIN_NOTE_PREFIX: &str = "origin: ";
 
+/// If `note` of a `WhyResponse` tells where values come from, returns it without its prefix.
+pub fn parse_origin_note(note: &str) -> Option<&str> {
+    note.strip_prefix(ORIGIN_NOTE_PREFIX)
+}
+
 /// The keys that have a value even if no table sets them.
 const BUILT_IN: [&str; 2] = ["timeout", "connect_timeout"];
 /// The keys that belong to the backend, whichever service's route leads to it.

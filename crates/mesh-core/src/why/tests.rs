@@ -509,5 +509,5 @@ fn header_values_can_be_hidden_without_changing_the_verdict() {
 
 /// Returns the notes that are not about origins.
 fn other_notes(response: &WhyResponse) -> Vec<String> {
-    response.notes.iter().filter(|note| !note.starts_with(ORIGIN_NOTE_PREFIX)).cloned().collect()
+    response.notes.iter().filter(|note| parse_origin_note(note).is_none()).cloned().collect()
 }

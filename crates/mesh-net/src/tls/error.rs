@@ -208,6 +208,28 @@ pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     parts.join(": ")
 }
 
+/// A failed handshake that shows that a client has reached the wrong peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WrongPeer {
+    /// The peer's chain lacks the pinned certificate.
+    OtherCa,
+    /// The peer does not speak TLS, or has refused the handshake.
+    OtherProtocol,
+}
+
+impl WrongPeer {
+    /// Finds such a failure in `text`, which contains the result of [`describe`]. That is all that
+    /// the released variants of `ClientError` keep of a cause.
+    pub fn from_description(text: &str) -> Option<Self> {
+        if text.contains("no certificate in the chain has") {
+            return Some(Self::OtherCa);
+        }
+        (text.contains("received corrupt message") || text.contains("received fatal alert"))
+            .then_some(Self::OtherProtocol)
+    }
+}
+
 /// Returns the rustls error that `error` is, or that it wraps in any number of I/O errors.
 pub(crate) fn find_rustls_error<'a>(
     error: &'a (dyn std::error::Error + 'static),
@@ -217,4 +239,26 @@ pub(crate) fn find_rustls_error<'a>(
         error = io.get_ref()?;
     }
     error.downcast_ref()
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{AlertDescription, Error, InvalidMessage};
+
+    use super::*;
+
+    #[test]
+    fn wrong_peer_is_recognized_in_a_description() {
+        let pin = TlsError::Pin { expected: KeyHash([7; 32]) };
+        let cases = [
+            (pin.into_rustls(), Some(WrongPeer::OtherCa)),
+            (InvalidMessage::InvalidContentType.into(), Some(WrongPeer::OtherProtocol)),
+            (Error::AlertReceived(AlertDescription::AccessDenied), Some(WrongPeer::OtherProtocol)),
+            (TlsError::ChainLength { found: 9 }.into_rustls(), None),
+        ];
+        for (error, want) in cases {
+            let text = describe(&std::io::Error::other(error));
+            assert_eq!(WrongPeer::from_description(&text), want, "{text}");
+        }
+    }
 }

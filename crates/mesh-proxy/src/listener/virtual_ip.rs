@@ -19,6 +19,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::api::NameStatus;
 use mesh_core::intercept::SSH_PORT;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ExternalHost, ServiceEndpoints, ServiceRoutes};
@@ -343,11 +344,11 @@ impl VirtualIpListeners {
                 let socket_addr = SocketAddrV4::new(*address, *port);
                 match self.open(socket_addr, service, reserved.get(port)) {
                     Ok(()) => open.push(*port),
-                    Err(error) => problems.push(format!("port {port} {error}")),
+                    Err(error) => problems.push((*port, error)),
                 }
             }
             open.sort_unstable();
-            let problem = (!problems.is_empty()).then(|| problems.join("; "));
+            let problem = NameStatus::describe_ports(&problems);
             states.insert(
                 service.clone(),
                 VirtualIpState { address: *address, ports: open, problem },
@@ -402,10 +403,7 @@ impl Drop for VirtualIpListeners {
 
 fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
-        // `mesh doctor` recognizes a conflict by the end of this text.
-        io::ErrorKind::AddrInUse => {
-            "is taken by a process of this host that listens on all addresses".to_owned()
-        }
+        io::ErrorKind::AddrInUse => NameStatus::PORT_TAKEN.to_owned(),
         _ => format!("cannot be bound: {error}"),
     }
 }

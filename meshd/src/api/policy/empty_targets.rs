@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_core::api::EMPTY_TARGET_WARNING;
+use mesh_core::api::ApplyResponse;
 use mesh_core::catalog::{Health, Liveness};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::{Meta, PolicyFile, PolicyObject, Route, ServicePolicy, Target};
@@ -79,10 +79,7 @@ impl<'a> ProposedPolicy<'a> {
         }
         let total: u64 = route.to.iter().map(|one| u64::from(one.weight)).sum();
         let percent = (u64::from(target.weight) * 100).div_ceil(total);
-        Some(format!(
-            "{}: {what} {EMPTY_TARGET_WARNING}, so {percent}% of this route's requests will fail; `mesh service show {service}` lists the instances",
-            route.origin
-        ))
+        Some(ApplyResponse::empty_target_warning(&route.origin, &what, service, percent))
     }
 
     /// Returns whether an instance of `service` that has all of `meta` can receive traffic.

@@ -10,9 +10,6 @@ const CHECK: &str = "conflicts";
 const FIX: &str = "systemctl enable --now mesh-virtual-ips, or list the port in dns_left_ports in \
                    agent.toml and do not call services on it";
 
-/// How the agent describes a port that it cannot bind because of another program.
-const TAKEN: &str = "listens on all addresses";
-
 /// Maximum number of conflicting names that are listed.
 const NAMES_SHOWN: usize = 3;
 
@@ -42,8 +39,7 @@ pub(in crate::commands::doctor) fn check_ports(facts: &VirtualIpFacts) -> Vec<Fi
 
 /// Describes the ports of `name` that another program has taken.
 fn conflict(name: &NameStatus) -> Option<String> {
-    let problems = name.problem.as_deref()?.split("; ");
-    let taken: Vec<&str> = problems.filter(|problem| problem.contains(TAKEN)).collect();
+    let taken: Vec<&str> = name.taken_ports().collect();
     (!taken.is_empty()).then(|| format!("{}: {}", name.service, taken.join(", ")))
 }
 

@@ -22,12 +22,41 @@ use crate::policy::{
     ServiceOptions, ServicePolicy, Target, ValueMatch,
 };
 
+/// An error in a policy as a whole.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CheckError {
+    /// What kind of error it is.
+    pub kind: CheckErrorKind,
+    /// Its position and message.
+    pub diagnostic: Diagnostic,
+}
+
+/// The kinds of [`CheckError`] that callers tell apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum CheckErrorKind {
+    /// The policy has too many files or bytes. The error is reported at an arbitrary file.
+    TooLarge,
+    /// Two objects have the same ID.
+    Duplicate,
+    /// Any other error.
+    Other,
+}
+
+impl CheckError {
+    /// Returns the diagnostics of `errors`.
+    pub fn diagnostics(errors: Vec<Self>) -> Vec<Diagnostic> {
+        errors.into_iter().map(|error| error.diagnostic).collect()
+    }
+}
+
 /// Validates `files` as a whole: IDs, protocols, subsets and limits.
 ///
 /// Returns up to `DIAGNOSTICS_MAX` diagnostics, sorted by file and line. An empty result means that
 /// the policy is valid.
 pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
-    run_checks(&files.iter().collect::<Vec<_>>(), None, false)
+    CheckError::diagnostics(run_checks(&files.iter().collect::<Vec<_>>(), None, false))
 }
 
 /// Like `check`, for newly proposed policy. It also rejects settings that would have no effect.
@@ -35,14 +64,14 @@ pub fn check(files: &[PolicyFile]) -> Vec<Diagnostic> {
 /// Replicas never run this when applying the log, so it can become stricter without a new feature
 /// level.
 pub fn check_proposed(files: &[PolicyFile]) -> Vec<Diagnostic> {
-    run_checks(&files.iter().collect::<Vec<_>>(), None, true)
+    CheckError::diagnostics(run_checks(&files.iter().collect::<Vec<_>>(), None, true))
 }
 
 /// Runs `check`, or `check_proposed` if `is_proposed` is set. With a `scope`, only those services
 /// are validated, and `files` needs to include only the files about them and their destinations.
 pub(crate) fn run_checks(
     files: &[&PolicyFile], scope: Option<&BTreeSet<&ServiceName>>, is_proposed: bool,
-) -> Vec<Diagnostic> {
+) -> Vec<CheckError> {
     let in_scope = |object: &&PolicyObject| scope.is_none_or(|all| all.contains(object.service()));
     let index = PolicyIndex::new(files.iter().flat_map(|file| &file.objects));
     let defaults = files.iter().flat_map(|file| file.shared_objects()).find_map(Defaults::of);
@@ -86,11 +115,12 @@ pub(crate) fn run_checks(
     checker.authorize_cycle(files);
     checker.findings.sort();
     checker.findings.truncate(DIAGNOSTICS_MAX);
-    let diagnostic = |finding: Finding| {
-        let file = files.get(finding.file)?;
-        Some(Diagnostic::about_line(&file.name, &file.text, finding.line, finding.message))
+    let locate = |Finding { file, line, message, kind }| {
+        let file = files.get(file)?;
+        let diagnostic = Diagnostic::about_line(&file.name, &file.text, line, message);
+        Some(CheckError { kind, diagnostic })
     };
-    checker.findings.into_iter().filter_map(diagnostic).collect()
+    checker.findings.into_iter().filter_map(locate).collect()
 }
 
 /// An error at one line of the file with index `file`.
@@ -99,6 +129,7 @@ struct Finding {
     file: usize,
     line: u32,
     message: String,
+    kind: CheckErrorKind,
 }
 
 struct Checker<'a> {
@@ -111,7 +142,11 @@ struct Checker<'a> {
 
 impl<'a> Checker<'a> {
     fn error(&mut self, file: usize, line: u32, message: String) {
-        self.findings.push(Finding { file, line, message });
+        self.error_of(CheckErrorKind::Other, file, line, message);
+    }
+
+    fn error_of(&mut self, kind: CheckErrorKind, file: usize, line: u32, message: String) {
+        self.findings.push(Finding { file, line, message, kind });
     }
 
     /// Checks the names, number and total size of the files.
@@ -119,7 +154,7 @@ impl<'a> Checker<'a> {
         if files.len() > POLICY_FILES_MAX {
             let count = files.len();
             let message = format!("policy has {count} files, expected at most {POLICY_FILES_MAX}");
-            self.error(0, 1, message);
+            self.error_of(CheckErrorKind::TooLarge, 0, 1, message);
         }
         let mut seen = BTreeMap::new();
         let mut bytes = 0_usize;
@@ -134,11 +169,8 @@ impl<'a> Checker<'a> {
         }
         if let Some(file_index) = first_over_limit {
             let max = POLICY_APPLY_BYTES_MAX;
-            self.error(
-                file_index,
-                1,
-                format!("policy has {bytes} bytes in all, expected at most {max}"),
-            );
+            let message = format!("policy has {bytes} bytes in all, expected at most {max}");
+            self.error_of(CheckErrorKind::TooLarge, file_index, 1, message);
         }
     }
 
@@ -160,7 +192,7 @@ impl<'a> Checker<'a> {
                 Entry::Occupied(_) if matches!(object, PolicyObject::Options(_)) => {}
                 Entry::Occupied(entry) => {
                     let message = duplicate_message(object, entry.key(), entry.get());
-                    self.error(file_index, origin.line, message);
+                    self.error_of(CheckErrorKind::Duplicate, file_index, origin.line, message);
                 }
             }
             match object {

@@ -13,7 +13,7 @@ use super::{Files, IndexEntries, check_all, edge};
 use crate::limits::{POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX};
 use crate::name::ServiceName;
 use crate::policy::PolicyObject;
-use crate::policy::text::{self, Diagnostic};
+use crate::policy::text::{self, CheckError};
 use crate::replicated::{ActiveFile, Policy, PolicyOfService};
 
 /// The difference between the active policy and the files that are to replace it.
@@ -36,7 +36,7 @@ impl<'a> PolicyDelta<'a> {
     }
 
     /// Validates the changed services, and the services that send traffic to them.
-    pub(super) fn check(&self, is_proposed: bool) -> Vec<Diagnostic> {
+    pub(super) fn check(&self, is_proposed: bool) -> Vec<CheckError> {
         let bytes: usize = self.after.values().map(|active| active.file.text.len()).sum();
         if bytes > POLICY_APPLY_BYTES_MAX
             || self.after.len() > POLICY_FILES_MAX

@@ -234,3 +234,19 @@ fn tcp_routes_need_tcp_targets() {
     let refused = "db:2:1: route sends TCP connections to web, which accepts only HTTP requests";
     assert_eq!(files("{ service = \"web\" }"), [refused]);
 }
+
+#[test]
+fn errors_have_their_kind() {
+    use crate::policy::text::CheckErrorKind::{Duplicate, Other, TooLarge};
+    let file = |name, text| parse(name, text).unwrap();
+    let kinds = |files: &[&PolicyFile]| {
+        let errors = run_checks(files, None, true);
+        errors.iter().map(|error| error.kind).collect::<Vec<_>>()
+    };
+    let service = "[service.a]\nprotocol = \"http\"\n";
+    assert_eq!(kinds(&[&file("a", service), &file("b", service)]), [Duplicate]);
+    let mut empty = file("a", "");
+    assert_eq!(kinds(&[&empty, &empty]), [Other]);
+    empty.text = " ".repeat(limits::POLICY_APPLY_BYTES_MAX + 1);
+    assert_eq!(kinds(&[&empty]), [TooLarge]);
+}
