@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_core::api::{SOURCE_SEPARATOR, VersionTexts};
+use mesh_core::api::{StoredFileName, VersionTexts};
 use serde_json::json;
 
 use super::show::fetch_version;
@@ -75,9 +75,9 @@ pub(super) async fn fetch_source(
     };
     let (mut files, mut others) = (Vec::new(), BTreeSet::new());
     for (name, text) in fetch_version(context, &client, version).await?.files {
-        let (of, path) = name.split_once(SOURCE_SEPARATOR).unzip();
+        let StoredFileName { source: of, path, .. } = StoredFileName::parse(&name);
         if of == source {
-            files.push((path.unwrap_or(&name).to_owned(), text));
+            files.push((path.to_owned(), text));
         } else {
             others.extend(of.map(sanitize));
         }

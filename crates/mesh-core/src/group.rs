@@ -20,7 +20,7 @@ use crate::time::UnixMillis;
 /// The prefix of the ID of a group's token.
 pub const GROUP_TOKEN_PREFIX: &str = "group-";
 /// The prefix of the ID of the single-use token of an admitted host.
-pub(crate) const HOST_TOKEN_PREFIX: &str = "host-";
+const HOST_TOKEN_PREFIX: &str = "host-";
 /// How long an admitted host has to start its agent, in milliseconds.
 pub const ADMISSION_MS: u64 = 600_000;
 /// The reason of a drain by `mesh scale hosts`.
@@ -32,6 +32,31 @@ const FORGET_SECONDS_MAX: u64 = 7 * 86_400;
 const SERVICES_MAX: usize = 1024;
 const JWT_RULE_BYTES_MAX: usize = 64 << 10;
 const MACHINE_BYTES_MAX: usize = 1024;
+
+/// What a token has to do with host groups. The prefix of its ID says so.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupTokenKind {
+    /// It admits hosts to a group.
+    Group,
+    /// It enrolls one admitted host.
+    Host,
+}
+
+impl GroupTokenKind {
+    /// Returns the kind of the token `id`, or `None` for an ordinary token.
+    pub fn of(id: &TokenId) -> Option<Self> {
+        [Self::Group, Self::Host].into_iter().find(|kind| id.as_str().starts_with(kind.prefix()))
+    }
+
+    /// Returns what the IDs of this kind start with.
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Group => GROUP_TOKEN_PREFIX,
+            Self::Host => HOST_TOKEN_PREFIX,
+        }
+    }
+}
 
 /// All host groups, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -229,5 +254,18 @@ impl JwtJoinRule {
         } else {
             Ok(())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_kind_follows_from_the_id() {
+        let kind = |id: &str| id.parse().map(|id| GroupTokenKind::of(&id)).ok();
+        assert_eq!(kind("group-0a1b"), Some(Some(GroupTokenKind::Group)));
+        assert_eq!(kind("host-0a1b"), Some(Some(GroupTokenKind::Host)));
+        assert_eq!(kind("hosts-0a1b"), Some(None));
     }
 }

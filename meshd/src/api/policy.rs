@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use diff::{DIFF_WARNINGS_MAX, Diff, diff};
 pub(super) use history::{confirm, page, rollback, texts};
-use mesh_core::api::{ApplyResponse, DeleteRequest, SOURCE_SEPARATOR, ScopedApplyRequest};
+use mesh_core::api::{ApplyResponse, DeleteRequest, ScopedApplyRequest, StoredFileName};
 use mesh_core::command::{ApplyPolicy1, Command, CommandKind, Outcome};
 use mesh_core::limits::{
     CONFIRM_MS_MAX, DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX,
@@ -403,7 +403,7 @@ fn removal_change(
     let wanted: BTreeSet<&str> = ids.iter().map(String::as_str).collect();
     let mut missing = wanted.clone();
     for (name, applied) in &state.policy.files {
-        let source = source::source_of(name).map(|source| format!("{source}{SOURCE_SEPARATOR}"));
+        let source = source::source_of(name).map(|source| StoredFileName::prefix(Some(source)));
         let whole = [Some(name.as_str()), source.as_deref()];
         if whole.iter().flatten().any(|id| wanted.contains(*id)) {
             for id in whole.into_iter().flatten() {

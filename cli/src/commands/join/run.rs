@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use http::uri::Authority;
+use mesh_core::group::GroupTokenKind;
 use mesh_core::name::NodeName;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
@@ -40,7 +41,7 @@ struct JoinPlan {
 
 fn plan(context: &Context, mut args: JoinArgs) -> Result<JoinPlan, CliError> {
     let token = context.join_token(TokenKind::JoinNode)?;
-    if token.id.as_str().starts_with(mesh_core::group::GROUP_TOKEN_PREFIX) {
+    if GroupTokenKind::of(&token.id) == Some(GroupTokenKind::Group) {
         let text = "this is the token of a host group\n  hint: use `mesh group join`";
         return Err(CliError::Usage(text.to_owned()));
     }

@@ -69,6 +69,31 @@ pub struct ApplyRequest {
 /// `shop//main.toml`. A relative path never contains it.
 pub const SOURCE_SEPARATOR: &str = "//";
 
+/// The name of an active file, which is stored as `SOURCE//PATH` if it has a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredFileName<'a> {
+    /// The team or repository that the file comes from.
+    pub source: Option<&'a str>,
+    /// The relative path that the file was applied with.
+    pub path: &'a str,
+}
+
+impl<'a> StoredFileName<'a> {
+    /// Splits a stored name.
+    pub fn parse(name: &'a str) -> Self {
+        match name.split_once(SOURCE_SEPARATOR) {
+            Some((source, path)) => Self { source: Some(source), path },
+            None => Self { source: None, path: name },
+        }
+    }
+
+    /// Returns what the stored names of all files of `source` start with.
+    pub fn prefix(source: Option<&str>) -> String {
+        source.map_or_else(String::new, |source| format!("{source}{SOURCE_SEPARATOR}"))
+    }
+}
+
 /// `POST /v1/policy/apply`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -110,10 +135,7 @@ impl ScopedApplyRequest {
 
     /// Returns the name under which this request stores the file `name`.
     pub fn stored_name(&self, name: &str) -> String {
-        match &self.source {
-            Some(source) => format!("{source}{SOURCE_SEPARATOR}{name}"),
-            None => name.to_owned(),
-        }
+        StoredFileName::prefix(self.source.as_deref()) + name
     }
 }
 
@@ -251,4 +273,17 @@ pub struct SetAccessResponse {
     pub without_allow: Vec<ServiceName>,
     /// The revision at which the mode is visible.
     pub revision: Revision,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_file_name_round_trips() {
+        for (name, source, path) in [("shop//a/b", Some("shop"), "a/b"), ("a/b", None, "a/b")] {
+            assert_eq!(StoredFileName::parse(name), StoredFileName { source, path });
+            assert_eq!(StoredFileName::prefix(source) + path, name);
+        }
+    }
 }

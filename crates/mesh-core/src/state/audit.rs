@@ -10,7 +10,7 @@ use super::audit_format::entry_body;
 use super::{MeshState, audit_format};
 use crate::audit::{Actor, AuditLog, AuditScope, ChainError, ChainPosition, EntryBody};
 use crate::command::{Command, CommandKind, Restore1};
-use crate::group::HOST_TOKEN_PREFIX;
+use crate::group::GroupTokenKind;
 use crate::name::{NodeName, RequestId, ServerName};
 use crate::trust::{Principal, Role};
 
@@ -56,7 +56,7 @@ impl MeshState {
             // Neither must the hosts of groups, which come and go all day.
             CommandKind::ChangeGroup1(_, change) if change.is_routine() => AuditScope::Nodes,
             CommandKind::EnrolNode1(enrol)
-                if enrol.token.as_str().starts_with(HOST_TOKEN_PREFIX) =>
+                if GroupTokenKind::of(&enrol.token) == Some(GroupTokenKind::Host) =>
             {
                 AuditScope::Nodes
             }

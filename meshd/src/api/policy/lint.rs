@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_core::api::{LintDiagnostic, LintRequest, LintResponse, LintSeverity, SOURCE_SEPARATOR};
+use mesh_core::api::{LintDiagnostic, LintRequest, LintResponse, LintSeverity, StoredFileName};
 use mesh_core::limits::DIAGNOSTICS_MAX;
 use mesh_core::policy::text::{self, Diagnostic};
 use mesh_core::state::MeshState;
@@ -111,10 +111,9 @@ fn check_names(
 ) -> Result<(Vec<String>, Texts), Failure> {
     let names: Vec<String> = files.iter().map(|(name, _)| name.clone()).collect();
     for (name, _) in &mut files {
-        if let Some((source, path)) = name.split_once(SOURCE_SEPARATOR) {
-            source::check_name(state, Some(source))?;
-            *name = path.to_owned();
-        }
+        let StoredFileName { source, path, .. } = StoredFileName::parse(name);
+        source::check_name(state, source)?;
+        *name = path.to_owned();
     }
     check_sizes(&files)?;
     if let Some(name) = remove.iter().find(|name| !state.policy.files.contains_key(*name)) {

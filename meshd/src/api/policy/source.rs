@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
-use mesh_core::api::{SOURCE_SEPARATOR, ScopedApplyRequest};
+use mesh_core::api::{ScopedApplyRequest, StoredFileName};
 use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject};
 use mesh_core::state::{ActiveFile, MeshState};
 use mesh_core::trust::Principal;
@@ -23,12 +23,12 @@ const STDIN_NAME: &str = "stdin.toml";
 
 /// Returns the source of the stored file `name`, if it has one.
 pub(super) fn source_of(name: &str) -> Option<&str> {
-    name.split_once(SOURCE_SEPARATOR).map(|(source, _)| source)
+    StoredFileName::parse(name).source
 }
 
 /// Returns the stored file name `name` without its source.
 fn path_of(name: &str) -> &str {
-    name.split_once(SOURCE_SEPARATOR).map_or(name, |(_, path)| path)
+    StoredFileName::parse(name).path
 }
 
 /// Checks that `source` is a valid name, and that the mesh supports sources.
@@ -95,7 +95,7 @@ pub(super) fn removals(
 fn files_of<'a>(
     state: &'a MeshState, source: Option<&'a str>,
 ) -> impl Iterator<Item = &'a ActiveFile> {
-    let prefix = source.map_or_else(String::new, |source| format!("{source}{SOURCE_SEPARATOR}"));
+    let prefix = StoredFileName::prefix(source);
     let from = state.policy.files.range(prefix.clone()..);
     from.take_while(move |(name, _)| name.starts_with(prefix.as_str()))
         .filter(move |(name, _)| source_of(name) == source)
