@@ -1,4 +1,4 @@
-//! The HTTPS API, which serves exactly the routes in `mesh_core::api::API_ROUTES`.
+//! The HTTPS API, which serves exactly the routes in `mesh_core::api_routes::API_ROUTES`.
 //!
 //! A request passes through plain functions in this order: `listen` accepts the connection and the
 //! client certificate, `auth` authenticates the caller, the route's permission is checked,
@@ -66,9 +66,8 @@ use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter};
 use error::{Failure, FailureKind, excerpt};
 pub(crate) use listen::{Listener, serve};
-use mesh_core::api::{
-    API_ROUTES, ApiError, ApiRoute, ApiRouteSpec, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER,
-};
+use mesh_core::api::{ApiError, LEADER_HEADER, REQUEST_ID_HEADER, REVISION_HEADER};
+use mesh_core::api_routes::{API_ROUTES, ApiRoute, ApiRouteSpec};
 use mesh_core::name::RequestId;
 use mesh_core::revision::Revision;
 use mesh_core::trust::{Permission, Principal, permits};

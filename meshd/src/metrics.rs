@@ -5,7 +5,8 @@ mod sites;
 
 use std::sync::atomic::AtomicU64;
 
-use mesh_core::api::{ApiRoute, TrafficProblem};
+use mesh_core::api::TrafficProblem;
+use mesh_core::api_routes::ApiRoute;
 use mesh_core::catalog::Liveness;
 use mesh_core::diagnosis::ProblemKind;
 use mesh_core::identity::CaRole;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-use mesh_core::api::API_ROUTES;
+use mesh_core::api_routes::API_ROUTES;
 use mesh_core::{hostfile, intercept, policy};
 
 use crate::{files, manifest_of, members, relative, root};

@@ -1,4 +1,4 @@
-//! JSON wire types and the route table of the HTTPS API, version 1.
+//! JSON wire types of the HTTPS API, version 1.
 
 mod auth;
 mod ca;
@@ -16,7 +16,6 @@ mod plan;
 mod policy;
 mod proxy;
 mod rollouts;
-mod routes;
 mod rules;
 mod scale;
 mod secrets;
@@ -44,7 +43,6 @@ pub use plan::*;
 pub use policy::*;
 pub use proxy::*;
 pub use rollouts::*;
-pub use routes::*;
 pub use rules::*;
 pub use scale::*;
 pub use secrets::*;

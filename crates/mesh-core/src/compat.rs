@@ -28,6 +28,7 @@ pub(crate) mod api_aliases {
         SetAccessResponse as SetAccessAnswer, SlowResponse as SlowAnswer, TapEvent as TapTold,
         WriteResponse as Written,
     };
+    pub use crate::api_routes::{Body, ROUTES, RouteId, RouteSpec};
 }
 
 /// Re-exported by `crate::audit`.

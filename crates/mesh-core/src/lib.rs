@@ -99,6 +99,7 @@ pub mod why;
 pub mod stream;
 
 pub mod api;
+pub mod api_routes;
 
 pub mod diagnosis;
 pub mod scale;

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::Version;
-use mesh_core::api::ApiRoute;
+use mesh_core::api_routes::ApiRoute;
 use mesh_core::query::AgentQuery;
 use mesh_net::metrics::MetricsResponse;
 

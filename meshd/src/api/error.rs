@@ -1,7 +1,7 @@
 //! Maps every API error to an HTTP status and a stable error code.
 
 use axum::http::StatusCode;
-use mesh_core::api::ApiRouteSpec;
+use mesh_core::api_routes::ApiRouteSpec;
 use mesh_core::command::Rejected;
 use mesh_core::name::RequestId;
 use mesh_net::log_throttle::LogThrottle;

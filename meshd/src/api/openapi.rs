@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use mesh_core::api::{API_ROUTES, ApiRouteSpec, Body};
+use mesh_core::api_routes::{API_ROUTES, ApiRouteSpec, Body};
 use mesh_core::trust::Permission;
 use serde_json::{Map, Value, json};
 

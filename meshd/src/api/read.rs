@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{
-    ApiRoute, AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService,
-    PolicyEntry, PolicyList, PolicyText, Ready, ServerHealth, ServerInfo, ServerStatus,
-    ServiceResponse, ServiceSummary,
+    AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService, PolicyEntry,
+    PolicyList, PolicyText, Ready, ServerHealth, ServerInfo, ServerStatus, ServiceResponse,
+    ServiceSummary,
 };
+use mesh_core::api_routes::ApiRoute;
 use mesh_core::catalog::{Instance, Node};
 use mesh_core::compile;
 use mesh_core::name::{NodeName, ServiceName};

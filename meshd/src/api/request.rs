@@ -10,7 +10,8 @@ use axum::extract::Query as Pairs;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Uri, Version, header};
 use bytes::Bytes;
-use mesh_core::api::{ApiRoute, ApiRouteSpec, Body as Kinds, GroupBy};
+use mesh_core::api::GroupBy;
+use mesh_core::api_routes::{ApiRoute, ApiRouteSpec, Body as Kinds};
 use mesh_core::audit::AuditScope;
 use mesh_core::command::{Asked1, CommandKind, Outcome};
 use mesh_core::limits::{
@@ -423,7 +424,7 @@ fn quoted_field(text: &str) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use mesh_core::api::API_ROUTES;
+    use mesh_core::api_routes::API_ROUTES;
     use mesh_core::trust::Permission;
 
     use super::*;

@@ -2,7 +2,7 @@
 //!
 //! Descriptions come from the doc comments of those types.
 
-use mesh_core::api;
+use mesh_core::{api, api_routes};
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -18,7 +18,7 @@ pub(super) fn schemas() -> Map<String, Value> {
         .with_transform(RecursiveTransform(strip_doc_links))
         .into_generator();
     generator.subschema_for::<api::ApiError>();
-    api::add_body_schemas(&mut generator);
+    api_routes::add_body_schemas(&mut generator);
     generator.take_definitions(true)
 }
 

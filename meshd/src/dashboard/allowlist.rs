@@ -3,7 +3,7 @@
 //! A session is weaker than its token, because it lives in a browser. It cannot obtain a credential
 //! that outlives it, read key material or change whom the mesh trusts.
 
-use mesh_core::api::{API_ROUTES, ApiRoute, ApiRouteSpec};
+use mesh_core::api_routes::{API_ROUTES, ApiRoute, ApiRouteSpec};
 use mesh_core::trust::Permission;
 
 use super::rejection::Rejection;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use http::Response;
-use mesh_core::api::{ApiRoute, RouteSpec};
+use mesh_core::api_routes::{ApiRoute, RouteSpec};
 use mesh_net::token::Secret;
 
 use super::rejection::Rejection;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Method;
-use mesh_core::api::{ApiRoute, Body, ExtendedRoute, JsonRoute};
+use mesh_core::api_routes::{ApiRoute, Body, ExtendedRoute, JsonRoute};
 use serde::Serialize;
 use serde::ser::Error as _;
 
@@ -23,7 +23,7 @@ pub struct RouteCall<'a, R> {
 }
 
 impl Client {
-    /// Starts a request for a route of `mesh_core::api::route`.
+    /// Starts a request for a route of `mesh_core::api_routes::route`.
     pub fn route<R: JsonRoute>(&self) -> RouteCall<'_, R> {
         RouteCall { client: self, name: "", request: call(R::ID, "", None), route: PhantomData }
     }

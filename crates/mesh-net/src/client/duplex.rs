@@ -54,7 +54,7 @@ impl Client {
         let body = futures_util::stream::unfold(queue, async |mut queue| {
             queue.recv().await.map(|frame: Bytes| (Ok::<_, Infallible>(frame), queue))
         });
-        let path = super::call::path(mesh_core::api::ApiRoute::Stream, "");
+        let path = super::call::path(mesh_core::api_routes::ApiRoute::Stream, "");
         let response = self.open(&path, level, || reqwest::Body::wrap_stream(body)).await?;
         if response.response.version() != http::Version::HTTP_2 {
             let reason = format!("it speaks {:?}, expected HTTP/2.0", response.response.version());

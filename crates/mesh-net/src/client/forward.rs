@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http::HeaderMap;
-use mesh_core::api::{ApiRoute, RouteSpec};
+use mesh_core::api_routes::{ApiRoute, RouteSpec};
 use mesh_core::limits::WAIT_SECONDS_MAX;
 use mesh_core::trust::Permission;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::api::{
-    AddressRequest, AgentStatus, ApiKeyInfo, ApiRoute, ApplyRequest, ApplyResponse, AuditResponse,
+    AddressRequest, AgentStatus, ApiKeyInfo, ApplyRequest, ApplyResponse, AuditResponse,
     BundleResponse, CaStatus, CaStepRequest, CaWriteResponse, ConfirmRequest, CreateKeyRequest,
     CreateKeyResponse, CreateTokenRequest, CreateTokenResponse, CsrResponse, DeleteRequest,
     DeleteSecretRequest, DrainRequest, EdgesResponse, EnrolCheckRequest, EnrolRequest,
@@ -24,7 +24,7 @@ use mesh_core::api::{CatalogPage, CatalogRequest, CatalogSummary};
 use mesh_core::api::{
     ChainAudit, GrantQuotaRequest, PlanRequest, PlanResponse, PolicyWatchRequest,
     PolicyWatchResponse, QuotaStatus, SuggestRequest, SuggestResponse, UsageChain, UsageChains,
-    UsageExport, UsageExportRequest, UsagePositions, UsageQuery, UsageReport, UsageUpload, route,
+    UsageExport, UsageExportRequest, UsagePositions, UsageQuery, UsageReport, UsageUpload,
 };
 use mesh_core::api::{
     GroupDrainRequest, GroupInfo, GroupTokenRequest, JoinGroupRequest, JoinGroupResponse,
@@ -32,6 +32,8 @@ use mesh_core::api::{
 };
 use mesh_core::api::{ScaleDetail, ScaleList, ScaleOverrideRequest};
 use mesh_core::api::{SourceAssignment, SourceInfo, SourceReportRequest};
+use mesh_core::api_routes::ApiRoute;
+use mesh_core::api_routes::route;
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::{Instance, Node, NodePolicy};
 use mesh_core::group::GroupSettings;

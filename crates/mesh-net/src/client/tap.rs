@@ -1,7 +1,8 @@
 //! Clients for the routes that stream JSON lines: taps and the live stream.
 
 use bytes::{Buf, BytesMut};
-use mesh_core::api::{ApiRoute, LiveLine, TapLine, TapRequest};
+use mesh_core::api::{LiveLine, TapLine, TapRequest};
+use mesh_core::api_routes::ApiRoute;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 

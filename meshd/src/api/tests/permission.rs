@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
-use mesh_core::api::{
-    API_ROUTES, ApiError, ApiRoute, ApiRouteSpec, Body as Kinds, IssueRequest, TokenPurpose,
-};
+use mesh_core::api::{ApiError, IssueRequest, TokenPurpose};
+use mesh_core::api_routes::{API_ROUTES, ApiRoute, ApiRouteSpec, Body as Kinds};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Permission, Principal, Role, permits};
 use mesh_net::tls::{Svid, SvidSource};

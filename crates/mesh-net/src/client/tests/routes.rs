@@ -6,10 +6,10 @@ use bytes::Bytes;
 use mesh_core::api::{
     AddressRequest, ApplyRequest, CaStepAction, CaStepRequest, ConfirmRequest, CreateTokenRequest,
     DeleteRequest, DrainRequest, EnrolRequest, ImportRequest, IssueRequest, JoinServerRequest,
-    LintRequest, LoginRequest, MaintenanceRequest, PruneRequest, ROUTES, RenewRequest,
-    RevokeRequest, RollbackRequest, RotateRequest, RouteId, SetAccessRequest, SyncRequest,
-    TapRequest, TokenPurpose,
+    LintRequest, LoginRequest, MaintenanceRequest, PruneRequest, RenewRequest, RevokeRequest,
+    RollbackRequest, RotateRequest, SetAccessRequest, SyncRequest, TapRequest, TokenPurpose,
 };
+use mesh_core::api_routes::{ROUTES, RouteId};
 use mesh_core::audit::AuditScope;
 use mesh_core::catalog::NodePolicy;
 use mesh_core::policy::AccessMode;
@@ -28,7 +28,7 @@ async fn name_cannot_select_another_route() {
     let server = TestServer::start(&ca, async |_| json_response(200, "1.7", "{}")).await;
     let client = client(&ca, &[&server.address]);
     for name in ["..", "a/drain", "a?stale", "a#", "%2e%2e", "a\\b", ".\t."] {
-        let call = client.route::<mesh_core::api::route::RemoveNode>().name(name);
+        let call = client.route::<mesh_core::api_routes::route::RemoveNode>().name(name);
         let error = call.send(&()).await.unwrap_err();
         assert!(matches!(error, ClientError::Encode(_)), "{name}: {error}");
     }

@@ -12,7 +12,7 @@ mod spec;
 use declare::{all_routes, body, json_route, published_name, released_routes, routes};
 pub use spec::{ApiRouteSpec, Body, ExtendedRoute, JsonRoute, RouteSpec};
 
-use super::*;
+use crate::api::*;
 use crate::catalog::{Instance, Node, NodePolicy};
 use crate::group::GroupSettings;
 use crate::recording::RecordingReport;
