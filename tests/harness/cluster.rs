@@ -1,7 +1,7 @@
 //! A mesh of real processes: servers and agents, each on a host of its own, and the CLI.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,12 +10,16 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::backends::local;
 use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
 use crate::process::{CommandOutput, Process, binary, output};
 use crate::systemd_unit::Unit;
 use crate::{eventually, http, within};
+
+/// The default port of an agent's admin listener.
+const ADMIN_PORT: u16 = 7302;
 
 /// A test mesh. Dropping it stops all of its processes.
 #[derive(Debug)]
@@ -84,6 +88,27 @@ impl Mesh {
             mesh.add_server(name);
         }
         mesh
+    }
+
+    /// Starts a mesh with the one server `ctl-1`, on a network that also has `hosts`.
+    ///
+    /// # Panics
+    /// If any step fails.
+    pub fn with_hosts(hosts: &[&str]) -> Self {
+        Self::start(Net::new(&[&["ctl-1"], hosts].concat()), &["ctl-1"])
+    }
+
+    /// Starts an agent for each host and its service file, applies `policy` as `mesh.toml`, and
+    /// waits until all agents have it. Each node may host the services of its file.
+    ///
+    /// # Panics
+    /// If any step fails.
+    pub fn deploy(&mut self, agents: &[(&str, &str)], policy: &str) {
+        for (host, file) in agents {
+            self.add_agent(host, &services_of(file), file);
+        }
+        self.apply("mesh.toml", policy);
+        self.wait_synced();
     }
 
     /// Sets up and starts another server.
@@ -186,14 +211,42 @@ impl Mesh {
     /// # Panics
     /// If it is not ready within 20 s.
     pub fn wait_ready(&self, host: &str) {
-        let agent = self.agent(host);
-        let admin: SocketAddr = ([127, 0, 0, 1], 7302).into();
-        let ready = || {
-            let answer = agent.host.run(|| http::get(admin, "localhost", "/ready"));
-            answer.is_ok_and(|answer| answer.status == 200).then_some(())
-        };
-        let waited = within(Duration::from_secs(20), ready);
-        assert!(waited.is_some(), "agent {host} did not become ready:\n{}", log_of(&agent.dir));
+        let waited = within(Duration::from_secs(20), || self.is_ready(host).then_some(()));
+        let dir = &self.agent(host).dir;
+        assert!(waited.is_some(), "agent {host} did not become ready:\n{}", log_of(dir));
+    }
+
+    /// Returns whether the agent on `host` reports that it is ready.
+    pub fn is_ready(&self, host: &str) -> bool {
+        self.responds(host, ADMIN_PORT, "localhost", "/ready")
+    }
+
+    /// Returns whether a request for `orders` to the loopback `port` of `host` succeeds.
+    pub fn reaches(&self, host: &str, port: u16) -> bool {
+        self.responds(host, port, "orders", "/")
+    }
+
+    /// Waits until [`Mesh::reaches`] is true.
+    ///
+    /// # Panics
+    /// If that takes over 30 s.
+    #[track_caller]
+    pub fn wait_reaches(&self, host: &str, port: u16) {
+        let what = format!("a request to port {port} of {host} succeeds");
+        eventually(&what, Duration::from_secs(30), || self.reaches(host, port).then_some(()));
+    }
+
+    fn responds(&self, host: &str, port: u16, authority: &str, path: &str) -> bool {
+        let answer = self.net.host(host).run(|| http::get(local(port), authority, path));
+        answer.is_ok_and(|answer| answer.status == 200)
+    }
+
+    /// The host called `name`.
+    ///
+    /// # Panics
+    /// If there is none.
+    pub fn host(&self, name: &str) -> Host {
+        self.net.host(name).clone()
     }
 
     /// The server on `name`.
@@ -492,9 +545,16 @@ impl Agent {
     /// # Panics
     /// If the request fails.
     pub fn admin(&self, page: &str) -> String {
-        let admin: SocketAddr = ([127, 0, 0, 1], 7302).into();
-        self.host.run(|| http::get(admin, "localhost", page)).expect("admin page").body
+        self.host.run(|| http::get(local(ADMIN_PORT), "localhost", page)).expect("admin page").body
     }
+}
+
+/// Returns the services of the instances in a service file, separated by commas.
+fn services_of(file: &str) -> String {
+    let file: toml::Table = file.parse().expect("a service file");
+    let instances = file["instance"].as_table().expect("a table of instances").values();
+    let services: BTreeSet<_> = instances.filter_map(|one| one["service"].as_str()).collect();
+    Vec::from_iter(services).join(",")
 }
 
 fn log_of(dir: &Path) -> String {

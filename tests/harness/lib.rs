@@ -10,6 +10,7 @@ pub mod clock;
 pub mod cluster;
 pub mod collector;
 pub mod faulty_apps;
+pub mod files;
 pub mod http;
 pub mod load;
 #[path = "../long/lib.rs"]

@@ -2,17 +2,17 @@
 //! other host two `orders` instances (nginx) and `cache` (redis). `web` may call both services.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use crate::backends::{local, nginx, redis};
 use crate::cluster::Mesh;
+use crate::files::{SHOP_BACKENDS, caller};
 use crate::net::{Host, Net};
 use crate::process::Process;
 use crate::tmpfs::Tmpfs;
-use crate::{Needs, eventually, http, within};
+use crate::{Needs, eventually, within};
 
 /// The control servers' hosts.
 pub const SERVERS: [&str; 3] = ["ctl-1", "ctl-2", "ctl-3"];
@@ -30,43 +30,14 @@ pub const NEEDS: &[Needs] = &[
     Needs::Program("redis-server"),
 ];
 
-const CALLERS: &str = r#"
-[instance.web-1]
-service = "web"
-port = 8080
-upstreams = [
-    { service = "orders", listen = "127.0.0.1:9001" },
-    { service = "cache", listen = "127.0.0.1:9002" },
-]
-"#;
-
 /// The local port on which `web` reaches `orders`.
 pub const ORDERS: u16 = 9001;
 /// The local port on which `web` reaches `cache`.
 pub const CACHE: u16 = 9002;
 
-const BACKENDS: &str = r#"
-[instance.orders-1]
-service = "orders"
-port = 8081
-meta = { version = "1" }
-[[instance.orders-1.check]]
-http = "/health"
-interval = "500ms"
-[instance.orders-2]
-service = "orders"
-port = 8082
-meta = { version = "2" }
-[[instance.orders-2.check]]
-http = "/health"
-interval = "500ms"
-[instance.cache-1]
-service = "cache"
-port = 6379
-[[instance.cache-1.check]]
-tcp = true
-interval = "500ms"
-"#;
+/// Completes `SHOP_BACKENDS`, because these tests stop either instance of `orders`.
+const SECOND_CHECK: &str =
+    "[[instance.orders-2.check]]\nhttp = \"/health\"\ninterval = \"500ms\"\n";
 
 /// The initial policy, applied as `mesh.toml`.
 pub const POLICY: &str = r#"[service.orders]
@@ -129,11 +100,14 @@ impl World {
                 world.backends.push(Backend { host, instance, process: None });
                 world.start_backend(world.backends.len() - 1);
             }
-            world.mesh.add_agent(back, "orders,cache,spare", BACKENDS);
+            world.mesh.add_agent(
+                back,
+                "orders,cache,spare",
+                &[SHOP_BACKENDS, SECOND_CHECK].concat(),
+            );
         }
-        world.mesh.add_agent(FRONT, "web", CALLERS);
-        world.mesh.apply("mesh.toml", POLICY);
-        world.mesh.wait_synced();
+        let web = caller("web", 8080, &[("orders", ORDERS), ("cache", CACHE)]);
+        world.mesh.deploy(&[(FRONT, &web)], POLICY);
         // One successful request shows only that one instance is healthy. A test that then routes
         // to a subset, or stops that instance, would get 503 until the others are reported too.
         eventually("every backend is healthy", Duration::from_secs(20), || {
@@ -141,9 +115,8 @@ impl World {
         });
         let front = world.front();
         eventually("web reaches both services", Duration::from_secs(20), || {
-            let orders = front.run(|| http::get(local(ORDERS), "orders", "/"));
             let cache = front.run(|| super::traffic::ping_once(local(CACHE)));
-            (orders.is_ok_and(|answer| answer.status == 200) && cache.is_ok()).then_some(())
+            (world.mesh.reaches(FRONT, ORDERS) && cache.is_ok()).then_some(())
         });
         world.began = Instant::now();
         world
@@ -174,7 +147,7 @@ impl World {
 
     /// Returns the client host.
     pub fn front(&self) -> Host {
-        self.mesh.net.host(FRONT).clone()
+        self.mesh.host(FRONT)
     }
 
     /// The hosts with agents.
@@ -219,13 +192,7 @@ impl World {
 
     /// Waits until the agent on `host` is ready. Returns `false` on timeout.
     pub fn agent_is_ready(&self, host: &str, limit: Duration) -> bool {
-        let place = self.mesh.net.host(host);
-        let admin: SocketAddr = local(7302);
-        let ready = || {
-            let answer = place.run(|| http::get(admin, "localhost", "/ready"));
-            answer.is_ok_and(|answer| answer.status == 200).then_some(())
-        };
-        within(limit, ready).is_some()
+        within(limit, || self.mesh.is_ready(host).then_some(())).is_some()
     }
 
     /// Waits until `mesh status` is clean, every agent is present and all servers have the same

@@ -8,6 +8,7 @@ use std::time::Duration;
 pub(crate) use mesh_tests::backends::local;
 use mesh_tests::backends::{echoing_nginx, redis};
 use mesh_tests::cluster::Mesh;
+use mesh_tests::files::{SHOP_BACKENDS, caller};
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::Process;
 use mesh_tests::{Needs, eventually, has};
@@ -28,43 +29,6 @@ pub(crate) const NEEDS: &[Needs] = &[
     Needs::Program("redis-server"),
     Needs::Program("redis-benchmark"),
 ];
-
-const CALLERS: &str = r#"
-[instance.web-1]
-service = "web"
-port = 8080
-upstreams = [
-    { service = "orders", listen = "127.0.0.1:9001" },
-    { service = "cache", listen = "127.0.0.1:9002" },
-]
-[instance.batch-1]
-service = "batch"
-port = 8090
-upstreams = [
-    { service = "orders", listen = "127.0.0.1:9101" },
-    { service = "cache", listen = "127.0.0.1:9102" },
-]
-"#;
-
-const BACKENDS: &str = r#"
-[instance.orders-1]
-service = "orders"
-port = 8081
-meta = { version = "1" }
-[[instance.orders-1.check]]
-http = "/health"
-interval = "500ms"
-[instance.orders-2]
-service = "orders"
-port = 8082
-meta = { version = "2" }
-[instance.cache-1]
-service = "cache"
-port = 6379
-[[instance.cache-1.check]]
-tcp = true
-interval = "500ms"
-"#;
 
 pub(crate) const POLICY: &str = r#"[service.orders]
 protocol = "http"
@@ -93,24 +57,19 @@ impl World {
         }
         let net = Net::new(&["ctl-1", "ctl-2", "ctl-3", "front", "back"]);
         let mut mesh = Mesh::start(net, &["ctl-1", "ctl-2", "ctl-3"]);
-        let back = mesh.net.host("back").clone();
+        let back = mesh.host("back");
         let backends = vec![
             nginx(&mesh, &back, "orders-1", 8081),
             nginx(&mesh, &back, "orders-2", 8082),
             redis(&back, &mesh.folder("redis"), 6379),
         ];
-        mesh.add_agent("back", "orders,cache", BACKENDS);
-        mesh.add_agent("front", "web,batch", CALLERS);
-        mesh.apply("mesh.toml", POLICY);
-        mesh.wait_synced();
+        let callers = caller("web", 8080, &[("orders", WEB_ORDERS), ("cache", WEB_CACHE)])
+            + &caller("batch", 8090, &[("orders", BATCH_ORDERS), ("cache", BATCH_CACHE)]);
+        mesh.deploy(&[("back", SHOP_BACKENDS), ("front", &callers)], POLICY);
         let world = Self { backends, mesh };
         world.wait_certificates("front", &["web", "batch"]);
         world.wait_certificates("back", &["orders", "cache"]);
-        let front = world.front();
-        eventually("web reaches orders", Duration::from_secs(20), || {
-            let answer = front.run(|| mesh_tests::http::get(local(WEB_ORDERS), "orders", "/"));
-            answer.is_ok_and(|answer| answer.status == 200).then_some(())
-        });
+        world.mesh.wait_reaches("front", WEB_ORDERS);
         Some(world)
     }
 
@@ -127,7 +86,7 @@ impl World {
 
     /// Returns the client host.
     pub(crate) fn front(&self) -> Host {
-        self.mesh.net.host("front").clone()
+        self.mesh.host("front")
     }
 
     /// Counts the lines that contain `path` in the access log of the nginx instance `name`.
@@ -144,7 +103,7 @@ impl World {
 
     /// The backends' host.
     pub(crate) fn back(&self) -> Host {
-        self.mesh.net.host("back").clone()
+        self.mesh.host("back")
     }
 }
 

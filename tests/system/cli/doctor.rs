@@ -4,7 +4,6 @@ use std::fs;
 use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::net::Net;
 use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
@@ -41,7 +40,7 @@ fn doctor_reports_only_real_problems() {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["back"]);
     mesh.add_agent("back", "orders", ORDERS);
     mesh.wait_synced();
     let findings = eventually("the agent has its certificates", Duration::from_secs(30), || {

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::net::{Host, Net};
+use mesh_tests::net::Host;
 use mesh_tests::process::output;
 use mesh_tests::{Needs, has, within};
 
@@ -21,7 +21,7 @@ fn invalid_input_is_rejected_without_changes() {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "setpriv", "curl"].map(Needs::Program)) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "n1", "n2", "n3", "n4"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["n1", "n2", "n3", "n4"]);
     api_validates_policy(&mesh);
     reused_token_is_rejected(&mut mesh);
     expired_or_wrong_token_is_rejected(&mut mesh);

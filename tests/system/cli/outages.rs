@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mesh_tests::backends::{local, nginx};
@@ -236,16 +235,14 @@ impl Outages {
 
     /// Keeps `web` calling `orders` until `mesh status` satisfies `is_expected`.
     fn wait_for_status(&self, what: &str, is_expected: impl Fn(&CommandOutput) -> bool) -> String {
-        let started = Instant::now();
-        loop {
+        let (started, mut last) = (Instant::now(), None);
+        let status = within(DEADLINE, || {
             self.call_orders();
-            let status = self.mesh.cli(&["status"]);
-            if is_expected(&status) {
-                println!("measured: {what} after {:?}", started.elapsed());
-                return status.stdout;
-            }
-            assert!(started.elapsed() < DEADLINE, "expected {what}: {status:#?}");
-            sleep(Duration::from_millis(100));
-        }
+            last = Some(self.mesh.cli(&["status"]));
+            last.take_if(|status| is_expected(status))
+        });
+        let status = status.unwrap_or_else(|| panic!("expected {what}: {last:#?}"));
+        println!("measured: {what} after {:?}", started.elapsed());
+        status.stdout
     }
 }

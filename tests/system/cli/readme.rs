@@ -6,13 +6,13 @@ mod single_host;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mesh_tests::backends::nginx;
 use mesh_tests::net::{Host, Net};
 use mesh_tests::notify::Notify;
 use mesh_tests::process::{CommandOutput, Process, binary, output};
-use mesh_tests::{Needs, eventually, has};
+use mesh_tests::{Needs, eventually, has, within};
 
 const NEEDS: &[Needs] = &[
     Needs::Root,
@@ -328,16 +328,12 @@ impl Machine {
 
     /// Retries a line for up to `patience` until it exits with `code`.
     fn until(&self, line: &str, code: i32, patience: Duration) -> CommandOutput {
-        let deadline = Instant::now() + patience;
-        loop {
-            let ran = self.shell(line);
-            if ran.code == Some(code) {
-                return ran;
-            }
-            let name = &self.host.name;
-            assert!(Instant::now() < deadline, "{name}: {line}: {ran:?}\n{}", self.logs());
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let mut last = None;
+        let ran = within(patience, || {
+            last = Some(self.shell(line));
+            last.take_if(|ran| ran.code == Some(code))
+        });
+        ran.unwrap_or_else(|| panic!("{}: {line}: {last:?}\n{}", self.host.name, self.logs()))
     }
 
     fn logs(&self) -> String {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mesh_tests::backends::local;
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::faulty_apps::{App, AppBehavior};
+use mesh_tests::files::{WEB_CALLS_ORDERS, caller, instances};
 use mesh_tests::net::Net;
 use mesh_tests::tmpfs::Tmpfs;
-use mesh_tests::{Needs, eventually, has, http};
+use mesh_tests::{Needs, has};
 
 use crate::acquire_slot;
 
@@ -31,25 +31,15 @@ fn agent_serves_with_full_disk() {
     let disk = Tmpfs::mount(&mesh.folder("front").join("data"), "4m");
     mesh.add_server("ctl-1");
     let _orders = App::start(mesh.net.host("back"), 8081, AppBehavior::Answer(200));
-    mesh.add_agent("back", "orders", "[instance.orders]\nservice = \"orders\"\nport = 8081\n");
-    let web = "[instance.web]\nservice = \"web\"\nport = 8080\n\
-               upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
-    mesh.add_agent("front", "web", web);
-    mesh.apply(
-        "orders.toml",
-        "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nfrom = [\"web\"]\n",
-    );
-    mesh.wait_synced();
-    let front = mesh.net.host("front").clone();
-    let called =
-        || front.run(|| http::get(local(9001), "orders", "/")).is_ok_and(|a| a.status == 200);
-    assert!(called());
+    let web = caller("web", 8080, &[("orders", 9001)]);
+    mesh.deploy(&[("back", &instances(&[("orders", 8081)])), ("front", &web)], WEB_CALLS_ORDERS);
+    mesh.wait_reaches("front", 9001);
     disk.fill();
     let agent = mesh.agent_mut("front");
     agent.kill();
     agent.start();
     mesh.wait_ready("front");
-    eventually("requests succeed", Duration::from_secs(20), || called().then_some(()));
+    mesh.wait_reaches("front", 9001);
     mesh.wait_synced();
     let log = mesh.agent("front").process.as_ref().unwrap().output();
     assert!(log.contains("No space left"), "the log does not mention the full disk: {log}");

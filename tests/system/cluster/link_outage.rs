@@ -4,8 +4,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use mesh_tests::http;
 use mesh_tests::load::Load;
+use mesh_tests::within;
 
 use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, World, local};
@@ -29,11 +29,7 @@ fn host_gets_traffic_soon_after_link_returns() {
     world.mesh.net.link("back", true);
     let repaired = Instant::now();
     drop(before.stop());
-    let answers = || {
-        let answer = world.front().run(|| http::get(local(WEB_ORDERS), "orders", "/"));
-        answer.is_ok_and(|answer| answer.status == 200).then_some(())
-    };
-    let back = mesh_tests::within(RECOVERY_MAX, answers);
+    let back = within(RECOVERY_MAX, || world.mesh.reaches("front", WEB_ORDERS).then_some(()));
     assert!(
         back.is_some(),
         "no request succeeded within {RECOVERY_MAX:?} after the link came back"

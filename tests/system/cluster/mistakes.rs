@@ -5,7 +5,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::net::Net;
 use mesh_tests::process::{Process, output};
 use mesh_tests::{Needs, eventually, has};
 
@@ -31,7 +30,7 @@ fn mistakes_are_reported_and_heal() {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "db-1", "db-2"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["db-1", "db-2"]);
     mesh.add_agent("db-1", "orders", ORDERS);
     wait_until_db_1_serves(&mesh);
     join_fails_with_the_cause(&mesh);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::files::{WEB_CALLS_ORDERS, caller, instances};
 use mesh_tests::load::Load;
 use mesh_tests::net::Net;
 use mesh_tests::process::{CommandOutput, output};
@@ -258,16 +259,9 @@ fn full_disk_stops_only_one_of_three_servers() {
     wait_voters(&mesh, 3);
     let (front, back) = (mesh.net.host("front").clone(), mesh.net.host("back").clone());
     let _orders = nginx(&back, &mesh.folder("orders"), "orders", 8081);
-    mesh.add_agent("back", "orders", "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n");
-    let upstream = "upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]";
-    let web = format!("[instance.web-1]\nservice = \"web\"\nport = 8080\n{upstream}\n");
-    mesh.add_agent("front", "web", &web);
-    let policy = "[service.orders]\nprotocol = \"http\"\n\n[[allow.orders]]\nfrom = [\"web\"]\n";
-    mesh.apply("mesh.toml", policy);
-    eventually("web reaches orders", Duration::from_secs(20), || {
-        let answer = front.run(|| mesh_tests::http::get(local(9001), "orders", "/"));
-        answer.is_ok_and(|answer| answer.status == 200).then_some(())
-    });
+    let web = caller("web", 8080, &[("orders", 9001)]);
+    mesh.deploy(&[("back", &instances(&[("orders", 8081)])), ("front", &web)], WEB_CALLS_ORDERS);
+    mesh.wait_reaches("front", 9001);
     let (load, began) = (Load::start(&front, local(9001), "/", 100, 4), Instant::now());
     assert_eq!(mesh.leader(), "ctl-1");
 

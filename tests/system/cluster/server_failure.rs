@@ -6,8 +6,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::http;
 use mesh_tests::load::{Load, LoadResults};
+use mesh_tests::{http, within};
 
 use crate::acquire_slot;
 use crate::world::{WEB_ORDERS, World, local};
@@ -136,15 +136,9 @@ fn restart_agent_without_servers(world: &mut World) {
     agent.kill();
     let began = Instant::now();
     agent.start();
-    let first = front.run(|| {
-        while began.elapsed() < Duration::from_secs(20) {
-            let answer = http::get(local(WEB_ORDERS), "orders", "/first");
-            if answer.is_ok_and(|answer| answer.status == 200) {
-                return Some(began.elapsed());
-            }
-            sleep(Duration::from_millis(5));
-        }
-        None
+    let first = within(Duration::from_secs(20), || {
+        let answer = front.run(|| http::get(local(WEB_ORDERS), "orders", "/first"));
+        answer.is_ok_and(|answer| answer.status == 200).then(|| began.elapsed())
     });
     let log = agent.process.as_ref().unwrap().output();
     let first = first.unwrap_or_else(|| panic!("the agent does not serve without servers:\n{log}"));

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::net::{Host, Net};
+use mesh_tests::net::Host;
 use mesh_tests::{Needs, eventually, has, http, process};
 
 use crate::acquire_slot;
@@ -56,7 +56,7 @@ fn jobs_shared_processes_and_containers_call_with_their_identity() {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl", "nginx"].map(Needs::Program)) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "app", "container"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["app", "container"]);
     let [other, app, container] =
         ["ctl-1", "app", "container"].map(|name| mesh.net.host(name).clone());
     let _orders = nginx(&mesh, &app, "orders", 8081);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use app::App;
 use clients::{ClientLog, http1, http2, tcp, websocket};
 use mesh_tests::cluster::Mesh;
-use mesh_tests::net::{Host, Net};
+use mesh_tests::files::{allow, caller, instances};
 use mesh_tests::process::{Process, output};
 use mesh_tests::{Needs, eventually, has, python};
 
@@ -23,40 +23,8 @@ const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
 const RPC: u16 = 9003;
 
-const FRONT: &str = r#"
-[instance.web-1]
-service = "web"
-port = 8080
-upstreams = [
-    { service = "orders", listen = "127.0.0.1:9001" },
-    { service = "cache", listen = "127.0.0.1:9002" },
-    { service = "rpc", listen = "127.0.0.1:9003" },
-]
-"#;
-
-const BACK: &str = r#"
-[instance.orders-1]
-service = "orders"
-port = 8081
-[instance.cache-1]
-service = "cache"
-port = 8082
-[instance.rpc-1]
-service = "rpc"
-port = 8083
-"#;
-
-const POLICY: &str = r#"[service.orders]
-protocol = "http"
-[service.rpc]
-protocol = "grpc"
-[[allow.orders]]
-from = ["web"]
-[[allow.cache]]
-from = ["web"]
-[[allow.rpc]]
-from = ["web"]
-"#;
+const PROTOCOLS: &str =
+    "[service.orders]\nprotocol = \"http\"\n[service.rpc]\nprotocol = \"grpc\"\n";
 
 /// The agent's default `limits.drain`.
 const DRAIN: Duration = Duration::from_secs(5);
@@ -81,14 +49,13 @@ struct Rpc {
 
 impl World {
     fn start() -> Self {
-        let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
-        mesh.add_server("ctl-1");
-        let back = mesh.net.host("back").clone();
+        let mut mesh = Mesh::with_hosts(&["front", "back"]);
+        let back = mesh.host("back");
         let apps = [App::http(&back, 8081), App::echo(&back, 8082)];
-        mesh.add_agent("back", "orders,cache,rpc", BACK);
-        mesh.add_agent("front", "web", FRONT);
-        mesh.apply("mesh.toml", POLICY);
-        mesh.wait_synced();
+        let backends = instances(&[("orders", 8081), ("cache", 8082), ("rpc", 8083)]);
+        let web = caller("web", 8080, &[("orders", ORDERS), ("cache", CACHE), ("rpc", RPC)]);
+        let policy = PROTOCOLS.to_owned() + &allow(&["web"], &["orders", "cache", "rpc"]);
+        mesh.deploy(&[("back", &backends), ("front", &web)], &policy);
         let root = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let rpc = python::venv(root, grpc::LIBRARY).map(|venv| {
             let folder = mesh.folder("python");
@@ -101,15 +68,10 @@ impl World {
         world
     }
 
-    fn front(&self) -> Host {
-        self.mesh.net.host("front").clone()
-    }
-
     /// Waits until every service responds.
     fn wait_until_serving(&self) {
-        let front = self.front();
+        let front = self.mesh.host("front");
         eventually("HTTP, TCP and gRPC respond", Duration::from_secs(30), || {
-            let get = || mesh_tests::http::get(([127, 0, 0, 1], ORDERS).into(), "orders", "/");
             let once = AtomicBool::new(false);
             let echo = || {
                 scope(|scope| {
@@ -119,7 +81,7 @@ impl World {
                     one.join().ok()?.ok()
                 })
             };
-            let http = front.run(get).is_ok_and(|answer| answer.status == 200);
+            let http = self.mesh.reaches("front", ORDERS);
             let echoed = front.run(echo).is_some_and(|seen| seen.ended.is_none());
             (http && echoed && self.rpc_is_there()).then_some(())
         });
@@ -127,13 +89,13 @@ impl World {
 
     fn rpc_is_there(&self) -> bool {
         let Some(rpc) = &self.rpc else { return true };
-        let asked = grpc::client(&rpc.venv, &rpc.folder, &self.front(), "caller", RPC);
+        let asked = grpc::client(&rpc.venv, &rpc.folder, &self.mesh.host("front"), "caller", RPC);
         output(asked, Duration::from_secs(20)).code == Some(0)
     }
 
     /// Stops the agent on `host` under load, checks what the clients saw, and starts it again.
     fn stop_agent_under_load(&mut self, host: &str) {
-        let front = self.front();
+        let front = self.mesh.host("front");
         let stop = AtomicBool::new(false);
         let lasting = self.rpc.as_ref().map(|rpc| {
             let command = grpc::client(&rpc.venv, &rpc.folder, &front, "lasting", RPC);

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::load::Load;
-use mesh_tests::net::Net;
 use mesh_tests::process::{CommandOutput, Process};
 use mesh_tests::{Needs, eventually, has, python};
 use serde_json::Value;
@@ -98,7 +97,7 @@ fn maintenance_and_drain_survive_agent_restart() {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["back"]);
     mesh.add_agent("back", "orders", "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n");
     wait_for_health(&mesh, "back", "orders-1", "passing");
     service(&mesh, "back", &["maintenance", "orders", "on", "--reason", "a disk"]).good();
@@ -159,7 +158,7 @@ fn every_check_kind_tracks_application_health() {
     }
     let root = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let Some(venv) = python::venv(root, grpc::LIBRARY) else { return };
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["back"]);
     let back = mesh.net.host("back").clone();
     let folder = mesh.folder("python");
     fs::write(folder.join("health.py"), include_str!("../traffic/clients/grpc_health.py")).unwrap();

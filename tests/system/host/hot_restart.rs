@@ -3,16 +3,17 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
 use std::thread::{ScopedJoinHandle, scope, sleep};
 use std::time::{Duration, Instant};
 
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::cluster::Mesh;
+use mesh_tests::files::{allow, caller, instances};
 use mesh_tests::load::{Load, LoadResults as Loaded};
-use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{CommandOutput, Process, binary, output};
 use mesh_tests::systemd_unit::Unit;
-use mesh_tests::{Needs, eventually, has, http};
+use mesh_tests::{Needs, eventually, has, within};
 
 use crate::acquire_slot;
 use crate::host::drain::app::App;
@@ -22,43 +23,14 @@ const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
 const SOCKETS: u16 = 9003;
 
-const FRONT: &str = r#"
-[instance.web-1]
-service = "web"
-port = 8080
-upstreams = [
-    { service = "orders", listen = "127.0.0.1:9001" },
-    { service = "cache", listen = "127.0.0.1:9002" },
-    { service = "sockets", listen = "127.0.0.1:9003" },
-]
-"#;
-
-const BACK: &str = r#"
-[instance.orders-1]
-service = "orders"
-port = 8081
-[instance.cache-1]
-service = "cache"
-port = 8082
-[instance.sockets-1]
-service = "sockets"
-port = 8083
-"#;
-
 /// The timeouts are long so that clients wait for a process that is slow to start on a busy
 /// machine.
-const POLICY: &str = r#"[service.orders]
+const SERVICES: &str = r#"[service.orders]
 protocol = "http"
 connect_timeout = "15s"
 timeout = "30s"
 [service.sockets]
 protocol = "http"
-[[allow.orders]]
-from = ["web"]
-[[allow.cache]]
-from = ["web"]
-[[allow.sockets]]
-from = ["web"]
 "#;
 
 /// The requests per second, spread over `CONNECTIONS`.
@@ -73,37 +45,35 @@ struct World {
     mesh: Mesh,
     program: PathBuf,
     _nginx: Process,
-    _apps: [App; 2],
+    cache: App,
+    sockets: App,
 }
 
 impl World {
     fn start() -> Self {
-        let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
-        mesh.add_server("ctl-1");
-        let back = mesh.net.host("back").clone();
+        let mut mesh = Mesh::with_hosts(&["front", "back"]);
+        let back = mesh.host("back");
         let nginx = nginx(&back, &mesh.folder("nginx"), "orders-1", 8081);
-        let apps = [App::echo(&back, 8082), App::http(&back, 8083)];
+        let (cache, sockets) = (App::echo(&back, 8082), App::http(&back, 8083));
         // Copy the binary, so that an upgrade can replace it.
         let program = mesh.folder("bin").join("mesh-agent");
         fs::copy(binary("mesh-agent"), &program).unwrap();
-        let hosts = [("back", "orders,cache,sockets", BACK), ("front", "web", FRONT)];
+        let backends = instances(&[("orders", 8081), ("cache", 8082), ("sockets", 8083)]);
+        let web =
+            caller("web", 8080, &[("orders", ORDERS), ("cache", CACHE), ("sockets", SOCKETS)]);
+        let hosts = [("back", "orders,cache,sockets", backends), ("front", "web", web)];
         for (host, services, files) in hosts {
             let token = mesh.token(&["--node", host, "--service", services]);
-            mesh.prepare_agent(host, &token, files);
+            mesh.prepare_agent(host, &token, &files);
             mesh.agent_mut(host).start_unit(&program);
         }
-        mesh.apply("mesh.toml", POLICY);
+        mesh.apply(
+            "mesh.toml",
+            &(SERVICES.to_owned() + &allow(&["web"], &["orders", "cache", "sockets"])),
+        );
         mesh.wait_synced();
-        let world = Self { mesh, program, _nginx: nginx, _apps: apps };
-        eventually("web reaches orders", Duration::from_secs(20), || {
-            let answer = world.front().run(|| http::get(local(ORDERS), "orders", "/"));
-            answer.is_ok_and(|answer| answer.status == 200).then_some(())
-        });
-        world
-    }
-
-    fn front(&self) -> Host {
-        self.mesh.net.host("front").clone()
+        mesh.wait_reaches("front", ORDERS);
+        Self { mesh, program, _nginx: nginx, cache, sockets }
     }
 
     fn unit(&mut self, host: &str) -> &mut Unit {
@@ -114,12 +84,24 @@ impl World {
         self.mesh.agent(host).local_cli(None, &["agent", "reload"])
     }
 
+    /// The number of long-lived connections that have reached their applications so far.
+    fn accepted(&self) -> usize {
+        self.cache.accepted() + self.sockets.accepted()
+    }
+
+    /// Returns whether `accepted` reaches `count` in time. It does not panic, because the caller
+    /// must first stop its clients.
+    fn accepts(&self, count: usize) -> bool {
+        within(Duration::from_secs(30), || (self.accepted() >= count).then_some(())).is_some()
+    }
+
     /// Runs `what` while traffic of every kind is in flight. Returns what the clients saw and the
     /// timing of `what`.
     fn under_load(&mut self, what: impl FnOnce(&mut Self)) -> Outcome {
-        let front = self.front();
+        let front = self.mesh.host("front");
         let stop = AtomicBool::new(false);
         let load = Load::start(&front, local(ORDERS), "/", RATE, CONNECTIONS);
+        let before = self.accepted();
         scope(|scope| {
             let mut lasting = Vec::new();
             for (port, client) in [(CACHE, tcp as Client), (SOCKETS, websocket as Client)] {
@@ -128,12 +110,15 @@ impl World {
                     lasting.push(scope.spawn(move || front.run(|| client(port, stop))));
                 }
             }
+            let connected = self.accepts(before + lasting.len());
+            // Let the load run for a while before and after.
             sleep(Duration::from_secs(1));
             let began = Instant::now();
             what(self);
             let took = began.elapsed();
             sleep(Duration::from_secs(1));
             stop.store(true, Ordering::Relaxed);
+            assert!(connected, "the long-lived clients did not connect");
             let joined = lasting.into_iter().map(ScopedJoinHandle::join);
             let lasting = joined.map(Result::unwrap).collect();
             Outcome { load: load.stop(), lasting, began, took }
@@ -229,7 +214,8 @@ fn failed_reload_changes_nothing(world: &mut World) {
         fs::write(&settings, format!("{good}colour = \"red\"\n")).unwrap();
         world.reload("front").bad(1, "unknown key \"colour\"");
         fs::write(&settings, format!("{good}http = \"127.0.0.1:8099\"\n")).unwrap();
-        let taken = world.front().run(|| std::net::TcpListener::bind(local(8099)).unwrap());
+        let taken =
+            world.mesh.host("front").run(|| std::net::TcpListener::bind(local(8099)).unwrap());
         world.reload("front").bad(1, "127.0.0.1:8099");
         drop(taken);
         fs::write(&settings, &good).unwrap();
@@ -247,19 +233,21 @@ fn failed_reload_changes_nothing(world: &mut World) {
 /// A service is not safe to stop while the process from before a reload still has a connection to
 /// it.
 fn drain_waits_for_old_process(world: &mut World) {
-    let (front, stop) = (world.front(), AtomicBool::new(false));
+    let (front, stop) = (world.mesh.host("front"), AtomicBool::new(false));
     let drain = |world: &World, within: &str| {
         let words = ["service", "drain", "cache-1", "--wait", "--for", within];
         world.mesh.agent("back").local_cli(None, &words)
     };
+    let before = world.accepted();
     let early = scope(|scope| {
         let call = scope.spawn(|| front.run(|| tcp(CACHE, &stop)));
-        sleep(Duration::from_secs(1));
+        let connected = world.accepts(before + 1);
         let reloaded = world.reload("back");
         let early = drain(world, "4s");
         // Stop the client before any assertion, or a failure would wait for its thread forever.
         stop.store(true, Ordering::Relaxed);
         call.join().unwrap();
+        assert!(connected, "the client did not connect");
         reloaded.good();
         early
     });
@@ -299,14 +287,15 @@ fn removed_listener_is_closed(world: &mut World) {
     let files = world.mesh.agent("front").dir.join("services.d/host.toml");
     let name = format!("tcp-127.0.0.1_{CACHE}");
     assert!(world.unit("front").kept().contains(&name));
-    let without = FRONT.replace("    { service = \"cache\", listen = \"127.0.0.1:9002\" },\n", "");
+    let original = fs::read_to_string(&files).unwrap();
+    let without = caller("web", 8080, &[("orders", ORDERS), ("sockets", SOCKETS)]);
     fs::write(&files, without).unwrap();
-    let front = world.front();
+    let front = world.mesh.host("front");
     eventually("the port is closed", Duration::from_secs(10), || {
         let refused = front.run(|| std::net::TcpStream::connect(local(CACHE)).is_err());
         (refused && !world.unit("front").kept().contains(&name)).then_some(())
     });
-    fs::write(&files, FRONT).unwrap();
+    fs::write(&files, original).unwrap();
 }
 
 #[test]
@@ -333,8 +322,7 @@ fn server_restart_refuses_no_connections() {
     if !has(&[Needs::Root, Needs::Program("ip"), Needs::Program("curl"), Needs::Program("bash")]) {
         return;
     }
-    let mut mesh = Mesh::new(Net::new(&["ctl-1"]));
-    mesh.add_server("ctl-1");
+    let mut mesh = Mesh::with_hosts(&[]);
     let server = mesh.server_mut("ctl-1");
     server.process.take().unwrap().stop(Duration::from_secs(20));
     let mut command = server.host.mesh("meshd");
@@ -342,6 +330,7 @@ fn server_restart_refuses_no_connections() {
     let mut unit = Unit::start(&server.dir, &command);
     let url = format!("https://{}/v1/ready", server.api());
     let (host, stop) = (server.host.clone(), AtomicBool::new(false));
+    let (first_ended, first) = mpsc::channel();
     let codes = scope(|scope| {
         let asking = scope.spawn(|| {
             let mut codes = Vec::new();
@@ -350,10 +339,11 @@ fn server_restart_refuses_no_connections() {
                 curl.args(["-sk", "-o", "/dev/null", "--max-time", "20", &url]);
                 // curl exits with 7 if the connection is refused.
                 codes.push(output(curl, Duration::from_secs(25)).code);
+                first_ended.send(()).unwrap();
             }
             codes
         });
-        sleep(Duration::from_millis(200));
+        first.recv_timeout(Duration::from_secs(30)).unwrap();
         unit.restart();
         stop.store(true, Ordering::Relaxed);
         asking.join().unwrap()

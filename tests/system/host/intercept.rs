@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use mesh_tests::backends::echoing_nginx;
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::net::{Host, Net};
+use mesh_tests::files::instances;
+use mesh_tests::net::Host;
 use mesh_tests::process::{CommandOutput, Process, binary, output};
 use mesh_tests::{Needs, eventually, has};
 
@@ -25,11 +26,10 @@ const SLOW: Duration = Duration::from_secs(20);
 /// addresses.
 const ORDERS: u16 = 8081;
 const LEGACY: u16 = 8085;
+const BACKENDS: [(&str, u16); 2] = [("orders", ORDERS), ("legacy", LEGACY)];
 
 const SHOP: &str = "[instance.shop-1]\nservice = \"shop\"\nport = 8080\nuser = \"4242\"\n\
                     upstreams = [{ service = \"orders\", at = \"10.88.0.100:80\" }]\n";
-const BACK: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n\
-                    [instance.legacy-1]\nservice = \"legacy\"\nport = 8085\n";
 const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n\n[[allow.orders]]\nname = \"readers\"\n\
                       from = [\"shop\"]\nhttp = [{ methods = [\"GET\"] }]\n";
 const INTERCEPT: &str =
@@ -75,7 +75,7 @@ struct World {
 
 impl World {
     fn start() -> Self {
-        let mut mesh = Mesh::start(Net::new(&["ctl-1", "front", "back"]), &["ctl-1"]);
+        let mut mesh = Mesh::with_hosts(&["front", "back"]);
         let back = mesh.net.host("back").clone();
         for (host, address) in [("front", "fd88::2/64"), ("back", "fd88::3/64")] {
             let mut ip = mesh.net.host(host).command("ip");
@@ -84,7 +84,7 @@ impl World {
         }
         let orders = echoing_nginx(&back, &mesh.folder("orders"), "orders", ORDERS);
         start_legacy_app(&back);
-        mesh.add_agent("back", "orders,legacy", BACK);
+        mesh.add_agent("back", "orders,legacy", &instances(&BACKENDS));
         mesh.add_agent("front", "shop", SHOP);
         mesh.apply("orders.toml", POLICY);
         fs::write(mesh.agent("front").dir.join("intercept.toml"), INTERCEPT).unwrap();
@@ -102,12 +102,8 @@ impl World {
         world
     }
 
-    fn host(&self, name: &str) -> Host {
-        self.mesh.net.host(name).clone()
-    }
-
     fn at(&self, port: u16) -> SocketAddr {
-        SocketAddr::new(self.host("back").ip, port)
+        SocketAddr::new(self.mesh.host("back").ip, port)
     }
 
     /// Runs `mesh` on `host`. `file`, if given, is resolved in the agent's directory and appended
@@ -116,7 +112,7 @@ impl World {
         let dir = &self.mesh.agent(host).dir;
         let copy = dir.join("mesh");
         let program: PathBuf = if copy.is_file() { copy } else { binary("mesh") };
-        let mut command = self.host(host).command(path(&program));
+        let mut command = self.mesh.host(host).command(path(&program));
         command.args(args).args(file.map(|file| dir.join(file)));
         output(command, Duration::from_secs(60))
     }
@@ -130,7 +126,7 @@ impl World {
 
     /// Returns the complete nftables ruleset of `host`.
     fn ruleset(&self, host: &str) -> String {
-        let mut nft = self.host(host).command("nft");
+        let mut nft = self.mesh.host(host).command("nft");
         nft.args(["list", "ruleset"]);
         output(nft, Duration::from_secs(10)).good().stdout
     }
@@ -141,7 +137,7 @@ impl World {
     }
 
     fn curl_as(&self, address: SocketAddr, uid: u32, method: &str) -> CommandOutput {
-        let mut curl = self.host("front").command_as(uid, "curl");
+        let mut curl = self.mesh.host("front").command_as(uid, "curl");
         let url = format!("http://{address}/fixed");
         curl.args(["-s", "-w", " %{http_code}", "--max-time", "20", "-X", method, &url]);
         output(curl, Duration::from_secs(40))
@@ -192,7 +188,7 @@ fn applications_with_fixed_addresses_are_intercepted() {
         return;
     }
     let mut world = World::start();
-    let mut nft = world.host("front").command("nft");
+    let mut nft = world.mesh.host("front").command("nft");
     nft.arg(THIRD_PARTY_RULES);
     output(nft, Duration::from_secs(10)).good();
     let before = world.ruleset("front");
@@ -212,7 +208,7 @@ fn fixed_address_is_intercepted(world: &World) {
     assert!(plan.contains("meta skuid 4242") && plan.contains("redirect to :15001"), "{plan}");
     let direct = world.orders(SHOP_UID, "GET");
     assert!(direct.stdout.ends_with(" 000"), "orders is reachable without the mesh: {direct:?}");
-    let mut open = call_legacy(&world.host("front"), SHOP_UID, world.at(LEGACY)).unwrap();
+    let mut open = call_legacy(&world.mesh.host("front"), SHOP_UID, world.at(LEGACY)).unwrap();
 
     let probe = format!("{},{}", world.at(LEGACY), world.at(ORDERS));
     let applied = world.intercept("front", &["intercept", "apply", "--probe", &probe]).good();
@@ -232,13 +228,13 @@ fn fixed_address_is_intercepted(world: &World) {
 
     assert!(is_echoing(&mut open), "an existing connection was cut");
     for at in [world.at(LEGACY), "[fd88::3]:8085".parse().unwrap()] {
-        let mut passed = call_legacy(&world.host("front"), SHOP_UID, at).unwrap();
+        let mut passed = call_legacy(&world.mesh.host("front"), SHOP_UID, at).unwrap();
         assert!(
             is_echoing(&mut passed),
             "a connection to an unknown service was not passed through: {at}"
         );
     }
-    let front = world.host("front");
+    let front = world.mesh.host("front");
     assert!(call_legacy(&front, SHOP_UID, ([127, 0, 0, 1], 15_001).into()).is_err());
     let metrics = world.mesh.agent("front").admin("/metrics");
     for counted in ["dst=\"(outside)\"", "reason=\"not_redirected\""] {
@@ -252,7 +248,7 @@ fn fixed_address_is_intercepted(world: &World) {
     let said = world.intercept("front", &explain).good().stdout;
     assert!(said.contains("user 4242   redirected to the agent"), "{said}");
     assert!(said.contains("is service orders"), "{said}");
-    let ip = world.host("back").ip.to_string();
+    let ip = world.mesh.host("back").ip.to_string();
     let portless = world.intercept("front", &["intercept", "explain", &ip]);
     portless.bad(2, &format!("it has no port, expected one such as {ip}:5432"));
 }
@@ -261,7 +257,7 @@ fn fixed_address_is_intercepted(world: &World) {
 /// kernel would then rewrite the source port, possibly to one that belongs to another user.
 fn ambiguous_callers_are_refused(world: &World) {
     const ADDRESSES: u8 = 40;
-    let (front, back) = (world.host("front"), world.host("back"));
+    let (front, back) = (world.mesh.host("front"), world.mesh.host("back"));
     let addresses: Vec<IpAddr> = (0..ADDRESSES).map(|n| [10, 88, 0, 150 + n].into()).collect();
     for address in &addresses {
         let mut ip = back.command("ip");
@@ -309,7 +305,7 @@ fn third_party_rules_are_untouched(world: &World, before: &str) {
 
 fn exceptions_bypass_the_mesh(world: &World) {
     let settings = world.mesh.agent("front").dir.join("intercept.toml");
-    let back = world.host("back").ip;
+    let back = world.mesh.host("back").ip;
     let cases =
         [("", " 200"), ("except_ports = [8081]\n", " 000"), ("except_ports = [8082]\n", " 200")];
     let nets = [
@@ -340,7 +336,7 @@ fn units_are_intercepted_across_restarts(world: &World) {
     let cgroup = PathBuf::from(format!("{}{unit}", mount[1]));
     let settings = world.mesh.agent("front").dir.join("intercept.toml");
     let asked = || {
-        let curl = world.host("front").command_as(SHOP_UID, "curl");
+        let curl = world.mesh.host("front").command_as(SHOP_UID, "curl");
         let mut within = Command::new("sh");
         within.args(["-c", "echo $$ >\"$0\"/cgroup.procs && exec \"$@\""]).arg(&cgroup);
         within.arg(curl.get_program()).args(curl.get_args());
@@ -415,7 +411,7 @@ fn failed_probe_rolls_back_immediately(world: &mut World, before: &str) {
     cut.bad(1, &format!("unreachable from this host: {probe}, as user 4242"));
     assert_eq!(world.ruleset("front"), before);
     let places = [world.at(LEGACY), "[fd88::3]:8085".parse().unwrap()];
-    let reached = || places.map(|at| call_legacy(&world.host("front"), SHOP_UID, at).is_ok());
+    let reached = || places.map(|at| call_legacy(&world.mesh.host("front"), SHOP_UID, at).is_ok());
     assert_eq!(reached(), [true; 2]);
     // Without a probe, the rules are applied even though they cut this connection off.
     world.intercept("front", &["intercept", "apply"]).good();
@@ -431,10 +427,10 @@ fn row(ran: &CommandOutput, word: &str) -> Option<String> {
 }
 
 fn strict_services_are_closed_to_other_hosts(world: &World) {
-    let (front, back) = (world.host("front"), world.host("back"));
+    let (front, back) = (world.mesh.host("front"), world.mesh.host("back"));
     let reached = || call_legacy(&front, OTHER_UID, world.at(LEGACY)).is_ok();
     let mode = |mode: &str| {
-        let text = format!("{BACK}plaintext = \"{mode}\"\n");
+        let text = format!("{}plaintext = \"{mode}\"\n", instances(&BACKENDS));
         fs::write(world.mesh.agent("back").dir.join("services.d/host.toml"), text).unwrap();
         world.intercept("back", &["intercept", "apply"]).good();
     };

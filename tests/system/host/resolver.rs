@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::net::{Host, Net};
+use mesh_tests::net::Host;
 use mesh_tests::process::{CommandOutput, Process, output};
 use mesh_tests::{Needs, eventually, has};
 
@@ -37,7 +37,7 @@ fn names_outside_the_mesh_resolve_through_the_agent() {
         return;
     }
     let _turn = acquire_slot();
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "front", "back"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["front", "back"]);
     mesh.add_agent("back", "orders,cache", SERVICES);
     let token = mesh.token(&["--node", "front", "--service", "web"]);
     mesh.prepare_agent("front", &token, "");

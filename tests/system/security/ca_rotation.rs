@@ -8,10 +8,11 @@ use std::time::{Duration, Instant};
 use mesh_tests::backends::{local, nginx};
 use mesh_tests::clock::Clock;
 use mesh_tests::cluster::Mesh;
+use mesh_tests::files::{allow, caller, instances};
 use mesh_tests::load::{Load, LoadResults};
 use mesh_tests::net::Net;
 use mesh_tests::process::Process;
-use mesh_tests::{Needs, eventually, has, http};
+use mesh_tests::{Needs, eventually, has};
 use serde_json::Value;
 
 use crate::acquire_slot;
@@ -30,20 +31,8 @@ const RATE: u32 = 100;
 const ORDERS: u16 = 9001;
 const CACHE: u16 = 9002;
 
-const POLICY: &str = "[service.orders]\nprotocol = \"http\"\n\n[service.cache]\nprotocol = \"http\"\n\n\
-    [[allow.orders]]\nfrom = [\"web\", \"batch\"]\n\n[[allow.cache]]\nfrom = [\"web\", \"batch\"]\n";
-
-fn caller(service: &str) -> String {
-    format!(
-        "[instance.{service}-1]\nservice = \"{service}\"\nport = 8080\nupstreams = [\n\
-         {{ service = \"orders\", listen = \"127.0.0.1:{ORDERS}\" }},\n\
-         {{ service = \"cache\", listen = \"127.0.0.1:{CACHE}\" }},\n]\n"
-    )
-}
-
-fn hosted(service: &str, port: u16) -> String {
-    format!("[instance.{service}-1]\nservice = \"{service}\"\nport = {port}\n")
-}
+const PROTOCOLS: &str =
+    "[service.orders]\nprotocol = \"http\"\n[service.cache]\nprotocol = \"http\"\n";
 
 /// A mesh with five agents. `front` and `far` call the services on `back`; `side` and `off` host
 /// other services.
@@ -64,28 +53,23 @@ impl World {
             return None;
         };
         let mut mesh = Mesh::start(net, &SERVERS);
-        let back = mesh.net.host("back").clone();
-        let backends = [("orders", 8081), ("cache", 8082)];
-        let backends = backends.map(|(name, port)| nginx(&back, &mesh.folder(name), name, port));
-        mesh.add_agent("back", "orders,cache", &(hosted("orders", 8081) + &hosted("cache", 8082)));
-        mesh.add_agent("front", "web", &caller("web"));
-        mesh.add_agent("far", "batch", &caller("batch"));
-        mesh.add_agent("side", "spare", &hosted("spare", 8083));
-        mesh.add_agent("off", "extra", &hosted("extra", 8084));
-        mesh.apply("mesh.toml", POLICY);
-        mesh.wait_synced();
-        let world = Self { mesh, clock, _backends: backends.into() };
-        for host in ["front", "far"] {
-            eventually("orders are reached", Duration::from_secs(30), || world.call(host, ORDERS));
-        }
-        Some(world)
-    }
-
-    /// Sends one request from `host`. Returns `Some` if it succeeds.
-    fn call(&self, host: &str, port: u16) -> Option<()> {
-        let host = self.mesh.net.host(host);
-        let answer = host.run(|| http::get(local(port), "orders", "/"));
-        answer.is_ok_and(|answer| answer.status == 200).then_some(())
+        let back = mesh.host("back");
+        let services = [("orders", 8081), ("cache", 8082)];
+        let backends = services.map(|(name, port)| nginx(&back, &mesh.folder(name), name, port));
+        let upstreams = [("orders", ORDERS), ("cache", CACHE)];
+        mesh.deploy(
+            &[
+                ("back", &instances(&services)),
+                ("front", &caller("web", 8080, &upstreams)),
+                ("far", &caller("batch", 8080, &upstreams)),
+                ("side", &instances(&[("spare", 8083)])),
+                ("off", &instances(&[("extra", 8084)])),
+            ],
+            &(PROTOCOLS.to_owned() + &allow(&["web", "batch"], &["orders", "cache"])),
+        );
+        mesh.wait_reaches("front", ORDERS);
+        mesh.wait_reaches("far", ORDERS);
+        Some(Self { mesh, clock, _backends: backends.into() })
     }
 
     fn load(&self, host: &str) -> Load {
@@ -188,7 +172,7 @@ fn root_ca_is_rotated_under_load() {
     world.advance_half_day();
     world.all_renewed();
     // Use a new link, so that an agent that knows only the old CA sees a leaf from the new one.
-    eventually("cache is reached", Duration::from_secs(20), || world.call("far", CACHE));
+    world.mesh.wait_reaches("far", CACHE);
     world.mesh.net.heal();
     let nobody = |ca: &Value| ca["away"]["count"] == 1 && ca["rotation"]["waiting_count"] == 0;
     world.until("far is back and has renewed", nobody);
@@ -237,7 +221,7 @@ fn rotation_survives_leader_loss_at_each_step() {
     let number = active["rotation"]["number"].to_string();
     world.mesh.cli(&["ca", "rotate", "--force", &number]).good();
     world.retired();
-    eventually("orders are reached again", Duration::from_secs(30), || world.call("front", ORDERS));
+    world.mesh.wait_reaches("front", ORDERS);
     world.mesh.wait_synced();
     world.mesh.wait_same_state();
 }
@@ -247,7 +231,7 @@ fn traffic_continues_without_servers_until_certificates_expire() {
     let _turn = acquire_slot();
     let Some(mut world) = World::start() else { return };
     let limit = Duration::from_secs(20);
-    eventually("cache is reached", limit, || world.call("front", CACHE));
+    world.mesh.wait_reaches("front", CACHE);
     let load = world.load("front");
     SERVERS.iter().for_each(|name| world.mesh.server_mut(name).kill());
     for _ in 0..8 {
@@ -262,7 +246,7 @@ fn traffic_continues_without_servers_until_certificates_expire() {
         world.mesh.agent_mut(host).start();
         let began = Instant::now();
         for port in [ORDERS, CACHE] {
-            eventually("requests succeed", limit, || world.call("far", port));
+            eventually("requests succeed", limit, || world.mesh.reaches("far", port).then_some(()));
         }
         println!(
             "measured: no servers, requests succeed {:?} after {host} was started",
@@ -271,6 +255,6 @@ fn traffic_continues_without_servers_until_certificates_expire() {
     }
     world.clock.advance(Duration::from_secs(17 * 3600));
     eventually("requests fail after a day", limit, || {
-        world.call("far", ORDERS).is_none().then_some(())
+        (!world.mesh.reaches("far", ORDERS)).then_some(())
     });
 }

@@ -7,9 +7,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::Mesh;
+use mesh_tests::files::{WEB_CALLS_ORDERS, caller, instances};
 use mesh_tests::load::Load;
-use mesh_tests::net::Net;
-use mesh_tests::{Needs, eventually, has, http, within};
+use mesh_tests::{Needs, has, http, within};
 use serde_json::Value;
 
 use crate::acquire_slot;
@@ -17,9 +17,6 @@ use crate::world::{WEB_ORDERS, local, nginx};
 
 const LIFE: Duration = Duration::from_secs(20);
 const RATE: u32 = 50;
-const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n\
-    upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
-const ORDERS: &str = "[instance.orders-1]\nservice = \"orders\"\nport = 8081\n";
 
 #[test]
 fn host_recovers_after_three_certificate_lifetimes() {
@@ -28,7 +25,7 @@ fn host_recovers_after_three_certificate_lifetimes() {
     if !has(&[Needs::Root]) || !has(&programs) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "front", "back"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["front", "back"]);
     let config = mesh.server("ctl-1").config();
     let mut config = OpenOptions::new().append(true).open(config).unwrap();
     writeln!(config, "\nleaf_ttl = \"{}s\"", LIFE.as_secs()).unwrap();
@@ -37,15 +34,9 @@ fn host_recovers_after_three_certificate_lifetimes() {
 
     let (front, back) = (mesh.net.host("front").clone(), mesh.net.host("back").clone());
     let _app = nginx(&mesh, &back, "orders-1", 8081);
-    mesh.add_agent("back", "orders", ORDERS);
-    mesh.add_agent("front", "web", WEB);
-    mesh.apply(
-        "orders.toml",
-        "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nfrom = [\"web\"]\n",
-    );
-    let call = || front.run(|| http::get(local(WEB_ORDERS), "orders", "/"));
-    let answers = || call().is_ok_and(|answer| answer.status == 200).then_some(());
-    eventually("web reaches orders", Duration::from_secs(20), answers);
+    let web = caller("web", 8080, &[("orders", WEB_ORDERS)]);
+    mesh.deploy(&[("back", &instances(&[("orders", 8081)])), ("front", &web)], WEB_CALLS_ORDERS);
+    mesh.wait_reaches("front", WEB_ORDERS);
 
     let status: Value = serde_json::from_str(&mesh.agent("front").admin("/status")).unwrap();
     let lives = status["leaves"].as_object().unwrap().values();
@@ -66,10 +57,11 @@ fn host_recovers_after_three_certificate_lifetimes() {
 
     mesh.agent_mut("back").kill();
     sleep(LIFE * 3);
-    assert!(call().is_ok_and(|answer| answer.status == 503), "no endpoint is available");
+    let answer = front.run(|| http::get(local(WEB_ORDERS), "orders", "/"));
+    assert!(answer.is_ok_and(|answer| answer.status == 503), "no endpoint is available");
     let began = Instant::now();
     mesh.agent_mut("back").start();
-    eventually("web reaches orders again", Duration::from_secs(20), answers);
+    mesh.wait_reaches("front", WEB_ORDERS);
     println!("measured: it was back after {:?}", began.elapsed());
     // The status is clean even though every certificate expires within seconds.
     let mut last = None;

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::net::{Host, Net};
+use mesh_tests::net::Host;
 use mesh_tests::{Needs, eventually, has};
 
 use crate::acquire_slot;
@@ -19,7 +19,7 @@ fn exposed_port_is_reported_until_closed() {
     if !has(&[Needs::Root]) || !has(&["ip", "nsenter", "curl"].map(Needs::Program)) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "back"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["back"]);
     let (other, back) = (mesh.net.host("ctl-1").clone(), mesh.net.host("back").clone());
     let around = SocketAddr::new(back.ip, 8081);
     let open = listen(&back, "0.0.0.0:8081");

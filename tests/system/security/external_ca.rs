@@ -2,6 +2,7 @@
 //! passphrase.
 
 use std::fs;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use std::time::Duration;
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::net::{Host, Net};
 use mesh_tests::process::{binary, output};
-use mesh_tests::{Needs, eventually, has};
+use mesh_tests::{Needs, eventually, has, within};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -162,26 +163,29 @@ fn server_leaves_no_core_dump() {
     if !has(&[NEEDS, &[Needs::Program("prlimit")]].concat()) {
         return;
     }
-    let mut mesh = Mesh::start(Net::new(&["ctl-1"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&[]);
     mesh.server_mut("ctl-1").kill();
     let (server, dir) = (mesh.server("ctl-1"), mesh.folder("cores"));
-    let dumped = |program: &str, args: &[&str]| {
+    let dumped = |program: &str, args: &[&str], is_running: &dyn Fn(u32) -> bool| {
         let mut command = server.host.command("prlimit");
         command.args(["--core=unlimited:unlimited", program]).args(args).current_dir(&dir);
         let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        std::thread::sleep(Duration::from_secs(2));
+        let running = within(Duration::from_secs(30), || is_running(child.id()).then_some(()));
         let id = Pid::from_child(&child);
         kill_process(id, Signal::ABORT).unwrap();
         let status = child.wait().unwrap();
+        assert!(running.is_some(), "{program} did not start");
         assert_eq!(status.signal(), Some(Signal::ABORT.as_raw()), "{program}: {status}");
         status.core_dumped()
     };
-    if !dumped("sleep", &["60"]) {
+    let sleeps = |id| fs::read_to_string(format!("/proc/{id}/comm")).is_ok_and(|c| c == "sleep\n");
+    if !dumped("sleep", &["60"], &sleeps) {
         println!("skipped: this kernel writes no core dumps");
         return;
     }
     let meshd = binary("meshd");
-    assert!(!dumped(path(&meshd), &["--config", path(&server.config())]));
+    let listens = |_| server.host.run(|| TcpStream::connect(server.api())).is_ok();
+    assert!(!dumped(path(&meshd), &["--config", path(&server.config())], &listens));
 }
 
 /// Checks that the bundle contains the mesh's two roots, and not the corporate CAs above them.

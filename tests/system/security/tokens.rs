@@ -4,7 +4,6 @@ use std::fs;
 use std::time::Duration;
 
 use mesh_tests::cluster::{Mesh, path};
-use mesh_tests::net::Net;
 use mesh_tests::process::output;
 use mesh_tests::{Needs, has};
 
@@ -18,7 +17,7 @@ fn admin_token_can_be_renewed_and_rescued() {
     if !has(&NEEDS) {
         return;
     }
-    let mesh = Mesh::start(Net::new(&["ctl-1"]), &["ctl-1"]);
+    let mesh = Mesh::with_hosts(&[]);
     let file = mesh.admin_token();
     let (first, tokens) =
         (fs::read_to_string(&file).unwrap(), || mesh.json(&["token", "list"]).as_array().cloned());

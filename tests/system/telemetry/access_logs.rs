@@ -109,11 +109,7 @@ fn restart_with(world: &mut World, sinks: &[(&str, &str, &str)]) {
     command.args(["--mount", "--propagation", "private", "sh", "-c", &script]);
     agent.process = Some(Process::start(command, &agent.dir.join("log")));
     world.mesh.wait_ready("back");
-    let front = world.front();
-    eventually("requests succeed again", SOON, || {
-        let answer = front.run(|| http::get(local(WEB_ORDERS), "orders", "/"));
-        answer.is_ok_and(|answer| answer.status == 200).then_some(())
-    });
+    world.mesh.wait_reaches("front", WEB_ORDERS);
 }
 
 /// Returns the agent's count of lines with this outcome for a sink.

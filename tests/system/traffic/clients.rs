@@ -7,7 +7,7 @@ pub(crate) mod tcp;
 use std::time::Duration;
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::net::{Host, Net};
+use mesh_tests::net::Host;
 use mesh_tests::process::CommandOutput;
 use mesh_tests::within;
 
@@ -41,8 +41,7 @@ struct Pair {
 impl Pair {
     /// Starts the mesh, with `protocol` for `app` and the additional policy `rules`.
     fn start(protocol: &str, rules: &str) -> Self {
-        let mut mesh = Mesh::new(Net::new(&["ctl-1", "front", "back"]));
-        mesh.add_server("ctl-1");
+        let mut mesh = Mesh::with_hosts(&["front", "back"]);
         mesh.add_agent("back", "app,shop", BACK);
         mesh.add_agent("front", "web,batch,job", FRONT);
         let policy = format!(

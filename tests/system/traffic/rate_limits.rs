@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mesh_tests::backends::local;
 use mesh_tests::cluster::Mesh;
 use mesh_tests::load::Load;
-use mesh_tests::net::{Host, Net};
+use mesh_tests::net::Host;
 use mesh_tests::{Needs, eventually, has, http};
 
 use crate::acquire_all_slots;
@@ -54,8 +54,7 @@ fn global_rate_limit_works_with_and_without_servers() {
     if !has(&[Needs::Root]) || !has(&programs) {
         return;
     }
-    let mut mesh =
-        Mesh::start(Net::new(&["ctl-1", "front", HOSTS[0], HOSTS[1], HOSTS[2]]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["front", HOSTS[0], HOSTS[1], HOSTS[2]]);
     let mut backends = Vec::new();
     for name in HOSTS {
         let host = mesh.net.host(name).clone();

@@ -6,17 +6,13 @@ mod overload;
 mod resource_limits;
 mod restarts;
 
-use std::time::Duration;
-
 use mesh_tests::cluster::Mesh;
+use mesh_tests::files::caller;
 use mesh_tests::load::Load;
-use mesh_tests::net::{Host, Net};
-use mesh_tests::{Needs, eventually, has, http};
+use mesh_tests::net::Host;
+use mesh_tests::{Needs, has};
 
 use crate::world::{WEB_ORDERS, local};
-
-const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n\
-    upstreams = [{ service = \"orders\", listen = \"127.0.0.1:9001\" }]\n";
 
 /// A mesh in which `web` on one host calls `orders` on another.
 struct Scenario {
@@ -33,7 +29,7 @@ impl Scenario {
         if !has(&[Needs::Root]) || !has(&programs) {
             return None;
         }
-        let mut mesh = Mesh::start(Net::new(&["ctl-1", "front", "back"]), &["ctl-1"]);
+        let mut mesh = Mesh::with_hosts(&["front", "back"]);
         let instance = |number| {
             let name = name(number);
             let port = port(number);
@@ -44,7 +40,7 @@ impl Scenario {
         };
         let declared: String = (1..=instances).map(instance).collect();
         mesh.add_agent("back", "orders", &declared);
-        mesh.add_agent("front", "web", WEB);
+        mesh.add_agent("front", "web", &caller("web", 8080, &[("orders", WEB_ORDERS)]));
         let (front, back) = (mesh.net.host("front").clone(), mesh.net.host("back").clone());
         Some(Self { mesh, front, back })
     }
@@ -56,10 +52,7 @@ impl Scenario {
         );
         self.mesh.apply("orders.toml", &text);
         self.mesh.wait_synced();
-        eventually("web reaches orders", Duration::from_secs(20), || {
-            let answer = self.front.run(|| http::get(local(WEB_ORDERS), "orders", "/"));
-            answer.is_ok_and(|answer| answer.status == 200).then_some(())
-        });
+        self.mesh.wait_reaches("front", WEB_ORDERS);
     }
 
     /// Starts sending `rate` requests per second from `web` over `connections` connections.

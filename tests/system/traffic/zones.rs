@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use mesh_tests::backends::local;
 use mesh_tests::cluster::Mesh;
-use mesh_tests::net::Net;
 use mesh_tests::{Needs, eventually, has, http};
 
 use crate::acquire_slot;
@@ -30,7 +29,7 @@ fn requests_leave_their_zone_only_when_necessary() {
         return;
     }
     let hosts = [("near", "rack-1", ORDERS), ("far", "rack-2", ORDERS), ("front", "rack-1", WEB)];
-    let mut mesh = Mesh::start(Net::new(&["ctl-1", "near", "far", "front"]), &["ctl-1"]);
+    let mut mesh = Mesh::with_hosts(&["near", "far", "front"]);
     let mut backends = BTreeMap::new();
     for (name, zone, files) in hosts {
         let host = mesh.net.host(name).clone();

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{JoinHandle, sleep};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
 /// An application on one port. It stops accepting connections when dropped.
 pub(crate) struct App {
     stop: Arc<AtomicBool>,
+    accepted: Arc<AtomicUsize>,
     accepting: Option<JoinHandle<()>>,
 }
 
@@ -35,15 +36,23 @@ impl App {
         Self::start(host, port, echo)
     }
 
+    /// The number of connections that it has accepted.
+    pub(crate) fn accepted(&self) -> usize {
+        self.accepted.load(Ordering::Relaxed)
+    }
+
     fn start(host: &Host, port: u16, serve: fn(TcpStream) -> io::Result<()>) -> Self {
         let listener = host.run(|| TcpListener::bind(local(port))).unwrap();
         listener.set_nonblocking(true).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
+        let accepted = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&accepted);
         let accepting = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
                 match listener.accept() {
                     Ok((stream, _)) => {
+                        count.fetch_add(1, Ordering::Relaxed);
                         stream.set_nonblocking(false).unwrap();
                         // The thread exits when its connection closes.
                         std::thread::spawn(move || drop(serve(stream)));
@@ -52,7 +61,7 @@ impl App {
                 }
             }
         });
-        Self { stop, accepting: Some(accepting) }
+        Self { stop, accepted, accepting: Some(accepting) }
     }
 }
 

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use mesh_tests::process::output;
-use mesh_tests::{Needs, eventually, has, http};
+use mesh_tests::{Needs, has, http};
 
 use super::{Scenario, name, port};
 use crate::acquire_slot;
@@ -42,10 +42,8 @@ fn agent_sheds_load_at_process_limits_and_survives() {
         let seen = scene.front.run(flood);
         println!("measured: {limit} of {at_rest}: {seen:?}");
         assert!(seen.shed, "{limit}: {seen:?}");
-        eventually("new clients are served again", Duration::from_secs(20), || {
-            let answer = scene.front.run(|| http::get(local(WEB_ORDERS), "orders", "/")).ok()?;
-            (answer.status == 200).then_some(())
-        });
+        // New clients are served again.
+        scene.mesh.wait_reaches("front", WEB_ORDERS);
         println!("measured: it has {} MiB then", address_space(pid) >> 20);
         assert!(scene.mesh.agent_mut("front").process.as_mut().unwrap().is_alive());
         if limit == "as" {
