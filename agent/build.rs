@@ -1,12 +1,14 @@
 //! Makes the linker group the functions that every agent runs, so that the code of unused features
 //! is never paged in (docs/internals/decisions/0010-data-path-cost.md).
+//!
+//! This is also the build script of mesh-cli, which builds the agent as an example.
 
 use std::env::var;
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    println!("cargo::rerun-if-changed=order.ld");
+    println!("cargo::rerun-if-changed=../agent/order.ld");
     let get = |name| var(name).unwrap_or_default();
     // The linker script is written for lld, which is rustc's default linker on this target.
     let is_lld = get("TARGET") == "x86_64-unknown-linux-gnu"
@@ -14,7 +16,9 @@ fn main() {
         && !get("CARGO_ENCODED_RUSTFLAGS").contains("link")
         && has_lld(&get("RUSTC"));
     if is_lld && get("PROFILE") == "release" {
-        println!("cargo::rustc-link-arg-bins=-T{}/order.ld", get("CARGO_MANIFEST_DIR"));
+        let targets = if get("CARGO_PKG_NAME") == "mesh-agent" { "bins" } else { "examples" };
+        let script = format!("{}/../agent/order.ld", get("CARGO_MANIFEST_DIR"));
+        println!("cargo::rustc-link-arg-{targets}=-T{script}");
     }
 }
 
