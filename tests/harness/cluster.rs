@@ -332,6 +332,11 @@ impl Mesh {
             .unwrap_or_else(|error| panic!("{args:?}: {error}: {ran:?}"))
     }
 
+    /// Like [`Mesh::json`], but returns `None` if no server responds in time.
+    pub fn try_json(&self, args: &[&str]) -> Option<Value> {
+        serde_json::from_str(&self.cli(&[args, &["-o", "json"]].concat()).stdout).ok()
+    }
+
     /// Applies `text` as the policy file `name`.
     ///
     /// # Panics
@@ -400,9 +405,7 @@ impl Mesh {
     /// If there is none within 10 s.
     pub fn leader(&self) -> String {
         eventually("a leader", Duration::from_secs(10), || {
-            let ran = self.cli(&["status", "-o", "json"]);
-            let status: Value = serde_json::from_str(&ran.stdout).ok()?;
-            status["status"]["leader"].as_str().map(str::to_owned)
+            self.try_json(&["status"])?["status"]["leader"].as_str().map(str::to_owned)
         })
     }
 }

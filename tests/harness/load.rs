@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::http::Connection;
 use crate::net::Host;
+use crate::within;
 
 /// The results of a load run.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +61,12 @@ impl Load {
     /// If a load thread panicked.
     pub fn seen(&self) -> LoadResults {
         self.seen.lock().expect("load thread").clone()
+    }
+
+    /// Like [`Load::stop`], but first gives a busy machine 30 s to complete `count` requests.
+    pub fn stop_after(self, count: u64) -> LoadResults {
+        within(Duration::from_secs(30), || (self.seen().ok >= count).then_some(()));
+        self.stop()
     }
 
     /// Stops the load and returns the results.

@@ -212,7 +212,7 @@ fn cluster_recovers_after_all_servers_are_killed() {
         names.iter().for_each(|name| mesh.server_mut(name).start());
         let began = Instant::now();
         eventually("a leader", 3 * LEADER_WITHIN, || {
-            let status = mesh.json(&["status", "--timeout", "2s"]);
+            let status = mesh.try_json(&["status", "--timeout", "2s"])?;
             status["status"]["leader"].as_str().map(drop)
         });
         println!("measured: all killed, round {round}, a leader after {:?}", began.elapsed());
@@ -271,7 +271,7 @@ fn last_server_is_recovered_manually() {
     // The agent moves to the new epoch automatically, and a lost server that returns cannot disrupt
     // the mesh.
     eventually("the agent follows", Duration::from_secs(30), || {
-        let agents = mesh.json(&["status"])["agents"].take();
+        let agents = mesh.try_json(&["status"])?["agents"].take();
         let applied = agents[0]["report"]["applied"].as_str()?;
         (agents[0]["connected"] == true && applied.starts_with(&epoch)).then_some(())
     });
@@ -331,7 +331,7 @@ fn mesh_is_restored_from_backup_after_losing_all_servers() {
     assert!(tokens.contains("\"note-0\"") && tokens.contains("\"note-1\""), "{tokens}");
     let began = Instant::now();
     eventually("the agent follows", Duration::from_secs(60), || {
-        let agents = mesh.json(&["status"])["agents"].take();
+        let agents = mesh.try_json(&["status"])?["agents"].take();
         let applied = agents[0]["report"]["applied"].as_str()?;
         (agents[0]["connected"] == true && applied.starts_with(&epoch)).then_some(())
     });

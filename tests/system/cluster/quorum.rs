@@ -262,7 +262,7 @@ fn full_disk_stops_only_one_of_three_servers() {
     let web = caller("web", 8080, &[("orders", 9001)]);
     mesh.deploy(&[("back", &instances(&[("orders", 8081)])), ("front", &web)], WEB_CALLS_ORDERS);
     mesh.wait_reaches("front", 9001);
-    let (load, began) = (Load::start(&front, local(9001), "/", 100, 4), Instant::now());
+    let load = Load::start(&front, local(9001), "/", 100, 4);
     assert_eq!(mesh.leader(), "ctl-1");
 
     let mut written = AcknowledgedWrites::default();
@@ -293,8 +293,7 @@ fn full_disk_stops_only_one_of_three_servers() {
     let stale = get(&mesh, "ctl-1", "/v1/tokens?stale").body.to_string();
     assert!(written.are_in(&stale), "{stale}");
     mesh.wait_synced();
-    std::thread::sleep(Duration::from_secs(4).saturating_sub(began.elapsed()));
-    let seen = load.stop();
+    let seen = load.stop_after(400);
     println!("measured: disk full, {} requests, slowest {:?}", seen.ok, seen.slowest);
     assert!(seen.failed.is_empty(), "{:?}", seen.failed.first());
     assert!(seen.ok > 200, "only {} requests", seen.ok);

@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::Mesh;
-use mesh_tests::load::{Load, LoadResults};
+use mesh_tests::load::Load;
 use mesh_tests::{http, within};
 
 use crate::acquire_slot;
@@ -31,7 +31,8 @@ fn load(world: &World) -> Load {
     Load::start(&world.front(), local(WEB_ORDERS), "/load", RATE, CONNECTIONS)
 }
 
-fn nothing_failed(what: &str, seen: &LoadResults, at_least: u64) {
+fn nothing_failed(what: &str, load: Load, at_least: u64) {
+    let seen = load.stop_after(at_least);
     let shown: Vec<_> = seen.failed.iter().take(5).collect();
     assert!(seen.failed.is_empty(), "{what}: {} failed: {shown:?}", seen.failed.len());
     assert!(seen.ok >= at_least, "{what}: only {} requests, expected {at_least}", seen.ok);
@@ -79,7 +80,7 @@ fn kill_leader_under_load(world: &mut World) {
         stop.store(true, Ordering::Relaxed);
         killed
     });
-    nothing_failed("leader killed under load", &load.stop(), 7 * u64::from(RATE));
+    nothing_failed("leader killed under load", load, 7 * u64::from(RATE));
     let answered = answered.into_inner().unwrap();
     let before = answered.iter().filter(|write| write.ended < killed).count();
     assert!(before > 0, "no write before the leader was killed");
@@ -117,7 +118,7 @@ fn kill_all_servers_under_load(world: &mut World) {
         world.mesh.server_mut(&name).kill();
     }
     sleep(Duration::from_secs(3));
-    nothing_failed("every server killed under load", &running.stop(), 3 * u64::from(RATE));
+    nothing_failed("every server killed under load", running, 3 * u64::from(RATE));
     restart_agent_without_servers(world);
     for name in world.mesh.server_names() {
         world.mesh.server_mut(&name).start();

@@ -84,8 +84,7 @@ impl World {
     fn until(&self, what: &str, done: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
         let waited = mesh_tests::within(Duration::from_secs(90), || {
-            let ran = self.mesh.cli(&["ca", "status", "-o", "json", "--timeout", "5s"]);
-            last = serde_json::from_str(&ran.stdout).ok()?;
+            last = self.mesh.try_json(&["ca", "status", "--timeout", "5s"])?;
             done(&last).then(|| last.clone())
         });
         waited.unwrap_or_else(|| panic!("{what}: {last:#}"))

@@ -138,8 +138,7 @@ fn check_import(what: &str, issuer: &str, sign: impl Fn(&CorporateCa)) {
     sign(&corporate);
     mesh.cli(&["ca", "import", path(&corporate.dir.join("signed.pem"))]).good();
     let active = eventually("the imported root CA becomes active", Duration::from_secs(60), || {
-        let ran = mesh.cli(&["ca", "status", "-o", "json", "--timeout", "5s"]);
-        let ca: Value = serde_json::from_str(&ran.stdout).ok()?;
+        let ca = mesh.try_json(&["ca", "status", "--timeout", "5s"])?;
         (ca["rotation"]["phase"] == "active").then_some(ca)
     });
     assert!(active["anchor"]["issuer"].as_str().unwrap().contains(issuer), "{active:#}");

@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use mesh_tests::eventually;
-use serde_json::Value;
 
 use crate::acquire_slot;
 use crate::world::{BATCH_CACHE, WEB_CACHE, World, local};
@@ -40,8 +39,7 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     revoke_and_wait_for_close(&world, "node", &["--node", "front"], batch);
     assert!(ping(&connect(&world, BATCH_CACHE)).is_err(), "every service of the node is rejected");
     eventually("the servers close the node's stream", Duration::from_secs(10), || {
-        let ran = world.mesh.cli(&["status", "-o", "json", "--timeout", "3s"]);
-        let status: Value = serde_json::from_str(&ran.stdout).ok()?;
+        let status = world.mesh.try_json(&["status", "--timeout", "3s"])?;
         let agents = status["agents"].as_array()?;
         let front = agents.iter().find(|agent| agent["node"] == "front")?;
         (front["connected"] == false).then_some(())

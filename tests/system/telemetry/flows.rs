@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use mesh_tests::load::{Load, LoadResults};
 use mesh_tests::{eventually, http, within};
-use serde_json::Value;
 
 use crate::acquire_slot;
 use crate::world::{BATCH_ORDERS, WEB_ORDERS, World, local};
@@ -38,16 +37,10 @@ fn request_count_range(seen: &LoadResults) -> RangeInclusive<u64> {
     all - other..=all
 }
 
-/// Returns the JSON output of `mesh`, if a server responds in time.
-fn try_json(world: &World, args: &[&str]) -> Option<Value> {
-    let ran = world.mesh.cli(&[args, &["-o", "json"]].concat());
-    serde_json::from_str(&ran.stdout).ok()
-}
-
 /// Returns the number of requests for `path` that the server on `name` reports.
 fn reported_requests(world: &World, name: &str, path: &str) -> Option<u64> {
     let api = world.mesh.server(name).api();
-    let answer = try_json(world, &["top", "--since", "1h", "--addr", &api])?;
+    let answer = world.mesh.try_json(&["top", "--since", "1h", "--addr", &api])?;
     let flows = answer["flows"].as_array()?;
     let of_path = flows.iter().filter(|one| one["flow"]["template"] == path);
     Some(of_path.filter_map(|one| one["sums"]["calls"].as_u64()).sum())
@@ -108,7 +101,7 @@ fn every_server_counts_each_request_once_despite_failures() {
     sleep(Duration::from_secs(3));
     let sent = request_count_range(&running.stop());
     let gap = eventually("the gap is reported", REPORTED_WITHIN, || {
-        let answer = try_json(&world, &["edges", "--since", "10m"])?;
+        let answer = world.mesh.try_json(&["edges", "--since", "10m"])?;
         answer["window"]["gaps"].as_array()?.iter().find(|gap| gap["node"] == "back").cloned()
     });
     let lasted = gap["gap"]["to"].as_u64().unwrap() - gap["gap"]["from"].as_u64().unwrap();
@@ -142,12 +135,12 @@ fn every_server_counts_each_request_once_despite_failures() {
 fn check_series_totals(world: &World) {
     let (mut steps, mut paths) = (0, 0);
     let equal = within(REPORTED_WITHIN, || {
-        let answer = try_json(world, &["stat", "orders", "--since", "1h"])?;
+        let answer = world.mesh.try_json(&["stat", "orders", "--since", "1h"])?;
         let edges = answer["edges"].as_array()?.clone();
         let web = edges.into_iter().find(|edge| edge["src"] == "web")?;
         let series = web["series"].as_array()?;
         steps = series.iter().filter_map(|point| point["traffic"]["calls"].as_u64()).sum();
-        let answer = try_json(world, &["top", "orders", "--since", "1h"])?;
+        let answer = world.mesh.try_json(&["top", "orders", "--since", "1h"])?;
         let flows = answer["flows"].as_array()?;
         let of_web = flows.iter().filter(|one| one["flow"]["src"] == "web");
         paths = of_web.filter_map(|one| one["sums"]["calls"].as_u64()).sum::<u64>();
@@ -175,7 +168,7 @@ fn check_six_hour_totals(world: &World, loads: &[(&str, &LoadResults)]) {
     let mut last = None;
     let equal = within(REPORTED_WITHIN, || {
         let before = setup_totals(world)?;
-        let answer = try_json(world, &["stat", "orders", "--since", "6h"])?;
+        let answer = world.mesh.try_json(&["stat", "orders", "--since", "6h"])?;
         assert_eq!(answer["step_ms"], 300_000, "of the last hour: {answer}");
         let web = answer["edges"].as_array()?.iter().find(|edge| edge["src"] == "web")?;
         let of_web = |what: &str| web["traffic"][what].as_u64();
@@ -192,7 +185,7 @@ fn check_six_hour_totals(world: &World, loads: &[(&str, &LoadResults)]) {
 /// Returns the requests, failures and response bytes of the setup requests from `web`, which use
 /// the path `/`.
 fn setup_totals(world: &World) -> Option<[u64; 3]> {
-    let answer = try_json(world, &["top", "orders", "--since", "1h"])?;
+    let answer = world.mesh.try_json(&["top", "orders", "--since", "1h"])?;
     let mut sums = [0; 3];
     for one in answer["flows"].as_array()? {
         let (flow, of) = (&one["flow"], |what: &str| one["sums"][what].as_u64());
