@@ -399,7 +399,7 @@ async fn instance_in_maintenance_drains_while_checks_continue() {
     checked.stop().await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn undrained_instance_is_probed_first_if_its_unit_restarted() {
     let root = tempfile::tempdir().unwrap();
     let runs = |name: &str| {

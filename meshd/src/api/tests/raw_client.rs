@@ -27,6 +27,8 @@ pub(super) async fn raw_request(
     let (trust, expected) = (Arc::clone(world.server.node.trust()), Expected::Roots(roots));
     let config = client_config(shown.identity.clone(), trust, expected, &[b"http/1.1"]).unwrap();
     let stream = TcpStream::connect(&world.address).await.unwrap();
+    // Otherwise the request waits 40 ms for the acknowledgment of the handshake's last message.
+    stream.set_nodelay(true).unwrap();
     let name = ServerName::try_from("127.0.0.1").unwrap();
     let stream = TlsConnector::from(config).connect(name, stream).await.unwrap();
     let (mut sender, connection) =
