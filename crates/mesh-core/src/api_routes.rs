@@ -27,7 +27,7 @@ routes! {
         Bundle "GET" "/v1/bundle" Public true Empty, Json(BundleResponse), "Get the trust bundle of root CA certificates";
         Metrics "GET" "/v1/metrics" Metrics false Empty, Binary, "Get this server's metrics as OpenMetrics text";
         Scrape "GET" "/v1/scrape" Metrics false Empty, Json(Vec<ScrapeGroup>), "List every agent and server as a Prometheus http_sd target";
-        Status "GET" "/v1/status" Read false Empty, Json(ServerStatus), "Get the status of this server and of the mesh";
+        Status "GET" "/v1/status" Read false Empty, Json(ServerStatus) + ServerStatusExtras, "Get the status of this server and of the mesh";
         Servers "GET" "/v1/servers" Read true Empty, Json(Vec<ServerInfo>), "List the control servers";
         JoinServer "POST" "/v1/servers/join" Public false Json(JoinServerRequest), Json(JoinServerResponse), "Add a server using its join token";
         TransferLeader "POST" "/v1/servers/transfer" Admin false Json(TransferRequest), Json(WriteResponse), "Transfer leadership to another server";

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{
-    AutopilotInfo, BundleResponse, InstanceHealth, NodeResponse, OutOfService, PolicyEntry,
-    PolicyList, PolicyText, Ready, ServerHealth, ServerInfo, ServerStatus, ServiceResponse,
-    ServiceSummary,
+    AutopilotInfo, BundleResponse, Extended, InstanceHealth, NodeResponse, OutOfService,
+    PolicyEntry, PolicyList, PolicyText, Ready, ServerHealth, ServerInfo, ServerStatus,
+    ServerStatusExtras, ServiceResponse, ServiceSummary,
 };
 use mesh_core::api_routes::ApiRoute;
 use mesh_core::catalog::{Instance, Node};
+use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::compile;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::policy::{AccessMode, LimitScope, PolicyObject, SiteMode, text};
@@ -233,7 +234,13 @@ pub(super) fn ready(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 
 pub(super) fn status(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let status = server_status(request)?;
-    HandlerResponse::json(&status, status.revision)
+    let extras = || {
+        let mut extras = ServerStatusExtras::default();
+        extras.supported_feature_level = Some(FEATURE_LEVEL);
+        extras
+    };
+    let response = Extended::for_level(request.client_level, &status, extras);
+    HandlerResponse::json(&response, status.revision)
 }
 
 /// Returns the status of this server.

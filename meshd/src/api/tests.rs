@@ -11,6 +11,7 @@ mod dashboard;
 mod diagnostics;
 mod edges;
 mod end_to_end;
+mod extended;
 mod flows;
 mod forward;
 mod handshakes;

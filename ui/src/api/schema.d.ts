@@ -4645,6 +4645,15 @@ export interface components {
              */
             warnings?: string[];
         };
+        /** @description The fields that `GET /v1/status` adds for clients that state their feature level. */
+        ServerStatusExtras: {
+            /**
+             * Format: uint32
+             * @description The highest feature level that this server's software supports.
+             * @default null
+             */
+            supported_feature_level?: number | null;
+        };
         /** @description The response to `GET /v1/time`. */
         ServerTime: {
             /** @description The current time on the servers' clocks. */

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Companion;
+use crate::feature::Feature;
 use crate::identity::TrustDomain;
 use crate::name::{Datacenter, ServerName, TokenId};
 use crate::policy::AccessMode;
@@ -68,6 +70,20 @@ pub struct ServerStatus {
     /// Human-readable warnings about tokens that expire soon.
     #[serde(default)]
     pub warnings: Vec<String>,
+}
+
+/// The fields that `GET /v1/status` adds for clients that state their feature level.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServerStatusExtras {
+    /// The highest feature level that this server's software supports.
+    pub supported_feature_level: Option<u32>,
+}
+
+impl Companion for ServerStatusExtras {
+    const FEATURE: Feature = Feature::ExtendedResponses;
 }
 
 /// An item of `GET /v1/servers`.
