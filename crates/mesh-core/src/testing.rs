@@ -5,6 +5,7 @@
 mod ca;
 mod generate;
 pub mod groups;
+mod random_log;
 mod secrets;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use std::str::FromStr;
 
 pub use ca::*;
 pub use generate::*;
+pub use random_log::{LogStep, random_log, seeds};
 pub use secrets::*;
 
 use crate::catalog::{
