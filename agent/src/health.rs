@@ -97,6 +97,16 @@ pub async fn run(
     run_with_options(sources, options, report, store, shutdown).await;
 }
 
+/// Options are published before the instances that they belong to, so they are read after them.
+fn reconcile(
+    checker: &mut Checker, host: &mut watch::Receiver<Arc<HostState>>,
+    options: &mut watch::Receiver<Arc<HostOptions>>,
+) {
+    let host = host.borrow_and_update().clone();
+    checker.options = options.borrow_and_update().clone();
+    checker.reconcile(&host);
+}
+
 /// Like `run`, with the ports, headers and TLS settings of the checks in `options`.
 pub(crate) async fn run_with_options(
     mut sources: Sources, mut options: watch::Receiver<Arc<HostOptions>>,
@@ -106,8 +116,7 @@ pub(crate) async fn run_with_options(
     let (results, mut outcomes) = mpsc::channel(OUTCOMES_MAX);
     let mut checker = Checker::new(store.load(), results, sources.cgroups.map(Arc::new));
     checker.restored_ttl_times = store.load_ttl_times();
-    checker.options = options.borrow_and_update().clone();
-    checker.reconcile(&sources.host.borrow_and_update().clone());
+    reconcile(&mut checker, &mut sources.host, &mut options);
     checker.publish(&report);
     let mut saved = (report.borrow().clone(), checker.ttl_update_times());
     // Saves run one at a time in the background, so that a stalled disk does not delay check
@@ -120,13 +129,10 @@ pub(crate) async fn run_with_options(
         tokio::select! {
             () = shutdown.cancelled() => break,
             changed = sources.host.changed() => match changed {
-                Ok(()) => checker.reconcile(&sources.host.borrow_and_update().clone()),
+                Ok(()) => reconcile(&mut checker, &mut sources.host, &mut options),
                 Err(_) => break,
             },
-            Ok(()) = options.changed() => {
-                checker.options = options.borrow_and_update().clone();
-                checker.reconcile(&sources.host.borrow_and_update().clone());
-            }
+            Ok(()) = options.changed() => reconcile(&mut checker, &mut sources.host, &mut options),
             Some(outcome) = outcomes.recv() => checker.record_outcome(outcome),
             Some(update) = updates.recv() => checker.handle_update(update),
             Some(_) = checker.tasks.join_next() => {}

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mesh_core::catalog::{KeyHash, POOL_KEY};
+use mesh_core::catalog::KeyHash;
 use mesh_core::hash::sha256;
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::ServiceName;
@@ -115,7 +115,7 @@ impl CertificateReader {
             !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
         });
         match lacking {
-            Some(file) if file.meta.contains_key(POOL_KEY) => Err(ConsulError::Denied(format!(
+            Some(file) if file.pool_name().is_some() => Err(ConsulError::Denied(format!(
                 "{service} has a pool on this host, and a pool cannot read its private key"
             ))),
             Some(file) => Err(ConsulError::Denied(format!(

@@ -43,7 +43,7 @@ pub(super) fn agent_service(spec: &InstanceSpec, address: SocketAddr) -> Value {
     json!({
         "ID": service_id(spec),
         "Service": spec.service,
-        "Tags": labels::get(&spec.meta, labels::TAGS),
+        "Tags": spec.tags(),
         "Address": address.ip(),
         "Port": address.port(),
         "Meta": meta.collect::<BTreeMap<_, _>>(),
@@ -98,7 +98,7 @@ pub(super) fn check(
         "Output": check.output,
         "ServiceID": spec.map(service_id).unwrap_or_default(),
         "ServiceName": spec.map_or("", |spec| spec.service.as_str()),
-        "ServiceTags": spec.map(|spec| labels::get(&spec.meta, labels::TAGS)).unwrap_or_default(),
+        "ServiceTags": spec.map(InstanceSpec::tags).unwrap_or_default(),
         "Type": check.kind,
         "Definition": {},
         "CreateIndex": index,

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 
 use mesh_core::api::{CatalogInstance, CatalogNode, CatalogScope};
-use mesh_core::consul::labels;
 use serde::Serializer;
 use serde_json::{Value, json};
 
@@ -72,7 +71,7 @@ impl CatalogQuery {
     }
 
     fn matches(&self, CatalogInstance { node, spec }: &CatalogInstance) -> bool {
-        let tags = labels::get(&spec.meta, labels::TAGS);
+        let tags = spec.tags();
         let has_tag = |wanted: &String| tags.iter().any(|tag| tag.to_lowercase() == *wanted);
         self.matches_node(node) && self.tags.iter().all(has_tag)
     }
@@ -171,9 +170,7 @@ impl ScopedQuery<'_> {
     fn tags_by_service(&self) -> BTreeMap<&str, BTreeSet<String>> {
         let mut tags = BTreeMap::<_, BTreeSet<_>>::new();
         for (_, _, CatalogInstance { spec, .. }) in self.instances() {
-            tags.entry(spec.service.as_str())
-                .or_default()
-                .extend(labels::get(&spec.meta, labels::TAGS));
+            tags.entry(spec.service.as_str()).or_default().extend(spec.tags());
         }
         tags
     }

@@ -94,7 +94,7 @@ pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
 /// Returns the health of an instance whose checks have not run yet. A pool's slot has just
 /// passed them, and the pool itself has none.
 fn unknown_health(declared: &DeclaredInstance) -> HealthChange {
-    let is_pooled = declared.file.meta.contains_key(mesh_core::catalog::POOL_KEY);
+    let is_pooled = declared.file.pool_name().is_some();
     HealthChange {
         health: if is_pooled { Health::Passing } else { Health::Critical },
         checks: BTreeMap::new(),

@@ -139,7 +139,7 @@ impl Checker {
         for (name, check) in with_names(&declared.file.checks) {
             let (state, updated_at) = match last_results.get(&name) {
                 Some((status, updated_at)) => (CheckState::Restored(status.clone()), *updated_at),
-                None if declared.file.is_slot() => {
+                None if self.options.get(id).is_some_and(|options| options.slot_of.is_some()) => {
                     let status =
                         CheckStatus { passing: true, output: "passed at startup".to_owned() };
                     (CheckState::Known { status, opposite_streak: 0 }, None)

@@ -55,6 +55,30 @@ fn check_names_are_unique_and_short() {
 }
 
 #[tokio::test]
+async fn pool_key_in_meta_does_not_pass_a_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let instance = |name: &str| {
+        format!(
+            "[instance.{name}]\nservice = 'a'\nport = 8080\nmeta.mesh-pool = 'blue'\n\
+             check = [{{ ttl = '1h' }}]\n"
+        )
+    };
+    // The second one even has the name that a slot would have.
+    for name in ["a", "blue-8080"] {
+        let (_hosts, host) = watch::channel(host(&instance(name)));
+        assert_eq!(host.borrow().instances[&id(name)].file.is_slot(), name != "a");
+        let (report, shutdown) = (watch::Sender::new(Arc::default()), CancellationToken::new());
+        let (mut seen, (_words, words)) = (report.subscribe(), mpsc::channel(1));
+        let sources = Sources { host, words: Arc::new(words.into()), cgroups: None };
+        let task =
+            tokio::spawn(run(sources, report, HealthStore::new(dir.path()), shutdown.clone()));
+        until(&mut seen, name, Some(Health::Critical)).await;
+        shutdown.cancel();
+        task.await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn health_follows_checks_and_host_files() {
     let dir = tempfile::tempdir().unwrap();
     let up = TcpListener::bind("127.0.0.1:0").await.unwrap();

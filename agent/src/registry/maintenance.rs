@@ -144,9 +144,7 @@ impl HostState {
     /// # Errors
     /// Fails if there is neither, listing the declared instances.
     pub fn meant(&self, name: &InstanceId) -> Result<Vec<InstanceId>, String> {
-        let is_in_pool = |file: &InstanceFile| {
-            file.meta.get(mesh_core::catalog::POOL_KEY).is_some_and(|pool| pool == name.as_str())
-        };
+        let is_in_pool = |file: &InstanceFile| file.pool_name() == Some(name.as_str());
         if self.instances.get(name).is_some_and(|one| !is_in_pool(&one.file)) {
             return Ok(vec![name.clone()]);
         }

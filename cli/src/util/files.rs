@@ -256,7 +256,8 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
         checked.host_files += 1;
         match hostfile::parse_definitions_bytes(&file.path.display().to_string(), &file.bytes) {
             Ok(instances) => {
-                checked.instances += instances.iter().filter(|one| !one.file.is_slot()).count();
+                checked.instances +=
+                    instances.iter().filter(|one| one.options.slot_of.is_none()).count();
                 host_files.push((file, instances));
             }
             Err(errors) => checked.errors.extend(errors),

@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};
+pub(crate) use pool::pool_name;
 pub use pool::{POOL_KEY, SCALING_DOWN, WAKE_KEY};
 use serde::{Deserialize, Serialize};
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::catalog::InstanceSpec;
 use crate::limits::META_BYTES_MAX;
 
 /// The start of every label's key. Consul allows no colon in its own metadata keys.
@@ -56,6 +57,13 @@ pub fn take(meta: &mut BTreeMap<String, String>, key: &str) -> Vec<String> {
     let items = get(meta, key);
     put(meta, key, &[""; 0]);
     items
+}
+
+impl InstanceSpec {
+    /// Returns the instance's tags.
+    pub fn tags(&self) -> Vec<String> {
+        get(&self.meta, TAGS)
+    }
 }
 
 /// Returns whether `text` can be a tag.

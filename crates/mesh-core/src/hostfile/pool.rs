@@ -126,7 +126,12 @@ impl Pool {
 impl InstanceFile {
     /// Returns whether the instance is a slot of a pool.
     pub fn is_slot(&self) -> bool {
-        !self.is_client_only() && self.meta.contains_key(POOL_KEY)
+        !self.is_client_only() && self.pool_name().is_some()
+    }
+
+    /// Returns the name of the pool that this stands for, or is a slot of.
+    pub fn pool_name(&self) -> Option<&str> {
+        crate::catalog::pool_name(&self.id, self.port, &self.meta)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::load::Load;
 use crate::api::PoolStatus;
-use crate::catalog::{Health, Instance, Liveness, POOL_KEY};
+use crate::catalog::{Health, Instance, Liveness};
 use crate::hostfile::Pool;
 use crate::state::MeshState;
 use crate::stream::{PoolAssignment1, PoolReport1};
@@ -95,7 +95,7 @@ fn registered_slots(state: &MeshState, pool: &Instance) -> u32 {
     let on_node =
         state.services.get(&pool.spec.service).and_then(|of| of.instances.get(&pool.node));
     let specs = on_node.into_iter().flat_map(|all| all.values()).map(|one| &one.spec);
-    let members = specs.filter(|spec| spec.meta.get(POOL_KEY) == pool.spec.meta.get(POOL_KEY));
+    let members = specs.filter(|spec| spec.pool_name() == pool.spec.pool_name());
     members.map(|spec| u32::from(!spec.is_pool() && !spec.is_scaling_down())).sum()
 }
 
