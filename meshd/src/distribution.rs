@@ -3,22 +3,19 @@
 //! [`admission`] rate-limits new streams. [`notifier`] wakes the [`subscribers`] that a change
 //! affects, and [`mesh_core::batch_plan`] decides what to send. [`cache`] encodes each resource once
 //! for all streams, and [`history`] retains the base states for deltas. [`stream`] is the task of
-//! one agent, [`health`] commits its health reports, and [`wire`] frames its messages. [`edges`] adds
-//! sites and secrets, and [`delivery`] waits until they have arrived.
+//! one agent, [`health`] commits its health reports, and [`wire`] frames its messages. [`delivery`] waits
+//! until secrets have arrived.
 
 pub(crate) mod acks;
 mod admission;
 mod cache;
 pub(crate) mod delivery;
 mod drains;
-mod edges;
 mod health;
 mod history;
 mod latest;
 pub(crate) mod notifier;
-pub(crate) mod options;
 mod queue;
-mod rollouts;
 mod stream;
 mod subscribers;
 #[cfg(test)]
@@ -30,7 +27,6 @@ use std::sync::Arc;
 
 pub(crate) use admission::AdmissionLimiter;
 pub(crate) use cache::ResourceCache;
-pub(crate) use edges::EdgeCache;
 pub(crate) use history::StateHistory;
 use mesh_raft::Node;
 pub(crate) use stream::{Caller, open};
@@ -51,8 +47,6 @@ pub(crate) struct Distributor {
     pub(crate) node: Node,
     /// Serialized resources, shared by all streams. Derived.
     pub(crate) cache: ResourceCache,
-    /// The same for sites and secrets. Derived.
-    pub(crate) edges: EdgeCache,
     pub(crate) credentials: Arc<Credentials>,
     /// Recent states, as bases for deltas. Ephemeral.
     pub(crate) history: StateHistory,

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use mesh_core::feature::Feature;
 use mesh_core::name::{NodeName, ServerName};
-use mesh_core::policy::ProxyOptions;
 use mesh_core::recording::{RecordedRow, RecordingReport};
 use mesh_net::tasks::Stop;
 use mesh_net::{clock, files};
@@ -85,7 +85,7 @@ impl Recording {
     }
 
     async fn keep_merged(&self, node: &Node) {
-        while node.leader().is_none() || node.state().feature_level < ProxyOptions::LEVEL {
+        while node.leader().is_none() || !node.state().supports(Feature::Recording) {
             sleep(JOIN_PAUSE).await;
         }
         let (mut due, mut peers) = (Instant::now(), Vec::new());

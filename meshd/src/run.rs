@@ -33,7 +33,7 @@ use crate::controllers::scale::{self, Autoscaler};
 use crate::credentials::{self, Credentials, IssuerCell};
 use crate::disk::DataDir;
 use crate::distribution::{
-    AdmissionLimiter, Distributor, EdgeCache, ResourceCache, StateHistory, Subscribers, notifier,
+    AdmissionLimiter, Distributor, ResourceCache, StateHistory, Subscribers, notifier,
 };
 use crate::error::RunError;
 use crate::events::{self, Events};
@@ -301,7 +301,6 @@ fn assemble(config: &Config, deps: &Deps, credentials: Credentials) -> Arc<Serve
     let distributor = Arc::new(Distributor {
         node: node.clone(),
         cache: ResourceCache::default(),
-        edges: EdgeCache::default(),
         credentials: Arc::clone(&credentials),
         history: StateHistory::default(),
         subscribers: Subscribers::default(),

@@ -3,6 +3,7 @@
 //! State kind: *replicated*. Heartbeats are *ephemeral*: only changes of `Liveness` are written to
 //! the log.
 
+mod attributes;
 mod maintenance;
 mod pool;
 
@@ -11,6 +12,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+pub use attributes::InstanceAttributes;
 pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};
 pub(crate) use pool::pool_name;
 pub use pool::{POOL_KEY, SCALING_DOWN, WAKE_KEY};
@@ -18,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use crate::compat::catalog_aliases::*;
+use crate::feature::Feature;
 use crate::limits;
 use crate::name::{InstanceId, NodeName, ServiceName, ZoneName};
 use crate::revision::Revision;
@@ -355,7 +358,7 @@ impl InstanceSpec {
     pub const WEIGHT: u32 = 100;
 
     /// The feature level that introduced instances without a port.
-    pub const CLIENT_ONLY_LEVEL: u32 = 4;
+    pub const CLIENT_ONLY_LEVEL: u32 = Feature::ClientOnlyInstances.level();
 
     /// Returns whether the instance has no port and only calls other services. It entitles its node
     /// to the service's certificate, but is never an endpoint.
@@ -373,7 +376,7 @@ impl InstanceSpec {
 
     /// Like `check`, for a mesh at `feature_level`, which may allow an instance without a port.
     pub(crate) fn check_at_level(&self, feature_level: u32) -> Result<(), InvalidInstance> {
-        if self.is_client_only() && feature_level < Self::CLIENT_ONLY_LEVEL {
+        if self.is_client_only() && !Feature::ClientOnlyInstances.is_supported_at(feature_level) {
             return Err(InvalidInstance::Port(self.id.clone()));
         }
         if !(1..=limits::INSTANCE_WEIGHT_MAX).contains(&self.weight) {

@@ -1,10 +1,11 @@
 //! The commands in the Raft log, which is the source of truth for all replicated state.
 //!
-//! Every command kind has its version in its name (`EnrolNode1`). A released version never gains a
-//! field. A new field needs a new variant, which is proposed only after every voter reports a
-//! feature level that supports it. Decoding is strict, and a command that cannot be decoded stops
-//! the server.
+//! [`CommandKind`] holds the commands up to feature level 4. It is released, so neither it nor its
+//! payloads gain anything; later commands are a [`TableChange`]. A command is proposed only after
+//! every voter reports a feature level that supports it. Decoding is strict, and a command that
+//! cannot be decoded stops the server.
 
+mod entry;
 mod groups;
 mod outcome;
 mod scale;
@@ -14,6 +15,7 @@ mod usage;
 
 use std::collections::BTreeMap;
 
+pub use entry::{InstanceSync, LogEntry, TableChange, TableCommand};
 pub use groups::GroupChange1;
 pub use outcome::{Outcome, Rejected};
 pub use scale::ScaleChange1;
@@ -25,9 +27,10 @@ pub use usage::UsageChange1;
 #[doc(hidden)]
 pub use crate::catalog::HealthChange;
 use crate::catalog::{InstanceSpec, KeyHash, Liveness, NodePolicy};
+use crate::feature::Feature;
 use crate::identity::TrustDomain;
 use crate::name::{Datacenter, InstanceId, NodeName, RequestId, ServerName, TokenId, ZoneName};
-use crate::policy::{AccessMode, PolicyFile, ProxyOptions};
+use crate::policy::{AccessMode, PolicyFile};
 use crate::query::TapFilter;
 pub use crate::replicated::ServerRecord;
 use crate::rollout::RolloutChange1;
@@ -164,6 +167,14 @@ impl CommandKind {
     /// Returns the feature level that every server must support before this command may enter the
     /// log.
     pub fn level(&self) -> u32 {
+        self.feature().level()
+    }
+
+    /// Returns the newest feature that the command uses.
+    pub fn feature(&self) -> Feature {
+        let newest = |features: &[Feature]| {
+            Feature::newest(features.iter().copied()).unwrap_or(Feature::Catalog)
+        };
         match self {
             Self::InitMesh1(_)
             | Self::CreateToken1(_)
@@ -179,32 +190,35 @@ impl CommandKind {
             | Self::SetLiveness1(_)
             | Self::Revoke1(_)
             | Self::SetFeatureLevel1(_)
-            | Self::SetServerLevel1(_) => 1,
-            Self::ApplyPolicy1(apply) => apply.level(),
-            Self::Restore1(restore) => restore.state.level(),
-            Self::StageCa1(_)
-            | Self::StepCa1(_)
-            | Self::RequestAnchor1(_)
-            | Self::ReplaceServer1(_)
-            | Self::LogIn1(_)
-            | Self::EndTrial1(_)
-            | Self::Tap1(_)
-            | Self::TapDenied1(_)
-            | Self::DrainNode1(_)
-            | Self::AcceptLoss1(_)
-            | Self::ForgetNodes1(_) => 2,
-            Self::SetAccess1 { .. } => 3,
-            Self::LeaveNode1(_)
-            | Self::WatchPolicy1 { .. }
-            | Self::RequestMaintenance1 { .. }
-            | Self::ChangeRollout1(_)
-            | Self::ChangeSecrets1(_)
-            | Self::ChangeUsage1(_)
-            | Self::ChangeGroup1(..)
-            | Self::ChangeScale1(..)
-            | Self::SyncSources1(_)
-            | Self::Restore2(_) => 4,
-            Self::Asked1(wrapper) => wrapper.kind.level().max(2),
+            | Self::SetServerLevel1(_) => Feature::Catalog,
+            Self::ApplyPolicy1(apply) => {
+                let confirmation = apply.confirm_ms.map(|_| Feature::PolicyHistory);
+                let features = apply.files.iter().map(PolicyFile::feature).chain(confirmation);
+                newest(&Vec::from_iter(features))
+            }
+            Self::Restore1(restore) => restore.state.feature(),
+            Self::Restore2(restore) => {
+                newest(&[restore.core.state.feature(), restore.extensions.feature()])
+            }
+            Self::Asked1(wrapper) => newest(&[Feature::RequestIds, wrapper.kind.feature()]),
+            Self::StageCa1(_) | Self::StepCa1(_) | Self::RequestAnchor1(_) => Feature::CaRotation,
+            Self::ReplaceServer1(_) => Feature::ServerReplacement,
+            Self::LogIn1(_) => Feature::OperatorLogins,
+            Self::EndTrial1(_) => Feature::PolicyHistory,
+            Self::Tap1(_) | Self::TapDenied1(_) => Feature::Taps,
+            Self::DrainNode1(_) | Self::AcceptLoss1(_) | Self::ForgetNodes1(_) => {
+                Feature::NodeLifecycle
+            }
+            Self::SetAccess1 { .. } => Feature::AccessMode,
+            Self::LeaveNode1(_) => Feature::NodeLeave,
+            Self::WatchPolicy1 { .. } => Feature::Recording,
+            Self::RequestMaintenance1 { .. } => Feature::RemoteMaintenance,
+            Self::ChangeRollout1(_) => Feature::Rollouts,
+            Self::ChangeSecrets1(_) => Feature::Secrets,
+            Self::ChangeUsage1(_) => Feature::Metering,
+            Self::ChangeGroup1(..) => Feature::HostGroups,
+            Self::ChangeScale1(..) => Feature::Scaling,
+            Self::SyncSources1(_) => Feature::RegistrySources,
         }
     }
 }
@@ -480,16 +494,6 @@ pub struct ApplyPolicy1 {
     /// Rolls the version back after this many milliseconds unless it is confirmed. Requires feature
     /// level 2.
     pub confirm_ms: Option<u64>,
-}
-
-impl ApplyPolicy1 {
-    /// Returns the feature level that this command requires.
-    fn level(&self) -> u32 {
-        if self.files.iter().any(PolicyFile::needs_level_4) {
-            return ProxyOptions::LEVEL;
-        }
-        if self.confirm_ms.is_some() { 2 } else { 1 }
-    }
 }
 
 /// See [`CommandKind::EndTrial1`].

@@ -2,22 +2,28 @@
 //!
 //! A resource depends only on one service's policy and instances. A change is therefore compiled
 //! once for each affected service, and all subscribed agents share the encoded result. The
-//! exceptions are [`EdgeIndex`] and shared policy, for which an apply also marks the dependent
+//! exceptions are sites, end users and shared policy, for which an apply also marks the dependent
 //! services as changed.
+//!
+//! `ClusterState::agent_config` is all that an agent receives. The functions here that take a bare
+//! `MeshState` compile one part of it, without the policy index.
 
 mod affected;
+mod agent;
 mod downgrade;
 mod edge;
 mod idle_pools;
+mod lower;
 mod metering;
+mod released;
 mod rollout;
 
 use std::net::SocketAddr;
 
 pub use affected::{Touched, touched};
-pub use edge::EdgeIndex;
+pub use agent::{AgentConfig, OpenSecret};
 pub(crate) use edge::site_routes;
-pub use metering::MeteringIndex;
+pub use released::{EdgeIndex, MeteringIndex};
 
 use crate::catalog::{Health, Instance, Liveness};
 use crate::name::{ServiceName, SubsetName};
@@ -27,7 +33,7 @@ use crate::resource::{
     Resource, ResourceKey, ServiceAccess, ServiceEndpoints, ServiceRoutes,
 };
 use crate::revision::Revision;
-use crate::state::{MeshState, PolicyOfService};
+use crate::state::{MeshState, PolicyOfService, PolicyView};
 
 /// The default request timeout, in milliseconds.
 pub const TIMEOUT_MS_DEFAULT: u64 = Protocol::Http.default_timeout_ms();
@@ -39,11 +45,17 @@ pub const CONNECT_TIMEOUT_MS_DEFAULT: u64 = 2_000;
 /// Compiles the resource for `key` at the state's revision, or returns `None` before `mesh init`.
 /// An unknown service has routes and access rules (deny by default) but no endpoints.
 pub fn resource(state: &MeshState, key: &ResourceKey) -> Option<Resource> {
+    resource_of(state.view(), key)
+}
+
+fn resource_of(state: PolicyView<'_>, key: &ResourceKey) -> Option<Resource> {
     match key {
         ResourceKey::Bundle => state.bundle().map(Resource::Bundle),
-        ResourceKey::Routes(service) => routes(state, service).map(Box::new).map(Resource::Routes),
-        ResourceKey::Endpoints(service) => Some(Resource::Endpoints(endpoints(state, service))),
-        ResourceKey::Access(service) => access(state, service).map(Resource::Access),
+        ResourceKey::Routes(service) => {
+            routes_of(state, service).map(Box::new).map(Resource::Routes)
+        }
+        ResourceKey::Endpoints(service) => Some(Resource::Endpoints(endpoints(&state, service))),
+        ResourceKey::Access(service) => access_of(state, service).map(Resource::Access),
     }
 }
 
@@ -69,8 +81,13 @@ pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
 
 /// Compiles the routes of `service`, or returns `None` before `mesh init`.
 pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes> {
+    routes_of(state.view(), service)
+}
+
+fn routes_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceRoutes> {
+    let state = view.state;
     let entry = state.policy.services.get(service);
-    let effective = state.effective_policy(service);
+    let effective = view.effective_policy(service);
     let policy = effective.as_deref();
     let timeout_ms = request_timeout_ms(policy);
     let resilience = policy.map(|p| p.resilience.clone()).unwrap_or_default();
@@ -92,7 +109,7 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
             hosts: external.hosts.iter().map(|host| host.without_status()).collect(),
             tls: external.tls.clone(),
             connect_timeout_ms,
-            access: access(state, service)?,
+            access: access_of(view, service)?,
         }))
     };
     Some(ServiceRoutes {
@@ -199,11 +216,16 @@ pub(crate) fn subsets_of(policy: &ServicePolicy, instance: &Instance) -> Vec<Sub
 
 /// Compiles the access rules and limits of `service`, or returns `None` before `mesh init`.
 pub fn access(state: &MeshState, service: &ServiceName) -> Option<ServiceAccess> {
+    access_of(state.view(), service)
+}
+
+fn access_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceAccess> {
+    let state = view.state;
     let mesh = state.mesh.as_ref()?;
     let entry = state.policy.services.get(service);
-    let effective = state.effective_policy(service);
+    let effective = view.effective_policy(service);
     let policy = effective.as_deref();
-    let rules = state.effective_rules(service);
+    let rules = view.effective_rules(service);
     let own_version = entry.map_or(0, |entry| latest_version(entry));
     Some(ServiceAccess {
         service: service.clone(),

@@ -4,14 +4,15 @@
 //!
 //! - `name` and `identity` define names and SPIFFE IDs. `revision`, `time` and `hash` are small
 //!   value types.
+//! - `feature` is the table of features and their levels.
 //! - `catalog`, `policy` and `secret` define what users declare.
 //! - `command` defines Raft log entries, `state` the state machine and `audit` the audit chain.
 //! - `compile` derives each `resource` from the state.
 //! - `path`, `access`, `route` and `inspect` evaluate a single request.
-//! - `share` divides a rate limit among hosts, and `flow` aggregates traffic.
+//! - `quota` divides a rate limit among hosts, and `flow` aggregates traffic.
 //! - `diagnosis` decides whether traffic works.
 //! - `intercept` generates a host's nftables rules.
-//! - `stream`, `ask` and `api` define the wire types, and `redact` removes secrets from text.
+//! - `stream`, `query` and `api` define the wire types, and `redact` removes secrets from text.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

@@ -6,6 +6,7 @@
 
 mod assertion;
 mod balance;
+mod companions;
 mod consul;
 mod cors;
 mod diff;
@@ -14,6 +15,7 @@ mod external;
 mod fault;
 mod headers;
 mod index;
+pub(crate) mod keys;
 mod lint;
 mod matcher;
 mod metering;
@@ -36,6 +38,7 @@ pub mod text;
 
 pub use assertion::PolicyTest;
 pub use balance::{Balance, Balancer, HashKey, Locality};
+pub use companions::{OptionsByRoute, RouteOptions, RuleOptions, SiteOptions};
 pub use consul::ConsulPolicy;
 pub(crate) use cors::origin;
 pub use cors::{Cors, InvalidOrigin, preflight};
@@ -76,26 +79,27 @@ pub use user::{
 
 #[doc(hidden)]
 pub use crate::compat::policy_aliases::*;
+use crate::feature::Feature;
 use crate::name::ServiceName;
 pub use crate::tomltext::{Meta, Origin};
 
 extension::extensions! {
     /// `[[meter.NAME]]`.
-    Meter(Meter),
+    Meter(Meter) = Metering,
     /// `[[quota.NAME]]`.
-    Quota(UsageQuota),
+    Quota(UsageQuota) = Quotas,
     /// `[scale.NAME]`.
-    Scale(ScalePolicy),
+    Scale(ScalePolicy) = Scaling,
     /// `[defaults]`.
-    Defaults(Defaults),
+    Defaults(Defaults) = SharedPolicy,
     /// `[[allow."PATTERN"]]` or `[[deny."PATTERN"]]`.
-    PatternRule(PatternRule),
+    PatternRule(PatternRule) = SharedPolicy,
     /// `[[test.NAME]]`.
-    Test(PolicyTest),
+    Test(PolicyTest) = PolicyTests,
     /// `[rollout.NAME]`.
-    Rollout(Rollout),
+    Rollout(Rollout) = Rollouts,
     /// `[consul]`.
-    Consul(ConsulPolicy),
+    Consul(ConsulPolicy) = ConsulApi,
 }
 
 /// A policy object.
@@ -110,7 +114,7 @@ pub enum PolicyObject {
     Limit(Limit),
     /// `[external.NAME]`.
     External(External),
-    /// The proxy options in `[service.NAME]`, if it sets any. It follows the service's own object.
+    /// The further keys of the service, rule or site that it follows, if that sets any.
     Options(ServiceOptions),
     /// `[site.NAME]`.
     Site(Box<Site>),
@@ -173,7 +177,7 @@ impl PolicyObject {
             Self::Rule(rule) => rule.id.to_string(),
             Self::Limit(limit) => limit.id.to_string(),
             Self::External(external) => format!("external.{}", external.service),
-            Self::Options(options) => format!("service.{}/options", options.service),
+            Self::Options(options) => format!("{}/options", options.table_id()),
             Self::Site(site) => format!("site.{}", site.name),
             Self::Issuer(issuer) => format!("issuer.{}", issuer.name),
             Self::Acme(provider) => format!("acme.{}", provider.name),
@@ -196,21 +200,61 @@ impl PolicyObject {
         }
     }
 
-    /// Returns whether the object needs feature level [`ProxyOptions::LEVEL`].
+    /// Returns whether the object needs feature level [`ProxyOptions::LEVEL`] or a higher one.
     pub fn needs_level_4(&self) -> bool {
+        self.feature().level() >= ProxyOptions::LEVEL
+    }
+
+    /// Returns the newest feature that the object uses.
+    pub fn feature(&self) -> Feature {
+        let feature = match self {
+            Self::Service(policy) => policy.feature(),
+            Self::Rule(rule) => rule.feature(),
+            Self::Limit(limit) => limit.feature(),
+            Self::External(external) => external.feature(),
+            Self::Options(table) => Some(table.options.feature()),
+            Self::Site(_) | Self::Acme(_) => Some(Feature::Sites),
+            Self::Issuer(_) => Some(Feature::EndUsers),
+            Self::Extension(extension) => Some(extension.feature()),
+        };
+        feature.unwrap_or(Feature::Catalog)
+    }
+
+    /// Returns the options, if the object holds those of a `[service.NAME]` table.
+    pub fn service_options(&self) -> Option<&ServiceOptions> {
         match self {
-            Self::Options(_)
-            | Self::Site(_)
-            | Self::Issuer(_)
-            | Self::Acme(_)
-            | Self::Extension(_) => true,
-            Self::External(external) => external.needs_level_4(),
-            Self::Service(policy) => {
-                policy.routes.iter().any(|route| route.secrets().next().is_some())
-            }
-            Self::Rule(rule) => rule.needs_level_4(),
-            Self::Limit(limit) => limit.key.iter().any(LimitKey::needs_context),
+            Self::Options(table) if table.is_of_service() => Some(table),
+            _ => None,
         }
+    }
+}
+
+// The values that feature level 4 added to released types. No others will be added.
+
+impl ServicePolicy {
+    pub(crate) fn feature(&self) -> Option<Feature> {
+        self.routes.iter().flat_map(Route::secrets).next().map(|_| Feature::Secrets)
+    }
+}
+
+impl Rule {
+    pub(crate) fn feature(&self) -> Option<Feature> {
+        let has_pattern = self.callers().iter().any(Source::is_pattern);
+        let feature = if has_pattern { Feature::CallerPatterns } else { Feature::EndUsers };
+        self.needs_level_4().then_some(feature)
+    }
+}
+
+impl Limit {
+    pub(crate) fn feature(&self) -> Option<Feature> {
+        self.key.iter().any(LimitKey::needs_context).then_some(Feature::EndUsers)
+    }
+}
+
+impl External {
+    pub(crate) fn feature(&self) -> Option<Feature> {
+        let remote_only = self.has_remote_only_hosts().then_some(Feature::RemoteOnlyHosts);
+        self.discovery().map(|_| Feature::RegistrySources).or(remote_only)
     }
 }
 
@@ -230,5 +274,10 @@ impl PolicyFile {
     /// Returns whether any of its objects needs feature level [`ProxyOptions::LEVEL`].
     pub fn needs_level_4(&self) -> bool {
         self.objects.iter().any(PolicyObject::needs_level_4)
+    }
+
+    /// Returns the newest feature that its objects use.
+    pub fn feature(&self) -> Feature {
+        Feature::newest(self.objects.iter().map(PolicyObject::feature)).unwrap_or(Feature::Catalog)
     }
 }

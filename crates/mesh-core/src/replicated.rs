@@ -3,6 +3,7 @@
 //! They are below [`crate::command`], because a restore command carries a whole state.
 //! [`crate::state`] exports them, and has the code that queries and changes them.
 
+pub(crate) mod policy_index;
 mod scale;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ pub use scale::ScaleOverride;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{AuditLog, AuditScope};
-use crate::catalog::{Instance, InstanceSpec, KeyHash, Node};
+use crate::catalog::{Instance, InstanceAttributes, KeyHash, Node};
+use crate::feature::Feature;
 use crate::identity::TrustDomain;
 #[cfg(doc)]
 use crate::limits::ADDRESSES_MAX;
@@ -28,8 +30,8 @@ use crate::trust::{CertAuthority, Login, Revocation, Token};
 
 /// The replicated data that is not in [`MeshState`], which cannot gain a field.
 ///
-/// It requires feature level 4, and is stored only if it is not empty. Each field is omitted while
-/// it is empty, so that adding one changes no stored bytes.
+/// It is stored only if it is not empty. Each table is omitted while it is empty, so that adding one
+/// changes no stored bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StateExtensions {
@@ -45,12 +47,22 @@ pub struct StateExtensions {
     pub(crate) trial_gates: Option<Arc<crate::rollout::TrialGates>>,
     #[serde(skip_serializing_if = "crate::group::GroupStore::is_empty")]
     pub(crate) groups: crate::group::GroupStore,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) instance_attributes: OrdMap<(NodeName, InstanceId), Arc<InstanceAttributes>>,
+    #[serde(skip)]
+    pub(crate) policy_index: policy_index::PolicyIndex,
 }
 
 impl StateExtensions {
     /// Returns whether there is nothing to store.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns the newest feature that a release needs in order to read these tables.
+    pub(crate) fn feature(&self) -> Feature {
+        let features = self.instance_attributes.values().map(|attributes| attributes.feature());
+        Feature::newest(features).unwrap_or(Feature::StateExtensions)
     }
 }
 
@@ -119,22 +131,27 @@ pub struct MeshState {
 impl MeshState {
     /// Returns the feature level that a release needs in order to read this state.
     pub fn level(&self) -> u32 {
+        self.feature().level()
+    }
+
+    /// Returns the newest feature that a release needs in order to read this state.
+    pub(crate) fn feature(&self) -> Feature {
         let replaced = self.policy.trial.iter().flat_map(|trial| trial.replaced.values().flatten());
-        if self.policy.files.values().chain(replaced).any(|one| one.file.needs_level_4()) {
-            return crate::policy::ProxyOptions::LEVEL;
-        }
+        let of_policy = self.policy.files.values().chain(replaced).map(|one| one.file.feature());
         let nodes = self.services.values().flat_map(|service| service.instances.values());
-        if nodes.flat_map(|instances| instances.values()).any(|one| one.spec.is_client_only()) {
-            return InstanceSpec::CLIENT_ONLY_LEVEL;
-        }
-        if self.access_modified.is_some() {
-            return 3;
-        }
-        let has_policy_history = !self.policy.versions.is_empty() || self.policy.trial.is_some();
-        let has_audit_log = self.audit_logs().next().is_some();
-        let has_logins_or_addresses = !self.logins.is_empty() || !self.addresses.is_empty();
-        let has_level_2_data = self.ca.is_some() || has_audit_log || has_logins_or_addresses;
-        if has_level_2_data || has_policy_history { 2 } else { 1 }
+        let mut instances = nodes.flat_map(|instances| instances.values());
+        let has_history = !self.policy.versions.is_empty() || self.policy.trial.is_some();
+        let used = [
+            (instances.any(|one| one.spec.is_client_only()), Feature::ClientOnlyInstances),
+            (self.access_modified.is_some(), Feature::AccessMode),
+            (has_history, Feature::PolicyHistory),
+            (self.audit_logs().next().is_some(), Feature::AuditLog),
+            (!self.logins.is_empty(), Feature::OperatorLogins),
+            (!self.addresses.is_empty(), Feature::VirtualIps),
+            (self.ca.is_some(), Feature::CaRotation),
+        ];
+        let used = used.into_iter().filter_map(|(is_used, feature)| is_used.then_some(feature));
+        Feature::newest(of_policy.chain(used)).unwrap_or(Feature::Catalog)
     }
 
     /// Returns the audit log for one kind of principal, or `None` if it has never been written.
@@ -212,7 +229,8 @@ pub struct Policy {
     pub version: u64,
     /// The active files, by name.
     pub files: OrdMap<String, Arc<ActiveFile>>,
-    /// The policy of each service, which `apply` derives from the files.
+    /// The policy of each service, which `apply` derives from the files. It also holds the only
+    /// copy of the endpoints that registry sources have discovered.
     pub services: OrdMap<ServiceName, Arc<PolicyOfService>>,
     /// The history, by version. Requires feature level 2 and is omitted when empty.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]

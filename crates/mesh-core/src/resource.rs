@@ -53,8 +53,8 @@ pub enum Resource {
     /// See [`ResourceKey::Access`].
     Access(ServiceAccess),
     /// Follows the routes of a service that sets options, in the same batch and under the same key.
-    /// Routes without it imply the default options. It is sent only to agents that announce
-    /// `ProxyOptions::LEVEL`.
+    /// Routes without it imply the default options. The further keys of rules and sites follow the
+    /// access rules in the same way. It is sent only to agents that announce `ProxyOptions::LEVEL`.
     Options(Box<ServiceOptions>),
     /// Follows the access rules of a service that has sites, secrets or end users, in the same batch
     /// and under the same key. Access rules without it imply that there are none. It is sent only to
@@ -71,6 +71,9 @@ impl Resource {
             Self::Endpoints(endpoints) => ResourceKey::Endpoints(endpoints.service.clone()),
             Self::Access(access) => ResourceKey::Access(access.service.clone()),
             Self::Edge(edge) => ResourceKey::Access(edge.service.clone()),
+            Self::Options(options) if options.follows_access => {
+                ResourceKey::Access(options.service.clone())
+            }
             Self::Options(options) => ResourceKey::Routes(options.service.clone()),
         }
     }

@@ -4,6 +4,7 @@
 mod access;
 mod addresses;
 mod apply;
+mod attributes;
 mod audit;
 mod audit_format;
 mod ca;
@@ -23,6 +24,7 @@ mod rollouts;
 mod scale;
 mod secrets;
 mod sources;
+mod table;
 mod trust;
 mod usage;
 
@@ -34,6 +36,7 @@ pub use diff::ChangeVisitor;
 pub use events::StateEvent;
 pub use history::{PolicyTexts, undo};
 use imbl::OrdMap;
+pub(crate) use policy::PolicyView;
 
 use crate::catalog::{Instance, ServiceGlob};
 #[doc(hidden)]

@@ -29,7 +29,7 @@ use crate::command::{
 use crate::identity::CaRole;
 use crate::limits::TOKEN_SECONDS_MAX;
 use crate::name::ServiceName;
-use crate::policy::{AccessMode, PolicyFile, text};
+use crate::policy::{AccessMode, PolicyFile, PolicyObject, text};
 use crate::query::TapFilter;
 use crate::state::MeshState;
 use crate::time::UnixMillis;
@@ -335,7 +335,11 @@ fn policy_invariant_violation(state: &MeshState) -> Option<String> {
         if active_file.file.name != *file_name || active_file.version > state.policy.version {
             return Some(format!("file {file_name} is indexed wrongly"));
         }
-        for object in &active_file.file.objects {
+        let is_indexed = |object: &&PolicyObject| {
+            use PolicyObject::{External, Limit, Rule, Service};
+            matches!(object, Service(_) | Rule(_) | Limit(_) | External(_))
+        };
+        for object in active_file.file.objects.iter().filter(is_indexed) {
             in_files.entry(object.service()).or_default().push((object.id(), active_file.version));
         }
     }

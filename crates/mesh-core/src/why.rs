@@ -38,7 +38,7 @@ use crate::policy::{
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
 use crate::route::{RouteRef, RouteRequest, RouteSelection, find};
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 use crate::trust::Revoked;
 
@@ -235,7 +235,7 @@ pub enum WhyError {
 /// # Errors
 /// Returns `WhyError` if the mesh is not initialized or the path would be rejected.
 pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError> {
-    explain_request(state, query, HeaderValues::Shown)
+    explain_request(&state.clone().into(), query, HeaderValues::Shown)
 }
 
 /// Like [`why`], but omits the header values that the policy contains, which may be secrets.
@@ -245,7 +245,7 @@ pub fn why(state: &MeshState, query: &WhyQuery) -> Result<WhyResponse, WhyError>
 pub fn why_without_header_values(
     state: &MeshState, query: &WhyQuery,
 ) -> Result<WhyResponse, WhyError> {
-    let mut response = explain_request(state, query, HeaderValues::Hidden)?;
+    let mut response = explain_request(&state.clone().into(), query, HeaderValues::Hidden)?;
     let circuits = response.backends.iter_mut().filter_map(|b| b.guards.circuit.as_mut());
     for circuit in circuits {
         if let Some(Fallback::Answer(respond)) = &mut circuit.fallback {
@@ -268,7 +268,7 @@ struct Scenario<'a> {
 
 /// Explains a request without a user, using only values that every released client can decode.
 fn explain_request(
-    state: &MeshState, query: &WhyQuery, values: HeaderValues,
+    state: &ClusterState, query: &WhyQuery, values: HeaderValues,
 ) -> Result<WhyResponse, WhyError> {
     let scenario = Scenario { values, site: None, user: None, client: None, now: state.clock };
     let mut report = ExplainResponse::default();
@@ -290,7 +290,7 @@ fn explain_request(
 /// Explains one call, and adds what it finds about the user to `report`. `site_routes` take the
 /// place of the destination's own routes.
 fn evaluate(
-    state: &MeshState, query: &WhyQuery, site_routes: Option<ServiceRoutes>,
+    state: &ClusterState, query: &WhyQuery, site_routes: Option<ServiceRoutes>,
     scenario: Scenario<'_>, report: &mut ExplainResponse,
 ) -> Result<WhyResponse, WhyError> {
     let mesh = state.mesh.as_ref().ok_or(WhyError::NotInitialised)?;
@@ -300,7 +300,7 @@ fn evaluate(
         WhyCaller::Spiffe(id) => id.clone(),
     };
     let has_own_routes = site_routes.is_none();
-    let routes = site_routes.or_else(|| compile::routes(state, &query.to));
+    let routes = site_routes.or_else(|| state.routes(&query.to));
     let routes = routes.ok_or(WhyError::NotInitialised)?;
     let is_http = routes.protocol.is_some_and(Protocol::is_http);
     let normalized = query.http.as_ref().filter(|_| is_http);
@@ -415,13 +415,13 @@ fn evaluate(
 }
 
 /// Describes the authorization hooks that would be asked.
-fn hook_notes(state: &MeshState, backends: &[WhyBackend]) -> BTreeSet<String> {
+fn hook_notes(state: &ClusterState, backends: &[WhyBackend]) -> BTreeSet<String> {
     let describe = |WhyBackend { service, .. }: &WhyBackend| {
         let hook = options(state, service).authorize.as_ref()?;
         let on_error = if hook.fail_open { "allowed" } else { "denied" };
         let endpoints = compile::endpoints(state, &hook.service).endpoints;
         let is_up = endpoints.iter().any(|endpoint| endpoint.state.usable())
-            || compile::routes(state, &hook.service)?.outside.is_some();
+            || state.routes(&hook.service)?.outside.is_some();
         let outcome = if is_up {
             format!("may reject the request; if the check fails, it is {on_error}")
         } else {
@@ -432,7 +432,7 @@ fn hook_notes(state: &MeshState, backends: &[WhyBackend]) -> BTreeSet<String> {
     backends.iter().filter(|backend| backend.decision.allowed).filter_map(describe).collect()
 }
 
-fn options<'a>(state: &'a MeshState, service: &ServiceName) -> &'a ProxyOptions {
+fn options<'a>(state: &'a ClusterState, service: &ServiceName) -> &'a ProxyOptions {
     static DEFAULT: ProxyOptions = ProxyOptions::DEFAULT;
     state.options(service).map_or(&DEFAULT, |service_options| &service_options.options)
 }
@@ -440,11 +440,11 @@ fn options<'a>(state: &'a MeshState, service: &ServiceName) -> &'a ProxyOptions 
 /// Returns which spelling of `target` the backends' agents forward. It is the original only if all
 /// of them forward that.
 fn forwarded(
-    state: &MeshState, backends: &[WhyBackend], target: &str, request: &RouteRequest<'_>,
+    state: &ClusterState, backends: &[WhyBackend], target: &str, request: &RouteRequest<'_>,
 ) -> Result<Forward, PathError> {
     let mut forward = Forward::Original;
     for WhyBackend { service, .. } in backends {
-        let (access, routes) = (compile::access(state, service), compile::routes(state, service));
+        let (access, routes) = (state.access(service), state.routes(service));
         let inspector = Inspector::new(access.as_ref(), routes.as_ref(), options(state, service));
         if inspector.forward(target, request)? == Forward::Canonical {
             forward = Forward::Canonical;
@@ -458,11 +458,11 @@ fn pairs(headers: &[(String, Vec<u8>)]) -> Vec<(&str, &[u8])> {
 }
 
 fn backend(
-    state: &MeshState, (service, subset, weight): (ServiceName, Option<SubsetName>, u32),
+    state: &ClusterState, (service, subset, weight): (ServiceName, Option<SubsetName>, u32),
     sent: &AccessRequest<'_>, scenario: Scenario<'_>, report: &mut ExplainResponse,
 ) -> Option<WhyBackend> {
-    let rules = compile::access(state, &service)?;
-    let routes = compile::routes(state, &service)?;
+    let rules = state.access(&service)?;
+    let routes = state.routes(&service)?;
     let (outside, tls) = routes.outside.map_or_else(Default::default, |outside| {
         (ExternalHost::expand(&outside.hosts), outside.tls)
     });
@@ -572,7 +572,7 @@ fn non_deciding_reason(
 }
 
 fn notes(
-    state: &MeshState, query: &WhyQuery, caller: &SpiffeId, routes: &ServiceRoutes,
+    state: &ClusterState, query: &WhyQuery, caller: &SpiffeId, routes: &ServiceRoutes,
 ) -> Vec<String> {
     let is_http = routes.protocol.is_some_and(Protocol::is_http);
     let mut notes = Vec::new();
@@ -610,7 +610,7 @@ fn notes(
 }
 
 /// Returns whether the deny list revokes the identity `caller`.
-fn is_denied(state: &MeshState, caller: &SpiffeId) -> bool {
+fn is_denied(state: &ClusterState, caller: &SpiffeId) -> bool {
     state
         .revoked
         .iter()

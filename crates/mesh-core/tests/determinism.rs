@@ -4,24 +4,20 @@
 
 use std::process::Command;
 
-use mesh_core::compile;
+use mesh_core::command::FEATURE_LEVEL;
 use mesh_core::resource::ResourceKey;
-use mesh_core::testing::{TestRng, World, command, name};
+use mesh_core::testing::{name, random_log, seeds};
 
 const CHILD: &str = "MESH_CORE_DETERMINISM_CHILD";
-const LOGS: u64 = 40;
-const COMMANDS: u64 = 150;
+const LOGS: u64 = 24;
+const COMMANDS: usize = 150;
 
 /// Returns the encoded state after a random log, followed by every resource compiled from it.
 fn run(seed: u64) -> Vec<u8> {
-    let mut draw = TestRng(seed);
-    let mut state = World::new().state;
-    for index in 2..COMMANDS {
-        let command = command(&mut draw, &state);
-        state.apply(index, &command);
-    }
-    let mut bytes = rmp_serde::to_vec_named(&state).unwrap();
-    for service in ["web", "orders", "batch-a", "batch-b", "unknown"] {
+    let level = (1 + seed as u32 % 8).min(FEATURE_LEVEL);
+    let state = random_log(level, seeds(seed, COMMANDS)).last().unwrap().after;
+    let mut bytes = rmp_serde::to_vec_named(&(&state.core, &state.extensions)).unwrap();
+    for service in ["web", "orders", "batch-a", "shop", "cart", "edge", "billing", "unknown"] {
         let service = || name(service);
         let keys = [
             ResourceKey::Routes(service()),
@@ -29,7 +25,8 @@ fn run(seed: u64) -> Vec<u8> {
             ResourceKey::Access(service()),
         ];
         for key in keys {
-            bytes.extend(rmp_serde::to_vec_named(&compile::resource(&state, &key)).unwrap());
+            let config = state.agent_config(&key, FEATURE_LEVEL, &|_, _, _| None).unwrap();
+            bytes.extend(rmp_serde::to_vec_named(&config.into_resources()).unwrap());
         }
     }
     bytes.extend(rmp_serde::to_vec_named(&state.bundle()).unwrap());

@@ -215,7 +215,7 @@ fn decode_state(version: u16, body: &[u8]) -> Result<ClusterState, CodecError> {
     if version == CORE_VERSION {
         return codec::decode::<MeshState>(body).map(ClusterState::from);
     }
-    codec::decode(body).map(|(core, extensions)| ClusterState { core, extensions })
+    codec::decode(body).map(|(core, extensions)| ClusterState::new(core, extensions))
 }
 
 /// Verifies the lengths and the hash, and returns the version, the encoded header and state.

@@ -233,6 +233,7 @@ fn read(path: &Path) -> Result<Checkpoint, CheckpointError> {
             JoinError::Content(source) => CheckpointError::Content { path: file, source },
         })?;
     }
+    state.update_index();
     let meta =
         SnapshotMeta { last_log_id: manifest.last_log_id, last_membership: manifest.membership };
     Ok(Checkpoint { meta, state: Arc::new(state) })

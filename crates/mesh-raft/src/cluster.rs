@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mesh_core::command::{Command, CommandKind, Outcome, Rejected};
+use mesh_core::command::{Command, CommandKind, LogEntry, Outcome, Rejected};
 use mesh_core::name::ServerName;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
@@ -22,9 +22,9 @@ use crate::commit_times::Commits;
 use crate::leader_lease::Quorum;
 use crate::peers::{CallError, Peer, Peers, describe};
 use crate::state_machine::{Machine, PublishedState};
-use crate::types::{Request, ServerNode, TypeConfig};
+use crate::types::{Payload, RaftConfig, ServerNode};
 use crate::wire::{
-    self, ChangeReply, MembershipChange, Propose, ProposeReply, ReadIndex, ReadReply, millis,
+    self, ChangeReply, MembershipChange, ProposeReply, ReadIndex, ReadReply, millis,
 };
 
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -69,7 +69,7 @@ pub enum ReadError {
 
 /// The Raft handle and everything needed to propose, read and forward to the leader.
 pub(crate) struct Cluster {
-    pub(crate) raft: openraft::Raft<TypeConfig, Machine>,
+    pub(crate) raft: openraft::Raft<RaftConfig, Machine>,
     pub(crate) published: Arc<PublishedState>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) quorum: Arc<Quorum>,
@@ -93,20 +93,18 @@ enum Leader {
 impl Cluster {
     /// Implements `Node::propose_within`.
     pub(crate) async fn propose(
-        &self, principal: Principal, kind: CommandKind, limit: Duration,
+        &self, entry: LogEntry, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
         let deadline = Instant::now() + limit;
         let mut last_error = ProposeError::NoLeader(limit);
-        let mut command = Arc::new(Command { at: UnixMillis::default(), by: principal, kind });
+        let mut command = Arc::new(entry);
         while Instant::now() < deadline {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let reply = match self.leader() {
                 Leader::Me => self.write(&mut command, remaining).await,
                 Leader::Other(peer) => {
-                    let timeout_ms = millis(remaining);
-                    let Command { by: principal, kind, .. } = Command::clone(&command);
-                    let body = Propose { by: principal, kind, timeout_ms };
-                    match call_peer(&peer, wire::PROPOSE, body.encode(), remaining).await {
+                    let (route, body) = wire::encode_proposal(&command, millis(remaining));
+                    match call_peer(&peer, route, body, remaining).await {
                         Ok(reply) => reply,
                         Err(error) if error.was_not_done() => {
                             ProposeReply::Unavailable(error.to_string())
@@ -129,25 +127,22 @@ impl Cluster {
     }
 
     /// Writes as the leader. Never forwards, so that requests cannot loop.
-    pub(crate) async fn propose_here(
-        &self, principal: Principal, kind: CommandKind, limit: Duration,
-    ) -> ProposeReply {
-        self.write(&mut Arc::new(Command { at: UnixMillis::default(), by: principal, kind }), limit)
-            .await
+    pub(crate) async fn propose_here(&self, entry: LogEntry, limit: Duration) -> ProposeReply {
+        self.write(&mut Arc::new(entry), limit).await
     }
 
     /// Timestamps `command` and appends it to the log.
-    async fn write(&self, command: &mut Arc<Command>, limit: Duration) -> ProposeReply {
+    async fn write(&self, command: &mut Arc<LogEntry>, limit: Duration) -> ProposeReply {
         // Check this before appending, because a server that cannot read an entry has to halt.
         let state = self.published.load();
-        let (now, found) = (state.feature_level, command.kind.level());
+        let (now, found) = (state.feature_level, command.level());
         if state.mesh.is_some() && found > now {
             return ProposeReply::Done(Outcome::Rejected(Rejected::FeatureLevel { now, found }));
         }
         // Otherwise every pending write would keep an old state alive.
         drop(state);
-        Arc::make_mut(command).at = (self.clock)();
-        match timeout(limit, self.raft.client_write(Request(Arc::clone(command)))).await {
+        Arc::make_mut(command).set_time((self.clock)());
+        match timeout(limit, self.raft.client_write(Payload(Arc::clone(command)))).await {
             Ok(Ok(written)) => ProposeReply::Done(written.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
                 ProposeReply::NotLeader
@@ -317,10 +312,18 @@ impl fmt::Debug for Cluster {
     }
 }
 
+/// Returns the entry by which `by` proposes `kind`. The leader sets its time.
+pub(crate) fn entry_of(by: Principal, kind: CommandKind) -> LogEntry {
+    LogEntry::Command(Command { at: UnixMillis::default(), by, kind })
+}
+
 /// Rejects a command that is too large for the log.
-pub(crate) fn check_size(kind: &CommandKind) -> Result<(), ProposeError> {
-    let found =
-        mesh_net::msgpack::len(kind).map_err(|e| ProposeError::Unavailable(e.to_string()))?;
+pub(crate) fn check_size(entry: &LogEntry) -> Result<(), ProposeError> {
+    let found = match entry {
+        LogEntry::Command(command) => mesh_net::msgpack::len(&command.kind),
+        _ => mesh_net::msgpack::len(entry),
+    };
+    let found = found.map_err(|e| ProposeError::Unavailable(e.to_string()))?;
     let max = wire::COMMAND_BYTES_MAX - ENVELOPE_BYTES;
     if found <= max { Ok(()) } else { Err(ProposeError::TooLarge { found, max }) }
 }

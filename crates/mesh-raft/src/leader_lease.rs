@@ -13,13 +13,13 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 
-use crate::types::TypeConfig;
+use crate::types::RaftConfig;
 
 /// Tracks when the current leader was last acknowledged by a majority.
 pub(crate) struct Quorum {
     /// How long one acknowledgement by a majority stays valid.
     lease: Duration,
-    metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
+    metrics: OnceLock<WatchReceiverOf<RaftConfig, RaftMetrics<RaftConfig>>>,
     report: Mutex<Option<QuorumReport>>,
 }
 
@@ -43,7 +43,7 @@ impl Quorum {
     }
 
     /// Starts following the metrics of `raft`. Only the first call has an effect.
-    pub(crate) fn follow(&self, raft: &openraft::Raft<TypeConfig, crate::state_machine::Machine>) {
+    pub(crate) fn follow(&self, raft: &openraft::Raft<RaftConfig, crate::state_machine::Machine>) {
         self.metrics.get_or_init(|| raft.metrics());
     }
 
@@ -80,7 +80,7 @@ impl Quorum {
     }
 }
 
-fn own_age(metrics: &RaftMetrics<TypeConfig>) -> Option<Duration> {
+fn own_age(metrics: &RaftMetrics<RaftConfig>) -> Option<Duration> {
     if !metrics.state.is_leader() {
         return None;
     }

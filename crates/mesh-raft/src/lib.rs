@@ -60,6 +60,7 @@ pub use codec::CodecError;
 #[cfg(test)]
 pub(crate) use codec::state_hash;
 pub use identity::{IdentityError, ServerIdentity};
+pub use log_store::released::{Request, TypeConfig};
 pub use node::Node;
 pub use options::{Options, Timing};
 pub use parts::{Member, Metrics, NodeFailed, OpenError, Parts, Role, Start};
@@ -69,4 +70,4 @@ pub use service::AppHandler;
 pub use state_machine::{AppliedState, LevelUnknown};
 #[cfg(feature = "testing")]
 pub use tamper::tamper;
-pub use types::{Request, ServerNode, TypeConfig};
+pub use types::ServerNode;

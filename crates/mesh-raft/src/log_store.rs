@@ -5,6 +5,7 @@
 
 mod arena;
 mod entry_cache;
+pub(crate) mod released;
 
 use std::error::Error as _;
 use std::fmt::{Debug, Display};
@@ -19,13 +20,14 @@ use openraft::OptionalSend;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+pub use released::LogStore;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::TypeConfig;
 use crate::commit_times::Commits;
+use crate::types::RaftConfig;
 use crate::wal::{LogPosition, Wal, WalError};
 
 /// The size limit for the entries of one replication message. At least one entry is always sent.
@@ -33,32 +35,22 @@ const REPLICATE_BYTES: usize = 1 << 20;
 
 /// The Raft log store, which is also its own reader. Clones share the log.
 #[derive(Clone, Debug)]
-pub struct LogStore {
+pub(crate) struct EntryStore {
     wal: Wal,
-    cache: Arc<Mutex<EntryCache<EntryOf<TypeConfig>>>>,
+    cache: Arc<Mutex<EntryCache<EntryOf<RaftConfig>>>>,
     arena: EntryArena,
     pub(crate) commits: Arc<Commits>,
 }
 
-impl LogStore {
+impl EntryStore {
     /// Creates a store over an open log.
-    pub fn new(wal: Wal) -> Self {
+    pub(crate) fn new(wal: Wal) -> Self {
         Self { wal, cache: Arc::default(), arena: EntryArena::default(), commits: Arc::default() }
-    }
-
-    /// Returns a channel that becomes `Some` when the log fails, after which the server must exit.
-    pub fn failed(&self) -> watch::Receiver<Option<WalError>> {
-        self.wal.failed()
-    }
-
-    /// Returns the underlying write-ahead log.
-    pub fn wal(&self) -> &Wal {
-        &self.wal
     }
 
     fn entries(
         &self, range: impl RangeBounds<u64>, max_bytes: usize,
-    ) -> io::Result<Vec<EntryOf<TypeConfig>>> {
+    ) -> io::Result<Vec<EntryOf<RaftConfig>>> {
         let found = self.wal.read(range, max_bytes)?;
         let entry = |(index, body): &(u64, Bytes)| {
             let cached = self.recent().get(*index, body).cloned();
@@ -67,15 +59,44 @@ impl LogStore {
         found.iter().map(entry).collect()
     }
 
-    fn recent(&self) -> MutexGuard<'_, EntryCache<EntryOf<TypeConfig>>> {
+    /// Appends `entries`, and calls `done` once they are on disk.
+    async fn write(
+        &mut self, entries: impl IntoIterator<Item = EntryOf<RaftConfig>>,
+        done: impl FnOnce(io::Result<()>) + Send + 'static,
+    ) -> io::Result<()> {
+        let mut buffer = Vec::with_capacity(ENTRY_SIZE);
+        let entries = entries.into_iter().map(|entry| {
+            let body = encode_entry(&mut buffer, &entry)?;
+            let (index, body) = (entry.index(), self.arena.alloc_copy(body));
+            // The leader applies the original entry and its followers the decoded one, so they must
+            // be equal.
+            debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
+            self.recent().put(index, &body, entry);
+            Ok((index, body))
+        });
+        let entries = entries.collect::<io::Result<Vec<_>>>()?;
+        self.wal.room().await?;
+        let done = move |outcome: Result<(), WalError>| done(outcome.map_err(io::Error::from));
+        let is_batching = entries.len() > 1 || self.wal.is_busy();
+        self.wal.append(entries, Box::new(done))?;
+        // Each caller wakes openraft's task, which would run next and append that caller's entry
+        // alone. Yielding lets all ready callers share one sync. A lone caller would only be
+        // delayed.
+        if is_batching {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn recent(&self) -> MutexGuard<'_, EntryCache<EntryOf<RaftConfig>>> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl RaftLogReader<TypeConfig> for LogStore {
+impl RaftLogReader<RaftConfig> for EntryStore {
     async fn try_get_log_entries<RB>(
         &mut self, range: RB,
-    ) -> Result<Vec<EntryOf<TypeConfig>>, io::Error>
+    ) -> Result<Vec<EntryOf<RaftConfig>>, io::Error>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -84,20 +105,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(
         &mut self, start: u64, end: u64,
-    ) -> Result<Vec<EntryOf<TypeConfig>>, io::Error> {
+    ) -> Result<Vec<EntryOf<RaftConfig>>, io::Error> {
         self.entries(start..end, REPLICATE_BYTES)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<VoteOf<TypeConfig>>, io::Error> {
+    async fn read_vote(&mut self) -> Result<Option<VoteOf<RaftConfig>>, io::Error> {
         let vote = self.wal.state()?.vote;
         vote.map(|vote| decode("the vote", &vote)).transpose()
     }
 }
 
-impl RaftLogStorage<TypeConfig> for LogStore {
+impl RaftLogStorage<RaftConfig> for EntryStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+    async fn get_log_state(&mut self) -> Result<LogState<RaftConfig>, io::Error> {
         let state = self.wal.state()?;
         let last_purged_log_id = state.purged.map(|position| decode_mark("the purge", &position));
         let last_purged_log_id = last_purged_log_id.transpose()?;
@@ -114,7 +135,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     /// Returns once the vote and all earlier writes are on disk. This is not cancel safe in
     /// openraft's sense: a dropped call may still save the vote, which Raft allows.
-    async fn save_vote(&mut self, vote: &VoteOf<TypeConfig>) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &VoteOf<RaftConfig>) -> Result<(), io::Error> {
         let (tx, rx) = oneshot::channel();
         let done = move |outcome| {
             // The caller may be gone if the server is shutting down.
@@ -130,7 +151,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(
-        &mut self, committed: Option<LogIdOf<TypeConfig>>,
+        &mut self, committed: Option<LogIdOf<RaftConfig>>,
     ) -> Result<(), io::Error> {
         if let Some(committed) = committed {
             self.commits.note(committed.index(), Instant::now());
@@ -139,51 +160,28 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(self.wal.save_committed(position)?)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogIdOf<TypeConfig>>, io::Error> {
+    async fn read_committed(&mut self) -> Result<Option<LogIdOf<RaftConfig>>, io::Error> {
         let position = self.wal.state()?.committed;
         position.map(|position| decode_mark("the commit index", &position)).transpose()
     }
 
     async fn append<I>(
-        &mut self, entries: I, callback: IOFlushed<TypeConfig>,
+        &mut self, entries: I, callback: IOFlushed<RaftConfig>,
     ) -> Result<(), io::Error>
     where
-        I: IntoIterator<Item = EntryOf<TypeConfig>> + OptionalSend,
+        I: IntoIterator<Item = EntryOf<RaftConfig>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut buffer = Vec::with_capacity(ENTRY_SIZE);
-        let entries = entries.into_iter().map(|entry| {
-            let body = encode_entry(&mut buffer, &entry)?;
-            let (index, body) = (entry.index(), self.arena.alloc_copy(body));
-            // The leader applies the original entry and its followers the decoded one, so they must
-            // be equal.
-            debug_assert!(decode_entry(index, &body).is_ok_and(|decoded| decoded == entry));
-            self.recent().put(index, &body, entry);
-            Ok((index, body))
-        });
-        let entries = entries.collect::<io::Result<Vec<_>>>()?;
-        self.wal.room().await?;
-        let done = move |outcome: Result<(), WalError>| {
-            callback.io_completed(outcome.map_err(io::Error::from));
-        };
-        let is_batching = entries.len() > 1 || self.wal.is_busy();
-        self.wal.append(entries, Box::new(done))?;
-        // Each caller wakes openraft's task, which would run next and append that caller's entry
-        // alone. Yielding lets all ready callers share one sync. A lone caller would only be
-        // delayed.
-        if is_batching {
-            tokio::task::yield_now().await;
-        }
-        Ok(())
+        self.write(entries, move |outcome| callback.io_completed(outcome)).await
     }
 
     async fn truncate_after(
-        &mut self, last_log_id: Option<LogIdOf<TypeConfig>>,
+        &mut self, last_log_id: Option<LogIdOf<RaftConfig>>,
     ) -> Result<(), io::Error> {
         Ok(self.wal.truncate_after(last_log_id.map(|log_id| log_id.index()))?)
     }
 
-    async fn purge(&mut self, log_id: LogIdOf<TypeConfig>) -> Result<(), io::Error> {
+    async fn purge(&mut self, log_id: LogIdOf<RaftConfig>) -> Result<(), io::Error> {
         Ok(self.wal.purge(encode_mark(&log_id)?)?)
     }
 }
@@ -195,21 +193,21 @@ fn encode(value: &impl Serialize) -> io::Result<Bytes> {
     mesh_net::msgpack::to_vec(value).map(Bytes::from).map_err(io::Error::other)
 }
 
-fn encode_mark(log_id: &LogIdOf<TypeConfig>) -> io::Result<LogPosition> {
+fn encode_mark(log_id: &LogIdOf<RaftConfig>) -> io::Result<LogPosition> {
     Ok(LogPosition { index: log_id.index(), body: encode(log_id)? })
 }
 
-fn decode_mark(what: &str, position: &LogPosition) -> io::Result<LogIdOf<TypeConfig>> {
-    let log_id: LogIdOf<TypeConfig> = decode(what, &position.body)?;
+fn decode_mark(what: &str, position: &LogPosition) -> io::Result<LogIdOf<RaftConfig>> {
+    let log_id: LogIdOf<RaftConfig> = decode(what, &position.body)?;
     same_index(position.index, log_id.index()).map(|()| log_id)
 }
 
-fn encode_entry<'a>(buffer: &'a mut Vec<u8>, entry: &EntryOf<TypeConfig>) -> io::Result<&'a [u8]> {
+fn encode_entry<'a>(buffer: &'a mut Vec<u8>, entry: &EntryOf<RaftConfig>) -> io::Result<&'a [u8]> {
     mesh_net::msgpack::to_buffer(buffer, entry).map_err(io::Error::other)
 }
 
-fn decode_entry(index: u64, body: &[u8]) -> io::Result<EntryOf<TypeConfig>> {
-    let entry: EntryOf<TypeConfig> = decode(format_args!("entry {index}"), body)?;
+fn decode_entry(index: u64, body: &[u8]) -> io::Result<EntryOf<RaftConfig>> {
+    let entry: EntryOf<RaftConfig> = decode(format_args!("entry {index}"), body)?;
     same_index(index, entry.index()).map(|()| entry)
 }
 

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::Cluster;
 use crate::majority::{QuorumCount, VoterStatus};
 use crate::peers::describe;
-use crate::types::{ServerNode, TypeConfig};
+use crate::types::{RaftConfig, ServerNode};
 use crate::wire::{ChangeReply, MembershipChange, ProposeReply, Removal};
 
 /// How long a new member has to catch up.
@@ -136,7 +136,7 @@ async fn remove(
         Some(request) => CommandKind::Asked1(Box::new(Asked1 { request, kind })),
         None => kind,
     };
-    match cluster.propose_here(by, kind, MEMBERS_WRITE_MAX).await {
+    match cluster.propose_here(crate::cluster::entry_of(by, kind), MEMBERS_WRITE_MAX).await {
         ProposeReply::Done(Outcome::Rejected(
             Rejected::NotFound { .. } | Rejected::NotInitialised,
         )) if found.is_some() => Ok(()),
@@ -152,7 +152,7 @@ async fn remove(
 }
 
 /// Returns the voters, each with whether it responded within `within`.
-fn votes(current: &RaftMetrics<TypeConfig>, within: Duration) -> Vec<VoterStatus> {
+fn votes(current: &RaftMetrics<RaftConfig>, within: Duration) -> Vec<VoterStatus> {
     let voter = |id| {
         let last_heartbeat =
             current.heartbeat.as_ref().and_then(|all| all.get(&id).copied().flatten());
@@ -184,7 +184,7 @@ fn check_removal(
     ))
 }
 
-fn name_of(current: &RaftMetrics<TypeConfig>, id: u64) -> String {
+fn name_of(current: &RaftMetrics<RaftConfig>, id: u64) -> String {
     let node = current.membership_config.get_node(&id);
     node.map_or_else(|| id.to_string(), |node| node.name.to_string())
 }
@@ -209,7 +209,7 @@ pub(crate) async fn hand_over(
         return Ok(());
     }
     cluster.raft.trigger().transfer_leader(target).await.map_err(|e| describe(&e))?;
-    let has_moved = |m: &RaftMetrics<TypeConfig>| m.current_leader.is_some_and(|id| id != m.id);
+    let has_moved = |m: &RaftMetrics<RaftConfig>| m.current_leader.is_some_and(|id| id != m.id);
     let waited = cluster.raft.wait(Some(limit)).metrics(has_moved, "hand over").await;
     waited.map(drop).map_err(|_| format!("leadership did not move within {limit:?}"))
 }
@@ -221,7 +221,7 @@ async fn transfer(
 }
 
 fn successor_named(
-    current: &RaftMetrics<TypeConfig>, name: &ServerName, within: Duration,
+    current: &RaftMetrics<RaftConfig>, name: &ServerName, within: Duration,
 ) -> Result<u64, String> {
     let membership = &current.membership_config;
     let found = membership.nodes().find(|(_, node)| node.name == *name).map(|(id, _)| *id);
@@ -260,19 +260,19 @@ async fn settle(cluster: &Cluster) -> Result<(), ChangeError> {
 
 /// Returns whether a joint configuration was left behind: its entry is committed and no other
 /// follows it. Until one does, a write needs a majority of both the old and the new voters.
-pub(crate) fn is_joint(current: &RaftMetrics<TypeConfig>) -> bool {
+pub(crate) fn is_joint(current: &RaftMetrics<RaftConfig>) -> bool {
     let committed = &current.committed_membership_config;
     *committed == current.membership_config && committed.get_joint_config().len() > 1
 }
 
-fn change_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ChangeError {
+fn change_error(error: RaftError<RaftConfig, ClientWriteError<RaftConfig>>) -> ChangeError {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => ChangeError::NotLeader,
         error => ChangeError::Failed(describe(&error)),
     }
 }
 
-fn metrics(cluster: &Cluster) -> RaftMetrics<TypeConfig> {
+fn metrics(cluster: &Cluster) -> RaftMetrics<RaftConfig> {
     cluster.raft.metrics().borrow_watched().clone()
 }
 

@@ -27,7 +27,7 @@ use crate::commit_times::{CommitProgress, Commits};
 use crate::leader_lease::Quorum;
 use crate::peers::{Peer, Peers};
 use crate::replication_stream::ReplicationStream;
-use crate::types::{ServerNode, TypeConfig};
+use crate::types::{RaftConfig, ServerNode};
 use crate::wire::{self, Append, SnapshotHead, millis};
 
 /// The minimum interval between snapshots to the same member.
@@ -43,7 +43,7 @@ pub(crate) struct NetworkFactory {
     append_timeout: Duration,
 }
 
-impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+impl RaftNetworkFactory<RaftConfig> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, node: &ServerNode) -> Network {
@@ -103,7 +103,7 @@ pub(crate) struct Network {
 impl Network {
     async fn call<A: Serialize, B: DeserializeOwned>(
         &self, route: &str, message: &A, limit: Duration,
-    ) -> Result<B, Unreachable<TypeConfig>> {
+    ) -> Result<B, Unreachable<RaftConfig>> {
         let body = codec::encode(message).map_err(|e| Unreachable::new(&e))?;
         self.send(route, body.into(), limit).await
     }
@@ -112,7 +112,7 @@ impl Network {
     /// back off.
     async fn send<B: DeserializeOwned>(
         &self, route: &str, body: Bytes, limit: Duration,
-    ) -> Result<B, Unreachable<TypeConfig>> {
+    ) -> Result<B, Unreachable<RaftConfig>> {
         let response = self.peer.call(route, body, wire::META_BYTES_MAX, limit).await;
         let response = response.map_err(|e| Unreachable::new(&e))?;
         codec::decode(&response).map_err(|e| Unreachable::new(&e))
@@ -122,9 +122,9 @@ impl Network {
     /// times a second on failure. This therefore connects first, and pauses between snapshots to a
     /// peer that rejects them. Cancel safe, because a partial snapshot is never installed.
     async fn send_snapshot(
-        &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Arc<ClusterState>>,
+        &mut self, vote: VoteOf<RaftConfig>, snapshot: SnapshotOf<RaftConfig, Arc<ClusterState>>,
         limit: Duration,
-    ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
+    ) -> Result<SnapshotResponse<RaftConfig>, Unreachable<RaftConfig>> {
         self.peer.ready().await.map_err(|e| Unreachable::new(&e))?;
         if let Some(last) = self.snapshot_at {
             sleep_until(last + SNAPSHOTS_APART).await;
@@ -132,14 +132,14 @@ impl Network {
         self.snapshot_at = Some(Instant::now());
         let encode = tokio::task::spawn_blocking(move || encode_snapshot(vote, &snapshot));
         let body = encode.await.map_err(|e| Unreachable::new(&e))?;
-        let body = body.map_err(Unreachable::<TypeConfig>::from_string)?;
+        let body = body.map_err(Unreachable::<RaftConfig>::from_string)?;
         tracing::info!(peer = self.peer.id(), bytes = body.len(), "sending a snapshot");
         let limit = limit + wire::transfer_allowance(body.len());
         self.send(wire::SNAPSHOT, body, limit).await
     }
 }
 
-impl Message for AppendEntriesRequest<TypeConfig> {
+impl Message for AppendEntriesRequest<RaftConfig> {
     fn is_bare(&self) -> bool {
         self.entries.is_empty()
     }
@@ -157,7 +157,7 @@ impl Message for AppendEntriesRequest<TypeConfig> {
 const ENTRY_SIZE: usize = 640;
 
 fn encode_append(
-    append: &Append<&AppendEntriesRequest<TypeConfig>>,
+    append: &Append<&AppendEntriesRequest<RaftConfig>>,
 ) -> Result<Vec<u8>, CodecError> {
     let mut body = Vec::with_capacity((append.rpc.entries.len() + 1) * ENTRY_SIZE);
     mesh_net::msgpack::to_buffer(&mut body, append)?;
@@ -165,14 +165,14 @@ fn encode_append(
 }
 
 /// The stream of a follower's responses, one per message.
-type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<RaftConfig>, RPCError<RaftConfig>>>;
 
-impl RaftNetworkV2<TypeConfig> for Network {
+impl RaftNetworkV2<RaftConfig> for Network {
     type SnapshotData = Arc<ClusterState>;
 
     async fn append_entries(
-        &mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        &mut self, rpc: AppendEntriesRequest<RaftConfig>, option: RPCOption,
+    ) -> Result<AppendEntriesResponse<RaftConfig>, RPCError<RaftConfig>> {
         let limit = self.append_timeout.unwrap_or(option.hard_ttl());
         let quorum_ms = self.quorum.age().map(millis);
         let committed = self.commit_progress.next(rpc.leader_commit.map(|last| last.index));
@@ -193,30 +193,30 @@ impl RaftNetworkV2<TypeConfig> for Network {
 
     fn stream_append<'s, S>(
         &'s mut self, input: S, option: RPCOption,
-    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<Appended<'s>, RPCError<RaftConfig>>>
     where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<RaftConfig>> + Send + Unpin + 'static,
     {
         let input = Box::pin(coalesce(input));
         stream_append_sequential(self, input, option)
     }
 
     async fn vote(
-        &mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        &mut self, rpc: VoteRequest<RaftConfig>, option: RPCOption,
+    ) -> Result<VoteResponse<RaftConfig>, RPCError<RaftConfig>> {
         Ok(self.call(wire::VOTE, &rpc, option.hard_ttl()).await?)
     }
 
     async fn pre_vote(
-        &mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        &mut self, rpc: VoteRequest<RaftConfig>, option: RPCOption,
+    ) -> Result<VoteResponse<RaftConfig>, RPCError<RaftConfig>> {
         Ok(self.call(wire::PRE_VOTE, &rpc, option.hard_ttl()).await?)
     }
 
     async fn full_snapshot(
-        &mut self, vote: VoteOf<TypeConfig>, snapshot: SnapshotOf<TypeConfig, Self::SnapshotData>,
+        &mut self, vote: VoteOf<RaftConfig>, snapshot: SnapshotOf<RaftConfig, Self::SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static, option: RPCOption,
-    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+    ) -> Result<SnapshotResponse<RaftConfig>, StreamingError<RaftConfig>> {
         // Both branches are cancel safe.
         tokio::select! {
             response = self.send_snapshot(vote, snapshot, option.hard_ttl()) => Ok(response?),
@@ -225,14 +225,14 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 
     async fn transfer_leader(
-        &mut self, request: TransferLeaderRequest<TypeConfig>, option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        &mut self, request: TransferLeaderRequest<RaftConfig>, option: RPCOption,
+    ) -> Result<TransferLeaderResponse<RaftConfig>, RPCError<RaftConfig>> {
         Ok(self.call(wire::TRANSFER, &request, option.hard_ttl()).await?)
     }
 }
 
 fn encode_snapshot(
-    vote: VoteOf<TypeConfig>, snapshot: &SnapshotOf<TypeConfig, Arc<ClusterState>>,
+    vote: VoteOf<RaftConfig>, snapshot: &SnapshotOf<RaftConfig, Arc<ClusterState>>,
 ) -> Result<Bytes, String> {
     let head = codec::encode(&SnapshotHead { vote, meta: snapshot.meta.clone() });
     let head = head.map_err(|e| e.to_string())?;
@@ -335,9 +335,9 @@ mod tests {
             let (deadline, ended) = mpsc::channel::<()>();
             let thread = tokio::task::spawn_blocking(move || ended.recv());
             let mut network = factory().new_snapshot_client(2, &down()).await;
-            let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(1, 1), true);
+            let vote = Vote::from_leader_id(LeaderIdOf::<RaftConfig>::new(1, 1), true);
             let (meta, state) = (SnapshotMeta::default(), Arc::<ClusterState>::default());
-            let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: state };
+            let snapshot = SnapshotOf::<RaftConfig, _> { meta, snapshot: state };
             let option = RPCOption::new(Duration::from_secs(1));
             let sent = network.full_snapshot(vote, snapshot, pending(), option);
             let sent = tokio::time::timeout(Duration::from_secs(30), sent).await.unwrap();

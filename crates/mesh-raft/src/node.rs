@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mesh_core::command::{CommandKind, Outcome, ServerRecord};
+use mesh_core::command::{CommandKind, LogEntry, Outcome, Rejected, ServerRecord};
 use mesh_core::name::{RequestId, ServerName};
 use mesh_core::revision::Revision;
 use mesh_core::state::{ClusterState, MeshState};
@@ -22,10 +22,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::{BackupError, encode_cluster_backup};
-use crate::cluster::{Cluster, ProposeError, ReadError, check_size};
+use crate::cluster::{Cluster, ProposeError, ReadError, check_size, entry_of};
 use crate::identity::{IdentityError, LOG, ServerIdentity};
 use crate::leader_lease::Quorum;
-use crate::log_store::LogStore;
+use crate::log_store::EntryStore;
 use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::parts::{Member, Metrics, NodeFailed, OpenError, Parts, Role, Start};
@@ -88,7 +88,7 @@ impl Node {
         let peers = Peers::new(me);
         let append_timeout = parts.options.timing.append_deadline();
         let quorum = Arc::new(Quorum::new(parts.options.timing.lease()));
-        let (published, store) = (machine.published(), LogStore::new(wal.clone()));
+        let (published, store) = (machine.published(), EntryStore::new(wal.clone()));
         let commits = Arc::clone(&store.commits);
         let factory = NetworkFactory::new(&peers, &quorum, &commits, append_timeout);
         let raft = openraft::Raft::new(id, config, factory, store, machine).await;
@@ -240,8 +240,23 @@ impl Node {
     pub async fn propose_within(
         &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
-        check_size(&kind)?;
-        self.cluster.propose(principal, kind, limit).await
+        let entry = entry_of(principal, kind);
+        check_size(&entry)?;
+        self.cluster.propose(entry, limit).await
+    }
+
+    /// Like `Node::propose`, for any entry.
+    ///
+    /// # Errors
+    /// The errors of `Node::propose_within`.
+    pub async fn propose_entry(&self, entry: LogEntry) -> Result<Outcome, ProposeError> {
+        check_size(&entry)?;
+        // An older leader does not have the route, and would not say why.
+        let (now, found) = (self.state().feature_level, entry.level());
+        if found > now {
+            return Err(Rejected::FeatureLevel { now, found }.into());
+        }
+        self.cluster.propose(entry, PROPOSE_MAX).await
     }
 
     /// Proposes a command only if this server is the leader, and never forwards it. Use this for
@@ -253,8 +268,9 @@ impl Node {
     pub async fn propose_as_leader(
         &self, principal: Principal, kind: CommandKind, limit: Duration,
     ) -> Result<Outcome, ProposeError> {
-        check_size(&kind)?;
-        match self.cluster.propose_here(principal, kind, limit).await {
+        let entry = entry_of(principal, kind);
+        check_size(&entry)?;
+        match self.cluster.propose_here(entry, limit).await {
             ProposeReply::Done(Outcome::Rejected(reason)) => Err(reason.into()),
             ProposeReply::Done(outcome) => Ok(outcome),
             ProposeReply::NotLeader => Err(ProposeError::NoLeader(Duration::ZERO)),

@@ -23,7 +23,7 @@ use crate::checkpoint::{self, Checkpoint, CheckpointError};
 use crate::codec::{self, CodecError};
 use crate::identity::{IdentityError, LOG, ServerIdentity};
 use crate::state_machine::LevelUnknown;
-use crate::types::{LogId, Membership, Request, ServerNode, SnapshotMeta, TypeConfig, Vote};
+use crate::types::{LogId, Membership, Payload, RaftConfig, ServerNode, SnapshotMeta, Vote};
 use crate::wal::{LogPosition, Options, RealVfs, Wal, WalError, WalState};
 
 /// The reason why a server cannot be recovered.
@@ -199,7 +199,7 @@ impl Recovery {
         let record = Arc::make_mut(record);
         record.raft_address.clone_from(&node.raft_address);
         record.api_address.clone_from(&node.api_address);
-        let leader = LeaderIdOf::<TypeConfig>::new(term, self.me.id);
+        let leader = LeaderIdOf::<RaftConfig>::new(term, self.me.id);
         // Save the vote before the checkpoint, because no other server may ever have led in this
         // term.
         self.wal.save_vote_blocking(encode(&Vote::from_leader_id(leader, false))?)?;
@@ -235,15 +235,15 @@ struct ReplayedLog {
 }
 
 impl ReplayedLog {
-    fn apply_entry(&mut self, entry: EntryOf<TypeConfig>, level: u32) -> Result<(), RecoverError> {
+    fn apply_entry(&mut self, entry: EntryOf<RaftConfig>, level: u32) -> Result<(), RecoverError> {
         let index = entry.log_id.index;
         match entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Normal(Request(command)) => {
+            EntryPayload::Normal(Payload(command)) => {
                 let what = format_args!("entry {index} of the log");
-                LevelUnknown::check(level, command.kind.level(), &what)?;
+                LevelUnknown::check(level, command.level(), &what)?;
                 // The outcome was already reported to the original caller, if one was waiting.
-                let _outcome = self.state.apply(index, &command);
+                let _outcome = self.state.apply_entry(index, &command);
             }
             EntryPayload::Membership(membership) => {
                 self.membership = Membership::new(Some(entry.log_id), membership);

@@ -24,7 +24,7 @@ use tokio_rustls::client::TlsStream;
 use crate::codec;
 use crate::peers::{self, CallError, KEEP_ALIVE, Peer, describe};
 use crate::service::{RpcFailure, SERVICE_BODY_MAX, Service};
-use crate::types::TypeConfig;
+use crate::types::RaftConfig;
 use crate::wire::{self, Caller, SERVER_HANDSHAKE_MAX};
 
 /// A replication stream is closed once the other host has acknowledged nothing for this long.
@@ -36,7 +36,7 @@ pub(crate) const CALLER_BYTES_MAX: usize = 1 << 10;
 /// The ALPN identifier of the protocol and its version.
 pub(crate) const ALPN: &[u8] = b"mesh-append/1";
 
-type Appended = AppendEntriesResponse<TypeConfig>;
+type Appended = AppendEntriesResponse<RaftConfig>;
 
 /// A follower's response to one message. The follower closes the stream after anything but `Done`.
 #[derive(Debug, Serialize, Deserialize)]

@@ -26,7 +26,7 @@ use crate::cluster::Cluster;
 use crate::codec::{self, CodecError};
 use crate::peers::describe;
 use crate::state_machine::LevelUnknown;
-use crate::types::{Request as Entry, TypeConfig};
+use crate::types::{Payload, RaftConfig};
 use crate::wire::{self, Caller, ProposeReply, ReadReply, SnapshotHead};
 
 pub(crate) const SERVICE_BODY_MAX: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub(crate) struct Service {
 /// A request body from any source.
 pub(crate) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
-type Append = wire::Append<AppendEntriesRequest<TypeConfig>>;
+type Append = wire::Append<AppendEntriesRequest<RaftConfig>>;
 
 /// The leader's entries were written by another release.
 #[derive(Debug, thiserror::Error)]
@@ -109,12 +109,11 @@ impl Service {
                 write(&raft.handle_transfer_leader(rpc).await.map_err(failed)?)
             }
             wire::SNAPSHOT => self.snapshot(read_body(body, wire::SNAPSHOT_BYTES_MAX).await?).await,
-            wire::PROPOSE => {
-                let proposal =
-                    wire::Propose::decode(&read_body(body, wire::COMMAND_BYTES_MAX).await?);
-                let wire::Propose { by, kind, timeout_ms } =
-                    proposal.map_err(|e| unreadable(&e))?;
-                write::<ProposeReply>(&self.cluster.propose_here(by, kind, limit(timeout_ms)).await)
+            route @ (wire::PROPOSE | wire::PROPOSE_ENTRY) => {
+                let body = read_body(body, wire::COMMAND_BYTES_MAX).await?;
+                let (entry, timeout_ms) =
+                    wire::decode_proposal(route, &body).map_err(|e| unreadable(&e))?;
+                write::<ProposeReply>(&self.cluster.propose_here(entry, limit(timeout_ms)).await)
             }
             wire::READ_INDEX => {
                 let wire::ReadIndex { timeout_ms } = read(body, wire::META_BYTES_MAX).await?;
@@ -142,10 +141,9 @@ impl Service {
             bad_request(describe(&error))
         })?;
         for entry in &append.rpc.entries {
-            if let EntryPayload::Normal(Entry(command)) = &entry.payload {
+            if let EntryPayload::Normal(Payload(command)) = &entry.payload {
                 let what = format_args!("entry {} of the leader", entry.log_id.index);
-                let supported =
-                    LevelUnknown::check(self.cluster.level, command.kind.level(), &what);
+                let supported = LevelUnknown::check(self.cluster.level, command.level(), &what);
                 supported.map_err(|error| {
                     self.cluster.published.halt(&error);
                     bad_request(describe(&error))
@@ -159,7 +157,7 @@ impl Service {
     /// may still be appended.
     pub(crate) async fn append(
         &self, message: &[u8],
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcFailure> {
+    ) -> Result<AppendEntriesResponse<RaftConfig>, RpcFailure> {
         let wire::Append { quorum_ms, commit_us, rpc } = self.read_append(message)?;
         let (at, leader) = (Instant::now(), *rpc.vote.leader_id().node_id());
         let committed = commit_us.and_then(|age| at.checked_sub(Duration::from_micros(age)));
@@ -200,7 +198,7 @@ impl Service {
         tracing::info!(bytes = body.len(), "received a snapshot");
         let decode = tokio::task::spawn_blocking(move || decode_cluster_backup(&body));
         let state = decode.await.map_err(failed)?.map_err(|e| bad_request(describe(&e)))?;
-        let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: Arc::new(state) };
+        let snapshot = SnapshotOf::<RaftConfig, _> { meta, snapshot: Arc::new(state) };
         write(&self.cluster.raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?)
     }
 

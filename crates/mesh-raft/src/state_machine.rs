@@ -23,7 +23,7 @@ use crate::background;
 use crate::checkpoint::{self, Checkpoint, CheckpointError};
 use crate::peers::describe;
 use crate::state_hash::{HashHistory, StateHash};
-use crate::types::{LogId, Membership, Request, SnapshotMeta, TypeConfig};
+use crate::types::{LogId, Membership, Payload, RaftConfig, SnapshotMeta};
 
 /// The current state. Readers never wait and only see complete batches.
 #[derive(Debug)]
@@ -230,7 +230,7 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<RaftConfig> for Machine {
     type SnapshotData = Arc<ClusterState>;
     type SnapshotBuilder = CheckpointBuilder;
 
@@ -241,17 +241,17 @@ impl RaftStateMachine<TypeConfig> for Machine {
     /// Responds to callers only after the batch is published, so that each can read its own write.
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
-        Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+        Strm: Stream<Item = Result<EntryResponder<RaftConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut next = ClusterState::clone(&self.state);
         let mut responses = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             let outcome = match &entry.payload {
-                EntryPayload::Normal(Request(command)) => {
+                EntryPayload::Normal(Payload(command)) => {
                     let what = format_args!("entry {index} of the log");
-                    self.check_level(command.kind.level(), &what)?;
-                    let outcome = next.apply(index, command);
+                    self.check_level(command.level(), &what)?;
+                    let outcome = next.apply_entry(index, command);
                     let what = format_args!("the state after entry {index}");
                     self.check_level(next.feature_level, &what)?;
                     outcome
@@ -301,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<Option<SnapshotOf<TypeConfig, Self::SnapshotData>>, io::Error> {
+    ) -> Result<Option<SnapshotOf<RaftConfig, Self::SnapshotData>>, io::Error> {
         Ok(self.store.current().clone().map(into_snapshot))
     }
 }
@@ -314,12 +314,12 @@ pub(crate) struct CheckpointBuilder {
     state_hash: StateHash,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
+impl RaftSnapshotBuilder<RaftConfig> for CheckpointBuilder {
     type SnapshotData = Arc<ClusterState>;
 
     async fn build_snapshot(
         &mut self,
-    ) -> Result<SnapshotOf<TypeConfig, Self::SnapshotData>, io::Error> {
+    ) -> Result<SnapshotOf<RaftConfig, Self::SnapshotData>, io::Error> {
         self.store.clone().save(self.checkpoint.clone(), Some(self.state_hash)).await?;
         Ok(into_snapshot(self.checkpoint.clone()))
     }
@@ -388,8 +388,8 @@ impl CheckpointStore {
 
 fn into_snapshot(
     Checkpoint { meta, state }: Checkpoint,
-) -> SnapshotOf<TypeConfig, Arc<ClusterState>> {
-    SnapshotOf::<TypeConfig, _> { meta, snapshot: state }
+) -> SnapshotOf<RaftConfig, Arc<ClusterState>> {
+    SnapshotOf::<RaftConfig, _> { meta, snapshot: state }
 }
 
 #[cfg(test)]

@@ -42,6 +42,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::*;
+use crate::types::RaftConfig;
 
 /// The parts of a server that persist while it is down.
 pub(crate) struct TestHost {

@@ -3,19 +3,19 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_core::command::{Command, Outcome};
+use mesh_core::command::{LogEntry, Outcome};
 use mesh_core::name::ServerName;
 use serde::{Deserialize, Serialize};
 
 /// The runtime for openraft's tasks.
 #[cfg(not(test))]
 #[allow(deprecated, reason = "openraft's default runtime, which has moved to a separate crate")]
-type Runtime = openraft::impls::TokioRuntime;
+pub(crate) type Runtime = openraft::impls::TokioRuntime;
 
 openraft::declare_raft_types!(
     /// The openraft type configuration.
-    pub TypeConfig:
-        D = Request,
+    pub(crate) RaftConfig:
+        D = Payload,
         R = Outcome,
         NodeId = u64,
         Node = ServerNode,
@@ -24,11 +24,10 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// A `Command` as the payload of a log entry. It is encoded as the bare command on disk and on the
-/// wire.
+/// The payload of a log entry. It is encoded as the bare command on disk and on the wire.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Request(pub Arc<Command>);
+pub(crate) struct Payload(pub(crate) Arc<LogEntry>);
 
 /// A member of the cluster, as recorded in membership entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,16 +42,17 @@ pub struct ServerNode {
 }
 
 /// Used in openraft's logs. Shows who proposed the command, never its content.
-impl fmt::Display for Request {
+impl fmt::Display for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "command of {} at {}", self.0.by, self.0.at)
+        let (by, at) = self.0.author();
+        write!(f, "command of {by} at {at}")
     }
 }
 
-pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
-pub(crate) type Membership = openraft::alias::StoredMembershipOf<TypeConfig>;
-pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(crate) type LogId = openraft::alias::LogIdOf<RaftConfig>;
+pub(crate) type Membership = openraft::alias::StoredMembershipOf<RaftConfig>;
+pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<RaftConfig>;
+pub(crate) type Vote = openraft::alias::VoteOf<RaftConfig>;
 
 /// Required by openraft's log store test suite.
 #[cfg(test)]
@@ -67,4 +67,4 @@ impl Default for ServerNode {
 /// Like openraft's runtime, except that a simulation can stop a server's tasks and seed the
 /// randomness.
 #[cfg(test)]
-type Runtime = crate::tests::simulation::Runtime;
+pub(crate) type Runtime = crate::tests::simulation::Runtime;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mesh_core::command::{CommandKind, Outcome, ServerRecord};
+use mesh_core::command::{Command, CommandKind, LogEntry, Outcome, ServerRecord};
 use mesh_core::limits::RESTORE_BYTES_MAX;
 use mesh_core::name::{RequestId, ServerName};
 use mesh_core::trust::Principal;
@@ -41,6 +41,8 @@ pub(crate) const PRE_VOTE: &str = "/raft/pre_vote";
 pub(crate) const SNAPSHOT: &str = "/raft/snapshot";
 pub(crate) const TRANSFER: &str = "/raft/transfer_leader";
 pub(crate) const PROPOSE: &str = "/app/propose";
+/// Like `PROPOSE`, for the entries of feature level 5 and above.
+pub(crate) const PROPOSE_ENTRY: &str = "/app/propose-entry";
 pub(crate) const READ_INDEX: &str = "/app/read_index";
 pub(crate) const MEMBERS: &str = "/app/members";
 /// The prefix of application RPCs, followed by the RPC's name.
@@ -77,14 +79,25 @@ pub(crate) struct Propose {
     pub(crate) timeout_ms: u64,
 }
 
-impl Propose {
-    pub(crate) fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        codec::encode(self)
+/// Returns the route and the body with which `entry` is forwarded to the leader.
+pub(crate) fn encode_proposal(
+    entry: &LogEntry, timeout_ms: u64,
+) -> (&'static str, Result<Vec<u8>, CodecError>) {
+    match entry {
+        LogEntry::Command(Command { by, kind, .. }) => {
+            (PROPOSE, codec::encode(&Propose { by: by.clone(), kind: kind.clone(), timeout_ms }))
+        }
+        _ => (PROPOSE_ENTRY, codec::encode(&(entry, timeout_ms))),
     }
+}
 
-    pub(crate) fn decode(body: &[u8]) -> Result<Self, CodecError> {
-        codec::decode(body)
+/// The inverse of `encode_proposal`.
+pub(crate) fn decode_proposal(route: &str, body: &[u8]) -> Result<(LogEntry, u64), CodecError> {
+    if route == PROPOSE_ENTRY {
+        return codec::decode(body);
     }
+    let Propose { by, kind, timeout_ms } = codec::decode(body)?;
+    Ok((LogEntry::Command(Command { at: Default::default(), by, kind }), timeout_ms))
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use mesh_core::api::{SetAccessRequest, SetAccessResponse};
 use mesh_core::command::CommandKind;
 
 use super::HandlerResponse;
-use super::error::{Failure, FailureKind};
+use super::error::Failure;
 use super::node_lifecycle::NODES_FRESH_MAX;
 use super::read::mesh;
 use super::request::ApiRequest;
@@ -15,13 +15,7 @@ pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure
     let state = request.server.node.state();
     let kind = CommandKind::SetAccess1 { mode };
     // A dry run fails too, so that the user is not asked to confirm an impossible change.
-    if state.feature_level < kind.level() {
-        let (now, level) = (state.feature_level, kind.level());
-        let text = format!(
-            "the mesh is at feature level {now}, expected {level}: upgrade all servers first (`mesh server list`)"
-        );
-        return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
-    }
+    kind.feature().require(state.feature_level)?;
     let without_allow = state.services_without_allow();
     let (mode, revision) = if dry_run {
         (mesh(&state)?.access, state.revision)

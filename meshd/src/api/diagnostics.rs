@@ -9,6 +9,7 @@ use mesh_core::api::{MaintenanceRequest, TapRequest, WriteResponse};
 use mesh_core::attribute::Attribute;
 use mesh_core::catalog::Liveness;
 use mesh_core::command::{Asked1, CommandKind, Tap1, TapDenied1};
+use mesh_core::feature::Feature;
 use mesh_core::limits::{
     OUT_REASON_BYTES_MAX, SLOW_NODES_MAX, TAP_NODES_MAX, TAP_SECONDS_MAX, TAP_TEXT_BYTES_MAX,
 };
@@ -23,7 +24,7 @@ use mesh_net::report::Files;
 use super::dispatch::metrics_page;
 use super::error::{Failure, FailureKind};
 use super::nodes::check_text;
-use super::request::{ApiRequest, REQUEST_ID_LEVEL};
+use super::request::ApiRequest;
 use super::{HandlerResponse, JSON, LINES, Server, flows, read};
 use crate::query::{self, QueryError, Tap};
 
@@ -150,8 +151,7 @@ pub(super) async fn slow(request: &ApiRequest) -> Result<HandlerResponse, Failur
 pub(super) async fn audit_tap_denial(
     server: &Arc<Server>, principal: Principal, id: &RequestId, reason: String,
 ) {
-    let is_auditable =
-        principal.role().is_some() && server.node.state().feature_level >= REQUEST_ID_LEVEL;
+    let is_auditable = principal.role().is_some() && server.node.state().supports(Feature::Taps);
     if !is_auditable || !server.events.should_audit_tap_denial(&principal) {
         return;
     }

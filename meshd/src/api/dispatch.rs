@@ -158,7 +158,7 @@ pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<Metrics
     let registry = server.registry.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     // The lock keeps a concurrent scrape from seeing these gauges while they are rebuilt.
     let state = node.cluster_state();
-    server.metrics.sites.update(&server.distributor.edges.index(&state), state.secrets());
+    server.metrics.sites.update(&state);
     mesh_net::metrics::page(&registry, accept).map_err(|error| Failure::internal(&error))
 }
 

@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use mesh_core::api_routes::ApiRouteSpec;
 use mesh_core::command::Rejected;
+use mesh_core::feature::Unsupported;
 use mesh_core::name::RequestId;
 use mesh_net::log_throttle::LogThrottle;
 use mesh_raft::{BackupError, ProposeError, ReadError};
@@ -173,6 +174,12 @@ impl From<ProposeError> for Failure {
             _ => (FailureKind::OutcomeUnknown, "outcome_unknown"),
         };
         Self::new(kind, code, error.to_string())
+    }
+}
+
+impl From<Unsupported> for Failure {
+    fn from(error: Unsupported) -> Self {
+        Self::new(FailureKind::Conflict, "feature_level", error.to_string())
     }
 }
 

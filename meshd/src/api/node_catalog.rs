@@ -11,6 +11,7 @@ use mesh_core::hash::sha256;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::policy::ConsulPolicy;
 use mesh_core::revision::Revision;
+use mesh_core::state::ClusterState;
 use mesh_core::state::{MeshState, ServiceInstances};
 
 use super::HandlerResponse;
@@ -30,7 +31,7 @@ pub(super) struct CatalogAccess {
 }
 
 impl CatalogAccess {
-    pub(super) fn of(request: &ApiRequest, state: &MeshState) -> Result<Self, Failure> {
+    pub(super) fn of(request: &ApiRequest, state: &ClusterState) -> Result<Self, Failure> {
         let node = calling_node(request)?;
         let mut declared = BTreeMap::<&ServiceName, BTreeSet<ServiceName>>::new();
         for instance in state.instances_on(&node) {
@@ -70,7 +71,9 @@ impl CatalogAccess {
     }
 }
 
-pub(super) fn summary(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failure> {
+pub(super) fn summary(
+    request: &ApiRequest, state: &ClusterState,
+) -> Result<HandlerResponse, Failure> {
     let access = CatalogAccess::of(request, state)?;
     let node = state.nodes.get(&access.node);
     let services = access.services(state).into_iter().filter(|(_, of)| !of.instances.is_empty());
@@ -88,7 +91,7 @@ pub(super) fn summary(request: &ApiRequest, state: &MeshState) -> Result<Handler
 
 pub(super) fn page(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let CatalogRequest { services } = request.json()?;
-    let state = request.server.node.state();
+    let state = request.server.node.cluster_state();
     let access = CatalogAccess::of(request, &state)?;
     let (mut page, mut count) = (CatalogPage::default(), 0);
     for service in services {

@@ -41,13 +41,11 @@ pub(super) async fn leave(request: &ApiRequest) -> Result<HandlerResponse, Failu
 
 /// Fails if `leave` would, so that a host is not drained in vain.
 pub(super) async fn check_leave(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let needed = leave_command(request).await?.level();
+    let feature = leave_command(request).await?.feature();
     let state = request.server.node.state();
-    let level = state.feature_level;
-    if level < needed {
-        let text = format!(
-            "the mesh is at feature level {level}, expected {needed}: upgrade all servers first, or stop the agent and run `mesh node remove` with an admin token"
-        );
+    if let Err(error) = feature.require(state.feature_level) {
+        let text =
+            format!("{error}, or stop the agent and run `mesh node remove` with an admin token");
         return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
     }
     HandlerResponse::json(&serde_json::json!({}), state.revision)

@@ -29,7 +29,7 @@ use mesh_core::limits::{
     CONFIRM_MS_MAX, DIAGNOSTICS_MAX, POLICY_APPLY_BYTES_MAX, POLICY_FILES_MAX,
 };
 use mesh_core::policy::text::{self, CheckError, CheckErrorKind, Diagnostic};
-use mesh_core::policy::{PolicyFile, PolicyObject, ProxyOptions};
+use mesh_core::policy::{PolicyFile, PolicyObject};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
@@ -377,18 +377,12 @@ fn preview(
 
 /// Rejects keys that some servers do not support yet.
 fn check_level(state: &MeshState, files: &[PolicyFile]) -> Result<(), Failure> {
-    let (current_level, needed) = (state.feature_level, ProxyOptions::LEVEL);
-    for object in files.iter().flat_map(|file| &file.objects).filter(|_| current_level < needed) {
-        if object.needs_level_4() {
-            let origin = object.origin();
-            let keys = match object {
-                PolicyObject::Options(one) => text::option_keys(&one.options).join(", "),
-                other => other.id(),
-            };
-            let text = format!(
-                "{origin}: {keys} needs feature level {needed}, but the mesh is at level {current_level}: \
-                 upgrade all servers first (`mesh server list`)"
-            );
+    for object in files.iter().flat_map(|file| &file.objects) {
+        if let Err(error) = object.feature().require(state.feature_level.max(1)) {
+            let keys = object.service_options().map(|one| text::option_keys(&one.options));
+            let what =
+                keys.filter(|keys| !keys.is_empty()).map_or(object.id(), |keys| keys.join(", "));
+            let text = format!("{}: {what}: {error}", object.origin());
             return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
         }
     }
@@ -417,10 +411,9 @@ fn removal_change(
             missing.remove(object.id().as_str());
         }
         let is_removed = |object: &PolicyObject| {
-            // A service's options are keys of its table, so they are removed with it.
-            let is_options = matches!(object, PolicyObject::Options(_));
+            // Options are keys of the table that they follow, so they are removed with it.
             wanted.contains(object.id().as_str())
-                || (is_options && wanted.contains(format!("service.{}", object.service()).as_str()))
+                || matches!(object, PolicyObject::Options(one) if wanted.contains(one.table_id().as_str()))
         };
         if !objects.iter().any(is_removed) {
             continue;

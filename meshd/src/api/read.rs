@@ -17,6 +17,7 @@ use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::policy::{AccessMode, LimitScope, PolicyObject, SiteMode, text};
 use mesh_core::resource::{Endpoint, ResourceKey};
 use mesh_core::revision::Revision;
+use mesh_core::state::ClusterState;
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::Principal;
 use mesh_core::why::{self, ExplainError, ExplainQuery, WhyError, WhyQuery};
@@ -48,7 +49,7 @@ pub(super) async fn blocking_read(request: &ApiRequest) -> Result<HandlerRespons
         auth::reauthenticate(request)?;
         check_leader(request)?;
     }
-    let state = request.server.node.state();
+    let state = request.server.node.cluster_state();
     if request.spec.id == ApiRoute::Servers {
         let healths = autopilot::view(&request.server.autopilot).await;
         return HandlerResponse::json(&servers(request, &state, &healths), state.revision);
@@ -109,9 +110,10 @@ async fn block(request: &ApiRequest, index: Revision) {
     let wait = request.query.wait.unwrap_or(WAIT_DEFAULT);
     let deadline = Instant::now() + wait + jitter(wait);
     let mut changed = node.changed();
-    // Computed once, because it scans the policy. A change to it ends the wait.
+    // Computed once. A change to the policy ends the wait.
     let is_catalog = request.spec.id == ApiRoute::CatalogSummary;
-    let catalog = is_catalog.then(|| CatalogAccess::of(request, &node.state()).ok()).flatten();
+    let catalog =
+        is_catalog.then(|| CatalogAccess::of(request, &node.cluster_state()).ok()).flatten();
     loop {
         changed.borrow_and_update();
         let state = node.state();
@@ -165,7 +167,7 @@ fn modified(request: &ApiRequest, state: &MeshState) -> Revision {
     }
 }
 
-fn render(request: &ApiRequest, state: &MeshState) -> Result<HandlerResponse, Failure> {
+fn render(request: &ApiRequest, state: &ClusterState) -> Result<HandlerResponse, Failure> {
     let revision = state.revision;
     match request.spec.id {
         ApiRoute::Bundle => HandlerResponse::json(&bundle(state)?, revision),
@@ -379,7 +381,7 @@ fn instances_on(state: &MeshState, node: &NodeName) -> Vec<Instance> {
     state.instances_on(node).map(|instance| Instance::clone(instance)).collect()
 }
 
-fn summary(state: &MeshState, name: &ServiceName) -> ServiceSummary {
+fn summary(state: &ClusterState, name: &ServiceName) -> ServiceSummary {
     let effective = state.effective_policy(name);
     let service_policy = effective.as_deref();
     let mut endpoints = compile::endpoints(state, name).endpoints;
@@ -410,7 +412,7 @@ fn out_of_service(state: &MeshState, name: &ServiceName) -> Vec<OutOfService> {
     state.instances(name).filter(|one| !one.spec.is_scaling_down()).filter_map(out).collect()
 }
 
-fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Failure> {
+fn service(state: &ClusterState, name: &ServiceName) -> Result<ServiceResponse, Failure> {
     if !state.service_names().contains(name) {
         return Err(Failure::not_found("service", name));
     }
@@ -420,8 +422,7 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Fai
             let rules = p.rules.iter().map(|(rule, _)| PolicyObject::Rule(rule.clone()));
             let limits = p.limits.iter().map(|(limit, _)| PolicyObject::Limit(limit.clone()));
             let external = p.external.iter().map(|(one, _)| PolicyObject::External(one.clone()));
-            let options = state.options(name).cloned().map(PolicyObject::Options);
-            service_policy.chain(options).chain(external).chain(rules).chain(limits).collect()
+            service_policy.chain(external).chain(rules).chain(limits).collect()
         });
     let tables = state.policy_objects().filter(|one| matches!(one, PolicyObject::Extension(_)));
     objects.extend(tables.filter(|table| table.service() == name).cloned());
@@ -436,7 +437,7 @@ fn service(state: &MeshState, name: &ServiceName) -> Result<ServiceResponse, Fai
         id: state.service_id(name).ok_or_else(Failure::not_initialised)?,
         endpoints: compile::endpoints(state, name).endpoints,
         instances: state.instances(name).map(|instance| Instance::clone(instance)).collect(),
-        policy: text::print(&objects),
+        policy: text::print(&state.with_options(objects)),
     })
 }
 
@@ -513,16 +514,11 @@ fn summarize_object(object: &PolicyObject) -> String {
     }
 }
 
-fn policy_object(state: &MeshState, id: &str) -> Result<PolicyText, Failure> {
+fn policy_object(state: &ClusterState, id: &str) -> Result<PolicyText, Failure> {
     let objects = state.policy.files.values().flat_map(|applied| &applied.file.objects);
     let found = objects.into_iter().find(|object| object.id() == id);
     let object = found.ok_or_else(|| Failure::not_found("policy object", id))?;
-    // A service's options are written in its table.
-    let options =
-        state.options(object.service()).filter(|_| matches!(object, PolicyObject::Service(_)));
-    let printed: Vec<_> =
-        [object.clone()].into_iter().chain(options.cloned().map(PolicyObject::Options)).collect();
-    let text = text::print(&printed);
+    let text = text::print(&state.with_options([object.clone()]));
     Ok(PolicyText { id: id.to_owned(), text, version: state.policy.version })
 }
 

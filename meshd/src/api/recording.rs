@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use mesh_core::api::{RecordCoverage, SuggestRequest, SuggestResponse, WriteResponse};
+use mesh_core::feature::Feature;
 use mesh_core::name::NodeName;
 use mesh_core::plan;
-use mesh_core::policy::ProxyOptions;
 use mesh_core::query::AgentQuery;
 use mesh_core::recording::{
     DecisionStage, History, PolicyWatch, RETENTION_MS, RecordTarget, RecordingReport,
@@ -103,7 +103,7 @@ pub(super) async fn sync_agents(
     request: &ApiRequest, state: &MeshState, hosts: Vec<NodeName>, watches: &[PolicyWatch],
 ) -> Result<BTreeSet<NodeName>, Failure> {
     let mut failed: BTreeSet<NodeName> = hosts.iter().cloned().collect();
-    if state.feature_level < ProxyOptions::LEVEL {
+    if !state.supports(Feature::Recording) {
         return Ok(failed);
     }
     let router = &request.server.queries;

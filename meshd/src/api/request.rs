@@ -14,6 +14,7 @@ use mesh_core::api::GroupBy;
 use mesh_core::api_routes::{ApiRoute, ApiRouteSpec, Body as Kinds};
 use mesh_core::audit::AuditScope;
 use mesh_core::command::{Asked1, CommandKind, Outcome};
+use mesh_core::feature::Feature;
 use mesh_core::limits::{
     API_BODY_BYTES_MAX, AUDIT_PAGE_MAX, EDGES_MS_MAX, POLICY_APPLY_BYTES_MAX, RESTORE_BYTES_MAX,
     WAIT_SECONDS_MAX,
@@ -167,7 +168,7 @@ impl ApiRequest {
 
     /// Returns this request's ID if all servers can read it from the log.
     pub(super) fn id(&self) -> Option<RequestId> {
-        (self.server.node.state().feature_level >= REQUEST_ID_LEVEL).then(|| self.id.clone())
+        self.server.node.state().supports(Feature::RequestIds).then(|| self.id.clone())
     }
 
     /// Returns the caller's IP address.
@@ -312,9 +313,6 @@ pub(super) fn allowed_parameters(spec: &ApiRouteSpec) -> Vec<&'static str> {
 pub(super) fn address_of(peer: Option<&Peer>) -> IpAddr {
     peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.address.ip())
 }
-
-/// The feature level that introduced request IDs in commands.
-pub(super) const REQUEST_ID_LEVEL: u32 = 2;
 
 /// Parses a boolean flag. `?stale` and `?stale=true` are equivalent.
 fn parse_flag(value: &str) -> Option<bool> {

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use mesh_core::api::{PolicyGatesRequest, RolloutRequest};
 use mesh_core::command::{CommandKind, Rejected};
+use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{Gate, GateSet, ProxyOptions};
+use mesh_core::policy::{Gate, GateSet};
 use mesh_core::rollout::{RolloutAction, RolloutChange1, RolloutPhase};
 use mesh_core::state::ClusterState;
 use mesh_core::trust::may_write;
@@ -92,12 +93,5 @@ fn check_destination(
 }
 
 fn check_level(request: &ApiRequest) -> Result<(), Failure> {
-    let (level, needed) = (request.server.node.state().feature_level, ProxyOptions::LEVEL);
-    if level >= needed {
-        return Ok(());
-    }
-    let text = format!(
-        "rollouts and gates need feature level {needed}, and the mesh is at level {level}: upgrade all servers first"
-    );
-    Err(Failure::new(FailureKind::Conflict, "feature_level", text))
+    Ok(Feature::Rollouts.require(request.server.node.state().feature_level)?)
 }

@@ -3,8 +3,9 @@
 use mesh_core::api::{Event, ScaleOverrideRequest};
 use mesh_core::audit::AuditScope;
 use mesh_core::command::{CommandKind, ScaleChange1};
+use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{ProxyOptions, ScalePolicy};
+use mesh_core::policy::ScalePolicy;
 use mesh_core::state::{MeshState, StateEvent};
 use mesh_core::trust::may_write;
 use mesh_net::clock;
@@ -68,8 +69,8 @@ async fn change(request: &ApiRequest, change: ScaleChange1) -> Result<HandlerRes
     let service: ServiceName = request.name()?;
     if !may_write(&request.principal, &service) {
         // Every operator can read the policy, so the difference reveals nothing.
-        let state = request.server.node.state();
-        if !state.tables::<ScalePolicy>().any(|table| table.service == service) {
+        let state = request.server.node.cluster_state();
+        if state.tables_of::<ScalePolicy>(&service).next().is_none() {
             return Err(Failure::not_found("policy table", format!("scale.{service}")));
         }
         let text = format!("{} may not scale {service}", request.principal);
@@ -84,7 +85,7 @@ async fn ask<R: DeserializeOwned>(
 ) -> Result<R, Failure> {
     let node = &request.server.node;
     // The leader may not know the call yet, and nothing can be scaled.
-    if node.state().feature_level < ProxyOptions::LEVEL {
+    if !node.state().supports(Feature::Scaling) {
         return Ok(local());
     }
     let response = leader::ask(node, call, query, local).await;

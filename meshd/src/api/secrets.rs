@@ -8,6 +8,7 @@ use mesh_core::api::{
 };
 use mesh_core::command::{Outcome, Rejected, SecretChange1};
 use mesh_core::diagnosis::secret_users;
+use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::SiteMode;
 use mesh_core::secret::{CertificateSummary, SECRET_BYTES_MAX, SecretId, SecretMeta};
@@ -22,8 +23,6 @@ use super::request::ApiRequest;
 use super::{HandlerResponse, site_certificate};
 use crate::distribution::delivery::wait_for_hosts;
 
-/// The feature level that introduced the secret store.
-const SECRETS_LEVEL: u32 = 4;
 /// How long a server may take to catch up with the leader before a write.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
@@ -88,7 +87,7 @@ pub(super) async fn put_managed(request: &ApiRequest) -> Result<HandlerResponse,
     let ManagedSecretRequest { service, id, expected_version, value, meta, wait } =
         request.json()?;
     let value = Zeroizing::new(value.0);
-    check_level(&request.server.node.cluster_state())?;
+    Feature::Secrets.require(request.server.node.state().feature_level)?;
     let certificate =
         matches!(id, SecretId::Certificate(_)).then(|| summarize(&value)).transpose()?;
     let change = SecretChange1::Put {
@@ -147,19 +146,8 @@ pub(super) fn check_scope(principal: &Principal, service: &ServiceName) -> Resul
 pub(super) async fn state_for_write(request: &ApiRequest) -> Result<Arc<ClusterState>, Failure> {
     request.server.node.linearizable(CATCH_UP_MAX).await?;
     let state = request.server.node.cluster_state();
-    check_level(&state)?;
+    Feature::Secrets.require(state.feature_level)?;
     Ok(state)
-}
-
-fn check_level(state: &ClusterState) -> Result<(), Failure> {
-    let level = state.feature_level;
-    if level >= SECRETS_LEVEL {
-        return Ok(());
-    }
-    let text = format!(
-        "secrets, API keys and sites need feature level {SECRETS_LEVEL}, and the mesh is at level {level}: upgrade all servers first"
-    );
-    Err(Failure::new(FailureKind::Conflict, "feature_level", text))
 }
 
 fn summarize(pem: &[u8]) -> Result<CertificateSummary, Failure> {

@@ -6,7 +6,8 @@ use mesh_core::api::{
     Edge, EdgesResponse, GroupBy, Series, SeriesPoint, SeriesResponse, TopologyEdge,
     TopologyResponse, TopologyService, TrafficStats, Window,
 };
-use mesh_core::flow::{EndpointReport1, FlowKey, Traffic, Wire};
+use mesh_core::feature::Feature;
+use mesh_core::flow::{FlowKey, Traffic, Wire};
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
@@ -57,13 +58,7 @@ async fn grouped(
         let text = format!("{} may not see all traffic to service {service}", request.principal);
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
-    let (level, needed) = (server.node.state().feature_level, EndpointReport1::LEVEL);
-    if level < needed {
-        let text = format!(
-            "the mesh is at feature level {level}, expected {needed}: upgrade all servers first (`mesh server list`)"
-        );
-        return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
-    }
+    Feature::EndpointReports.require(server.node.state().feature_level)?;
     let now = clock::now();
     let query = EndpointQuery::new(service.clone(), by, since_ms(request), now);
     let (all, missing_servers) = server.flows.endpoints.gather(&server.node, &query).await;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use mesh_core::api::{JoinServerRequest, JoinServerResponse, TransferRequest, WriteResponse};
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolServer1, Outcome, ReplaceServer1};
+use mesh_core::feature::Feature;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServerName;
 use mesh_net::settings::is_host_port;
@@ -98,7 +99,7 @@ async fn replaced_server_id(
 ) -> Result<Option<u64>, Failure> {
     let state = request.server.node.state();
     let existing = state.servers.get(name).filter(|existing| existing.key != *key);
-    let Some(existing) = existing.filter(|_| state.feature_level >= REPLACE_SERVER_LEVEL) else {
+    let Some(existing) = existing.filter(|_| state.supports(Feature::ServerReplacement)) else {
         return Ok(None);
     };
     let silent_ms = match *name == *request.server.node.name() {
@@ -131,9 +132,6 @@ fn check_replaceable(name: &ServerName, silent_ms: Option<u64>) -> Result<(), Fa
         }
     }
 }
-
-/// The feature level that introduced `ReplaceServer1`.
-const REPLACE_SERVER_LEVEL: u32 = 2;
 
 pub(super) async fn transfer(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let TransferRequest { to } = request.json()?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::command::CommandKind;
+use mesh_core::feature::Feature;
 use mesh_core::rotation_plan::{RotationAction, next, waiting};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
@@ -93,7 +94,7 @@ async fn run_once(controller: &Arc<CaController>, throttle: &mut RotationThrottl
             status::warnings(mesh, now).into_iter().chain(token_expiry::warnings(&state, now));
         throttle.warn(all.chain(overdue.text()).collect());
     }
-    if state.feature_level < LEVEL {
+    if !state.supports(Feature::CaRotation) {
         return;
     }
     let agents = state.rotation().map(|_| controller.agents.all()).unwrap_or_default();
@@ -182,6 +183,3 @@ impl RotationThrottle {
         self.last_warnings = Some((Instant::now(), warnings));
     }
 }
-
-/// The feature level that introduced the rotation commands.
-const LEVEL: u32 = 2;

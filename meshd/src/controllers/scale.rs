@@ -49,9 +49,6 @@ pub(crate) struct Autoscaler {
 #[derive(Default)]
 struct ScaleTable {
     term: u64,
-    /// The epoch and policy version that `policies` is from.
-    policy_version: (u64, u64),
-    policies: BTreeMap<ServiceName, ScalePolicy>,
     services: BTreeMap<ServiceName, ServiceScaler>,
 }
 
@@ -95,21 +92,16 @@ impl Autoscaler {
     /// Decides for every service, and returns the changes.
     fn tick(&self) -> Vec<(ServiceName, String)> {
         let (state, now_ms, clock) = (self.node.cluster_state(), self.now_ms(), clock::now());
-        let ScaleTable { policy_version, policies, services, .. } = &mut *self.lock();
-        let version = (state.revision.epoch, state.policy.version);
-        if std::mem::replace(policy_version, version) != version {
-            *policies = state
-                .tables::<ScalePolicy>()
-                .map(|table| (table.service.clone(), table.clone()))
-                .collect();
-        }
+        let services = &mut self.lock().services;
+        let policies: BTreeMap<_, _> =
+            state.tables::<ScalePolicy>().map(|table| (&table.service, table)).collect();
         if !self.node.is_leader() {
             services.clear();
             return Vec::new();
         }
         services.retain(|service, scaler| scaler.has_pools() || policies.contains_key(service));
         for service in policies.keys() {
-            services.entry(service.clone()).or_default();
+            services.entry((*service).clone()).or_default();
         }
         let mut changes = Vec::new();
         for (service, scaler) in services {
@@ -117,7 +109,7 @@ impl Autoscaler {
             let texts = scaler.tick(&ScaleInputs {
                 state: &state,
                 service,
-                policy: policies.get(service),
+                policy: policies.get(service).copied(),
                 manual: state.scale_override(service, clock),
                 rollout: rollout.map(|record| record.shares()).as_ref(),
                 is_promoted: rollout.is_some_and(|record| record.phase == RolloutPhase::Promoted),
@@ -141,7 +133,8 @@ impl Autoscaler {
 
     fn is_unused(&self) -> bool {
         let table = self.lock();
-        table.policies.is_empty() && table.services.is_empty()
+        table.services.is_empty()
+            && self.node.cluster_state().tables::<ScalePolicy>().next().is_none()
     }
 
     fn now_ms(&self) -> u64 {

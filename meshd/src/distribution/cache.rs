@@ -6,16 +6,37 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use mesh_core::batch_plan::Piece;
 use mesh_core::compile;
+use mesh_core::name::ServiceName;
 use mesh_core::resource::{EndpointsDelta, ResourceKey};
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::secret::SecretId;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::ToAgent;
-use mesh_net::{msgpack, stream};
+use mesh_core::trust::SealedKey;
+use mesh_net::stream;
 
 use super::history::StateHistory;
+use crate::ca::Kek;
+use crate::secrets;
 
 const CACHE_FRAMES_MAX: usize = 16_384;
 const CACHE_BYTES_MAX: usize = 64 << 20;
+
+/// What an agent is sent for one key.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Frames {
+    pub(super) resource: Bytes,
+    /// The edge resource, which holds secrets in plaintext. Empty if there is none.
+    pub(super) edge: Bytes,
+    /// The options. Empty if there are none.
+    pub(super) options: Bytes,
+}
+
+impl Frames {
+    fn len(&self) -> usize {
+        self.resource.len() + self.edge.len() + self.options.len()
+    }
+}
 
 /// Encoded frames by resource key, for the latest requested revision of each. Derived state.
 #[derive(Debug, Default)]
@@ -33,7 +54,7 @@ struct CachedFrames {
 #[derive(Debug, Default)]
 struct RevisionFrames {
     modified: Revision,
-    by_base: Vec<(Revision, Option<Bytes>)>,
+    by_base: Vec<(Revision, Option<Frames>)>,
 }
 
 impl RevisionFrames {
@@ -43,34 +64,31 @@ impl RevisionFrames {
 }
 
 impl ResourceCache {
-    /// Returns the full frame for `key`, which last changed at `modified`. Logs an error and
-    /// returns `None` if it cannot be built.
+    /// Returns the frames that bring an agent at `level` to `update`: a delta if it has an earlier
+    /// revision and one is available. Logs an error and returns `None` if they cannot be built.
     ///
-    /// Concurrent callers wait for each other, so that the frame is built only once.
-    pub(crate) fn frame(
-        &self, state: &MeshState, key: &ResourceKey, modified: Revision,
-    ) -> Option<Bytes> {
-        self.get_or_build(key, (modified, Revision::ZERO), || build_frame(state, key))
-    }
-
-    /// Like `frame`, but returns a delta if the agent has an earlier revision and a delta is
-    /// available.
-    pub(super) fn delta_or_full_frame(
-        &self, state: &MeshState, history: &StateHistory, update: &Piece,
-    ) -> Option<Bytes> {
+    /// Concurrent callers wait for each other, so that the frames are built only once.
+    pub(super) fn frames(
+        &self, state: &ClusterState, history: &StateHistory, kek: &Kek, update: &Piece, level: u32,
+    ) -> Option<Frames> {
         let Piece { key, modified, base } = update;
+        if state.needs_lowering(key, level) {
+            // Older agents exist only during an upgrade, and their weights depend on the instances.
+            return build_frames(state, kek, key, level);
+        }
         let before = Some(*base).filter(|base| *base != Revision::ZERO && base < modified);
         let before = before.and_then(|base| history.state_at(key, base));
         let delta = before.and_then(|before| {
             self.get_or_build(key, (*modified, *base), || build_delta_frame(&before, state, key))
         });
-        delta.or_else(|| self.frame(state, key, *modified))
+        let full = (*modified, Revision::ZERO);
+        delta.or_else(|| self.get_or_build(key, full, || build_frames(state, kek, key, level)))
     }
 
-    pub(super) fn get_or_build(
+    fn get_or_build(
         &self, key: &ResourceKey, (modified, base): (Revision, Revision),
-        build: impl FnOnce() -> Option<Bytes>,
-    ) -> Option<Bytes> {
+        build: impl FnOnce() -> Option<Frames>,
+    ) -> Option<Frames> {
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let existing = cached.entries.get(key);
         if existing.is_some_and(|frames| frames.modified > modified) {
@@ -85,7 +103,7 @@ impl ResourceCache {
         }
         let is_current = same.is_some();
         let frame = build();
-        let size = frame.as_ref().map_or(0, Bytes::len);
+        let size = frame.as_ref().map_or(0, Frames::len);
         if cached.entries.len() >= CACHE_FRAMES_MAX || cached.bytes + size > CACHE_BYTES_MAX {
             // This is rare, and entries in use are rebuilt on the next change.
             *cached = CachedFrames::default();
@@ -103,21 +121,26 @@ impl ResourceCache {
     }
 }
 
-fn build_frame(state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
-    let resource = compile::resource(state, key)?;
-    let frame = msgpack::to_vec(&resource)
-        .map_err(|error| error.to_string())
-        .and_then(|body| stream::encode_resource_frame(&body).map_err(|error| error.to_string()));
-    frame
-        .map_err(|cause| tracing::error!(?key, why = cause, "a resource cannot be sent to agents"))
-        .ok()
+fn build_frames(state: &ClusterState, kek: &Kek, key: &ResourceKey, level: u32) -> Option<Frames> {
+    let open = |service: &ServiceName, id: &SecretId, sealed: &SealedKey| {
+        secrets::open(kek, service, id, sealed)
+            .map_err(|error| tracing::error!(%error, "a secret cannot be sent to its hosts"))
+            .ok()
+    };
+    let [resource, edge, options] =
+        state.agent_config(key, level, &open)?.into_resources().map(|part| {
+            part.map_or(Ok(Bytes::new()), |part| stream::encode(&ToAgent::Resource(part)))
+                .map_err(|why| tracing::error!(?key, %why, "a resource cannot be sent to agents"))
+                .ok()
+        });
+    Some(Frames { resource: resource?, edge: edge?, options: options? })
 }
 
 /// Builds a delta frame. Only endpoints have deltas, because only they are numerous and change
 /// individually.
-fn build_delta_frame(before: &MeshState, state: &MeshState, key: &ResourceKey) -> Option<Bytes> {
+fn build_delta_frame(before: &MeshState, state: &MeshState, key: &ResourceKey) -> Option<Frames> {
     let ResourceKey::Endpoints(service) = key else { return None };
     let (old, new) = (compile::endpoints(before, service), compile::endpoints(state, service));
     let delta = EndpointsDelta::between(&old, &new)?;
-    stream::encode(&ToAgent::Delta(delta)).ok()
+    Some(Frames { resource: stream::encode(&ToAgent::Delta(delta)).ok()?, ..Frames::default() })
 }

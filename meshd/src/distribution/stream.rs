@@ -17,11 +17,12 @@ use mesh_core::batch_plan::{
     subscribed_services,
 };
 use mesh_core::command::HealthChange;
-use mesh_core::flow::{EndpointReport1, FlowReport1, FlowsTaken1};
+use mesh_core::feature::Feature;
+use mesh_core::flow::{FlowReport1, FlowsTaken1};
 use mesh_core::limits::SUBSCRIPTIONS_MAX;
 use mesh_core::name::{InstanceId, NodeName};
 use mesh_core::query::{AgentQuery, QueryResponseV1, QueryV1, ResponsePart};
-use mesh_core::resource::{Resource, ResourceKey};
+use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{
@@ -35,11 +36,12 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::Distributor;
+use super::cache::Frames;
 use super::latest::LatestValue;
 use super::queue::Queue;
 use super::subscribers::{EMPTY_EVERY, Subscription};
 use super::wire::{CHUNKS_MAX, Incoming, MessageReader, MessageWriter};
-use super::{Distributor, options};
 use crate::controllers::quota;
 use crate::liveness::{AgentStreamId, is_contested};
 use crate::query::QueryChannel;
@@ -52,10 +54,6 @@ const UNACKED_MAX: usize = 32;
 const GOODBYE_MAX: Duration = Duration::from_secs(1);
 /// How often a stream's caller is re-authorized, regardless of activity.
 const GUARD_EVERY: Duration = Duration::from_secs(1);
-/// The feature level from which agents understand `ToAgent::NodeRecord`.
-const NODE_RECORD_LEVEL: u32 = 4;
-/// The feature level from which agents understand `AgentQuery::Maintenance` and `SyncRecording`.
-const MAINTENANCE_LEVEL: u32 = 4;
 /// The maximum number of log lines per minute of each kind that an agent can cause.
 pub(super) const LOG_LINES_MAX: u32 = 60;
 
@@ -66,6 +64,12 @@ pub(crate) struct Caller {
     pub(crate) peer: PeerIdentity,
     /// The feature level that the agent states; 0 if it states none.
     pub(crate) level: u32,
+}
+
+impl Caller {
+    fn supports(&self, feature: Feature) -> bool {
+        feature.is_supported_at(self.level)
+    }
 }
 
 /// The reason why this server closes a stream.
@@ -272,7 +276,7 @@ impl<'a> AgentStream<'a> {
                     self.leaving.cancel();
                 }
                 ToServer::Heartbeat(report) => {
-                    if self.caller.level < EndpointReport1::LEVEL {
+                    if !self.caller.supports(Feature::EndpointReports) {
                         self.distributor.flows.endpoints.record_older_agent(node, clock::now());
                     }
                     agents.record_heartbeat(node, self.id, report);
@@ -327,9 +331,7 @@ impl<'a> AgentStream<'a> {
             let state = node.cluster_state();
             // A server that is behind the agent may not know of the options yet.
             if !has_caught_up {
-                options::resend(&state, &mut lock(&self.held_revisions));
-                super::rollouts::resend(&state, &mut lock(&self.held_revisions));
-                self.distributor.edges.resend(&state, &mut lock(&self.held_revisions));
+                resend_level_dependent(&state, &mut lock(&self.held_revisions));
                 has_caught_up = state.revision >= self.cursor;
             }
             self.check_caller(&state)?;
@@ -407,15 +409,8 @@ impl<'a> AgentStream<'a> {
 
     /// Sends `query`, or fails it if the agent is too old to decode it.
     async fn send_query(&self, writer: &mut MessageWriter, query: ToAgent) -> Result<(), String> {
-        if let ToAgent::Ask(QueryV1 {
-            id,
-            question:
-                AgentQuery::Maintenance { .. }
-                | AgentQuery::UsageChain(_)
-                | AgentQuery::SyncRecording(_),
-            ..
-        }) = &query
-            && self.caller.level < MAINTENANCE_LEVEL
+        if let ToAgent::Ask(QueryV1 { id, question, .. }) = &query
+            && feature_of(question).is_some_and(|feature| !self.caller.supports(feature))
         {
             let reason = "the agent is too old for this request: upgrade it, or run `mesh service maintenance` on its host";
             let response =
@@ -469,40 +464,28 @@ impl<'a> AgentStream<'a> {
     ) -> Result<(), String> {
         mark_sent(&mut lock(&self.held_revisions), batch.full, updates);
         self.start_propagation_timer(batch, updates);
-        let level = self.caller.level;
-        let extra: Vec<_> = updates
-            .iter()
-            .filter_map(|update| {
-                let mut options = options::to_send(state, &update.key, level).cloned();
-                super::rollouts::add_options(state, &update.key, level, &mut options);
-                options = self.distributor.edges.index(state).metering.extend(
-                    &update.key,
-                    level,
-                    options,
-                );
-                options
-            })
-            .collect();
-        let has_edge =
-            |update: &&Piece| self.edge_frame(state, update).is_some_and(|frame| !frame.is_empty());
-        let with_edge: Vec<_> = updates.iter().filter(has_edge).collect();
-        let resources =
-            u32::try_from(updates.len() + with_edge.len() + extra.len()).unwrap_or(u32::MAX);
+        // Build one frame at a time, so that a slow agent does not pin the others in memory.
+        let frames = |update: &Piece| {
+            self.frames(state, update).ok_or_else(|| format!("cannot encode {:?}", update.key))
+        };
+        let (mut with_edge, mut with_options) = (Vec::new(), Vec::new());
+        for update in updates {
+            let Frames { edge, options, .. } = frames(update)?;
+            with_edge.extend((!edge.is_empty()).then_some(update));
+            with_options.extend((!options.is_empty()).then_some(update));
+        }
+        let count = updates.len() + with_edge.len() + with_options.len();
+        let resources = u32::try_from(count).unwrap_or(u32::MAX);
         let head = Batch1 { revision: batch.revision, full: batch.full, resources };
         writer.message(&ToAgent::Batch(head)).await?;
         for update in updates {
-            // Build one frame at a time, so that a slow agent does not pin the others in memory.
-            let frame = self.frame(state, update);
-            let frame = frame.ok_or_else(|| format!("cannot encode {:?}", update.key))?;
-            writer.bytes(frame).await?;
+            writer.bytes(frames(update)?.resource).await?;
         }
         for update in with_edge {
-            let frame = self.edge_frame(state, update);
-            writer.bytes(frame.ok_or_else(|| format!("cannot encode {:?}", update.key))?).await?;
+            writer.bytes(frames(update)?.edge).await?;
         }
-        for options in extra {
-            let resource = Resource::Options(Box::new(options));
-            writer.message(&ToAgent::Resource(resource)).await?;
+        for update in with_options {
+            writer.bytes(frames(update)?.options).await?;
         }
         self.distributor.metrics.batches.inc();
         Ok(())
@@ -512,33 +495,13 @@ impl<'a> AgentStream<'a> {
     /// a message is skipped and stays pending, because its next version may be smaller.
     fn sendable_updates(&self, state: &ClusterState, batch: &BatchPlan) -> Vec<Piece> {
         let mut updates = resource_updates(&lock(&self.held_revisions), batch);
-        updates.retain(|update| {
-            self.frame(state, update).is_some() && self.edge_frame(state, update).is_some()
-        });
+        updates.retain(|update| self.frames(state, update).is_some());
         updates
     }
 
-    fn frame(&self, state: &ClusterState, update: &Piece) -> Option<Bytes> {
-        let weighted = super::rollouts::substitute(state, &update.key, self.caller.level);
-        let denying = self.distributor.edges.index(state).metering.substitute(
-            state,
-            &update.key,
-            self.caller.level,
-        );
-        match denying
-            .or(weighted)
-            .or_else(|| options::substitute(state, &update.key, self.caller.level))
-        {
-            Some(resource) => mesh_net::stream::encode(&ToAgent::Resource(resource)).ok(),
-            None => {
-                self.distributor.cache.delta_or_full_frame(state, &self.distributor.history, update)
-            }
-        }
-    }
-
-    fn edge_frame(&self, state: &ClusterState, update: &Piece) -> Option<Bytes> {
-        let Distributor { edges, credentials, .. } = &**self.distributor;
-        edges.frame(state, &credentials.kek, &update.key, self.caller.level)
+    fn frames(&self, state: &ClusterState, update: &Piece) -> Option<Frames> {
+        let Distributor { cache, history, credentials, .. } = &**self.distributor;
+        cache.frames(state, history, &credentials.kek, update, self.caller.level)
     }
 
     /// Starts measuring propagation latency from the commit of the change. Resources that are
@@ -598,13 +561,10 @@ impl<'a> AgentStream<'a> {
     }
 
     fn check_usage_gap(&self, state: &ClusterState) {
-        let Caller { node, level, .. } = self.caller;
-        let is_open = *level < mesh_core::policy::ProxyOptions::LEVEL && {
-            let index = self.distributor.edges.index(state);
-            let should_meter =
-                |key: &_| super::usage_gaps::should_meter(state, &index.metering, node, key);
-            lock(&self.held_revisions).keys().any(should_meter)
-        };
+        let node = &self.caller.node;
+        let should_meter = |key: &_| super::usage_gaps::should_meter(state, node, key);
+        let is_open = !self.caller.supports(Feature::Metering)
+            && lock(&self.held_revisions).keys().any(should_meter);
         if is_open != state.ledger().old_agents.contains_key(node) {
             self.usage_gap.put(is_open);
         }
@@ -624,7 +584,7 @@ impl<'a> AgentStream<'a> {
 
     /// Returns the node's record, unless the agent is too old to read it or is shutting down.
     fn current_record(&self, state: &MeshState) -> Option<NodeRecord1> {
-        if self.caller.level < NODE_RECORD_LEVEL || self.leaving.is_cancelled() {
+        if !self.caller.supports(Feature::NodeRecords) || self.leaving.is_cancelled() {
             return None;
         }
         let node = state.nodes.get(&self.caller.node)?;
@@ -658,6 +618,24 @@ impl<'a> AgentStream<'a> {
             );
         }
         Ok(())
+    }
+}
+
+/// Returns the feature that an agent needs in order to decode `query`, unless all agents can.
+fn feature_of(query: &AgentQuery) -> Option<Feature> {
+    match query {
+        AgentQuery::Maintenance { .. } => Some(Feature::RemoteMaintenance),
+        AgentQuery::UsageChain(_) => Some(Feature::Metering),
+        AgentQuery::SyncRecording(_) => Some(Feature::Recording),
+        _ => None,
+    }
+}
+
+/// Makes a new stream resend what depends on the agent's level. The agent may have been upgraded or
+/// downgraded since it received that, which the revision does not show.
+fn resend_level_dependent(state: &ClusterState, held: &mut HeldRevisions) {
+    for (_, revision) in held.iter_mut().filter(|(key, _)| state.needs_lowering(key, 0)) {
+        *revision = Revision::ZERO;
     }
 }
 

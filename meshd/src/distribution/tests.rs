@@ -126,15 +126,52 @@ fn access_rules_go_only_to_hosting_nodes() {
     assert_eq!(latest_relevant_revision(&state(1, 9), &other, &held), Revision::ZERO);
 }
 
+fn frame(
+    cache: &ResourceCache, state: &MeshState, history: &StateHistory, update: &Piece,
+) -> Option<bytes::Bytes> {
+    let (state, kek) = (state.clone().into(), crate::ca::Kek::generate().unwrap());
+    let level = mesh_core::command::FEATURE_LEVEL;
+    Some(cache.frames(&state, history, &kek, update, level)?.resource)
+}
+
+fn full_frame(
+    cache: &ResourceCache, state: &MeshState, key: &ResourceKey, modified: Revision,
+) -> Option<bytes::Bytes> {
+    let update = Piece { key: key.clone(), modified, base: Revision::ZERO };
+    frame(cache, state, &StateHistory::default(), &update)
+}
+
+#[test]
+fn edge_accompanies_only_access_and_is_never_cached_for_an_older_agent() {
+    let mut world = crate::testing::World::new();
+    world.level(4);
+    world.policy("shop.toml", crate::testing::SITE_POLICY);
+    let (modified, kek) = (world.state.revision, crate::ca::Kek::generate().unwrap());
+    let (state, cache) = (world.state.into(), ResourceCache::default());
+    let has_edge = |key, level| {
+        let update = Piece { key, modified, base: Revision::ZERO };
+        let frames = cache.frames(&state, &StateHistory::default(), &kek, &update, level);
+        !frames.unwrap().edge.is_empty()
+    };
+    for level in [3, 4, 3, 5] {
+        assert_eq!(has_edge(ResourceKey::Access(service("edge")), level), level >= 4);
+    }
+    assert!(!has_edge(ResourceKey::Routes(service("edge")), 4));
+    assert!(!has_edge(ResourceKey::Access(service("web")), 4));
+}
+
 #[test]
 fn frames_are_cached_until_resource_changes() {
     let (cache, key) = (ResourceCache::default(), ResourceKey::Endpoints(service("orders")));
-    let first = cache.frame(&state(1, 9), &key, Revision::new(1, 5)).unwrap();
-    let again = cache.frame(&state(1, 20), &key, Revision::new(1, 5)).unwrap();
+    let first = full_frame(&cache, &state(1, 9), &key, Revision::new(1, 5)).unwrap();
+    let again = full_frame(&cache, &state(1, 20), &key, Revision::new(1, 5)).unwrap();
     assert_eq!(first.as_ptr(), again.as_ptr(), "the same bytes");
-    let changed = cache.frame(&state(2, 20), &key, Revision::new(2, 5)).unwrap();
+    let changed = full_frame(&cache, &state(2, 20), &key, Revision::new(2, 5)).unwrap();
     assert_ne!(first.as_ptr(), changed.as_ptr());
-    assert!(cache.frame(&state(1, 9), &ResourceKey::Bundle, Revision::ZERO).is_none(), "no mesh");
+    assert!(
+        full_frame(&cache, &state(1, 9), &ResourceKey::Bundle, Revision::ZERO).is_none(),
+        "no mesh"
+    );
 }
 
 #[test]
@@ -188,18 +225,18 @@ fn agent_with_recent_endpoints_gets_delta() {
     let key = ResourceKey::Endpoints(service("orders"));
     let (old, new) = (many(7, 100), many(8, 101));
     let piece = |base| Piece { key: key.clone(), modified: new.revision, base };
-    let size = |base| cache.delta_or_full_frame(&new, &history, &piece(base)).unwrap().len();
+    let size = |base| frame(&cache, &new, &history, &piece(base)).unwrap().len();
     let whole = size(Revision::ZERO);
     assert_eq!(size(old.revision), whole, "that state is not known");
     history.record(&old);
     history.record(&new);
     assert!(size(old.revision) * 20 < whole, "{} of {whole}", size(old.revision));
     assert_eq!(size(Revision::new(1, 6)), whole, "nor is that one");
-    let again = cache.delta_or_full_frame(&new, &history, &piece(old.revision)).unwrap();
-    let shared = cache.delta_or_full_frame(&new, &history, &piece(old.revision)).unwrap();
+    let again = frame(&cache, &new, &history, &piece(old.revision)).unwrap();
+    let shared = frame(&cache, &new, &history, &piece(old.revision)).unwrap();
     assert_eq!(again.as_ptr(), shared.as_ptr(), "made once");
     // Serving an old revision to a slow agent does not evict the current one.
-    let before = cache.frame(&new, &key, new.revision).unwrap();
-    assert!(cache.frame(&old, &key, old.revision).is_some());
-    assert_eq!(cache.frame(&new, &key, new.revision).unwrap().as_ptr(), before.as_ptr());
+    let before = full_frame(&cache, &new, &key, new.revision).unwrap();
+    assert!(full_frame(&cache, &old, &key, old.revision).is_some());
+    assert_eq!(full_frame(&cache, &new, &key, new.revision).unwrap().as_ptr(), before.as_ptr());
 }

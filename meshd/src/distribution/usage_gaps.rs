@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use mesh_core::command::{CommandKind, UsageChange1};
-use mesh_core::compile::MeteringIndex;
 use mesh_core::name::NodeName;
+use mesh_core::policy::Meter;
 use mesh_core::resource::ResourceKey;
-use mesh_core::state::MeshState;
+use mesh_core::state::ClusterState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
@@ -20,17 +20,11 @@ const PAUSE: Duration = Duration::from_secs(5);
 const NOTICED_WITHIN_MS: u64 = 10_000;
 
 /// Returns whether the agent of `node` is expected to count usage, given that it holds `key`.
-pub(super) fn should_meter(
-    state: &MeshState, index: &MeteringIndex, node: &NodeName, key: &ResourceKey,
-) -> bool {
-    index.of(key).and_then(|metering| metering.meters.first()).is_some_and(|meter| {
-        state.is_host(node, &meter.service)
-            || state
-                .policy
-                .services
-                .get(&meter.service)
-                .is_some_and(|entry| entry.external.is_some())
-    })
+pub(super) fn should_meter(state: &ClusterState, node: &NodeName, key: &ResourceKey) -> bool {
+    let (ResourceKey::Routes(service) | ResourceKey::Access(service)) = key else { return false };
+    let is_external = state.policy.services.get(service).is_some_and(|of| of.external.is_some());
+    state.tables_of::<Meter>(service).next().is_some()
+        && (is_external || state.is_host(node, service))
 }
 
 /// Opens or ends the gap of `node`, and retries until there is a leader.

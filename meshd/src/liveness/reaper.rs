@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh_core::catalog::{Liveness, Node};
 use mesh_core::command::{CommandKind, ForgetNodes1};
+use mesh_core::feature::Feature;
 use mesh_core::limits::FORGET_LEAST_MS;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
@@ -56,7 +57,9 @@ pub(super) async fn forget_vanished(tracker: &LivenessTracker, leases: &mut Leas
 /// Returns the removals that are due at `now`. A node's instances are removed after `after` and
 /// return with the node. The node itself is removed once its certificate can no longer be renewed.
 fn due_removals(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<ForgetNodes1> {
-    let (Some(after), true) = (after, state.feature_level >= LEVEL) else { return Vec::new() };
+    let (Some(after), true) = (after, state.supports(Feature::NodeLifecycle)) else {
+        return Vec::new();
+    };
     let hosting: BTreeSet<_> =
         state.services.values().flat_map(|entry| entry.instances.keys()).collect();
     let old = |silent_ms: u64, filter: &dyn Fn(&Node) -> bool, enrolment: bool| {
@@ -72,9 +75,6 @@ fn due_removals(state: &MeshState, now: UnixMillis, after: Option<u64>) -> Vec<F
     instance_removal.into_iter().chain(node_removal).collect()
 }
 
-/// The feature level that introduced the removal of nodes.
-const LEVEL: u32 = 2;
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn instances_are_removed_first_and_nodes_after_grace() {
         let mut state = with(state(3), 1, Liveness::Gone);
-        state.feature_level = LEVEL;
+        state.feature_level = Feature::NodeLifecycle.level();
         let hosts = mesh_core::state::ServiceInstances {
             instances: [0, 1].map(|index| (name(index), imbl::OrdMap::new())).into_iter().collect(),
             ..Default::default()

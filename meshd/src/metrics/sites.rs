@@ -1,8 +1,7 @@
 //! The gauges for the certificates of sites.
 
-use mesh_core::compile::EdgeIndex;
 use mesh_core::policy::SiteMode;
-use mesh_core::secret::SecretStore;
+use mesh_core::state::ClusterState;
 use mesh_core::time::UnixMillis;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -43,11 +42,12 @@ impl SiteMetrics {
     }
 
     /// Replaces all series. The caller holds the registry's lock, so that no scrape sees a gap.
-    pub(crate) fn update(&self, index: &EdgeIndex, store: &SecretStore) {
+    pub(crate) fn update(&self, state: &ClusterState) {
+        let store = state.secrets();
         let Self { not_before, not_after, acme_failing } = self;
         [not_before, not_after, acme_failing].into_iter().for_each(Family::clear);
         let seconds = |at: UnixMillis| i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
-        for site in index.sites() {
+        for site in state.sites() {
             let labels =
                 SiteLabels { site: site.name.to_string(), gateway: site.gateway.to_string() };
             if let SiteMode::Acme(_) | SiteMode::Secret(_) = site.mode {
@@ -73,7 +73,6 @@ mod tests {
 
     use mesh_core::command::{Command, SecretChange1};
     use mesh_core::secret::{CertificateSummary, SecretMeta};
-    use mesh_core::state::ClusterState;
     use mesh_core::trust::SealedKey;
 
     use super::*;
@@ -86,15 +85,15 @@ mod tests {
         world.node("gw-1", &["edge"], 1);
         world.host("gw-1", "edge", "edge", &[]);
         world.policy("shop.toml", SITE_POLICY);
-        let (index, metrics) = (EdgeIndex::new(&world.state), SiteMetrics::default());
-        let values = |index, state: &ClusterState| {
-            metrics.update(index, state.secrets());
+        let metrics = SiteMetrics::default();
+        let values = |state: &ClusterState| {
+            metrics.update(state);
             let labels = SiteLabels { site: "shop".to_owned(), gateway: "edge".to_owned() };
             [&metrics.not_before, &metrics.not_after, &metrics.acme_failing]
                 .map(|family| family.get(&labels).map(|gauge| gauge.get()))
         };
         let mut state = ClusterState::from(world.state);
-        assert_eq!(values(&index, &state), [Some(0); 3]);
+        assert_eq!(values(&state), [Some(0); 3]);
 
         let certificate = Some(CertificateSummary {
             names: Vec::new(),
@@ -116,8 +115,7 @@ mod tests {
             let command = Command { at: START, by: agent("gw-1"), kind: put.into() };
             state.apply(state.revision.index + 1, &command).revision().unwrap();
         }
-        assert_eq!(values(&index, &state), [Some(5), Some(9), Some(1)]);
-        let no_sites = EdgeIndex::default();
-        assert_eq!(values(&no_sites, &state), [None; 3]);
+        assert_eq!(values(&state), [Some(5), Some(9), Some(1)]);
+        assert_eq!(values(&ClusterState::default()), [None; 3]);
     }
 }

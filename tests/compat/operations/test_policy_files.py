@@ -35,8 +35,15 @@ def test_schema_accepts_every_documented_example(schema):
 
 def test_schema_has_the_keys_of_the_parser(schema):
     paths = (ROOT / "crates/mesh-core/src/policy").rglob("*.rs")
-    lists = re.findall(r"known: &\[(.*?)\]", "".join(path.read_text() for path in paths), re.S)
-    parsed = {frozenset(re.findall(r'"(\w+)"', keys)) for keys in lists}
+    source = "".join(path.read_text() for path in paths)
+    further = {}
+    for kind, rows in re.findall(r"impl KeyTable for (\w+)Options \{(.*?)\n\}", source, re.S):
+        name = "SERVICE" if kind == "Proxy" else kind.upper()
+        further[name] = re.findall(r'key!\(\s*"(?!sample_)(\w+)"', rows)
+    lists = re.findall(r"(?:const (\w+): Keys =\s*Keys \{\s*)?known: &\[(.*?)\]", source, re.S)
+    parsed = {
+        frozenset(re.findall(r'"(\w+)"', keys) + further.get(name, [])) for name, keys in lists
+    }
     tables = [schema, *schema["definitions"].values()]
     assert {frozenset(table["properties"]) for table in tables if "properties" in table} == parsed
 

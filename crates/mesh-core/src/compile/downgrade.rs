@@ -5,9 +5,11 @@
 
 use std::net::IpAddr;
 
+use crate::feature::{Feature, OlderAgent};
 use crate::inspect::Inspector;
+use crate::policy::keys::KeyTable;
 use crate::policy::{
-    AccessMode, DirectResponse, Discovery, ExternalHost, Field, LimitKey, ProxyOptions, Respond,
+    AccessMode, DirectResponse, Discovery, ExternalHost, Field, ProxyOptions, Respond,
     RouteActions, RuleKind, Source,
 };
 use crate::resource::{CompiledRoute, ExternalService, ServiceAccess, ServiceRoutes};
@@ -17,11 +19,16 @@ impl PolicyOfService {
     /// Returns whether its resources contain values that an older agent cannot decode. This is much
     /// cheaper than compiling them.
     pub fn needs_downgrade(&self) -> bool {
-        let mut routes = self.service.iter().flat_map(|policy| &policy.routes);
-        self.rules.iter().any(|(rule, _)| rule.needs_level_4())
-            || routes.any(|route| uses_secret(&route.steering))
-            || self.limits.iter().flat_map(|(limit, _)| &limit.key).any(LimitKey::needs_context)
-            || self.external.iter().any(|(external, _)| external.needs_level_4())
+        self.feature().is_some()
+    }
+
+    /// Returns the newest feature that its objects use, if any is above level 3.
+    pub(super) fn feature(&self) -> Option<Feature> {
+        let features = (self.service.iter().filter_map(|policy| policy.feature()))
+            .chain(self.rules.iter().filter_map(|(rule, _)| rule.feature()))
+            .chain(self.limits.iter().filter_map(|(limit, _)| limit.feature()))
+            .chain(self.external.iter().filter_map(|(external, _)| external.feature()));
+        Feature::newest(features)
     }
 }
 
@@ -30,10 +37,9 @@ impl ServiceAccess {
     pub fn for_older_agent(&self, options: &ProxyOptions) -> Option<Self> {
         // The application would trust a PROXY header or a credential that nobody has checked, or a
         // deny on a forwarding header would match nothing.
-        let is_unenforceable = options.proxy_protocol
-            || !options.users.is_empty()
-            || options.authorize.is_some()
-            || Inspector::new(Some(self), None, options).restricts_by_forwarding_header();
+        let is_unenforceable =
+            options.key_features().any(|one| one.older_agent() == OlderAgent::Denies)
+                || Inspector::new(Some(self), None, options).restricts_by_forwarding_header();
         if !is_unenforceable && !self.needs_level_4() {
             return None;
         }
@@ -92,12 +98,14 @@ impl ServiceRoutes {
         if !has_newer_external && !self.routes.iter().any(|route| uses_secret(&route.steering)) {
             return None;
         }
+        let body =
+            "this route sets a header from a secret: upgrade the agent on the caller's host\n";
         let mut routes = self.clone();
         routes
             .routes
             .iter_mut()
             .filter(|route| uses_secret(&route.steering))
-            .for_each(make_unavailable);
+            .for_each(|route| make_unavailable(route, body));
         if let Some(external) = &mut routes.outside {
             downgrade_external(external);
         }
@@ -128,8 +136,8 @@ fn uses_secret(actions: &RouteActions) -> bool {
     actions.headers.request.fields().any(|field| field.secret().is_some())
 }
 
-fn make_unavailable(route: &mut CompiledRoute) {
-    let body = "this route sets a header from a secret: upgrade the agent on the caller's host\n";
+/// Makes `route` respond with 503 and `body`.
+pub(super) fn make_unavailable(route: &mut CompiledRoute, body: &str) {
     let respond = Respond { status: 503, body: body.to_owned(), headers: Vec::new() };
     route.backends.clear();
     route.steering =

@@ -1,102 +1,83 @@
 //! Compiles the policy on sites and end users, which refers to objects of other services.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{compile_route, request_timeout_ms, routes};
-use crate::name::{ServiceName, SiteName};
-use crate::policy::{AcmeProvider, Issuer, PolicyObject, Protocol, Site, SiteMode, UserSource};
+use super::{OpenSecret, compile_route, request_timeout_ms, routes_of};
+use crate::name::ServiceName;
+use crate::policy::{Protocol, Site, SiteMode, UserSource};
 use crate::resource::{CompiledSite, ServiceEdge, ServiceRoutes};
-use crate::state::MeshState;
+use crate::secret::{Secret, SecretId, SecretStore};
+use crate::state::PolicyView;
 
-/// The sites, issuers and ACME providers of one policy version, by name.
-///
-/// State kind: *derived*. Building it scans the whole policy.
-#[derive(Clone, Debug, Default)]
-pub struct EdgeIndex {
-    /// The meters and quotas.
-    pub metering: super::MeteringIndex,
-    sites: BTreeMap<SiteName, Site>,
-    issuers: BTreeMap<ServiceName, Issuer>,
-    acme: BTreeMap<ServiceName, AcmeProvider>,
+/// Compiles the part of the resource that policy determines. Returns `None` if `service` has no
+/// sites, users or authorization hook.
+pub(super) fn edge(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceEdge> {
+    let (mut edge, options) =
+        (ServiceEdge::empty(service.clone()), view.options_or_default(service));
+    edge.users.clone_from(&options.users);
+    edge.authorize.clone_from(&options.authorize);
+    let issuer = |name: &ServiceName| Some((name.clone(), view.issuer(name)?.clone()));
+    for source in edge.users.values() {
+        if let UserSource::Jwt(jwt) = source {
+            edge.issuers.extend(issuer(&jwt.issuer));
+        }
+    }
+    for site in view.sites(Some(service)) {
+        edge.issuers.extend(site.login.as_ref().and_then(|login| issuer(&login.issuer)));
+        if let SiteMode::Acme(name) = &site.mode {
+            edge.acme.extend(view.acme(name).map(|acme| (name.clone(), acme.clone())));
+        }
+        let routes = Arc::new(site_routes(view, site)?);
+        edge.sites.push(CompiledSite { site: Site { routes: Vec::new(), ..site.clone() }, routes });
+    }
+    edge.sites.sort_by(|a, b| a.site.name.cmp(&b.site.name));
+    (!edge.is_empty()).then_some(edge)
 }
 
-impl EdgeIndex {
-    /// Indexes the active policy of `state`.
-    pub fn new(state: &MeshState) -> Self {
-        let mut index = Self { metering: super::MeteringIndex::new(state), ..Self::default() };
-        for object in state.policy_objects() {
-            match object {
-                PolicyObject::Site(site) => {
-                    index.sites.insert(site.name.clone(), Site::clone(site));
-                }
-                PolicyObject::Issuer(issuer) => {
-                    index.issuers.insert(issuer.name.clone(), issuer.clone());
-                }
-                PolicyObject::Acme(provider) => {
-                    index.acme.insert(provider.name.clone(), provider.clone());
-                }
-                PolicyObject::Service(_)
-                | PolicyObject::Rule(_)
-                | PolicyObject::Limit(_)
-                | PolicyObject::External(_)
-                | PolicyObject::Options(_)
-                | PolicyObject::Extension(_) => {}
-            }
-        }
-        index
+/// Adds the service's secrets in plaintext, its API keys, and what it needs in order to verify the
+/// users of sites.
+pub(super) fn add_secrets(
+    edge: &mut ServiceEdge, view: PolicyView<'_>, store: &SecretStore, open: OpenSecret<'_>,
+) {
+    add_own_secrets(edge, store, open);
+    for source in edge.users.values() {
+        let UserSource::Site(name) = source else { continue };
+        let site = view.site(name).filter(|site| site.login.is_some());
+        let Some(gateway) = site.and_then(|site| store.of(&site.gateway)) else { continue };
+        let keys = gateway.secrets.get(&SecretId::LoginKeys(name.clone()));
+        let public_key = keys.and_then(|keys| keys.meta.public_key.clone());
+        edge.assertion_keys.extend(public_key.map(|key| (name.clone(), key)));
+        edge.revoked_users
+            .extend(gateway.revoked_users.get(name).map(|users| (name.clone(), users.clone())));
     }
+}
 
-    /// Returns all sites, sorted by name.
-    pub fn sites(&self) -> impl Iterator<Item = &Site> {
-        self.sites.values()
-    }
-
-    /// Returns the site `name`.
-    pub fn site(&self, name: &SiteName) -> Option<&Site> {
-        self.sites.get(name)
-    }
-
-    /// Returns the issuer `name`.
-    pub fn issuer(&self, name: &ServiceName) -> Option<&Issuer> {
-        self.issuers.get(name)
-    }
-
-    /// Compiles the part of the resource that policy determines, which excludes secrets and keys.
-    /// Returns `None` if `service` has no sites, users or authorization hook.
-    pub fn edge(&self, state: &MeshState, service: &ServiceName) -> Option<ServiceEdge> {
-        let mut edge = ServiceEdge::empty(service.clone());
-        if let Some(table) = state.options(service) {
-            edge.users.clone_from(&table.options.users);
-            edge.authorize.clone_from(&table.options.authorize);
+fn add_own_secrets(edge: &mut ServiceEdge, store: &SecretStore, open: OpenSecret<'_>) {
+    let Some(entry) = store.of(&edge.service) else { return };
+    for (id, stored) in entry.secrets.iter().filter(|(_, stored)| stored.unused_since.is_none()) {
+        // Only what needs a missing secret fails. Rules and revocations must still arrive.
+        if let Some(value) = open(&edge.service, id, &stored.sealed) {
+            let secret = Secret { version: stored.version, value, meta: stored.meta.clone() };
+            edge.secrets.insert(id.clone(), secret);
         }
-        let issuer = |name: &ServiceName| Some((name.clone(), self.issuer(name)?.clone()));
-        for source in edge.users.values() {
-            if let UserSource::Jwt(jwt) = source {
-                edge.issuers.extend(issuer(&jwt.issuer));
-            }
-        }
-        for site in self.sites().filter(|site| site.gateway == *service) {
-            edge.issuers.extend(site.login.as_ref().and_then(|login| issuer(&login.issuer)));
-            if let SiteMode::Acme(name) = &site.mode {
-                edge.acme.extend(self.acme.get(name).map(|acme| (name.clone(), acme.clone())));
-            }
-            let routes = Arc::new(site_routes(state, site)?);
-            edge.sites
-                .push(CompiledSite { site: Site { routes: Vec::new(), ..site.clone() }, routes });
-        }
-        (!edge.is_empty()).then_some(edge)
+    }
+    edge.api_keys = entry.api_keys.values().cloned().collect();
+    edge.renewals.clone_from(&entry.renewals);
+    for site in edge.sites.iter().map(|compiled| &compiled.site.name) {
+        edge.revoked_users
+            .extend(entry.revoked_users.get(site).map(|users| (site.clone(), users.clone())));
     }
 }
 
 /// Compiles the routes of `site`. A route inherits the timeout and the retry settings of its first
 /// destination, so that adding a route does not change them.
-pub(crate) fn site_routes(state: &MeshState, site: &Site) -> Option<ServiceRoutes> {
+pub(crate) fn site_routes(view: PolicyView<'_>, site: &Site) -> Option<ServiceRoutes> {
+    let state = view.state;
     let default = site.to.as_ref().unwrap_or(&site.gateway);
     let mut compiled = Vec::new();
     for (route, index) in site.routes.iter().zip(0..) {
         let first = route.to.first().and_then(|target| target.service.as_ref());
-        let effective = state.effective_policy(first.unwrap_or(default));
+        let effective = view.effective_policy(first.unwrap_or(default));
         let policy = effective.as_deref();
         let mut route = compile_route(state, default, route, index, request_timeout_ms(policy))?;
         if let Some(policy) = policy {
@@ -114,6 +95,6 @@ pub(crate) fn site_routes(state: &MeshState, site: &Site) -> Option<ServiceRoute
         version: state.policy.files.get(&site.origin.file).map_or(0, |file| file.version),
         routes: compiled,
         outside: None,
-        ..routes(state, &site.gateway)?
+        ..routes_of(view, &site.gateway)?
     })
 }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Latency, Traffic};
+use crate::feature::Feature;
 use crate::name::{InstanceId, NodeName, ServiceName};
 
 /// The attempts that one agent made since its previous report. A lost report is not sent again.
@@ -15,7 +16,7 @@ pub struct EndpointReport1 {
 
 impl EndpointReport1 {
     /// The feature level that introduced this message.
-    pub const LEVEL: u32 = 4;
+    pub const LEVEL: u32 = Feature::EndpointReports.level();
     /// The maximum number of instances in one report. An agent sends as many reports as it needs.
     pub const ENDPOINTS_MAX: usize = 1_000;
 

@@ -9,13 +9,13 @@ use crate::policy::{ChangeAction, Mode, ObjectChange, Origin, Protocol, Site};
 use crate::recording::{DecisionStage, PolicyWatch, RecordTarget};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState};
 
 /// The difference between two compiled policies.
 #[derive(Debug)]
 pub struct PolicyComparison {
-    pub(super) before: MeshState,
-    pub(super) after: MeshState,
+    pub(super) before: ClusterState,
+    pub(super) after: ClusterState,
     pub(super) decisions: Vec<ChangedDecision>,
     /// The services whose configuration changes.
     pub services: BTreeSet<ServiceName>,
@@ -43,6 +43,7 @@ impl PolicyComparison {
         };
         let (old_sites, new_sites) = (EdgeIndex::new(&before), EdgeIndex::new(&after));
         let (decisions, services, not_replayed) = Default::default();
+        let (before, after) = (before.into(), after.into());
         let mut comparison = Self { before, after, decisions, services, not_replayed };
         for service in &touched {
             comparison.compare_service(service, (&old_sites, &new_sites));
@@ -100,11 +101,11 @@ impl PolicyComparison {
         let ((old_access, old), (new_access, new)) =
             (compiled(before, service)?, compiled(after, service)?);
         let (old_options, new_options) = (options(before, service), options(after, service));
-        let subsets = |state: &MeshState| {
+        let subsets = |state: &ClusterState| {
             let endpoints = compile::endpoints(state, service).endpoints;
             endpoints.into_iter().map(|endpoint| endpoint.subsets).collect::<Vec<_>>()
         };
-        let issuers = |index: &EdgeIndex, state| {
+        let issuers = |index: &EdgeIndex, state: &ClusterState| {
             let mut issuers =
                 index.edge(state, service).map(|edge| edge.issuers).unwrap_or_default();
             issuers.values_mut().for_each(|issuer| erase(&mut issuer.origin));
@@ -199,9 +200,8 @@ fn first_changed<const N: usize>(keys: [(bool, &'static str); N]) -> Option<&'st
 }
 
 /// Compiles `service` without versions and positions, which change with every edit of its file.
-fn compiled(state: &MeshState, service: &ServiceName) -> Option<(ServiceAccess, ServiceRoutes)> {
-    let (mut access, mut routes) =
-        (compile::access(state, service)?, compile::routes(state, service)?);
+fn compiled(state: &ClusterState, service: &ServiceName) -> Option<(ServiceAccess, ServiceRoutes)> {
+    let (mut access, mut routes) = (state.access(service)?, state.routes(service)?);
     (access.revision, access.version) = (Revision::ZERO, 0);
     (routes.revision, routes.version, routes.origin) = (Revision::ZERO, 0, None);
     let rules = access.rules.iter_mut().map(|rule| (&mut rule.origin, &mut rule.version));

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use crate::compile::{self, site_routes};
+use crate::compile::site_routes;
 use crate::identity::SpiffeId;
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{
@@ -11,7 +11,7 @@ use crate::policy::{
 };
 use crate::recording::{Condition, Matcher, Matchers, RequestKind};
 use crate::resource::{CompiledRoute, ServiceRoutes};
-use crate::state::MeshState;
+use crate::state::ClusterState;
 
 /// The access rules or the routes of a service or site.
 #[derive(Debug)]
@@ -62,8 +62,8 @@ pub(super) struct CallerDecider<'a> {
 const WHOLE_SHARE: u64 = 1_000_000;
 
 impl Decider {
-    pub(super) fn for_access(state: &MeshState, service: &ServiceName) -> Option<Self> {
-        let (access, routes) = (compile::access(state, service)?, compile::routes(state, service)?);
+    pub(super) fn for_access(state: &ClusterState, service: &ServiceName) -> Option<Self> {
+        let (access, routes) = (state.access(service)?, state.routes(service)?);
         let deny = |reason: &str| match access.mode {
             AccessMode::Enforce => Effect::new(Action::Fail, format!("denied {reason}")),
             AccessMode::Audit => Effect::new(Action::Allow, "allowed by audit mode"),
@@ -82,15 +82,17 @@ impl Decider {
         })
     }
 
-    pub(super) fn for_routes(state: &MeshState, service: &ServiceName) -> Option<Self> {
-        Some(Self::routing(state, &compile::routes(state, service)?, Some(service)))
+    pub(super) fn for_routes(state: &ClusterState, service: &ServiceName) -> Option<Self> {
+        Some(Self::routing(state, &state.routes(service)?, Some(service)))
     }
 
-    pub(super) fn for_site(state: &MeshState, site: &Site) -> Option<Self> {
-        Some(Self::routing(state, &site_routes(state, site)?, site.to.as_ref()))
+    pub(super) fn for_site(state: &ClusterState, site: &Site) -> Option<Self> {
+        Some(Self::routing(state, &site_routes(state.view(), site)?, site.to.as_ref()))
     }
 
-    fn routing(state: &MeshState, routes: &ServiceRoutes, default: Option<&ServiceName>) -> Self {
+    fn routing(
+        state: &ClusterState, routes: &ServiceRoutes, default: Option<&ServiceName>,
+    ) -> Self {
         let effects = [Effect::rejected()].into_iter().chain(routes.routes.iter().map(Effect::of));
         let default = default.map(|service| {
             let backends = vec![(service.clone(), None, WHOLE_SHARE)];
@@ -249,6 +251,6 @@ impl Forwarding {
     }
 }
 
-pub(super) fn options(state: &MeshState, service: &ServiceName) -> ProxyOptions {
+pub(super) fn options(state: &ClusterState, service: &ServiceName) -> ProxyOptions {
     state.options(service).map(|table| table.options.clone()).unwrap_or_default()
 }

@@ -9,7 +9,7 @@ use crate::identity::SpiffeId;
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::PathMatch;
 use crate::recording::{Condition, RequestKind, shape};
-use crate::state::MeshState;
+use crate::state::ClusterState;
 
 /// Beyond this many pairs of branches, every pair counts as possible.
 const PAIRS_MAX: usize = 1_024;
@@ -103,13 +103,13 @@ fn possible_pairs<'a>(
 
 /// Follows rerouted requests to their destinations under one policy.
 pub(super) struct Destinations<'a> {
-    state: &'a MeshState,
+    state: &'a ClusterState,
     access: BTreeMap<ServiceName, Option<Decider>>,
     has_instances: BTreeMap<(ServiceName, Option<SubsetName>), bool>,
 }
 
 impl<'a> Destinations<'a> {
-    pub(super) fn new(state: &'a MeshState) -> Self {
+    pub(super) fn new(state: &'a ClusterState) -> Self {
         Self { state, access: BTreeMap::new(), has_instances: BTreeMap::new() }
     }
 
@@ -158,7 +158,7 @@ impl<'a> Destinations<'a> {
         *self.has_instances.entry((service.clone(), subset.cloned())).or_insert_with(|| {
             let endpoints = compile::endpoints(self.state, service).endpoints;
             endpoints.iter().any(|one| subset.is_none_or(|subset| one.subsets.contains(subset)))
-                || compile::routes(self.state, service).is_some_and(|to| to.outside.is_some())
+                || self.state.routes(service).is_some_and(|to| to.outside.is_some())
         })
     }
 }

@@ -9,14 +9,13 @@ use super::caller_name;
 use super::decider::Decider;
 use crate::access::RuleRef;
 use crate::api::{SuggestedRule, Suggestion};
-use crate::compile;
 use crate::hash::fnv1a;
 use crate::limits::PATTERNS_PER_SERVICE_MAX;
 use crate::name::{RuleName, ServiceName};
 use crate::policy::{AccessMode, Method, Mode, PathMatch, Pattern, RuleKind};
 use crate::recording::{DecisionStage, History, RecordTarget, RequestKind, shape};
 use crate::resource::CompiledRule;
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 use crate::tomltext::{inline, key, string, strings};
 
@@ -39,8 +38,8 @@ pub fn suggest(
     state: &MeshState, history: &History, service: &ServiceName, since: UnixMillis,
     is_overdue: &dyn Fn() -> bool,
 ) -> Option<Suggestion> {
-    let (access, decider) =
-        (compile::access(state, service)?, Decider::for_access(state, service)?);
+    let state = &ClusterState::from(state.clone());
+    let (access, decider) = (state.access(service)?, Decider::for_access(state, service)?);
     let target = RecordTarget { service: service.clone(), stage: DecisionStage::Access };
     let (mut used, mut kept) = (BTreeSet::new(), BTreeSet::new());
     let mut callers: BTreeMap<String, CallerUsage> = BTreeMap::new();

@@ -62,7 +62,8 @@ fn record(policies: &[&MeshState], request: Request<'_>) -> RecordedRow {
     let http = HttpRequest { method, path, headers: &[("x-team", team.as_bytes())] };
     let observed = ObservedRequest { http, target: path, context: RequestContext::default() };
     for state in policies {
-        let matchers = Decider::for_access(state, &name("orders")).unwrap().matchers;
+        let matchers =
+            Decider::for_access(&MeshState::clone(state).into(), &name("orders")).unwrap().matchers;
         for (_, matcher) in matchers.for_caller(&caller) {
             let undecided = matcher.undecided(&kind).concat();
             kind.facts.extend(undecided.iter().map(|one| one.fact(one.holds(&observed))));

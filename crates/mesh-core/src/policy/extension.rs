@@ -55,7 +55,7 @@ pub trait ExtensionKind: PolicyTable {
 }
 
 macro_rules! extensions {
-    ($($(#[$doc:meta])* $variant:ident($table:ty),)*) => {
+    ($($(#[$doc:meta])* $variant:ident($table:ty) = $feature:ident,)*) => {
         /// A policy table that the per-service index does not store.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         pub enum Extension {
@@ -67,6 +67,19 @@ macro_rules! extensions {
             pub fn table(&self) -> &dyn PolicyTable {
                 match *self {
                     $(Self::$variant(ref table) => &**table,)*
+                }
+            }
+
+            pub(crate) fn feature(&self) -> Feature {
+                match self {
+                    $(Self::$variant(_) => Feature::$feature,)*
+                }
+            }
+
+            /// Returns the name of the table's Rust type.
+            pub(crate) fn type_name(&self) -> &'static str {
+                match self {
+                    $(Self::$variant(_) => std::any::type_name::<$table>(),)*
                 }
             }
         }

@@ -170,11 +170,6 @@ pub struct External {
 }
 
 impl External {
-    /// Returns whether servers and agents below feature level 4 cannot decode it.
-    pub(crate) fn needs_level_4(&self) -> bool {
-        self.has_remote_only_hosts() || self.discovery().is_some()
-    }
-
     /// Returns whether any of its hosts is [remote-only](ExternalHost::is_remote_only).
     pub fn has_remote_only_hosts(&self) -> bool {
         self.hosts.iter().any(ExternalHost::is_remote_only)

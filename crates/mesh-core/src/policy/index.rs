@@ -35,8 +35,9 @@ impl<'a> PolicyIndex<'a> {
                 PolicyObject::Acme(provider) => {
                     index.acme.insert(&provider.name);
                 }
-                PolicyObject::Options(table) => {
-                    index.options.insert(&table.service, &table.options);
+                PolicyObject::Options(_) => {
+                    let own = object.service_options();
+                    index.options.extend(own.map(|table| (&table.service, &table.options)));
                 }
                 PolicyObject::Extension(extension) => {
                     index.extensions.entry(object.service()).or_default().push(extension);

@@ -4,14 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ExternalAuthz, Origin, Source, UserSource};
-use crate::name::{ServiceName, UserSourceName};
+use super::keys::{Key, KeyTable, key};
+use super::text::options as text;
+use super::{
+    ExternalAuthz, OptionsByRoute, Origin, RouteOptions, RuleId, RuleOptions, SiteOptions, Source,
+    UserSource,
+};
+use crate::feature::Feature;
+use crate::name::{ServiceName, SiteName, UserSourceName};
+use crate::tomltext::strings;
 
 /// How the proxy forwards the traffic of one service. The default is what a service gets that sets
 /// none of these keys.
 ///
 /// These keys are an object of their own, at feature level 4, so that servers and agents of earlier
-/// levels never have to decode them.
+/// levels never have to decode them. A new field must be omitted while it is unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
@@ -50,11 +57,35 @@ pub struct ProxyOptions {
     /// The gates of an unconfirmed policy version that affects the service. Servers add them too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trial_gates: Option<Box<super::GateSet>>,
+    /// The further keys of the service's routes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub routes: OptionsByRoute,
+    /// The further keys of the service's rules. Only the agents that enforce those get them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub rules: BTreeMap<RuleId, RuleOptions>,
+    /// The further keys of the sites that the service is the gateway of. Only its hosts get them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub sites: BTreeMap<SiteName, SiteOptions>,
+}
+
+impl KeyTable for ProxyOptions {
+    #[rustfmt::skip]
+    const KEYS: &'static [Key<Self>] = &[
+        key!("trusted_proxies", trusted_proxies, ProxyOptions, text::callers, text::print_sources),
+        key!("upgrades", upgrades, ProxyOptions, text::upgrades, strings),
+        key!("preserve_header_case", preserve_header_case, ProxyOptions, text::flag, text::show),
+        key!("proxy_protocol", proxy_protocol, ProxyProtocol, text::flag, text::show),
+        key!("max_header_size", max_header_kib, ProxyOptions, text::header_kib, text::print_kib, optional),
+        key!("max_concurrent_streams", max_concurrent_streams, ProxyOptions, text::streams, text::show, optional),
+        key!("accept_routes_from", accept_routes_from, ProxyOptions, text::services, strings),
+        key!("users", users, EndUsers, text::users, text::print_users),
+        key!("authorize", authorize, ExternalAuthorization, text::authorize, text::print_authorize, optional),
+    ];
 }
 
 impl ProxyOptions {
     /// The feature level that introduced these options.
-    pub const LEVEL: u32 = 4;
+    pub const LEVEL: u32 = Feature::ProxyOptions.level();
     /// The default `max_header_size`, in KiB.
     pub const HEADER_KIB: u32 = 64;
     /// The lowest `max_header_size`. It is the fixed limit of older agents, so they never exceed
@@ -84,7 +115,19 @@ impl ProxyOptions {
         metering: None,
         rollout: None,
         trial_gates: None,
+        routes: BTreeMap::new(),
+        rules: BTreeMap::new(),
+        sites: BTreeMap::new(),
     };
+
+    /// Returns the newest feature that the keys use.
+    pub(crate) fn feature(&self) -> Feature {
+        let features = (self.key_features())
+            .chain(self.routes.values().flat_map(RouteOptions::key_features))
+            .chain(self.rules.values().flat_map(RuleOptions::key_features))
+            .chain(self.sites.values().flat_map(SiteOptions::features));
+        Feature::newest(features).unwrap_or(Feature::ProxyOptions)
+    }
 
     /// The largest header section, in bytes.
     pub fn max_header_bytes(&self) -> usize {
@@ -98,6 +141,8 @@ impl ProxyOptions {
 }
 
 /// The [`ProxyOptions`] of a service that sets any: an object of policy, and a resource for agents.
+///
+/// In policy, one that follows a rule or a site holds only the further keys of that.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -106,14 +151,31 @@ pub struct ServiceOptions {
     pub service: ServiceName,
     /// Its options.
     pub options: ProxyOptions,
-    /// Where its `[service.NAME]` table is.
+    /// Where the table is.
     pub origin: Origin,
+    /// Whether an agent gets this with the service's access rules instead of its routes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_access: bool,
 }
 
 impl ServiceOptions {
     /// The `options` of `service`, declared at `origin`.
     pub fn new(service: ServiceName, options: ProxyOptions, origin: Origin) -> Self {
-        Self { service, options, origin }
+        Self { service, options, origin, follows_access: false }
+    }
+
+    /// Returns whether this object of policy belongs to `[service.NAME]`, and not to a rule or site.
+    pub(crate) fn is_of_service(&self) -> bool {
+        self.options.rules.is_empty() && self.options.sites.is_empty()
+    }
+
+    /// Returns the ID of the table that this object of policy belongs to.
+    pub fn table_id(&self) -> String {
+        match (self.options.rules.keys().next(), self.options.sites.keys().next()) {
+            (Some(rule), _) => rule.to_string(),
+            (None, Some(site)) => format!("site.{site}"),
+            (None, None) => format!("service.{}", self.service),
+        }
     }
 }
 

@@ -16,7 +16,7 @@ mod external;
 mod external_source;
 mod matches;
 mod metering;
-mod options;
+pub(super) mod options;
 mod print;
 mod provider;
 mod rate_limit;
@@ -81,7 +81,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "test" => assertion::read(reader, value, &mut parsed),
             "external" => external::externals(reader, value, &mut parsed),
             "limit" => rate_limit::limits(reader, value, &mut parsed),
-            "site" => parsed.extend(named_tables(reader, key, value, site::read)),
+            "site" => parsed.extend(site::read_all(reader, value)),
             "issuer" => parsed.extend(named_tables(reader, key, value, provider::read_issuer)),
             "acme" => parsed.extend(named_tables(reader, key, value, provider::read_acme)),
             "consul" => parsed.extend(consul::read(reader, value)),
@@ -106,10 +106,10 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
 
 /// Parses each `[KEY.NAME]` table with `read`, which gets `KEY.NAME`, the table and, if it is valid,
 /// the name.
-fn named_tables<N: std::str::FromStr<Err: std::fmt::Display>>(
+fn named_tables<N: std::str::FromStr<Err: std::fmt::Display>, T>(
     reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
-    read: impl Fn(&mut TomlReader<'_>, &str, &Table<'_, '_>, Option<N>) -> Option<PolicyObject>,
-) -> Vec<PositionedObject> {
+    read: impl Fn(&mut TomlReader<'_>, &str, &Table<'_, '_>, Option<N>) -> Option<T>,
+) -> Vec<(usize, T)> {
     let expected = format!("a table, written [{key}.NAME]");
     let Some(tables) = reader.table(key, value, &expected) else { return Vec::new() };
     let objects = tables.iter().filter_map(|(name, span, value)| {

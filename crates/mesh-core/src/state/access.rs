@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::MeshState;
+use super::{ClusterState, MeshState};
 use crate::command::Rejected;
 use crate::name::ServiceName;
 use crate::policy::{AccessMode, Mode, Rule, RuleKind};
@@ -34,11 +34,11 @@ impl MeshState {
     /// by name. All requests to them are denied while the mesh is in `enforce` mode.
     pub fn services_without_allow(&self) -> Vec<ServiceName> {
         let grants = |rule: &Rule| rule.id.kind == RuleKind::Allow && rule.mode == Mode::Enforce;
-        let mut names = self.service_names();
+        let (mut names, indexed) = (self.service_names(), ClusterState::from(self.clone()));
         names.retain(|name| {
             let sets_access =
                 self.service_policy(name).is_some_and(|policy| policy.access.is_some());
-            !sets_access && !self.effective_rules(name).iter().any(|(rule, _)| grants(rule))
+            !sets_access && !indexed.effective_rules(name).iter().any(|(rule, _)| grants(rule))
         });
         names
     }

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::{Addresses, MeshState};
+use crate::feature::Feature;
 use crate::limits::{ADDRESSES_MAX, ADDRESSES_SKIPPED};
 use crate::name::ServiceName;
 
@@ -35,10 +36,10 @@ impl MeshState {
 
     /// Allocates an address to each service that is new since `before`.
     pub(super) fn allocate_addresses(&mut self, before: &Self) {
-        if self.feature_level < ADDRESSES_LEVEL {
+        if !self.supports(Feature::VirtualIps) {
             return;
         }
-        let is_first = before.feature_level < ADDRESSES_LEVEL;
+        let is_first = !before.supports(Feature::VirtualIps);
         let names = if is_first { self.service_names() } else { self.changed_services(before) };
         for name in names {
             if self.addresses.by_service.contains_key(&name) || !self.has_service(&name) {
@@ -82,5 +83,3 @@ impl MeshState {
 
 /// The base address of 127.64.0.0/10, which is never allocated.
 const BASE_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 64, 0, 0);
-/// The feature level that introduced virtual IPs.
-const ADDRESSES_LEVEL: u32 = 2;

@@ -17,10 +17,15 @@ impl MeshState {
     /// Applies the log entry at `index`. The new state depends only on the old state and the entry.
     /// A rejected command changes nothing.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
-        let revision = self.revision_at(index);
-        if let Err(error) = self.check_admissible(command) {
-            return Outcome::Rejected(error);
+        match self.check_admissible(command) {
+            Ok(()) => self.apply_admissible(index, command),
+            Err(error) => Outcome::Rejected(error),
         }
+    }
+
+    /// Applies a command that has passed `check_admissible`.
+    pub(super) fn apply_admissible(&mut self, index: u64, command: &Command) -> Outcome {
+        let revision = self.revision_at(index);
         if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
             && self.can_sync_in_place(sync)
         {
@@ -65,10 +70,15 @@ impl MeshState {
         if let CommandKind::InitMesh1(_) = kind {
             return Ok(());
         }
+        self.check_level(kind.level())
+    }
+
+    /// Checks that the mesh is initialized, and at feature level `found` or higher.
+    pub(super) fn check_level(&self, found: u32) -> Result<(), Rejected> {
         if self.mesh.is_none() {
             return Err(Rejected::NotInitialised);
         }
-        let (now, found) = (self.feature_level, kind.level());
+        let now = self.feature_level;
         if found > now { Err(Rejected::FeatureLevel { now, found }) } else { Ok(()) }
     }
 
@@ -113,7 +123,7 @@ impl MeshState {
             | CommandKind::TapDenied1(_)
             | CommandKind::WatchPolicy1 { .. }
             | CommandKind::RequestMaintenance1 { .. } => {}
-            // Nested wrappers are rejected before this point, and only `ClusterState` has secrets.
+            // Nested wrappers are rejected before this point, and only `ClusterState` has tables.
             CommandKind::Asked1(_)
             | CommandKind::ChangeRollout1(_)
             | CommandKind::ChangeSecrets1(_)

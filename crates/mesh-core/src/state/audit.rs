@@ -10,12 +10,10 @@ use super::audit_format::entry_body;
 use super::{MeshState, audit_format};
 use crate::audit::{Actor, AuditLog, AuditScope, ChainError, ChainPosition, EntryBody};
 use crate::command::{Command, CommandKind, Restore1};
+use crate::feature::Feature;
 use crate::group::GroupTokenKind;
 use crate::name::{NodeName, RequestId, ServerName};
 use crate::trust::{Principal, Role};
-
-/// The feature level that introduced the audit log.
-const LEVEL: u32 = 2;
 
 impl MeshState {
     /// Appends an audit entry for `command` if it changed the state from `before`, or if it records
@@ -37,9 +35,6 @@ impl MeshState {
 
     /// Appends the entry `body` for `command` to the appropriate audit log.
     pub(super) fn append_audit(&mut self, command: &Command, body: EntryBody) {
-        if self.feature_level < LEVEL {
-            return;
-        }
         let (by, (kind, request)) = (&command.by, command.kind.asked());
         // A caller that presents a join token has no identity other than that token.
         let name = match kind {
@@ -48,24 +43,36 @@ impl MeshState {
             CommandKind::ReplaceServer1(replace) => format!("token:{}", replace.enrol.token),
             _ => by.to_string(),
         };
-        let actor = self.actor(name, request.cloned());
         let scope = match kind {
             // Viewers have no log of their own, and must not be able to evict the entries of
             // admins.
             CommandKind::TapDenied1(_) => AuditScope::Operators,
             // Neither must the hosts of groups, which come and go all day.
-            CommandKind::ChangeGroup1(_, change) if change.is_routine() => AuditScope::Nodes,
             CommandKind::EnrolNode1(enrol)
                 if GroupTokenKind::of(&enrol.token) == Some(GroupTokenKind::Host) =>
             {
                 AuditScope::Nodes
             }
-            CommandKind::ChangeScale1(_, crate::command::ScaleChange1::Record(_)) => {
-                AuditScope::Nodes
-            }
             _ => audit_scope_of(by),
         };
-        append(self.log_mut(scope), actor, body);
+        self.append_to(scope, name, request, body);
+    }
+
+    /// Appends the entry `body` to the log `scope`, or else to that of the principal `by`.
+    pub(super) fn append_audit_by(
+        &mut self, by: &Principal, request: Option<&RequestId>, scope: Option<AuditScope>,
+        body: EntryBody,
+    ) {
+        self.append_to(scope.unwrap_or_else(|| audit_scope_of(by)), by.to_string(), request, body);
+    }
+
+    fn append_to(
+        &mut self, scope: AuditScope, by: String, request: Option<&RequestId>, body: EntryBody,
+    ) {
+        if self.supports(Feature::AuditLog) {
+            let actor = self.actor(by, request.cloned());
+            append(self.log_mut(scope), actor, body);
+        }
     }
 
     /// Returns a mutable reference to one audit log.
@@ -79,7 +86,7 @@ impl MeshState {
 
     /// Records that the server `server` recovered the cluster without the `lost` servers.
     pub(super) fn record_recovery(&mut self, server: &ServerName, lost: &[ServerName]) {
-        if self.feature_level >= LEVEL {
+        if self.supports(Feature::AuditLog) {
             let before = format!("servers {}", audit_format::list(lost.iter().chain([server])));
             let after = format!("epoch {}, server {server} alone", self.revision.epoch);
             let actor = self.actor(format!("server:{server}"), None);

@@ -1,12 +1,15 @@
-//! The whole replicated state: `MeshState`, whose fields are frozen, and its extensions.
+//! The whole replicated state: `MeshState`, whose fields are frozen, and the tables beside it.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::diff::diff_map;
+use super::table::{AnyChange, Context, Finished};
 use super::{ChangeVisitor, MeshState, StateExtensions};
-use crate::command::{Command, CommandKind, Outcome};
-use crate::secret::SecretStore;
+use crate::command::{Command, CommandKind, LogEntry, Outcome, Rejected, TableCommand};
+use crate::feature::Feature;
+use crate::name::RequestId;
+use crate::time::UnixMillis;
+use crate::trust::Principal;
 
 /// The interval of the mesh's clock at which expired data is removed, in milliseconds.
 const CLEAN_UP_EVERY_MS: u64 = 3_600_000;
@@ -21,59 +24,41 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    /// Returns the secrets, API keys and revoked users.
-    pub fn secrets(&self) -> &SecretStore {
-        &self.extensions.secrets
+    /// Joins the two parts, and indexes the policy.
+    pub fn new(core: Arc<MeshState>, extensions: StateExtensions) -> Self {
+        let mut state = Self { core, extensions };
+        state.update_index();
+        state
+    }
+
+    /// Applies the log entry at `index`. The new state depends only on the old state and the entry.
+    /// A rejected entry changes nothing.
+    pub fn apply_entry(&mut self, index: u64, entry: &LogEntry) -> Outcome {
+        match entry {
+            LogEntry::Command(command) => self.apply(index, command),
+            LogEntry::Table(command) => self.apply_table_command(index, command),
+        }
     }
 
     /// Like [`MeshState::apply`], but also handles the commands for the extensions.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
-        let clean_up_trigger =
-            |state: &MeshState| (state.policy.version, state.clock.0 / CLEAN_UP_EVERY_MS);
-        let before = clean_up_trigger(self);
-        let outcome = match command.kind.asked().0 {
-            CommandKind::ChangeSecrets1(change) => {
-                self.change_secrets(index, command, change).unwrap_or_else(Outcome::Rejected)
-            }
-            CommandKind::ChangeGroup1(name, change) => {
-                self.change_group(index, command, name, change).unwrap_or_else(Outcome::Rejected)
-            }
-            CommandKind::ChangeRollout1(change) => {
-                self.change_rollout(index, command, change).unwrap_or_else(Outcome::Rejected)
-            }
-            CommandKind::ChangeScale1(service, change) => {
-                self.change_scale(index, command, service, change).unwrap_or_else(Outcome::Rejected)
-            }
-            CommandKind::ChangeUsage1(change) => {
-                self.change_usage(index, command, change).unwrap_or_else(Outcome::Rejected)
-            }
-            CommandKind::Restore1(_) => self.restore(index, command, &StateExtensions::default()),
-            CommandKind::Restore2(restore) => self.restore(index, command, &restore.extensions),
-            _ => self.core_mut().apply(index, command),
+        let (before, (kind, request)) = (self.clean_up_trigger(), command.kind.asked());
+        let author = (command.at, &command.by, request);
+        let outcome = match self.check_admissible(command) {
+            Ok(()) => self
+                .change_table(index, AnyChange::Command(kind), author)
+                .unwrap_or_else(|| self.change_core(index, command)),
+            Err(error) => Outcome::Rejected(error),
         };
-        self.update_members(command, &outcome);
-        self.sync_rollouts(before.0);
-        if clean_up_trigger(self) != before {
-            self.clean_up_secrets(command.at);
-            self.clean_up_usage(command.at);
-            self.clean_up_scale_overrides();
-        }
+        let accepted = Some(kind).filter(|_| !matches!(outcome, Outcome::Rejected(_)));
+        self.finish(before, accepted, command.at);
         outcome
     }
 
     /// Reports every object of either part that differs from `before` to `visitor`.
     pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
         self.core.changes(&before.core, visitor);
-        let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } =
-            &self.extensions;
-        diff_map("groups", &before.groups().0, &groups.0, visitor);
-        diff_map("rollouts", before.rollouts(), rollouts, visitor);
-        if before.trial_gates() != trial_gates.as_deref() {
-            visitor.object("trial_gates", (), before.trial_gates(), trial_gates.as_deref());
-        }
-        diff_map("scale_overrides", &before.extensions.scale_overrides, scale_overrides, visitor);
-        super::usage::diff_ledger(before.ledger(), usage, visitor);
-        diff_map("secrets", &before.secrets().0, &secrets.0, visitor);
+        self.table_changes(before, visitor);
     }
 
     /// Returns `core` for modification, after copying it if it is shared.
@@ -81,20 +66,67 @@ impl ClusterState {
         Arc::make_mut(&mut self.core)
     }
 
-    fn restore(&mut self, index: u64, command: &Command, backup: &StateExtensions) -> Outcome {
+    fn apply_table_command(&mut self, index: u64, command: &TableCommand) -> Outcome {
+        let (before, TableCommand { at, by, request, change }) = (self.clean_up_trigger(), command);
+        let forbidden = || Rejected::Forbidden { by: by.to_string() };
+        let permitted = if change.is_permitted(by) { Ok(()) } else { Err(forbidden()) };
+        let outcome = match permitted.and_then(|()| self.check_level(change.feature().level())) {
+            Ok(()) => self
+                .change_table(index, AnyChange::Table(change), (*at, by, request.as_ref()))
+                .unwrap_or_else(|| Outcome::Rejected(forbidden())),
+            Err(error) => Outcome::Rejected(error),
+        };
+        self.finish(before, None, *at);
+        outcome
+    }
+
+    fn change_table(
+        &mut self, index: u64, change: AnyChange<'_>,
+        (at, by, request): (UnixMillis, &Principal, Option<&RequestId>),
+    ) -> Option<Outcome> {
+        let context = Context { at, by, request, before: self };
+        Some(match self.apply_to_table(index, change, &context)? {
+            Ok((next, outcome)) => {
+                *self = next;
+                outcome
+            }
+            Err(error) => Outcome::Rejected(error),
+        })
+    }
+
+    fn change_core(&mut self, index: u64, command: &Command) -> Outcome {
+        let backup = match command.kind.asked().0 {
+            CommandKind::Restore1(_) => &StateExtensions::default(),
+            CommandKind::Restore2(restore) => &restore.extensions,
+            _ => return self.core_mut().apply_admissible(index, command),
+        };
         let before = Arc::clone(&self.core);
-        let outcome = self.core_mut().apply(index, command);
+        let outcome = self.core_mut().apply_admissible(index, command);
         if !matches!(outcome, Outcome::Rejected(_)) {
-            let StateExtensions { usage, scale_overrides, rollouts, trial_gates, groups, secrets } =
-                backup;
-            self.restore_groups(groups, before.is_same_mesh(self));
-            self.extensions.rollouts = rollouts.clone();
-            self.extensions.trial_gates = trial_gates.clone();
-            self.extensions.scale_overrides = scale_overrides.clone();
-            self.restore_usage(usage, before.is_same_mesh(self));
-            self.restore_secrets(secrets, before.is_same_mesh(self));
+            self.restore_tables(backup, before.is_same_mesh(self));
         }
         outcome
+    }
+
+    /// Returns the policy version and the hour. Tables are cleaned up when either changes.
+    fn clean_up_trigger(&self) -> (u64, u64) {
+        (self.policy.version, self.clock.0 / CLEAN_UP_EVERY_MS)
+    }
+
+    fn finish(&mut self, before: (u64, u64), accepted: Option<&CommandKind>, at: UnixMillis) {
+        self.update_index();
+        let has_changed_policy = self.policy.version != before.0;
+        self.notify_tables(&Finished { accepted, has_changed_policy });
+        if self.clean_up_trigger() != before {
+            self.clean_up_tables(at);
+        }
+    }
+}
+
+impl MeshState {
+    /// Returns whether all servers support `feature`.
+    pub fn supports(&self, feature: Feature) -> bool {
+        feature.is_supported_at(self.feature_level)
     }
 }
 
@@ -108,6 +140,6 @@ impl Deref for ClusterState {
 
 impl From<MeshState> for ClusterState {
     fn from(core: MeshState) -> Self {
-        Self { core: Arc::new(core), extensions: StateExtensions::default() }
+        Self::new(Arc::new(core), StateExtensions::default())
     }
 }

@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use super::apply::{at_most, not_found};
 use super::audit_format::{self, entry_body, list};
-use super::{ClusterState, MeshState};
-use crate::audit::EntryBody;
+use super::diff::diff_map;
+use super::table::{Applied, Context, Finished, Table};
+use super::{ChangeVisitor, ClusterState, MeshState, StateExtensions};
+use crate::audit::{AuditScope, EntryBody};
 use crate::catalog::{Liveness, Node};
-use crate::command::{Command, CommandKind, DrainNode1, GroupChange1, Outcome, Rejected};
+use crate::command::{CommandKind, DrainNode1, GroupChange1, Rejected};
 use crate::group::{GroupMember, GroupSettings, GroupStore, GroupToken, HostGroup, JoinProof};
 use crate::limits::REVOCATIONS_MAX;
 use crate::name::{GroupName, NodeName, TokenId};
@@ -33,39 +35,64 @@ impl ClusterState {
     pub fn has_vanished(&self, node: &Node) -> bool {
         node.liveness == Liveness::Gone && self.groups().group_of(&node.name).is_some()
     }
+}
 
-    /// Applies `change`, which is the payload of `command`. An error changes nothing.
-    pub(super) fn change_group(
-        &mut self, index: u64, command: &Command, name: &GroupName, change: &GroupChange1,
-    ) -> Result<Outcome, Rejected> {
-        self.check_admissible(command)?;
-        let group = match (self.groups().0.get(name), change) {
+pub(super) struct Groups;
+
+impl Table for Groups {
+    type Change<'a> = (&'a GroupName, &'a GroupChange1);
+
+    fn apply(
+        state: &mut ClusterState, (name, change): Self::Change<'_>, context: &Context<'_>,
+    ) -> Result<Applied, Rejected> {
+        let group = match (state.groups().0.get(name), change) {
             (Some(group), _) => HostGroup::clone(group),
             (None, GroupChange1::Set(settings)) => {
-                at_most("number of host groups", self.groups().0.len() + 1, GROUPS_MAX)?;
+                at_most("number of host groups", state.groups().0.len() + 1, GROUPS_MAX)?;
                 empty_group(settings)
             }
             (None, _) => return Err(not_found("host group", name)),
         };
-        let revision = self.revision_at(index);
-        let mut edit = GroupEdit { core: MeshState::clone(&self.core), name, group };
-        edit.core.advance_to(revision, command.at);
-        let audit_entry = edit.apply(command, change)?;
-        self.core = Arc::new(edit.core);
-        self.core_mut().append_audit(command, audit_entry);
+        let mut edit = GroupEdit { core: state.core_mut(), name, group };
+        let audit = Some(edit.apply(context, change)?);
+        let group = Arc::new(edit.group);
         match change {
-            GroupChange1::Delete => self.extensions.groups.0.remove(name),
-            _ => self.extensions.groups.0.insert(name.clone(), Arc::new(edit.group)),
+            GroupChange1::Delete => state.extensions.groups.0.remove(name),
+            _ => state.extensions.groups.0.insert(name.clone(), group),
         };
-        Ok(Outcome::Done(revision))
+        // Hosts come and go all day, and must not evict the entries of admins.
+        let audit_scope = change.is_routine().then_some(AuditScope::Nodes);
+        Ok(Applied { audit, audit_scope, outcome: None })
     }
 
-    /// Updates the groups after `command`, which may have removed or revoked nodes.
-    pub(super) fn update_members(&mut self, command: &Command, outcome: &Outcome) {
-        if self.groups().is_empty() || matches!(outcome, Outcome::Rejected(_)) {
-            return;
+    /// A backup of the same mesh must not restore access, so it only adds the members whose nodes
+    /// it has brought back. They are then forgotten like any vanished host.
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, is_same_mesh: bool) {
+        let groups = &mut state.extensions.groups.0;
+        for (name, saved) in &backup.groups.0 {
+            match groups.get_mut(name).map(Arc::make_mut) {
+                Some(group) => group.members.extend(saved.members.clone()),
+                None if is_same_mesh => {}
+                None => drop(groups.insert(name.clone(), Arc::clone(saved))),
+            }
         }
-        match command.kind.asked().0 {
+    }
+
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
+        diff_map("groups", &before.groups().0, &after.groups().0, visitor);
+    }
+
+    fn after_command(state: &mut ClusterState, command: &Finished<'_>) {
+        if let Some(kind) = command.accepted.filter(|_| !state.groups().is_empty()) {
+            state.update_members(kind);
+        }
+    }
+}
+
+impl ClusterState {
+    /// Updates the groups after the command `kind`, which may have removed or revoked nodes.
+    fn update_members(&mut self, kind: &CommandKind) {
+        match kind {
             CommandKind::SetLiveness1(set) => self.deregister_vanished(set.nodes.keys()),
             CommandKind::AcceptLoss1(accept) => self.deregister_vanished(accept.nodes.iter()),
             CommandKind::LeaveNode1(node) => self.end_membership(node),
@@ -84,19 +111,6 @@ impl ClusterState {
                 }
             }
             _ => {}
-        }
-    }
-
-    /// A backup of the same mesh must not restore access, so it only adds the members whose nodes
-    /// it has brought back. They are then forgotten like any vanished host.
-    pub(super) fn restore_groups(&mut self, backup: &GroupStore, is_same_mesh: bool) {
-        let groups = &mut self.extensions.groups.0;
-        for (name, saved) in &backup.0 {
-            match groups.get_mut(name).map(Arc::make_mut) {
-                Some(group) => group.members.extend(saved.members.clone()),
-                None if is_same_mesh => {}
-                None => drop(groups.insert(name.clone(), Arc::clone(saved))),
-            }
         }
     }
 
@@ -146,33 +160,35 @@ impl ClusterState {
     }
 }
 
-/// Copies of one group and of the core state, which replace the originals if a change succeeds.
+/// One group that is being changed, and the core state.
 struct GroupEdit<'a> {
-    core: MeshState,
+    core: &'a mut MeshState,
     name: &'a GroupName,
     group: HostGroup,
 }
 
 impl GroupEdit<'_> {
-    fn apply(&mut self, command: &Command, change: &GroupChange1) -> Result<EntryBody, Rejected> {
+    fn apply(
+        &mut self, context: &Context<'_>, change: &GroupChange1,
+    ) -> Result<EntryBody, Rejected> {
         let (action, text) = match change {
             GroupChange1::Set(settings) => ("set_group", self.set(settings)?),
             GroupChange1::Delete => ("delete_group", self.delete()?),
             GroupChange1::CreateToken(id, token) => {
-                ("create_group_token", self.create_token(id, token, command.at)?)
+                ("create_group_token", self.create_token(id, token, context.at)?)
             }
             GroupChange1::DeleteToken(id) => {
                 self.group.tokens.remove(id).ok_or_else(|| not_found("token", id))?;
                 ("delete_group_token", id.to_string())
             }
             GroupChange1::CreateScaler(token) => {
-                self.core.create_token(token, command.at)?;
+                self.core.create_token(token, context.at)?;
                 self.group.scalers.retain(|id| self.core.tokens.contains_key(id));
                 self.group.scalers.insert(token.id.clone());
                 ("create_scaler", format!("token {}: {}", token.id, audit_format::token(token)))
             }
             GroupChange1::Admit { proof, secret } => {
-                let node = self.admit(proof, secret, command.at)?;
+                let node = self.admit(proof, secret, context.at)?;
                 ("admit_host", format!("node {node} by {proof}"))
             }
             GroupChange1::Forget(nodes) => ("forget_hosts", self.forget(nodes)?),
@@ -180,7 +196,7 @@ impl GroupEdit<'_> {
                 self.group.blocked.remove(node).ok_or_else(|| not_found("blocked host", node))?;
                 ("unblock_host", node.to_string())
             }
-            GroupChange1::Drain(drain) => ("drain_host", self.drain(&command.by, drain)?),
+            GroupChange1::Drain(drain) => ("drain_host", self.drain(context.by, drain)?),
         };
         Ok(entry_body(action, self.name, String::new(), text))
     }
@@ -270,7 +286,7 @@ impl GroupEdit<'_> {
         if current.drained.as_deref().is_none_or(|reason| reason == crate::group::SCALE_IN_REASON) {
             self.core.drain_node(drain)?;
         }
-        Ok(format!("{node}: {}", audit_format::drain_status(&self.core, node)))
+        Ok(format!("{node}: {}", audit_format::drain_status(self.core, node)))
     }
 
     fn remove(&mut self, node: &NodeName, member: &GroupMember) -> Result<(), Rejected> {

@@ -15,6 +15,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{ActiveFile, MeshState, PolicyVersion};
+use crate::feature::Feature;
 use crate::limits::{POLICY_HISTORY_BYTES_MAX, POLICY_VERSIONS_MAX};
 use crate::trust::{Principal, Role};
 
@@ -61,7 +62,7 @@ impl MeshState {
     pub(super) fn record_version(
         &mut self, before: &OrdMap<String, Arc<ActiveFile>>, by: &Principal, message: &str,
     ) {
-        if self.feature_level < LEVEL {
+        if !self.supports(Feature::PolicyHistory) {
             return;
         }
         let entry = PolicyVersion {
@@ -154,8 +155,6 @@ fn replaced_texts(
     replaced.collect()
 }
 
-/// The feature level that introduced the policy history.
-const LEVEL: u32 = 2;
 /// The message of a version created by a restore. It is stored in the state and must not change.
 const RESTORED: &str = "a backup was restored";
 

@@ -7,6 +7,7 @@ use super::apply::{at_most, not_found};
 use super::trust::wrong_scope;
 use crate::catalog::{Instance, InstanceSpec, Liveness, Node, NodePolicy};
 use crate::command::{EnrolNode1, Rejected, SetHealth1, SetLiveness1, SetNodeAddress1};
+use crate::feature::Feature;
 use crate::limits;
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
@@ -86,7 +87,7 @@ impl MeshState {
     /// Preserves the current node policies (from `current`) across a restore, because a backup must
     /// not restore permissions that were removed.
     pub(super) fn preserve_node_policies(&mut self, current: &Self) -> Result<(), Rejected> {
-        if self.feature_level < KEEPS_POLICIES_LEVEL || !current.is_same_mesh(self) {
+        if !self.supports(Feature::NodePolicyRestore) || !current.is_same_mesh(self) {
             return Ok(());
         }
         for (name, current_node) in &current.nodes {
@@ -116,7 +117,7 @@ impl MeshState {
             self.remove_instance(name, &service, &id);
         }
         self.nodes.remove(name);
-        if self.feature_level >= SERIALS_LEVEL {
+        if self.supports(Feature::SerialRevocation) {
             // Also revoke the node's service certificates, which would otherwise stay valid for up
             // to a day.
             let what = Revoked::Serial(serials_of(&node.key));
@@ -176,13 +177,17 @@ impl MeshState {
     }
 
     pub(super) fn put_instance(&mut self, node: &NodeName, spec: &InstanceSpec) {
-        let revision = self.revision;
         let existing = self.services.get(&spec.service).and_then(|entry| {
             entry.instances.get(node).and_then(|node_instances| node_instances.get(&spec.id))
         });
-        if existing.is_some_and(|instance| instance.spec == *spec) {
-            return;
+        if existing.is_none_or(|instance| instance.spec != *spec) {
+            self.write_instance(node, spec);
         }
+    }
+
+    /// Stores the instance, and marks it, its service and its node as changed.
+    pub(super) fn write_instance(&mut self, node: &NodeName, spec: &InstanceSpec) {
+        let revision = self.revision;
         self.touch_node(node);
         let instance = Instance { node: node.clone(), spec: spec.clone(), modified: revision };
         let entry = Arc::make_mut(self.services.entry(spec.service.clone()).or_default());
@@ -231,8 +236,3 @@ impl MeshState {
         }
     }
 }
-
-/// The feature level from which removing a node also revokes its certificates by serial.
-const SERIALS_LEVEL: u32 = 2;
-/// The feature level from which a restore preserves node policies.
-const KEEPS_POLICIES_LEVEL: u32 = 3;

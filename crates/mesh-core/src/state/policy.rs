@@ -3,25 +3,26 @@
 mod delta;
 mod edge;
 mod shared;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use delta::PolicyDelta;
-use imbl::OrdMap;
+pub(crate) use view::PolicyView;
 
 use super::apply::{at_most, not_found};
 use super::{ActiveFile, MeshState, PolicyOfService};
 use crate::command::{ApplyPolicy1, Outcome, Rejected};
+use crate::feature::Feature;
 use crate::limits;
 use crate::name::ServiceName;
 use crate::policy::text::{self, CheckError, Diagnostic};
 use crate::policy::{PolicyFile, PolicyObject, ServiceOptions, ServicePolicy};
+use crate::replicated::policy_index::Files;
 use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write_object};
 
-/// Policy files by name.
-type Files = OrdMap<String, Arc<ActiveFile>>;
 /// New entries for the per-service index.
 type IndexEntries = BTreeMap<ServiceName, PolicyOfService>;
 
@@ -78,7 +79,8 @@ impl MeshState {
 
     /// Validates `files`, which are to replace the active ones, and returns their index entries.
     fn check_and_index(&self, files: &Files) -> Result<IndexEntries, Rejected> {
-        let (problems, entries) = if self.feature_level >= INCREMENTAL_LEVEL {
+        // Below this feature, every server must reject exactly what older servers reject.
+        let (problems, entries) = if self.supports(Feature::IncrementalPolicy) {
             let delta = PolicyDelta::new(&self.policy, files);
             (delta.check(false), delta.index())
         } else {
@@ -114,7 +116,7 @@ impl MeshState {
 
     /// Returns the maximum number of policy files at the mesh's feature level.
     pub fn policy_files_max(&self) -> usize {
-        if self.feature_level >= INCREMENTAL_LEVEL {
+        if self.supports(Feature::IncrementalPolicy) {
             limits::POLICY_FILES_MAX
         } else {
             LEVEL_3_FILES_MAX
@@ -135,10 +137,7 @@ impl MeshState {
         let line = table.origin.line;
         let from = objects.partition_point(|one| !one.is_shared() && one.origin().line < line);
         let mut on_line = objects.iter().skip(from).take_while(|one| one.origin().line == line);
-        on_line.find_map(|object| match object {
-            PolicyObject::Options(options) if options.service == *service => Some(options),
-            _ => None,
-        })
+        on_line.find_map(|object| object.service_options().filter(|one| one.service == *service))
     }
 
     /// Rebuilds the per-service policy index, and marks the services whose policy changed.
@@ -177,7 +176,7 @@ impl MeshState {
                 self.policy.services.insert(name, Arc::new(entry));
             }
         }
-        if self.feature_level >= EVICTION_LEVEL {
+        if self.supports(Feature::PolicyEviction) {
             self.evict_services_without_policy();
         }
     }
@@ -220,7 +219,7 @@ impl PolicyOfService {
             }
             // Options are looked up in the service's file. See `MeshState::options`.
             PolicyObject::Options(_) => {}
-            // See `compile::EdgeIndex`.
+            // See `PolicyView`.
             PolicyObject::Site(_)
             | PolicyObject::Issuer(_)
             | PolicyObject::Acme(_)
@@ -244,10 +243,5 @@ fn duplicate_file_name(files: &[PolicyFile]) -> Option<&str> {
     files.iter().map(|file| file.name.as_str()).find(|name| !seen.insert(*name))
 }
 
-/// The feature level from which services that no longer have policy are evicted.
-const EVICTION_LEVEL: u32 = 3;
-/// The feature level from which an apply validates only the services that it affects. Below it,
-/// every server must reject exactly what older servers reject.
-const INCREMENTAL_LEVEL: u32 = 4;
-/// The maximum number of policy files below `INCREMENTAL_LEVEL`.
+/// The maximum number of policy files without `Feature::IncrementalPolicy`.
 const LEVEL_3_FILES_MAX: usize = 4096;

@@ -8,9 +8,11 @@ use imbl::OrdMap;
 
 use super::apply::{at_most, not_found};
 use super::audit_format::{entry_body, list};
-use super::{ClusterState, MeshState, PendingVersion};
+use super::diff::diff_map;
+use super::table::{Applied, Context, Finished, Table};
+use super::{ChangeVisitor, ClusterState, MeshState, PendingVersion, StateExtensions};
 use crate::audit::EntryBody;
-use crate::command::{Command, Outcome, Rejected};
+use crate::command::Rejected;
 use crate::name::ServiceName;
 use crate::policy::{Gate, GateSet, Percent, Rollout, TableScope};
 use crate::rollout::{
@@ -28,17 +30,19 @@ impl ClusterState {
     pub fn trial_gates(&self) -> Option<&TrialGates> {
         self.extensions.trial_gates.as_deref()
     }
+}
 
-    /// Applies `change`, which is the payload of `command`. An error changes nothing.
-    pub(super) fn change_rollout(
-        &mut self, index: u64, command: &Command, change: &RolloutChange1,
-    ) -> Result<Outcome, Rejected> {
-        self.check_admissible(command)?;
-        let (mut next, revision) = (self.clone(), self.revision_at(index));
-        next.core_mut().advance_to(revision, command.at);
+pub(super) struct Rollouts;
+
+impl Table for Rollouts {
+    type Change<'a> = &'a RolloutChange1;
+
+    fn apply(
+        state: &mut ClusterState, change: &RolloutChange1, context: &Context<'_>,
+    ) -> Result<Applied, Rejected> {
         let entry = match change {
             RolloutChange1::Act { service, action, expected, reason, counts } => {
-                let old = self.rollouts().get(service);
+                let old = context.before.rollouts().get(service);
                 let old = old.ok_or_else(|| not_found("rollout", service))?;
                 if expected.is_some_and(|expected| expected != old.modified) {
                     let text = format!("rollout.{service} has changed: it is {}", old.summary());
@@ -46,37 +50,57 @@ impl ClusterState {
                 }
                 let mut record = RolloutRecord::clone(old);
                 record.counts = counts.as_deref().copied().unwrap_or(old.counts);
-                next.act_on_rollout(record, *action, reason)?
+                state.act_on_rollout(record, *action, reason)?
             }
-            RolloutChange1::GateTrial(gates) => next.gate_trial(&command.by, gates)?,
+            RolloutChange1::GateTrial(gates) => state.gate_trial(context.by, gates)?,
             RolloutChange1::FailTrial { version, reason } => {
-                let pending = self.pending_version(*version)?;
-                let core = next.core_mut();
+                let pending = state.pending_version(*version)?;
+                let core = state.core_mut();
                 core.policy.trial = None;
                 core.roll_back(
                     &pending,
-                    &command.by,
+                    context.by,
                     &format!("v{version} failed a gate: {reason}"),
                 );
-                core.allocate_addresses(self);
+                core.allocate_addresses(context.before);
                 entry_body("fail_policy_gate", format!("v{version}"), String::new(), reason.clone())
             }
         };
-        next.core_mut().append_audit(command, entry);
-        *self = next;
-        Ok(Outcome::Done(revision))
+        Ok(Some(entry).into())
     }
 
-    /// Brings the records in line with the policy after a command.
-    pub(super) fn sync_rollouts(&mut self, version_before: u64) {
+    /// The records belong to the policy of the backup.
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, _is_same_mesh: bool) {
+        state.extensions.rollouts = backup.rollouts.clone();
+        state.extensions.trial_gates = backup.trial_gates.clone();
+    }
+
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
+        diff_map("rollouts", before.rollouts(), after.rollouts(), visitor);
+        if before.trial_gates() != after.trial_gates() {
+            visitor.object("trial_gates", (), before.trial_gates(), after.trial_gates());
+        }
+    }
+
+    fn after_command(state: &mut ClusterState, command: &Finished<'_>) {
+        state.drop_ended_gates();
+        if command.has_changed_policy {
+            state.sync_rollouts();
+        }
+    }
+}
+
+impl ClusterState {
+    fn drop_ended_gates(&mut self) {
         let pending = self.policy.trial.as_ref().map(|pending| pending.version);
         let gates = &mut self.extensions.trial_gates;
         if let Some(ended) = gates.take_if(|trial| Some(trial.gates.id) != pending) {
             ended.services.iter().for_each(|name| self.core_mut().mark_policy_modified(name));
         }
-        if self.policy.version == version_before {
-            return;
-        }
+    }
+
+    /// Brings the records in line with the policy.
+    fn sync_rollouts(&mut self) {
         let mut records = OrdMap::new();
         for spec in self.tables::<Rollout>() {
             records.insert(spec.service.clone(), Arc::new(self.record_for(spec)));

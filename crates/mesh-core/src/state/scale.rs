@@ -1,11 +1,12 @@
 //! Applies scaling commands. Only a service with a `[scale]` table can have an override.
 
-use std::collections::BTreeSet;
-
-use super::ClusterState;
 use super::apply::not_found;
 use super::audit_format::entry_body;
-use crate::command::{Command, Outcome, Rejected, ScaleChange1};
+use super::diff::diff_map;
+use super::table::{Applied, Context, Table};
+use super::{ChangeVisitor, ClusterState, StateExtensions};
+use crate::audit::AuditScope;
+use crate::command::{Rejected, ScaleChange1};
 use crate::name::ServiceName;
 use crate::policy::ScalePolicy;
 use crate::replicated::ScaleOverride;
@@ -17,16 +18,21 @@ impl ClusterState {
         let stored = self.extensions.scale_overrides.get(service)?;
         stored.until.is_none_or(|until| now < until).then_some(stored)
     }
+}
 
-    pub(super) fn change_scale(
-        &mut self, index: u64, command: &Command, service: &ServiceName, change: &ScaleChange1,
-    ) -> Result<Outcome, Rejected> {
-        self.check_admissible(command)?;
+pub(super) struct ScaleOverrides;
+
+impl Table for ScaleOverrides {
+    type Change<'a> = (&'a ServiceName, &'a ScaleChange1);
+
+    fn apply(
+        state: &mut ClusterState, (service, change): Self::Change<'_>, _: &Context<'_>,
+    ) -> Result<Applied, Rejected> {
         let is_record = matches!(change, ScaleChange1::Record(_));
-        if !is_record && !self.tables::<ScalePolicy>().any(|table| table.service == *service) {
+        if !is_record && !is_scaled(state, service) {
             return Err(not_found("policy table", format!("scale.{service}")));
         }
-        let overrides = &mut self.extensions.scale_overrides;
+        let overrides = &mut state.extensions.scale_overrides;
         let entry = match change {
             ScaleChange1::Override { instances, until } => {
                 let new = ScaleOverride { instances: *instances, until: *until };
@@ -41,35 +47,38 @@ impl ClusterState {
                 Some(entry_body(ScaleChange1::RECORD_ACTION, service, String::new(), text.clone()))
             }
         };
-        let revision = self.revision_at(index);
-        let core = self.core_mut();
-        core.advance_to(revision, command.at);
-        if let Some(entry) = entry {
-            core.append_audit(command, entry);
-        }
-        Ok(Outcome::Done(revision))
+        // The autoscaler's records must not evict the entries of admins.
+        let audit_scope = is_record.then_some(AuditScope::Nodes);
+        Ok(Applied { audit_scope, ..entry.into() })
+    }
+
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, _is_same_mesh: bool) {
+        state.extensions.scale_overrides = backup.scale_overrides.clone();
+    }
+
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
+        let [old, new] = [before, after].map(|state| &state.extensions.scale_overrides);
+        diff_map("scale_overrides", old, new, visitor);
     }
 
     /// Removes the overrides of services that no longer have a `[scale]` table.
-    pub(super) fn clean_up_scale_overrides(&mut self) {
-        let mut unused: BTreeSet<ServiceName> =
-            self.extensions.scale_overrides.keys().cloned().collect();
-        if unused.is_empty() {
-            return;
-        }
-        for table in self.tables::<ScalePolicy>() {
-            unused.remove(&table.service);
-        }
-        for service in &unused {
-            self.extensions.scale_overrides.remove(service);
+    fn clean_up(state: &mut ClusterState, _now: UnixMillis) {
+        for service in state.extensions.scale_overrides.clone().keys() {
+            if !is_scaled(state, service) {
+                state.extensions.scale_overrides.remove(service);
+            }
         }
     }
+}
+
+fn is_scaled(state: &ClusterState, service: &ServiceName) -> bool {
+    state.tables_of::<ScalePolicy>(service).next().is_some()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::CommandKind;
+    use crate::command::{Command, CommandKind, Outcome};
     use crate::testing::{START, World, admin, agent, files, name, operator, server};
 
     #[test]

@@ -10,9 +10,11 @@ use std::collections::BTreeSet;
 
 use super::apply::not_found;
 use super::audit_format::{entry_body, list};
-use super::{ClusterState, MeshState};
+use super::diff::diff_map;
+use super::table::{Applied, Context, Table};
+use super::{ChangeVisitor, ClusterState, MeshState, StateExtensions};
 use crate::audit::EntryBody;
-use crate::command::{Command, Outcome, Rejected, SecretChange1};
+use crate::command::{Outcome, Rejected, SecretChange1};
 use crate::name::{ServiceName, SiteName};
 use crate::policy::{PolicyObject, Site, SiteMode, UserSource};
 use crate::secret::{ApiKey, SecretId, SecretStore, ServiceSecrets, StoredSecret};
@@ -20,42 +22,57 @@ use crate::time::UnixMillis;
 use crate::trust::{Principal, may_write};
 
 impl ClusterState {
-    /// Applies `change`, which is the payload of `command`. An error changes nothing.
-    pub(super) fn change_secrets(
-        &mut self, index: u64, command: &Command, change: &SecretChange1,
-    ) -> Result<Outcome, Rejected> {
-        self.check_admissible(command)?;
-        quota::check_change(change)?;
-        let services = self.authorized_services(&command.by, change)?;
-        let mut store = self.secrets().clone();
-        for service in &services {
-            store.edit(service, |entry| write(entry, service, change, command.at))?;
-        }
-        quota::check_growth(&command.by, &services, self.secrets(), &store)?;
+    /// Returns the secrets, API keys and revoked users.
+    pub fn secrets(&self) -> &SecretStore {
+        &self.extensions.secrets
+    }
+}
 
-        let audit_entry = describe(self.secrets(), &store, change);
-        self.extensions.secrets = store;
-        let revision = self.revision_at(index);
-        let core = self.core_mut();
-        core.advance_to(revision, command.at);
+pub(super) struct Secrets;
+
+impl Table for Secrets {
+    type Change<'a> = &'a SecretChange1;
+
+    fn apply(
+        state: &mut ClusterState, change: &SecretChange1, context: &Context<'_>,
+    ) -> Result<Applied, Rejected> {
+        quota::check_change(change)?;
+        let services = state.authorized_services(context.by, change)?;
+        let (before, store) = (context.before.secrets(), &mut state.extensions.secrets);
+        for service in &services {
+            store.edit(service, |entry| write(entry, service, change, context.at))?;
+        }
+        quota::check_growth(context.by, &services, before, store)?;
+
+        let mut applied = Applied::from(describe(before, store, change));
+        if let SecretChange1::Put { service, id, .. } = change {
+            let version = store.get(service, id).map_or(0, |secret| secret.version);
+            applied.outcome = Some(Outcome::Secret { revision: state.revision, version });
+        }
+        let core = state.core_mut();
         services.iter().for_each(|service| core.mark_policy_modified(service));
         if let SecretChange1::Put { id: SecretId::LoginKeys(site), .. }
         | SecretChange1::RevokeUser { site, .. } = change
         {
             core.mark_services_accepting(&BTreeSet::from([site]));
         }
-        if let Some(body) = audit_entry {
-            core.append_audit(command, body);
-        }
-        let SecretChange1::Put { service, id, .. } = change else {
-            return Ok(Outcome::Done(revision));
-        };
-        let version = self.secrets().get(service, id).map_or(0, |secret| secret.version);
-        Ok(Outcome::Secret { revision, version })
+        Ok(applied)
+    }
+
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, is_same_mesh: bool) {
+        state.restore_secrets(&backup.secrets, is_same_mesh);
+    }
+
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
+        diff_map("secrets", &before.secrets().0, &after.secrets().0, visitor);
+    }
+
+    fn clean_up(state: &mut ClusterState, now: UnixMillis) {
+        state.clean_up_secrets(now);
     }
 }
 
-impl MeshState {
+impl ClusterState {
     /// Returns the services whose entries `change` writes, after the permission checks that depend
     /// on the state.
     fn authorized_services(
@@ -70,7 +87,7 @@ impl MeshState {
                         by: format!("{by} (not a host of {service})"),
                     });
                 }
-                let mut sites = self.sites().filter(|site| site.gateway == *service);
+                let mut sites = self.view().sites(Some(service));
                 if !sites.any(|site| managed_secrets(site).contains(id)) {
                     return Err(not_found(
                         "a site that uses the secret",
@@ -108,7 +125,9 @@ impl MeshState {
         }
         Ok(gateway)
     }
+}
 
+impl MeshState {
     /// Raises the revision of the services that accept the users of one of `sites`.
     fn mark_services_accepting(&mut self, sites: &BTreeSet<&SiteName>) {
         let is_listed =

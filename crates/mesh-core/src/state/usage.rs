@@ -5,9 +5,10 @@ use imbl::OrdMap;
 use super::apply::{at_most, not_found};
 use super::audit_format::entry_body;
 use super::diff::{diff_map, sides};
-use super::{ChangeVisitor, ClusterState, MeshState};
+use super::table::{Applied, Context, Table};
+use super::{ChangeVisitor, ClusterState, MeshState, StateExtensions};
 use crate::audit::EntryBody;
-use crate::command::{Command, Outcome, Rejected, UsageChange1};
+use crate::command::{Rejected, UsageChange1};
 use crate::name::{NodeName, ServiceName};
 use crate::policy::LimitKey;
 use crate::time::UnixMillis;
@@ -19,25 +20,36 @@ impl ClusterState {
         &self.extensions.usage
     }
 
-    /// Applies `change`, which is the payload of `command`. An error changes nothing.
-    pub(super) fn change_usage(
-        &mut self, index: u64, command: &Command, change: &UsageChange1,
-    ) -> Result<Outcome, Rejected> {
-        self.check_admissible(command)?;
-        let (core, ledger) = (&self.core, &mut self.extensions.usage);
+    /// Removes the ledger from a backup if a restore into `current`, the same mesh, would ignore it.
+    pub fn strip_usage(&mut self, current: &Self) {
+        if self.ledger().records <= current.ledger().records {
+            self.extensions.usage = Ledger::default();
+        }
+    }
+}
+
+pub(super) struct Usage;
+
+impl Table for Usage {
+    type Change<'a> = &'a UsageChange1;
+
+    fn apply(
+        state: &mut ClusterState, change: &UsageChange1, context: &Context<'_>,
+    ) -> Result<Applied, Rejected> {
+        let (core, ledger) = (&state.core, &mut state.extensions.usage);
         let audit_entry = match change {
             UsageChange1::Add(batch) => {
                 core.nodes.get(&batch.node).ok_or_else(|| not_found("node", &batch.node))?;
                 if batch.epoch != core.revision.epoch {
                     return Err(not_found("epoch", batch.epoch));
                 }
-                ledger.add(batch, command.at, |account, row| {
+                ledger.add(batch, context.at, |account, row| {
                     core.may_report(&batch.node, account, row)
                 });
                 None
             }
             UsageChange1::SetOldAgent { node, since } => {
-                ledger.set_old_agent(node, *since, command.at);
+                ledger.set_old_agent(node, *since, context.at);
                 None
             }
             UsageChange1::Grant { account, row, amount, replace } => {
@@ -45,17 +57,26 @@ impl ClusterState {
                 Some(set_grant(ledger, account, row, kept.saturating_add(*amount))?)
             }
         };
-        let revision = self.revision_at(index);
-        self.core_mut().advance_to(revision, command.at);
-        if let Some(body) = audit_entry {
-            self.core_mut().append_audit(command, body);
+        Ok(audit_entry.into())
+    }
+
+    /// Usage cannot be undone, so an older backup of the same mesh leaves the ledger as it is.
+    /// Otherwise agents resend their records from the backup's positions.
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, is_same_mesh: bool) {
+        if !is_same_mesh || backup.usage.records > state.ledger().records {
+            state.extensions.usage = backup.usage.clone();
+        } else if let Some((epoch, _)) = &mut state.extensions.usage.current_at {
+            *epoch = state.core.revision.epoch;
         }
-        Ok(Outcome::Done(revision))
+    }
+
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
+        diff_ledger(before.ledger(), after.ledger(), visitor);
     }
 
     /// Drops the grants of expired periods, and the positions of removed nodes.
-    pub(super) fn clean_up_usage(&mut self, at: UnixMillis) {
-        let (core, ledger) = (&self.core, &mut self.extensions.usage);
+    fn clean_up(state: &mut ClusterState, at: UnixMillis) {
+        let (core, ledger) = (&state.core, &mut state.extensions.usage);
         if ledger.current_at.is_some() {
             ledger.mark_current(core.revision.epoch, at);
         }
@@ -65,23 +86,6 @@ impl ClusterState {
             if ledger.kept_from.get(&period.unit()).is_some_and(|from| period.end() <= *from) {
                 ledger.grants.remove(key);
             }
-        }
-    }
-
-    /// Removes the ledger from a backup if a restore into `current`, the same mesh, would ignore it.
-    pub fn strip_usage(&mut self, current: &Self) {
-        if self.ledger().records <= current.ledger().records {
-            self.extensions.usage = Ledger::default();
-        }
-    }
-
-    /// Usage cannot be undone, so an older backup of the same mesh leaves the ledger as it is.
-    /// Otherwise agents resend their records from the backup's positions.
-    pub(super) fn restore_usage(&mut self, backup: &Ledger, is_same_mesh: bool) {
-        if !is_same_mesh || backup.records > self.ledger().records {
-            self.extensions.usage = backup.clone();
-        } else if let Some((epoch, _)) = &mut self.extensions.usage.current_at {
-            *epoch = self.core.revision.epoch;
         }
     }
 }
@@ -123,7 +127,7 @@ fn set_grant(
 }
 
 /// Reports every part of the ledger that differs to `visitor`.
-pub(super) fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeVisitor) {
+fn diff_ledger(old: &Ledger, new: &Ledger, visitor: &mut impl ChangeVisitor) {
     let Ledger {
         totals,
         grants,

@@ -1,6 +1,6 @@
 //! Generates whole Raft logs, and applies them to the state that servers run.
 //!
-//! A test in `tests/releases.rs` fails unless these logs reach every stored field and variant, and
+//! A test in `tests/releases` fails unless these logs reach every stored field and variant, and
 //! have every command accepted at every feature level that allows it.
 
 mod fleet;
@@ -8,15 +8,20 @@ mod policy;
 mod tables;
 mod usage;
 
+use std::collections::BTreeSet;
+
 use super::{
     START, TestRng, admin, agent, command, enrol, init, join_node, name, operator, restore,
     restore_cluster, server, spec, sync, token,
 };
-use crate::command::{Command, CommandKind, EndTrial1, Outcome};
+use crate::command::{Command, CommandKind, EndTrial1, LogEntry, Outcome};
+use crate::compile;
 use crate::policy::AccessMode;
+use crate::resource::{Resource, ResourceKey};
+use crate::secret::SecretValue;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
-use crate::trust::{Principal, Role};
+use crate::trust::{Principal, Role, SealedKey};
 
 /// The nodes that every log starts with.
 const HOSTS: [&str; 2] = ["host-1", "host-2"];
@@ -31,10 +36,34 @@ type Proposal = (CommandKind, Principal);
 #[non_exhaustive]
 pub struct LogStep {
     pub index: u64,
-    pub command: Command,
+    pub entry: LogEntry,
     pub outcome: Outcome,
     pub before: ClusterState,
     pub after: ClusterState,
+}
+
+impl LogStep {
+    /// Applies `entry` to `state`.
+    pub fn apply(state: &mut ClusterState, index: u64, entry: LogEntry) -> Self {
+        let before = state.clone();
+        let outcome = state.apply_entry(index, &entry);
+        Self { index, entry, outcome, before, after: state.clone() }
+    }
+
+    /// Returns what an agent at `level` that subscribes to everything is sent after this entry.
+    pub fn sent(&self, level: u32) -> Vec<Resource> {
+        let Self { before, after, .. } = self;
+        let known = after.services.keys().chain(after.policy.services.keys()).cloned();
+        let services: BTreeSet<_> = known.chain([name("unknown")]).collect();
+        let kinds = [ResourceKey::Routes, ResourceKey::Endpoints, ResourceKey::Access];
+        let keys = services.iter().flat_map(|service| kinds.map(|kind| kind(service.clone())));
+        let open = |_: &_, _: &_, sealed: &SealedKey| Some(SecretValue(sealed.0.clone()));
+        keys.chain([ResourceKey::Bundle])
+            .filter(|key| compile::modified(before, key) != compile::modified(after, key))
+            .filter_map(|key| after.agent_config(&key, level, &open))
+            .flat_map(|config| config.into_resources().into_iter().flatten())
+            .collect()
+    }
 }
 
 /// Returns a log that sets up a mesh at feature level `level`, followed by one random command for
@@ -45,20 +74,21 @@ pub fn random_log(
     let (mut setup, mut seeds) = (setup(level).into_iter(), seeds.into_iter());
     let (mut state, mut backup, mut index) = (ClusterState::default(), None, 0);
     std::iter::from_fn(move || {
-        let command = match setup.next() {
-            Some((kind, by)) => Command { at: START, by, kind },
+        let entry = match setup.next() {
+            Some((kind, by)) => LogEntry::Command(Command { at: START, by, kind }),
             None => {
                 let rng = &mut TestRng(seeds.next()?);
                 if backup.is_none() || rng.below(20) == 0 {
                     backup = Some(state.clone());
                 }
-                any_command(rng, &state, backup.as_ref()?)
+                match rng.below(30) {
+                    0 => tables::any_table_change(rng),
+                    _ => LogEntry::Command(any_command(rng, &state, backup.as_ref()?)),
+                }
             }
         };
         index += 1;
-        let before = state.clone();
-        let outcome = state.apply(index, &command);
-        Some(LogStep { index, command, outcome, before, after: state.clone() })
+        Some(LogStep::apply(&mut state, index, entry))
     })
 }
 
@@ -90,10 +120,12 @@ fn any_command(rng: &mut TestRng, state: &ClusterState, backup: &ClusterState) -
     // Commands above the mesh's level are rare, because they only get rejected.
     let has_tables = tables::are_supported(state) || rng.below(8) == 0;
     let (kind, by) = match rng.below(24) {
-        0..=2 if state.policy.trial.is_some() => tables::any_gate(rng, state).unwrap_or_else(|| {
-            let end = EndTrial1 { version: state.policy.version, keep: rng.below(4) > 0 };
-            (CommandKind::EndTrial1(end), admin())
-        }),
+        0..=2 if state.policy.trial.is_some() => {
+            tables::any_gate(rng, state).unwrap_or_else(|| {
+                let end = EndTrial1 { version: state.policy.version, keep: rng.below(4) > 0 };
+                (CommandKind::EndTrial1(end), admin())
+            })
+        }
         0..=2 => (policy::any_apply(rng, state), admin()),
         3..=6 => fleet::any_host_change(rng, state),
         7 => fleet::any_server(rng, state),

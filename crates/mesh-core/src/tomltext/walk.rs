@@ -19,6 +19,13 @@ pub(crate) struct Keys {
     pub(crate) reserved: &'static [&'static str],
 }
 
+impl Keys {
+    /// Returns whether `key` is one of the known keys, or of `more`.
+    pub(crate) fn has(&self, key: &str, mut more: impl Iterator<Item = &'static str>) -> bool {
+        self.known.contains(&key) || more.any(|name| name == key)
+    }
+}
+
 /// A TOML document being read, with the errors found so far.
 pub(crate) struct TomlReader<'t> {
     lines: LineIndex<'t>,
@@ -117,26 +124,39 @@ impl<'t> TomlReader<'t> {
 
     /// Reports each key of `table` that is not in `keys`.
     pub(crate) fn keys(&mut self, table: &Table<'_, '_>, keys: &Keys) {
-        for (key, span, _) in table.iter() {
-            if keys.known.contains(&key) {
-                continue;
-            }
-            self.unknown(key, span, keys);
+        self.keys_and(table, keys, std::iter::empty());
+    }
+
+    /// Like `keys`, for a table that may also have the keys `more`.
+    pub(crate) fn keys_and(
+        &mut self, table: &Table<'_, '_>, keys: &Keys,
+        more: impl Iterator<Item = &'static str> + Clone,
+    ) {
+        for (key, span, _) in table.iter().filter(|(key, ..)| !keys.has(key, more.clone())) {
+            self.unknown_beside(key, span, keys, more.clone());
         }
     }
 
     /// Reports an unknown or reserved `key`.
     pub(crate) fn unknown(&mut self, key: &str, span: Range<usize>, keys: &Keys) {
+        self.unknown_beside(key, span, keys, std::iter::empty());
+    }
+
+    /// Like `unknown`, for a table that may also have the keys `more`.
+    pub(crate) fn unknown_beside(
+        &mut self, key: &str, span: Range<usize>, keys: &Keys,
+        more: impl Iterator<Item = &'static str>,
+    ) {
+        let known: Vec<_> = keys.known.iter().copied().chain(more).collect();
         if keys.reserved.contains(&key) {
             let message = format!("{key:?} is not supported in this version");
             return self.error(span, message);
         }
-        let synonym =
-            SYNONYMS.iter().find(|(other, ours)| *other == key && keys.known.contains(ours));
-        let suggestion = synonym.map(|(_, ours)| *ours).or_else(|| nearest(key, keys.known));
+        let synonym = SYNONYMS.iter().find(|(other, ours)| *other == key && known.contains(ours));
+        let suggestion = synonym.map(|(_, ours)| *ours).or_else(|| nearest(key, &known));
         let expected = match suggestion {
             Some(suggestion) => format!("{suggestion:?}"),
-            None => one_of(keys.known),
+            None => one_of(&known),
         };
         let hint = (!key.is_ascii())
             .then(|| "the key has characters that look like others but are not ASCII".to_owned());

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::explain::explain_indexed;
 use super::{
     ExplainQuery, ExplainResponse, ExplainTarget, ExplainUser, WhyBackend, WhyCaller, WhyHttp,
-    WhyQuery, WhyResponse, explain,
+    WhyQuery, WhyResponse,
 };
 use crate::access::Reason;
 use crate::identity::{SpiffeId, TrustDomain};
@@ -16,24 +17,24 @@ use crate::name::Datacenter;
 use crate::policy::{AccessMode, PolicyFile, PolicyTest, Protocol, RuleKind, Source};
 use crate::replicated::Mesh;
 use crate::secret::SecretStore;
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, CertDer, SealedKey};
 
 /// A mesh that has only policy, in which tests are evaluated.
 #[derive(Debug)]
-pub struct TestRunner(MeshState);
+pub struct TestRunner(ClusterState);
 
 impl TestRunner {
     /// Creates a runner for the active policy of `state`.
     pub fn new(state: &MeshState) -> Self {
         let enforcing = |mesh: &Mesh| Mesh { access: AccessMode::Enforce, ..mesh.clone() };
-        Self(MeshState {
+        Self(ClusterState::from(MeshState {
             mesh: state.mesh.as_deref().map(enforcing).map(Arc::new),
             policy: state.policy.clone(),
             services_forgotten: state.services_forgotten,
             ..MeshState::default()
-        })
+        }))
     }
 
     /// Creates a runner for `files`, which must have passed `text::check`.
@@ -44,7 +45,7 @@ impl TestRunner {
         let ca = CertAuthority { root, root_key, intermediates: BTreeMap::new() };
         let (access, created_at) = (AccessMode::Enforce, UnixMillis(0));
         let mesh = Mesh { trust_domain, datacenter, access, ca, created_at };
-        Self(MeshState { mesh: Some(Arc::new(mesh)), ..MeshState::with_policy(files) })
+        Self(MeshState { mesh: Some(Arc::new(mesh)), ..MeshState::with_policy(files) }.into())
     }
 
     /// Runs `test`.
@@ -53,7 +54,8 @@ impl TestRunner {
     /// Returns what was expected and what happens instead.
     pub fn run(&self, test: &PolicyTest) -> Result<(), String> {
         let query = self.query(test).ok_or("its caller is not one identity")?;
-        let response = match explain(&self.0, &SecretStore::default(), &query, self.0.clock) {
+        let response = match explain_indexed(&self.0, &SecretStore::default(), &query, self.0.clock)
+        {
             Ok(response) => response,
             Err(error) => return expect(test, false, &error.to_string()),
         };

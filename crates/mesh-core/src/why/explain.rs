@@ -9,7 +9,7 @@ use super::{Scenario, WhyError, WhyQuery, WhyResponse, evaluate, site};
 use crate::name::UserSourceName;
 use crate::policy::Claims;
 use crate::secret::SecretStore;
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 
 /// `POST /v1/explain`.
@@ -110,6 +110,12 @@ pub enum ExplainError {
 /// Returns `ExplainError` if the mesh is not initialized, or the URL or the path is invalid.
 pub fn explain(
     state: &MeshState, secrets: &SecretStore, query: &ExplainQuery, now: UnixMillis,
+) -> Result<ExplainResponse, ExplainError> {
+    explain_indexed(&state.clone().into(), secrets, query, now)
+}
+
+pub(super) fn explain_indexed(
+    state: &ClusterState, secrets: &SecretStore, query: &ExplainQuery, now: UnixMillis,
 ) -> Result<ExplainResponse, ExplainError> {
     let (user, client) = (query.user.as_ref(), query.client);
     let scenario = Scenario { values: HeaderValues::Shown, site: None, user, client, now };

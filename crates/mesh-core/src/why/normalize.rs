@@ -4,11 +4,11 @@
 use super::{WhyBackend, WhyHttp};
 use crate::inspect::visible_path;
 use crate::name::ServiceName;
+use crate::path;
 use crate::policy::{DirectResponse, HeaderMatch, Redirect, is_forwarding_header, strip_reason};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::route::RouteSelection;
-use crate::state::MeshState;
-use crate::{compile, path};
+use crate::state::ClusterState;
 
 /// The header by which routes and rules match the host.
 pub(super) const HOST: &str = "host";
@@ -54,7 +54,7 @@ impl<'a> NormalizedRequest<'a> {
 
     /// Returns a note about the assumed host, if none was given and the host affects the result.
     pub(super) fn note(
-        &self, state: &MeshState, routes: &ServiceRoutes, selection: &RouteSelection<'_>,
+        &self, state: &ClusterState, routes: &ServiceRoutes, selection: &RouteSelection<'_>,
         backends: &[WhyBackend],
     ) -> Option<String> {
         let matters = self.is_host_assumed && host_matters(state, routes, selection, backends);
@@ -80,7 +80,7 @@ fn canonical(host: &str) -> String {
 /// Returns whether the host affects a route of the destination service, a redirect, or a rule or
 /// limit of a backend.
 fn host_matters(
-    state: &MeshState, routes: &ServiceRoutes, selection: &RouteSelection<'_>,
+    state: &ClusterState, routes: &ServiceRoutes, selection: &RouteSelection<'_>,
     backends: &[WhyBackend],
 ) -> bool {
     let matches_host = |headers: &[HeaderMatch]| headers.iter().any(|header| header.name == HOST);
@@ -98,8 +98,5 @@ fn host_matters(
     };
     redirect_uses_host
         || routes.routes.iter().any(|route| matches_host(&route.matches.headers))
-        || backends
-            .iter()
-            .filter_map(|backends| compile::access(state, &backends.service))
-            .any(uses_host)
+        || backends.iter().filter_map(|backends| state.access(&backends.service)).any(uses_host)
 }

@@ -7,7 +7,7 @@ use crate::access::Reason;
 use crate::name::ServiceName;
 use crate::policy::{Balance, Origin, PolicyTable, Resilience, Route, ServicePolicy};
 use crate::route::RouteSelection;
-use crate::state::MeshState;
+use crate::state::ClusterState;
 
 /// The start of each note in a `WhyResponse` that tells where values come from.
 pub const ORIGIN_NOTE_PREFIX: &str = "origin: ";
@@ -28,7 +28,7 @@ type Layer = (String, Vec<&'static str>);
 
 /// Returns one note for each table that contributes to a call to `service`.
 pub(super) fn notes(
-    state: &MeshState, service: &ServiceName, selection: &RouteSelection<'_>,
+    state: &ClusterState, service: &ServiceName, selection: &RouteSelection<'_>,
     backends: &[WhyBackend],
 ) -> Vec<String> {
     let route = match selection {
@@ -51,7 +51,7 @@ pub(super) fn notes(
 }
 
 /// Returns the tables that apply to `service`, from the highest precedence to the lowest.
-fn layers(state: &MeshState, service: &ServiceName, route: Option<&Route>) -> Vec<Layer> {
+fn layers(state: &ClusterState, service: &ServiceName, route: Option<&Route>) -> Vec<Layer> {
     let Some(effective) = state.effective_policy(service) else { return Vec::new() };
     let mut layers = Vec::new();
     if let Some(route) = route {
@@ -79,7 +79,7 @@ fn describe(layers: Vec<Layer>, owner: &str, applies: impl Fn(&str) -> bool) -> 
     notes.collect()
 }
 
-fn pattern_note(state: &MeshState, backend: &WhyBackend) -> Option<String> {
+fn pattern_note(state: &ClusterState, backend: &WhyBackend) -> Option<String> {
     let Reason::Rule(deciding) = &backend.decision.reason else { return None };
     let (pattern, _) = state.pattern_rules(&backend.service).into_iter().find(|(rule, _)| {
         *rule.origin() == deciding.origin && rule.template.id.name == deciding.id.name
@@ -88,7 +88,7 @@ fn pattern_note(state: &MeshState, backend: &WhyBackend) -> Option<String> {
     Some(format!("{ORIGIN_NOTE_PREFIX}{} from {table}", deciding.id))
 }
 
-fn locate(state: &MeshState, table: &str, origin: &Origin) -> String {
+fn locate(state: &ClusterState, table: &str, origin: &Origin) -> String {
     let version = state.policy.files.get(&origin.file).map_or(0, |file| file.version);
     format!("{table} at {origin}@v{version}")
 }

@@ -3,7 +3,6 @@
 use super::normalize::HOST;
 use super::{AccessRequest, ExplainResponse, Requester, Scenario};
 use crate::access::decide_with;
-use crate::compile;
 use crate::name::ServiceName;
 use crate::path::PathError;
 use crate::policy::{
@@ -12,7 +11,7 @@ use crate::policy::{
 };
 use crate::resource::{CompiledRoute, ServiceRoutes};
 use crate::route::{RouteRequest, RouteSelection};
-use crate::state::MeshState;
+use crate::state::ClusterState;
 
 /// The header in which the destination's agent passes the caller's identity to the application.
 const CALLER: &str = "x-mesh-caller";
@@ -161,7 +160,7 @@ fn describe_header_changes(changes: &FieldChanges, values: HeaderValues) -> Stri
 
 /// Describes where mirrored requests go, and whether the rules of that service allow them.
 pub(super) fn describe_mirror(
-    state: &MeshState, destination: &ServiceName, mirror: &Mirror,
+    state: &ClusterState, destination: &ServiceName, mirror: &Mirror,
     access_request: &AccessRequest<'_>, scenario: Scenario<'_>,
 ) -> Option<String> {
     let to = mirror.service.as_ref().unwrap_or(destination);
@@ -169,7 +168,7 @@ pub(super) fn describe_mirror(
     headers.push((MIRROR, b"1"));
     let http = access_request.http.map(|http| HttpRequest { headers: &headers, ..http });
     let access_request = AccessRequest { caller: access_request.caller, http };
-    let (access, report) = (compile::access(state, to)?, &mut ExplainResponse::default());
+    let (access, report) = (state.access(to)?, &mut ExplainResponse::default());
     let requester = Requester::identify(state, &access, &access_request, scenario, report);
     let decision = decide_with(&access, &access_request, requester.context());
     let subset = mirror.subset.as_ref().map(|subset| format!(" subset {subset}"));

@@ -13,7 +13,7 @@ use crate::catalog::Liveness;
 use crate::inspect::path_of;
 use crate::policy::{Site, SiteMode, UserSource, is_forwarding_header, strip_segment_prefix};
 use crate::secret::SecretStore;
-use crate::state::MeshState;
+use crate::state::ClusterState;
 use crate::time::UnixMillis;
 use crate::url::UrlParts;
 use crate::{compile, path};
@@ -31,7 +31,7 @@ struct SiteUrl {
 
 /// Describes the gateway's part in `report`, and returns the call that it would make.
 pub(super) fn explain(
-    state: &MeshState, secrets: &SecretStore, request: &ExplainUrl, scenario: Scenario<'_>,
+    state: &ClusterState, secrets: &SecretStore, request: &ExplainUrl, scenario: Scenario<'_>,
     report: &mut ExplainResponse,
 ) -> Result<Option<WhyResponse>, ExplainError> {
     let url = SiteUrl::parse(&request.url).map_err(ExplainError::Url)?;
@@ -39,7 +39,7 @@ pub(super) fn explain(
         report.reject(None, format!("no site serves {}: `mesh sites` lists them", url.authority));
         return Ok(None);
     };
-    let routes = compile::site_routes(state, site).ok_or(WhyError::NotInitialised)?;
+    let routes = compile::site_routes(state.view(), site).ok_or(WhyError::NotInitialised)?;
     report.add_stage("site", format!("site.{} at {}@v{}", site.name, site.origin, routes.version));
     let is_http = site.mode.is_http();
     let outage =
@@ -81,7 +81,7 @@ impl SiteUrl {
 }
 
 /// Returns the site that serves `url`. An exact host name takes precedence over a wildcard.
-fn find_site<'a>(state: &'a MeshState, url: &SiteUrl) -> Option<&'a Site> {
+fn find_site<'a>(state: &'a ClusterState, url: &SiteUrl) -> Option<&'a Site> {
     if url.scheme == "tcp" {
         let mode = SiteMode::Tcp(url.port?);
         return state.sites().find(|site| site.mode == mode && site.gateway.as_str() == url.host);
@@ -92,7 +92,7 @@ fn find_site<'a>(state: &'a MeshState, url: &SiteUrl) -> Option<&'a Site> {
 
 /// Describes where the gateway runs. Returns why nothing would accept the connection, if so.
 fn describe_gateway(
-    state: &MeshState, site: &Site, report: &mut ExplainResponse,
+    state: &ClusterState, site: &Site, report: &mut ExplainResponse,
 ) -> Option<String> {
     let gateway = &site.gateway;
     let nodes = state.instances(gateway).map(|instance| &instance.node);
@@ -165,7 +165,7 @@ fn check_client(
 }
 
 fn check_login(
-    state: &MeshState, site: &Site, url: &SiteUrl, scenario: Scenario<'_>,
+    state: &ClusterState, site: &Site, url: &SiteUrl, scenario: Scenario<'_>,
     report: &mut ExplainResponse,
 ) {
     let Some(login) = &site.login else { return };

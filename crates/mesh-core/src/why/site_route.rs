@@ -5,16 +5,15 @@ use super::route_actions::apply_route_actions;
 use super::{
     ExplainResponse, Scenario, WhyCaller, WhyError, WhyHttp, WhyQuery, WhyResponse, evaluate, pairs,
 };
-use crate::compile;
 use crate::name::ServiceName;
 use crate::policy::{HttpRequest, RouteActions, RouteMatch, Site};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 use crate::route::{RouteRequest, RouteSelection, find};
-use crate::state::MeshState;
+use crate::state::ClusterState;
 
 /// Explains the call that the gateway makes for `http`, or returns `None` if it responds with 404.
 pub(super) fn follow(
-    state: &MeshState, site: &Site, routes: &ServiceRoutes, http: Option<WhyHttp>,
+    state: &ClusterState, site: &Site, routes: &ServiceRoutes, http: Option<WhyHttp>,
     scenario: Scenario<'_>, report: &mut ExplainResponse,
 ) -> Result<Option<WhyResponse>, WhyError> {
     let query = |to: &ServiceName, http| WhyQuery {
@@ -70,7 +69,7 @@ fn apply_site_route<'a>(
 
 /// A target that names a subset bypasses its service's routes. Returns routes with that effect.
 fn subset_routes(
-    state: &MeshState, route: &CompiledRoute, backend: &Backend,
+    state: &ClusterState, route: &CompiledRoute, backend: &Backend,
 ) -> Option<ServiceRoutes> {
     backend.subset.as_ref()?;
     let only = CompiledRoute {
@@ -79,7 +78,7 @@ fn subset_routes(
         steering: RouteActions::default(),
         ..route.clone()
     };
-    Some(ServiceRoutes { routes: vec![only], ..compile::routes(state, &backend.service)? })
+    Some(ServiceRoutes { routes: vec![only], ..state.routes(&backend.service)? })
 }
 
 /// Adds `part`, which explains the call to `backend` of the site's `route`, to `whole`.

@@ -8,7 +8,7 @@ use crate::inspect::Inspector;
 use crate::name::{ServiceName, UserSourceName};
 use crate::policy::{Claims, ConditionalSource, EndUser, JwtSource, PolicyObject, UserSource};
 use crate::resource::ServiceAccess;
-use crate::state::MeshState;
+use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
 /// How long before its `nbf` agents accept a token.
@@ -23,7 +23,7 @@ pub(super) struct Requester {
 impl Requester {
     /// Identifies who is behind `request`, and describes the result in `report`.
     pub(super) fn identify(
-        state: &MeshState, access: &ServiceAccess, request: &AccessRequest<'_>,
+        state: &ClusterState, access: &ServiceAccess, request: &AccessRequest<'_>,
         scenario: Scenario<'_>, report: &mut ExplainResponse,
     ) -> Self {
         let service = &access.service;
@@ -113,7 +113,7 @@ fn forwarded_client(request: &AccessRequest<'_>) -> Option<IpAddr> {
 
 /// Returns each user that `service` could take `given` for, or why it rejects the credential.
 fn candidates(
-    state: &MeshState, service: &ServiceName, given: &ExplainUser, scenario: Scenario<'_>,
+    state: &ClusterState, service: &ServiceName, given: &ExplainUser, scenario: Scenario<'_>,
 ) -> Result<Vec<EndUser>, String> {
     let accepted = &options(state, service).users;
     let names = |accepts: &dyn Fn(&UserSource) -> bool| -> Vec<UserSourceName> {
@@ -178,7 +178,7 @@ pub(super) fn is_kept(listed: &[String], claim: &str) -> bool {
     claim == "sub" || listed.iter().any(covers)
 }
 
-fn accepts_token(state: &MeshState, jwt: &JwtSource, claims: &Claims) -> bool {
+fn accepts_token(state: &ClusterState, jwt: &JwtSource, claims: &Claims) -> bool {
     let has = |name: &str, value: &String| claims.get(name).is_some_and(|all| all.contains(value));
     let is_issuer = |object: &PolicyObject| matches!(object, PolicyObject::Issuer(one) if one.name == jwt.issuer && has("iss", &one.url));
     has("aud", &jwt.audience) && state.policy_objects().any(is_issuer)

@@ -12,20 +12,20 @@ use serde::de::{DeserializeOwned, IntoDeserializer, MapAccess, SeqAccess, Visito
 use serde::{Deserialize, Deserializer, Serialize, forward_to_deserialize_any};
 
 /// A type's name, and one of its fields or variants.
-pub type Member = (&'static str, &'static str);
+pub(crate) type Member = (&'static str, &'static str);
 
 #[derive(Default)]
-pub struct Members {
+pub(crate) struct Members {
     /// Those of every type that occurred.
-    pub declared: BTreeSet<Member>,
+    pub(crate) declared: BTreeSet<Member>,
     /// Those whose name is in the encoded bytes.
-    pub written: BTreeSet<Member>,
+    pub(crate) written: BTreeSet<Member>,
     /// Those that were also neither null nor empty, so that the types below them occurred too.
-    pub filled: BTreeSet<Member>,
+    pub(crate) filled: BTreeSet<Member>,
 }
 
 impl Members {
-    pub fn add<T: Serialize + DeserializeOwned>(&mut self, value: &T) {
+    pub(crate) fn add<T: Serialize + DeserializeOwned>(&mut self, value: &T) {
         let tree: Tree = rmp_serde::from_slice(&rmp_serde::to_vec_named(value).unwrap()).unwrap();
         T::deserialize(Tracer(&tree, &RefCell::new(self))).unwrap();
     }
@@ -102,7 +102,9 @@ impl<'de> Visitor<'de> for TreeVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Tree, A::Error> {
-        std::iter::from_fn(|| seq.next_element().transpose()).collect::<Result<_, _>>().map(Tree::List)
+        std::iter::from_fn(|| seq.next_element().transpose())
+            .collect::<Result<_, _>>()
+            .map(Tree::List)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Tree, A::Error> {

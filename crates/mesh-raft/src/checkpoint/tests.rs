@@ -10,11 +10,11 @@ use openraft::vote::RaftLeaderId;
 use tempfile::TempDir;
 
 use super::*;
-use crate::types::TypeConfig;
+use crate::types::RaftConfig;
 use crate::wal::RealVfs;
 
 fn checkpoint(index: u64) -> Checkpoint {
-    let leader = openraft::alias::LeaderIdOf::<TypeConfig>::new(3, 1);
+    let leader = openraft::alias::LeaderIdOf::<RaftConfig>::new(3, 1);
     let meta = SnapshotMeta {
         last_log_id: Some(LogId::new(leader.to_committed(), index)),
         last_membership: Membership::default(),

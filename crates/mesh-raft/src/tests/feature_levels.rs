@@ -7,6 +7,7 @@ use openraft::alias::EntryOf;
 
 use super::*;
 use crate::peers::describe;
+use crate::types::Payload;
 use crate::wal::Wal;
 
 fn of_level_2() -> CommandKind {
@@ -149,9 +150,9 @@ async fn unsupported_entry_never_enters_the_log() {
     let wal = world.machines[&3].dir.path().join("raft/wal");
     let wal = Wal::open(&wal, world.options.wal.clone()).unwrap();
     for (index, body) in wal.read(.., usize::MAX).unwrap() {
-        let entry: EntryOf<TypeConfig> = codec::decode(&body).unwrap();
+        let entry: EntryOf<RaftConfig> = codec::decode(&body).unwrap();
         let known = match entry.payload {
-            EntryPayload::Normal(Request(command)) => command.kind.level() == 1,
+            EntryPayload::Normal(Payload(command)) => command.level() == 1,
             EntryPayload::Blank | EntryPayload::Membership(_) => true,
         };
         assert!(known, "entry {index} was written to the log");
@@ -178,4 +179,37 @@ async fn downgrade_works_until_new_level_is_active() {
     world.converge().await;
     assert!(holds(&world.nodes[&1], 1) && holds(&world.nodes[&1], 2));
     world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_change_is_forwarded_only_from_level_5_and_survives_a_restart() {
+    use mesh_core::command::{InstanceSync, SyncInstances1, TableChange};
+    use mesh_core::testing::{agent, enrol, join_node, spec, token};
+
+    let mut world = TestCluster::of_levels([5, 5, 5]).await;
+    let follower = world.nodes[&2].clone();
+    let mut join = token("t", join_node(None, &["*"]));
+    (join.made_at, join.expires_at) =
+        (follower.state().clock, follower.state().clock.plus(600_000));
+    follower.propose(admin(), CommandKind::CreateToken1(join)).await.unwrap();
+    follower
+        .propose(Principal::Anonymous, CommandKind::EnrolNode1(enrol("t", "n-1", 77)))
+        .await
+        .unwrap();
+    let (node, upsert) = ("n-1".parse().unwrap(), vec![spec("web-1", "web", &[])]);
+    let sync = InstanceSync::new(SyncInstances1 { node, upsert, remove: Vec::new() }, [].into());
+    let entry = TableChange::SyncInstances(sync).proposed_by(agent("n-1"), None);
+    let early = follower.propose_entry(entry.clone()).await.unwrap_err();
+    assert!(matches!(early, ProposeError::Rejected(Rejected::FeatureLevel { found: 5, .. })));
+
+    for id in 1..=3 {
+        let set = CommandKind::SetServerLevel1(SetServerLevel1 { server: name(id), level: 5 });
+        follower.propose(Principal::Server(name(id)), set).await.unwrap();
+    }
+    follower.propose(Principal::Server(name(1)), CommandKind::SetFeatureLevel1(5)).await.unwrap();
+    follower.linearizable(Duration::from_secs(10)).await.unwrap();
+    follower.propose_entry(entry).await.unwrap();
+    world.reboot(3, 5).await.unwrap();
+    world.nodes[&3].linearizable(Duration::from_secs(30)).await.unwrap();
+    assert!(world.nodes[&3].state().has_service(&"web".parse().unwrap()));
 }

@@ -18,8 +18,8 @@ use crate::wire::{APPEND_BYTES_MAX, Append, Caller};
 const LIMIT: Duration = Duration::from_secs(10);
 
 /// Returns an append from a long-deposed leader, which gets a response but changes nothing.
-pub(crate) fn stale_append() -> AppendEntriesRequest<TypeConfig> {
-    let vote = Vote::from_leader_id(LeaderIdOf::<TypeConfig>::new(0, 1), true);
+pub(crate) fn stale_append() -> AppendEntriesRequest<RaftConfig> {
+    let vote = Vote::from_leader_id(LeaderIdOf::<RaftConfig>::new(0, 1), true);
     AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
 }
 

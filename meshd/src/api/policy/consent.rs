@@ -38,7 +38,8 @@ pub(super) fn check(
                 declared.insert(&policy.service, None);
                 warnings.extend(check_service(state, policy, principal)?);
             }
-            PolicyObject::Options(options) => {
+            PolicyObject::Options(_) => {
+                let Some(options) = object.service_options() else { continue };
                 declared.insert(&options.service, Some(options));
                 warnings.extend(check_hook(state, options, principal)?);
             }

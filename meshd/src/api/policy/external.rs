@@ -5,8 +5,9 @@
 //! and agents check those after name resolution. Hosts and files that are already stored stay as
 //! they are.
 
+use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{External, ExternalHost, PolicyFile, PolicyObject, ProxyOptions};
+use mesh_core::policy::{External, ExternalHost, PolicyFile, PolicyObject};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
 
@@ -70,7 +71,7 @@ pub(super) fn mark_remote_only(
     state: &MeshState, change: &mut PolicyChange, principal: &Principal,
 ) -> Vec<String> {
     let (is_admin, mut warnings) = (is_admin(principal), Vec::new());
-    if state.feature_level < ProxyOptions::LEVEL {
+    if !state.supports(Feature::RemoteOnlyHosts) {
         return warnings;
     }
     let kind = change.kind;

@@ -1,10 +1,11 @@
 //! Checks that compiled policy fits in a stream message. A resource above the message size limit
 //! would reach no agent, and agents would keep using the previous version.
 
-use mesh_core::compile::{self, EdgeIndex};
+use mesh_core::command::FEATURE_LEVEL;
+use mesh_core::compile::AgentConfig;
 use mesh_core::limits::STREAM_MESSAGE_BYTES_MAX;
 use mesh_core::resource::{ResourceKey, ServiceEdge};
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_net::{msgpack, stream};
 
 use crate::api::error::{Failure, FailureKind};
@@ -16,14 +17,15 @@ const EDGE_POLICY_BYTES_MAX: usize = 1 << 20;
 /// large for a message. A resource that was already too large is allowed if it does not grow, so
 /// that it can be shrunk in steps.
 pub(super) fn check(state: &MeshState, next: &MeshState) -> Result<(), Failure> {
-    let edges = EdgeIndex::new(next);
+    let [state, next] = &[state, next].map(|core| ClusterState::from(core.clone()));
     let services = next.policy.services.iter();
     for (service, _) in services.filter(|(_, entry)| entry.modified == next.revision) {
-        edges.edge(next, service).iter().try_for_each(check_edge)?;
         for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())] {
-            let Some(body) = encoded_resource(next, &key)? else { continue };
+            let Some(config) = compile(next, &key) else { continue };
+            config.edge.as_deref().into_iter().try_for_each(check_edge)?;
+            let body = encode(&config)?;
             if stream::encode_resource_frame(&body).is_err()
-                && grows(encoded_resource(state, &key)?, &body)
+                && grows(compile(state, &key).as_ref().map(encode).transpose()?, &body)
             {
                 let (found, max) = (body.len(), STREAM_MESSAGE_BYTES_MAX);
                 let text = format!(
@@ -48,10 +50,13 @@ fn check_edge(edge: &ServiceEdge) -> Result<(), Failure> {
     Err(Failure::new(FailureKind::TooLarge, "too_large", text))
 }
 
-/// Returns the encoded resource that agents receive for `key`.
-fn encoded_resource(state: &MeshState, key: &ResourceKey) -> Result<Option<Vec<u8>>, Failure> {
-    let body = compile::resource(state, key).map(|resource| msgpack::to_vec(&resource));
-    body.transpose().map_err(|error| Failure::internal(&error))
+/// Returns what agents receive for `key`, without secrets.
+fn compile(state: &ClusterState, key: &ResourceKey) -> Option<AgentConfig> {
+    state.agent_config(key, FEATURE_LEVEL, &|_, _, _| None)
+}
+
+fn encode(config: &AgentConfig) -> Result<Vec<u8>, Failure> {
+    msgpack::to_vec(&config.resource).map_err(|error| Failure::internal(&error))
 }
 
 /// Returns whether `next` is neither smaller than `before` nor identical to it.

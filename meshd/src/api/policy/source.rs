@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use mesh_core::api::{ScopedApplyRequest, StoredFileName};
+use mesh_core::feature::Feature;
 use mesh_core::policy::{ExtensionKind, PatternRule, PolicyFile, PolicyObject};
 use mesh_core::state::{ActiveFile, MeshState};
 use mesh_core::trust::Principal;
@@ -15,8 +16,6 @@ use super::diff::DIFF_WARNINGS_MAX;
 use super::ownership::may_write_file;
 use crate::api::error::{Failure, FailureKind};
 
-/// The feature level that introduced sources. An older server would prune the files of all of them.
-const LEVEL: u32 = 4;
 const SOURCE_BYTES_MAX: usize = 63;
 /// The name that the CLI gives to standard input.
 const STDIN_NAME: &str = "stdin.toml";
@@ -44,14 +43,8 @@ pub(super) fn check_name(state: &MeshState, source: Option<&str>) -> Result<(), 
         );
         return Err(Failure::field("source", text));
     }
-    let level = state.feature_level;
-    if level < LEVEL {
-        let text = format!(
-            "a source needs feature level {LEVEL}, but the mesh is at level {level}: upgrade all servers first (`mesh server list`)"
-        );
-        return Err(Failure::new(FailureKind::Conflict, "feature_level", text));
-    }
-    Ok(())
+    // An older server would prune the files of all sources.
+    Ok(Feature::PolicySources.require(state.feature_level)?)
 }
 
 /// Returns the active files that `request` removes, and warnings about those that it leaves or

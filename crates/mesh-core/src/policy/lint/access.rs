@@ -68,9 +68,10 @@ impl<'a> AccessLinter<'a> {
                 self.site_calls(site);
                 self.passthrough_under_wildcard(site);
             }
-            PolicyObject::Options(table) => {
+            PolicyObject::Options(table) if table.is_of_service() => {
                 self.authorize_call(&table.service);
             }
+            PolicyObject::Options(_) => {}
             PolicyObject::Rule(rule) => {
                 self.client_without_proxy(rule);
                 self.deny_on_dropped_claim(rule);

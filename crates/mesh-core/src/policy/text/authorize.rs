@@ -62,7 +62,7 @@ fn headers<T, E: std::fmt::Display>(
 }
 
 /// Formats the value of `authorize`.
-pub(super) fn print(authz: &ExternalAuthz) -> String {
+pub(in crate::policy) fn print(authz: &ExternalAuthz) -> String {
     let ExternalAuthz { service, by, path, timeout_ms, fail_open, send_headers, set_headers } =
         authz;
     let set_headers: Vec<_> = set_headers.iter().map(FieldName::as_str).collect();

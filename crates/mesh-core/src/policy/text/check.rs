@@ -98,7 +98,10 @@ pub(crate) fn run_checks(
                 }
                 PolicyObject::Rule(rule) => checker.rule(file_index, rule),
                 PolicyObject::Limit(limit) => checker.limit(file_index, limit),
-                PolicyObject::Options(options) => checker.options(file_index, options),
+                PolicyObject::Options(options) if options.is_of_service() => {
+                    checker.options(file_index, options);
+                }
+                PolicyObject::Options(_) => {}
                 PolicyObject::Site(site) => checker.site(file_index, site),
                 PolicyObject::Extension(extension) => {
                     for message in extension.table().check(&checker) {

@@ -1,11 +1,20 @@
-//! Reads and prints the proxy options of `[service.NAME]`, and `path_allows`.
+//! Reads and prints the values of the keys that `policy::options` and `policy::companions` declare,
+//! and `path_allows`.
 
-use super::print::print_sources;
+use std::collections::BTreeMap;
+
+pub(in crate::policy) use super::authorize::print as print_authorize;
+pub(in crate::policy) use super::print::print_sources;
 use super::rule::sources_of;
+pub(in crate::policy) use super::user::print_users;
 use super::values::kib;
-use super::{authorize, user};
+use crate::name::{ServiceName, UserSourceName};
 use crate::path::Spellings;
-use crate::policy::{ProxyOptions, is_http_upgrade, is_upgrade_protocol};
+use crate::policy::keys::KeyTable;
+use crate::policy::{
+    ExternalAuthz, OptionsByRoute, ProxyOptions, RouteOptions, Source, UserSource, is_http_upgrade,
+    is_upgrade_protocol,
+};
 use crate::tomltext::{Table, TomlReader, Value, list, string};
 
 const ROUTING_SERVICES_MAX: usize = 1024;
@@ -19,46 +28,85 @@ const PATH_ALLOWS_MAX: usize = 300;
 pub(super) fn read(
     reader: &mut TomlReader<'_>, table: &Table<'_, '_>,
 ) -> (Spellings, ProxyOptions) {
-    let (mut spellings, mut options) = (Spellings::NONE, ProxyOptions::default());
+    let (mut spellings, mut options) = (Spellings::NONE, ProxyOptions::read(reader, table));
     if let Some(value) = table.get("path_allows") {
         path_allows(reader, value, &mut spellings, &mut options);
     }
-    if let Some(value) = table.get("trusted_proxies") {
-        options.trusted_proxies = sources_of(reader, "trusted_proxies", value);
-    }
-    if let Some(value) = table.get("upgrades") {
-        options.upgrades = upgrades(reader, value);
-    }
-    if let Some(value) = table.get("accept_routes_from") {
-        let (key, expected) = ("accept_routes_from", "a list of services such as [\"shop-cart\"]");
-        let items = reader.array(key, value, expected, ROUTING_SERVICES_MAX).unwrap_or_default();
-        options.accept_routes_from =
-            items.iter().filter_map(|item| reader.parsed(key, item, expected)).collect();
-    }
-    options.users =
-        table.get("users").and_then(|v| user::read_users(reader, v)).unwrap_or_default();
-    options.authorize = table.get("authorize").and_then(|value| authorize::read(reader, value));
-    options.preserve_header_case = flag(reader, table, "preserve_header_case");
-    options.proxy_protocol = flag(reader, table, "proxy_protocol");
-    options.max_header_kib = table.get("max_header_size").and_then(|value| {
-        let range = ProxyOptions::HEADER_KIB_MIN..=ProxyOptions::HEADER_KIB_MAX;
-        kib(reader, "max_header_size", value, range)
-    });
-    options.max_concurrent_streams = table.get("max_concurrent_streams").and_then(|value| {
-        let range = ProxyOptions::STREAMS_MIN..=ProxyOptions::STREAMS_MAX;
-        reader.integer("max_concurrent_streams", value, range)
-    });
+    options.routes = read_for_routes(reader, table);
     (spellings, options)
 }
 
-fn flag(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str) -> bool {
-    let Some(value) = table.get(key) else { return false };
-    reader.boolean(key, value) == Some(true)
+/// Parses the further keys of the routes in `table`. The routes' own parser reports other errors.
+pub(super) fn read_for_routes(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>,
+) -> OptionsByRoute {
+    let routes = table.get("route").and_then(|value| value.get_ref().as_array());
+    let options = routes.into_iter().flatten().zip(0..).filter_map(|(route, index)| {
+        route.get_ref().as_table()?;
+        let route = reader.table("route", route, "a table")?;
+        Some((index, RouteOptions::read(reader, &route)))
+    });
+    options.filter(|(_, options)| options.has_keys()).collect()
 }
 
-fn upgrades(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
+pub(in crate::policy) fn flag(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<bool> {
+    reader.boolean(key, value)
+}
+
+/// Prints a number or a boolean.
+pub(in crate::policy) fn show(value: &impl ToString) -> String {
+    value.to_string()
+}
+
+pub(in crate::policy) fn callers(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<Vec<Source>> {
+    Some(sources_of(reader, key, value))
+}
+
+pub(in crate::policy) fn services(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<Vec<ServiceName>> {
+    let expected = "a list of services such as [\"shop-cart\"]";
+    let items = reader.array(key, value, expected, ROUTING_SERVICES_MAX)?;
+    Some(items.iter().filter_map(|item| reader.parsed(key, item, expected)).collect())
+}
+
+pub(in crate::policy) fn header_kib(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<u32> {
+    kib(reader, key, value, ProxyOptions::HEADER_KIB_MIN..=ProxyOptions::HEADER_KIB_MAX)
+}
+
+pub(in crate::policy) fn print_kib(kib: &u32) -> String {
+    string(&format!("{kib}KiB"))
+}
+
+pub(in crate::policy) fn streams(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<u32> {
+    reader.integer(key, value, ProxyOptions::STREAMS_MIN..=ProxyOptions::STREAMS_MAX)
+}
+
+pub(in crate::policy) fn users(
+    reader: &mut TomlReader<'_>, _key: &str, value: &Value<'_>,
+) -> Option<BTreeMap<UserSourceName, UserSource>> {
+    super::user::read_users(reader, value)
+}
+
+pub(in crate::policy) fn authorize(
+    reader: &mut TomlReader<'_>, _key: &str, value: &Value<'_>,
+) -> Option<ExternalAuthz> {
+    super::authorize::read(reader, value)
+}
+
+pub(in crate::policy) fn upgrades(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<Vec<String>> {
     let expected = "a list of protocols such as [\"tcp\", \"SPDY/3.1\"]";
-    let items = reader.array("upgrades", value, expected, UPGRADES_MAX).unwrap_or_default();
+    let items = reader.array(key, value, expected, UPGRADES_MAX)?;
     let protocol = |item: &Value<'_>| match reader.string("upgrades", item, expected)? {
         text if !is_upgrade_protocol(text) || text.len() > UPGRADE_BYTES_MAX => {
             reader.mismatch("upgrades", item, expected)
@@ -73,7 +121,7 @@ fn upgrades(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<String> {
         }
         text => Some(text.to_owned()),
     };
-    items.iter().filter_map(protocol).collect()
+    Some(items.iter().filter_map(protocol).collect())
 }
 
 fn path_allows(
@@ -104,41 +152,14 @@ fn path_allows(
 
 /// Returns the TOML keys and values for `spellings` and `options`.
 pub(super) fn print(spellings: Spellings, options: &ProxyOptions) -> Vec<(&'static str, String)> {
-    let ProxyOptions {
-        metering: _,
-        trusted_proxies,
-        upgrades,
-        preserve_header_case,
-        proxy_protocol,
-        path_escapes,
-        max_header_kib,
-        max_concurrent_streams,
-        accept_routes_from,
-        users,
-        authorize,
-        rollout: _,
-        trial_gates: _,
-    } = options;
-    let routing_services = accept_routes_from.iter().map(|service| string(service.as_str()));
     let named = Spellings::NAMED.iter().filter(|(_, one)| spellings.cover(*one));
-    let escapes = path_escapes.iter().map(|byte| string(&format!("%{byte:02X}")));
+    let escapes = options.path_escapes.iter().map(|byte| string(&format!("%{byte:02X}")));
     let allowed: Vec<String> = named.map(|(name, _)| string(name)).chain(escapes).collect();
-    let pairs = [
-        ("path_allows", (!allowed.is_empty()).then(|| list(allowed))),
-        ("trusted_proxies", (!trusted_proxies.is_empty()).then(|| print_sources(trusted_proxies))),
-        ("upgrades", (!upgrades.is_empty()).then(|| list(upgrades.iter().map(|one| string(one))))),
-        ("preserve_header_case", preserve_header_case.then(|| "true".to_owned())),
-        ("proxy_protocol", proxy_protocol.then(|| "true".to_owned())),
-        ("max_header_size", max_header_kib.map(|kib| string(&format!("{kib}KiB")))),
-        ("max_concurrent_streams", max_concurrent_streams.map(|streams| streams.to_string())),
-        ("accept_routes_from", (!accept_routes_from.is_empty()).then(|| list(routing_services))),
-        ("users", (!users.is_empty()).then(|| user::print_users(users))),
-        ("authorize", authorize.as_ref().map(authorize::print)),
-    ];
-    pairs.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+    let allowed = (!allowed.is_empty()).then(|| ("path_allows", list(allowed)));
+    allowed.into_iter().chain(options.pairs()).collect()
 }
 
-/// The keys that `options` sets, in the order in which they are printed.
+/// The keys of `[service.NAME]` that `options` sets, in the order in which they are printed.
 pub fn option_keys(options: &ProxyOptions) -> Vec<&'static str> {
     print(Spellings::NONE, options).into_iter().map(|(key, _)| key).collect()
 }

@@ -3,10 +3,11 @@
 use super::route_action::{print_fault, print_steering};
 use super::{options, provider, resilience, site};
 use crate::path::Spellings;
+use crate::policy::keys::KeyTable;
 use crate::policy::{
     AccessMode, Balance, ConditionalSource, External, ExternalTls, HeaderMatch, HttpMatch, Limit,
-    LimitScope, Method, Mode, OnLoss, PathMatch, PolicyObject, ProxyOptions, Route, RouteMatch,
-    Rule, ServicePolicy, Source, Target, ValueMatch,
+    LimitScope, Method, Mode, OnLoss, OptionsByRoute, PathMatch, PolicyObject, ProxyOptions, Route,
+    RouteMatch, Rule, ServicePolicy, Source, Target, ValueMatch,
 };
 use crate::tomltext::{format_duration, inline, key, list, string};
 
@@ -20,22 +21,22 @@ pub fn print(objects: &[PolicyObject]) -> String {
         if !out.is_empty() {
             out.push('\n');
         }
+        // Its options are keys of the same table.
+        let is_own = |next: &&PolicyObject| matches!(next, PolicyObject::Options(one) if one.table_id() == object.id());
+        let options = match objects.next_if(is_own) {
+            Some(PolicyObject::Options(table)) => &table.options,
+            Some(_) | None => &ProxyOptions::default(),
+        };
         match object {
-            PolicyObject::Service(policy) => {
-                // Its options are keys of the same table.
-                let is_own_options = |next: &&PolicyObject| matches!(next, PolicyObject::Options(one) if one.service == policy.service);
-                match objects.next_if(is_own_options) {
-                    Some(PolicyObject::Options(service_options)) => {
-                        print_service(&mut out, policy, &service_options.options)
-                    }
-                    Some(_) | None => print_service(&mut out, policy, &ProxyOptions::DEFAULT),
-                }
-            }
-            PolicyObject::Site(one) => site::print(&mut out, one),
+            PolicyObject::Service(policy) => print_service(&mut out, policy, options),
+            PolicyObject::Site(one) => site::print(&mut out, one, options.sites.get(&one.name)),
             PolicyObject::Issuer(issuer) => provider::print_issuer(&mut out, issuer),
             PolicyObject::Extension(extension) => extension.table().print(&mut out),
             PolicyObject::Acme(acme) => provider::print_acme(&mut out, acme),
-            PolicyObject::Rule(rule) => print_rule(&mut out, rule),
+            PolicyObject::Rule(rule) => {
+                print_rule(&mut out, rule);
+                print_keys(&mut out, options.rules.get(&rule.id));
+            }
             PolicyObject::Limit(limit) => print_limit(&mut out, limit),
             PolicyObject::External(external) => print_external(&mut out, external),
             PolicyObject::Options(one) => {
@@ -72,13 +73,28 @@ fn print_service(out: &mut String, policy: &ServicePolicy, options: &ProxyOption
         let meta = body.meta.iter().map(|(key, value)| (key, string(value)));
         pair(out, "meta", Some(inline(meta)));
     }
-    for route in &policy.routes {
-        line(out, &format!("\n[[service.{name}.route]]"));
-        print_route(out, route);
+    print_routes(out, &format!("service.{name}"), &policy.routes, Some(&options.routes));
+}
+
+/// Prints the further keys of a table.
+pub(super) fn print_keys(out: &mut String, keys: Option<&impl KeyTable>) {
+    for (key, value) in keys.into_iter().flat_map(KeyTable::pairs) {
+        pair(out, key, Some(value));
     }
 }
 
-pub(super) fn print_route(out: &mut String, route: &Route) {
+/// Prints the routes of the service or site whose header is `table`.
+pub(super) fn print_routes(
+    out: &mut String, table: &str, routes: &[Route], options: Option<&OptionsByRoute>,
+) {
+    for (route, index) in routes.iter().zip(0..) {
+        line(out, &format!("\n[[{table}.route]]"));
+        print_route(out, route);
+        print_keys(out, options.and_then(|options| options.get(&index)));
+    }
+}
+
+fn print_route(out: &mut String, route: &Route) {
     let matches = print_route_match(&route.matches);
     pair(out, "match", (matches != "{}").then_some(matches));
     pair(out, "to", (!route.to.is_empty()).then(|| list(route.to.iter().map(print_target))));
@@ -116,7 +132,7 @@ pub(super) fn print_rule_keys(out: &mut String, rule: &Rule) {
     }
 }
 
-pub(super) fn print_sources(sources: &[Source]) -> String {
+pub(in crate::policy) fn print_sources(sources: &[Source]) -> String {
     list(sources.iter().map(|source| string(&source.to_string())))
 }
 

@@ -2,14 +2,18 @@
 
 use super::PositionedObject;
 use super::matches::read_match;
-use super::print::print_rule;
+use super::print::{print_keys, print_rule};
 use super::shared::read_pattern_rule;
 use super::user::with_conditions;
 use crate::catalog::ServiceGlob;
 use crate::hash::fnv1a;
 use crate::limits::{HTTP_MATCHES_PER_RULE_MAX, RULES_PER_SERVICE_MAX, SOURCES_PER_RULE_MAX};
 use crate::name::{RuleName, ServiceName};
-use crate::policy::{HttpMatch, Mode, PathMatch, PolicyObject, Rule, RuleId, RuleKind, Source};
+use crate::policy::keys::KeyTable;
+use crate::policy::{
+    HttpMatch, Mode, PathMatch, PolicyObject, ProxyOptions, Rule, RuleId, RuleKind, RuleOptions,
+    ServiceOptions, Source,
+};
 use crate::tomltext::{Keys, Table, TomlReader, Value};
 
 const RULE: Keys = Keys {
@@ -41,17 +45,33 @@ pub(super) fn rules(
                 objects.extend(read_pattern_rule(reader, &table_name, &table, kind, pattern));
                 continue;
             }
-            let rule = rule(reader, &table_name, &table, kind, service.clone());
-            objects.extend(rule.map(|rule| (table.span.start, PolicyObject::Rule(rule))));
+            let keys = RuleOptions::read(reader, &table);
+            let Some(mut rule) = rule(reader, &table_name, &table, kind, service.clone()) else {
+                continue;
+            };
+            let options = keys.has_keys().then(|| companion(&mut rule, keys));
+            objects.push((table.span.start, PolicyObject::Rule(rule)));
+            objects.extend(options.map(|one| (table.span.start, PolicyObject::Options(one))));
         }
     }
+}
+
+/// Returns the object for the further `keys` of `rule`, and makes them part of a generated name.
+fn companion(rule: &mut Rule, keys: RuleOptions) -> ServiceOptions {
+    if !rule.named {
+        let mut text = rule.id.name.to_string();
+        print_keys(&mut text, Some(&keys));
+        rule.id.name = hashed_name(&text);
+    }
+    let options = ProxyOptions { rules: [(rule.id.clone(), keys)].into(), ..ProxyOptions::DEFAULT };
+    ServiceOptions::new(rule.id.service.clone(), options, rule.origin.clone())
 }
 
 pub(super) fn rule(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, kind: RuleKind,
     service: Option<ServiceName>,
 ) -> Option<Rule> {
-    reader.keys(table, &RULE);
+    reader.keys_and(table, &RULE, RuleOptions::names());
     let name_value = table.get("name");
     let name =
         name_value.and_then(|v| reader.parsed::<RuleName>("name", v, "a name such as \"readers\""));

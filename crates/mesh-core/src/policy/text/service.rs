@@ -10,8 +10,9 @@ use super::{PositionedObject, options, resilience, route_action, values};
 use crate::limits::{ROUTES_PER_SERVICE_MAX, SUBSETS_PER_SERVICE_MAX, TARGETS_PER_ROUTE_MAX};
 use crate::name::{ServiceName, SubsetName};
 use crate::path::Spellings;
+use crate::policy::keys::KeyTable;
 use crate::policy::{
-    AccessMode, Percent, PolicyObject, Protocol, ProxyOptions, Route, ServiceOptions,
+    AccessMode, Percent, PolicyObject, Protocol, ProxyOptions, Route, RouteOptions, ServiceOptions,
     ServicePolicy, Subset, Target,
 };
 use crate::tomltext::{Keys, Table, TomlReader, Value};
@@ -36,15 +37,6 @@ pub(super) const SERVICE: Keys = Keys {
         "concurrency",
         "trace",
         "path_allows",
-        "trusted_proxies",
-        "upgrades",
-        "preserve_header_case",
-        "proxy_protocol",
-        "max_header_size",
-        "max_concurrent_streams",
-        "accept_routes_from",
-        "users",
-        "authorize",
     ],
     reserved: &["mirror", "shed"],
 };
@@ -111,7 +103,7 @@ fn service(
     reader: &mut TomlReader<'_>, table: &Table<'_, '_>, name: Option<ServiceName>,
     path_allows: Spellings,
 ) -> Option<ServicePolicy> {
-    check_keys(reader, table, &SERVICE);
+    check_keys::<ProxyOptions>(reader, table, &SERVICE);
     let protocol = table.get("protocol").and_then(|value| protocol(reader, value));
     let timeout_ms = timeout(reader, table, "timeout", TIMEOUT_MS_MAX);
     let connect_timeout_ms = timeout(reader, table, "connect_timeout", CONNECT_TIMEOUT_MS_MAX);
@@ -139,15 +131,15 @@ fn service(
 }
 
 /// Checks the keys of a service or a route, where users also look for rate limits.
-fn check_keys(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, keys: &Keys) {
-    for (key, span, _) in table.iter().filter(|(key, _, _)| !keys.known.contains(key)) {
+fn check_keys<T: KeyTable>(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, keys: &Keys) {
+    for (key, span, _) in table.iter().filter(|(key, _, _)| !keys.has(key, T::names())) {
         if matches!(key, "limit" | "limits" | "rate" | "rate_limit" | "rate_limits" | "ratelimit") {
             let message = format!("unknown key {key:?}: a rate limit is a table, [[limit.NAME]]");
             let hint =
                 "write [[limit.NAME]] with the service's name, and rate = \"100/s\" below it";
             reader.error_with_hint(span, message, Some(hint.to_owned()));
         } else {
-            reader.unknown(key, span, keys);
+            reader.unknown_beside(key, span, keys, T::names());
         }
     }
 }
@@ -245,7 +237,7 @@ fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Route {
 pub(super) fn route_to(
     reader: &mut TomlReader<'_>, table: &Table<'_, '_>, to: Vec<Target>,
 ) -> Route {
-    check_keys(reader, table, &ROUTE);
+    check_keys::<RouteOptions>(reader, table, &ROUTE);
     let matches = table.get("match").and_then(|value| read_route_match(reader, value));
     let matches = matches.unwrap_or_default();
     let steering = route_action::read(reader, table, &matches.path);

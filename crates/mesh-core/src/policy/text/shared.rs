@@ -6,7 +6,11 @@ use super::rule::rule;
 use super::service::{CONNECT_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, protocol, timeout, trace_percent};
 use super::{PositionedObject, resilience};
 use crate::catalog::ServiceGlob;
-use crate::policy::{Balance, Defaults, Origin, PatternRule, PolicyTable, RuleKind, TableScope};
+use crate::policy::keys::KeyTable;
+use crate::policy::{
+    Balance, Defaults, Origin, PatternRule, PolicyTable, ProxyOptions, RuleKind, RuleOptions,
+    TableScope,
+};
 use crate::tomltext::{Keys, Table, TomlReader, Value, inline, string};
 
 const DEFAULTS: Keys = Keys {
@@ -36,7 +40,7 @@ pub(super) fn read_defaults(
     for (key, span, _) in table.iter().filter(|(key, _, _)| !DEFAULTS.known.contains(key)) {
         if key == "access" {
             reader.error(span, "the default access mode is set with `mesh access`".to_owned());
-        } else if super::service::SERVICE.known.contains(&key) {
+        } else if super::service::SERVICE.has(key, ProxyOptions::names()) {
             reader.error(span, format!("{key} cannot have a default: set it in [service.NAME]"));
         } else {
             reader.unknown(key, span, &DEFAULTS);
@@ -110,7 +114,9 @@ pub(super) fn read_pattern_rule(
     services: ServiceGlob,
 ) -> Option<PositionedObject> {
     for (key, span, _) in table.iter() {
-        if matches!(key, "user" | "claims" | "client") {
+        if RuleOptions::names().any(|name| name == key) {
+            reader.error(span, format!("{key} needs a rule for a service, not for {services}"));
+        } else if matches!(key, "user" | "claims" | "client") {
             let message = format!(
                 "{key} depends on the users and trusted proxies of one service: write this rule \
                  for a service, not for {services}"

@@ -2,15 +2,19 @@
 
 mod login;
 
-use super::print::{line, pair, print_route};
+use super::print::{line, pair, print_keys, print_routes};
 use super::route_action::has_direct_response;
 use super::service::{route_to, targets};
 use super::values::{host_address, is_loopback_host};
+use super::{PositionedObject, named_tables, options};
 use crate::intercept::read_client_networks;
 use crate::limits::ROUTES_PER_SERVICE_MAX;
 use crate::name::SiteName;
 use crate::path::host_and_port;
-use crate::policy::{PolicyObject, Route, Site, SiteMode, Target};
+use crate::policy::keys::KeyTable;
+use crate::policy::{
+    PolicyObject, ProxyOptions, Route, ServiceOptions, Site, SiteMode, SiteOptions, Target,
+};
 use crate::tomltext::{Keys, Table, TomlReader, Value, inline, string, strings};
 
 const SITE: Keys = Keys {
@@ -34,10 +38,29 @@ const TLS_TEXT: &str = "{ acme = \"NAME\" }, { secret = \"NAME\" }, \"passthroug
 const SERVICE_TEXT: &str = "a service's name such as \"shop\"";
 const HOSTS_MAX: usize = 1024;
 
-pub(super) fn read(
+/// Parses the tables under `site`.
+pub(super) fn read_all(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Vec<PositionedObject> {
+    let sites = named_tables(reader, "site", value, |reader, table_name, table, name| {
+        let mut keys = SiteOptions::read(reader, table);
+        keys.routes = options::read_for_routes(reader, table);
+        Some((read(reader, table_name, table, name)?, keys))
+    });
+    let objects = sites.into_iter().flat_map(|(offset, (site, keys))| {
+        let options = (keys != SiteOptions::default()).then(|| {
+            let sites = [(site.name.clone(), keys)].into();
+            let options = ProxyOptions { sites, ..ProxyOptions::DEFAULT };
+            ServiceOptions::new(site.gateway.clone(), options, site.origin.clone())
+        });
+        let objects = [PolicyObject::Site(Box::new(site))].into_iter();
+        objects.chain(options.map(PolicyObject::Options)).map(move |object| (offset, object))
+    });
+    objects.collect()
+}
+
+fn read(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>, name: Option<SiteName>,
-) -> Option<PolicyObject> {
-    reader.keys(table, &SITE);
+) -> Option<Site> {
+    reader.keys_and(table, &SITE, SiteOptions::names());
     let mode = mode(reader, table_name, table);
     if mode.as_ref().is_some_and(|mode| !mode.is_http()) {
         let context = "on a passthrough or TCP site, whose requests the gateway does not see";
@@ -59,7 +82,7 @@ pub(super) fn read(
         reader.error(login.span(), message.to_owned());
     }
     let rate_text = "a string such as \"100/s\"";
-    Some(PolicyObject::Site(Box::new(Site {
+    Some(Site {
         hosts,
         to: table.get("to").and_then(|value| reader.parsed("to", value, SERVICE_TEXT)),
         routes: routes(reader, table_name, table).unwrap_or_default(),
@@ -74,7 +97,7 @@ pub(super) fn read(
         gateway: reader.required_name(table_name, table, "gateway", "edge")?,
         mode: mode?,
         name: name?,
-    })))
+    })
 }
 
 /// Parses `port` or `tls`. There is no default, so that no site is unencrypted by omission.
@@ -178,7 +201,7 @@ fn route(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, has_default: bool) 
     Some(route)
 }
 
-pub(super) fn print(out: &mut String, site: &Site) {
+pub(super) fn print(out: &mut String, site: &Site, options: Option<&SiteOptions>) {
     let name = &site.name;
     line(out, &format!("[site.{name}]"));
     pair(out, "gateway", Some(string(site.gateway.as_str())));
@@ -199,12 +222,10 @@ pub(super) fn print(out: &mut String, site: &Site) {
         pair(out, key, (!nets.is_empty()).then(|| strings(nets)));
     }
     pair(out, "client_rate", site.client_rate.map(|rate| string(&rate.to_string())));
+    print_keys(out, options);
     if let Some(login) = &site.login {
         line(out, &format!("\n[site.{name}.login]"));
         login::print(out, login);
     }
-    for route in &site.routes {
-        line(out, &format!("\n[[site.{name}.route]]"));
-        print_route(out, route);
-    }
+    print_routes(out, &format!("site.{name}"), &site.routes, options.map(|keys| &keys.routes));
 }

@@ -60,7 +60,7 @@ fn user_source(reader: &mut TomlReader<'_>, label: &str, value: &Value<'_>) -> O
 }
 
 /// Formats the value of `users`.
-pub(super) fn print_users(users: &BTreeMap<UserSourceName, UserSource>) -> String {
+pub(in crate::policy) fn print_users(users: &BTreeMap<UserSourceName, UserSource>) -> String {
     let print = |source: &UserSource| match source {
         UserSource::Jwt(JwtSource { issuer, audience }) => {
             inline([("issuer", string(issuer.as_str())), ("audience", string(audience))])

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::Files;
 use super::delta::changed_objects;
 use crate::name::ServiceName;
-use crate::policy::{ExtensionKind, PolicyObject, Site, SiteMode, TableScope, UserSource};
+use crate::policy::{PolicyObject, SiteMode, TableScope, UserSource};
 use crate::state::MeshState;
 
 /// An object that the compiled edge resource of another service can depend on.
@@ -19,24 +19,6 @@ enum Dependency<'a> {
 }
 
 impl MeshState {
-    /// Returns every object of the active policy.
-    pub fn policy_objects(&self) -> impl Iterator<Item = &PolicyObject> {
-        self.policy.files.values().flat_map(|active| &active.file.objects)
-    }
-
-    /// Returns the active tables of type `T`. This scans the whole policy.
-    pub fn tables<'a, T: ExtensionKind + 'a>(&'a self) -> impl Iterator<Item = &'a T> {
-        self.policy_objects().filter_map(T::of)
-    }
-
-    /// Returns the active sites. This scans the whole policy.
-    pub fn sites(&self) -> impl Iterator<Item = &Site> {
-        self.policy_objects().filter_map(|object| match object {
-            PolicyObject::Site(site) => Some(&**site),
-            _ => None,
-        })
-    }
-
     /// Raises the revision of every service whose edge resource may differ from what it was with
     /// the files `before`.
     pub(in crate::state) fn mark_edge_dependents(&mut self, before: &Files) {

@@ -20,7 +20,7 @@ const REVOCATION_KEPT_MS: u64 = SiteLogin::SESSION_MS_MAX + DAY_MS;
 
 impl ClusterState {
     /// Records which managed secrets the policy uses, and removes what has expired at `now`.
-    pub(in crate::state) fn clean_up_secrets(&mut self, now: UnixMillis) {
+    pub(super) fn clean_up_secrets(&mut self, now: UnixMillis) {
         if self.secrets().is_empty() {
             return;
         }
@@ -49,7 +49,7 @@ impl ClusterState {
     ///
     /// The same mesh keeps its API keys and revoked users, because a backup must not restore access.
     /// It also keeps its managed secrets, because those in the backup may have expired.
-    pub(in crate::state) fn restore_secrets(&mut self, backup: &SecretStore, is_same_mesh: bool) {
+    pub(super) fn restore_secrets(&mut self, backup: &SecretStore, is_same_mesh: bool) {
         if !is_same_mesh {
             self.extensions.secrets = backup.clone();
             return;

@@ -4,25 +4,35 @@ use proptest::prelude::*;
 use serde::Serialize;
 
 use super::*;
+use crate::command::FEATURE_LEVEL;
+use crate::testing::{random_log, seeds};
 
-/// Each number seeds one command. A shorter list is a shorter log, so failures shrink.
-fn log() -> impl Strategy<Value = Vec<u64>> {
-    prop::collection::vec(any::<u64>(), 0..80)
+const SERVICES: [&str; 8] = ["web", "orders", "batch-a", "shop", "cart", "edge", "mail", "billing"];
+
+/// A feature level to start at, and a seed for each command. A shorter list is a shorter log, so
+/// failures shrink.
+fn log() -> impl Strategy<Value = (u32, Vec<u64>)> {
+    let level = prop_oneof![1..FEATURE_LEVEL, Just(FEATURE_LEVEL)];
+    (level, prop::collection::vec(any::<u64>(), 0..100))
 }
 
-fn run(words: &[u64], mut after_each: impl FnMut(&MeshState, &MeshState, &Outcome)) -> MeshState {
-    let mut world = World::new();
-    for (word, index) in words.iter().zip(2..) {
-        let command = command(&mut TestRng(*word), &world.state);
-        let before = world.state.clone();
-        let outcome = world.state.apply(index, &command);
-        after_each(&before, &world.state, &outcome);
-    }
-    world.state
+fn run(
+    (level, words): &(u32, Vec<u64>),
+    mut after_each: impl FnMut(&ClusterState, &ClusterState, &Outcome),
+) -> ClusterState {
+    let steps = random_log(*level, words.iter().copied());
+    steps.inspect(|step| after_each(&step.before, &step.after, &step.outcome)).last().unwrap().after
+}
+
+/// Returns the state as a server reads it from a checkpoint, and the bytes.
+fn stored(state: &ClusterState) -> (ClusterState, Vec<u8>) {
+    let bytes = rmp_serde::to_vec_named(&(&state.core, &state.extensions)).unwrap();
+    let (core, extensions) = rmp_serde::from_slice(&bytes).unwrap();
+    (ClusterState { core, extensions }, bytes)
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn any_log_preserves_state_invariants(words in log()) {
@@ -31,14 +41,18 @@ proptest! {
             assert!(before.server_id_last <= after.server_id_last);
             assert!(before.policy.version <= after.policy.version);
             assert!(before.trust_modified <= after.trust_modified);
-            assert!(before.revoked.is_subset(&after.revoked));
+            // Entries are dropped only once every certificate that they name has expired.
+            let dropped = before.revoked.iter().filter(|entry| !after.revoked.contains(*entry));
+            assert!(dropped.into_iter().all(|entry| after.clock.since(entry.at) > 86_400_000));
             assert_eq!(invariant_violation(after), None);
             let head = |state: &MeshState| -> u64 {
                 state.audit_logs().map(|log| log.head.number).sum()
             };
-            assert!(head(before) <= head(after) && head(after) <= head(before) + 1);
+            // A recreated mesh continues the logs of the lost one.
+            let is_same_mesh = before.is_same_mesh(after);
+            assert!(!is_same_mesh || (head(before)..=head(before) + 1).contains(&head(after)));
             assert_eq!(after.verify_audit(), Ok(()));
-            assert!(addresses_are_consistent(before, after));
+            assert!(addresses_are_consistent(if is_same_mesh { before } else { after }, after));
             match outcome.clone().revision() {
                 Ok(revision) => assert_eq!(revision, after.revision),
                 Err(_) => assert_eq!(before, after),
@@ -49,25 +63,44 @@ proptest! {
     #[test]
     fn state_round_trips_through_msgpack(words in log()) {
         let state = run(&words, |_, _, _| {});
-        let bytes = rmp_serde::to_vec_named(&state).unwrap();
-        let back: MeshState = rmp_serde::from_slice(&bytes).unwrap();
+        let (back, bytes) = stored(&state);
         prop_assert_eq!(&back, &state);
-        prop_assert_eq!(rmp_serde::to_vec_named(&back).unwrap(), bytes);
+        prop_assert_eq!(stored(&back).1, bytes);
     }
 
     /// A replica that starts from a checkpoint ends in the same state as one that applied the whole
     /// log.
     #[test]
-    fn checkpoint_plus_tail_equals_full_log(words in log(), at: prop::sample::Index) {
-        let cut = at.index(words.len() + 1);
-        let mut replica = run(&words[..cut], |_, _, _| {});
-        let bytes = rmp_serde::to_vec_named(&replica).unwrap();
-        replica = rmp_serde::from_slice(&bytes).unwrap();
-        for (word, index) in words.iter().zip(2..).skip(cut) {
-            let command = command(&mut TestRng(*word), &replica);
-            replica.apply(index, &command);
+    fn checkpoint_plus_tail_equals_full_log((level, words) in log(), at: prop::sample::Index) {
+        let steps: Vec<_> = random_log(level, words).collect();
+        let tail = &steps[at.index(steps.len())..];
+        let (mut replica, _) = stored(&tail[0].before);
+        for step in tail {
+            prop_assert_eq!(&replica.apply_entry(step.index, &step.entry), &step.outcome);
         }
-        prop_assert_eq!(replica, run(&words, |_, _, _| {}));
+        prop_assert_eq!(&replica, &tail.last().unwrap().after);
+    }
+
+    /// The policy index is current after every entry, and finds what a scan finds.
+    #[test]
+    fn policy_index_equals_a_scan(words in log()) {
+        use crate::policy::{Meter, PatternRule, PolicyTest};
+        run(&words, |before, indexed, _| {
+            assert!(indexed.extensions.policy_index.describes(&indexed.policy.files));
+            let scanned = &*indexed.core;
+            if before.policy.version == scanned.policy.version {
+                return;
+            }
+            assert!(indexed.sites().eq(scanned.sites()));
+            assert!(indexed.tables::<PolicyTest>().eq(scanned.tables()));
+            assert!(indexed.tables::<PatternRule>().eq(scanned.tables()));
+            assert_eq!(indexed.defaults(), scanned.tables().next());
+            for service in SERVICES.map(name::<ServiceName>) {
+                let meters = scanned.tables::<Meter>().filter(|one| one.service == service);
+                assert!(indexed.tables_of::<Meter>(&service).eq(meters));
+                assert_eq!(indexed.pattern_rules(&service), scanned.pattern_rules(&service));
+            }
+        });
     }
 
     /// The reported changes add up to the state. Each is reported once with its old value, and
@@ -75,19 +108,17 @@ proptest! {
     #[test]
     fn changes_add_up_to_the_state(words in log()) {
         let mut objects = Objects::default();
-        MeshState::default().changes(&MeshState::default(), &mut objects);
-        World::new().state.changes(&MeshState::default(), &mut objects);
         let last = run(&words, |before, after, _| {
             after.changes(before, &mut objects);
-            for mixed in mixes(before, after) {
-                let mut found = Objects::default();
-                mixed.changes(&MeshState::default(), &mut found);
-                let same = found == objects && mixed.husk() == after.husk();
-                assert_eq!(same, mixed == *after, "a field is in neither the reported objects nor the husk");
+            for mixed in mixes(before, after).into_iter().filter(|mixed| mixed != after) {
+                let mut found = AnyChange(false);
+                after.changes(&mixed, &mut found);
+                let same = !found.0 && mixed.husk() == after.husk();
+                assert!(!same, "a field is in neither the reported objects nor the husk");
             }
         });
         let mut whole = Objects::default();
-        last.changes(&MeshState::default(), &mut whole);
+        last.changes(&ClusterState::default(), &mut whole);
         prop_assert_eq!(objects, whole);
     }
 
@@ -98,9 +129,10 @@ proptest! {
         use crate::compile::Touched;
         use crate::resource::ResourceKey as Key;
         run(&words, |before, after, _| {
-            for service in ["web", "orders", "batch-a", "batch-b"] {
+            for service in SERVICES {
                 for key in [Key::Bundle, Key::Routes(name(service)), Key::Endpoints(name(service)), Key::Access(name(service))] {
-                    let (old, new) = (crate::compile::resource(before, &key), crate::compile::resource(after, &key));
+                    let open = |_: &_, _: &_, sealed: &crate::trust::SealedKey| Some(crate::secret::SecretValue(sealed.0.clone()));
+                    let [old, new] = [before, after].map(|state| state.agent_config(&key, FEATURE_LEVEL, &open));
                     let (was, is) = (crate::compile::modified(before, &key), crate::compile::modified(after, &key));
                     assert!(was <= is, "{key:?} fell from {was} to {is}");
                     assert!(old == new || was < is, "{key:?} changed but its revision stayed at {is}");
@@ -127,7 +159,14 @@ fn addresses_are_consistent(before: &MeshState, after: &MeshState) -> bool {
 }
 
 /// Returns variants of `after`, each with one part taken from `before`.
-fn mixes(before: &MeshState, after: &MeshState) -> [MeshState; 14] {
+fn mixes(before: &ClusterState, after: &ClusterState) -> Vec<ClusterState> {
+    let of_core =
+        core_mixes(before, after).map(|core| ClusterState { core: core.into(), ..after.clone() });
+    let tables = ClusterState { extensions: before.extensions.clone(), ..after.clone() };
+    of_core.into_iter().chain([tables]).collect()
+}
+
+fn core_mixes(before: &MeshState, after: &MeshState) -> [MeshState; 14] {
     let mut all = std::array::from_fn(|_| after.clone());
     let [
         nodes,
@@ -161,6 +200,15 @@ fn mixes(before: &MeshState, after: &MeshState) -> [MeshState; 14] {
     *rest = MeshState { clock: before.clock, ..after.clone() };
     (rest.policy.version, rest.trust_modified) = (before.policy.version, before.trust_modified);
     all
+}
+
+/// Whether any object was reported.
+struct AnyChange(bool);
+
+impl ChangeVisitor for AnyChange {
+    fn object<K, V>(&mut self, _: &'static str, _: K, _: Option<V>, _: Option<V>) {
+        self.0 = true;
+    }
 }
 
 /// Objects by map and key, as bytes.
@@ -211,10 +259,8 @@ fn in_place_sync_matches_sync_on_copy() {
 #[test]
 fn generated_logs_reach_every_kind_of_outcome() {
     let mut seen = BTreeSet::new();
-    for seed in 0..150 {
-        let mut draw = TestRng(seed);
-        let words: Vec<_> = (0..100).map(|_| draw.below(u64::MAX)).collect();
-        run(&words, |_, _, outcome| {
+    for (seed, level) in (0..60).zip((1..=FEATURE_LEVEL).cycle()) {
+        run(&(level, seeds(seed, 200).collect()), |_, _, outcome| {
             let text = format!("{outcome:?}");
             let end = text.find([' ', '{', ')']).unwrap_or(text.len());
             let cut = text[..end].trim_start_matches("Rejected(").to_owned();

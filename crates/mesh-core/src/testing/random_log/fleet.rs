@@ -70,7 +70,8 @@ pub(super) fn any_host_change(rng: &mut TestRng, state: &ClusterState) -> Propos
         14 => {
             let mut kind = tap(service);
             if let CommandKind::Tap1(tap) = &mut kind {
-                (tap.filter.from, tap.filter.when) = (Some(name("web")), Some(name("status >= 500")));
+                (tap.filter.from, tap.filter.when) =
+                    (Some(name("web")), Some(name("status >= 500")));
             }
             (kind, admin())
         }
@@ -81,7 +82,9 @@ pub(super) fn any_host_change(rng: &mut TestRng, state: &ClusterState) -> Propos
                 0 => instance.health = Health::Critical,
                 1 => {
                     instance.port = 0;
-                    instance.meta.extend(["mesh-pool", "mesh-wake"].map(|k| (k.into(), "p".into())));
+                    instance
+                        .meta
+                        .extend(["mesh-pool", "mesh-wake"].map(|k| (k.into(), "p".into())));
                 }
                 _ => {}
             }
@@ -93,14 +96,17 @@ pub(super) fn any_host_change(rng: &mut TestRng, state: &ClusterState) -> Propos
 pub(super) fn any_server(rng: &mut TestRng, state: &ClusterState) -> Proposal {
     let level = state.feature_level;
     let unused = state.tokens.values().find(|token| {
-        token.used.is_none() && token.grant == TokenGrant::JoinServer { server: Some(name("ctl-2")) }
+        token.used.is_none()
+            && token.grant == TokenGrant::JoinServer { server: Some(name("ctl-2")) }
     });
     let next = (level + 1).min(FEATURE_LEVEL);
     let behind = state.servers.values().find(|server| server.feature_level < next);
     match (rng.below(8), unused) {
         (0, _) => (CommandKind::RemoveServer1(name("ctl-2")), admin()),
         (1, _) => match behind {
-            Some(one) => (set_server_level(one.name.as_str(), next), Principal::Server(one.name.clone())),
+            Some(one) => {
+                (set_server_level(one.name.as_str(), next), Principal::Server(one.name.clone()))
+            }
             None if next > level => (CommandKind::SetFeatureLevel1(next), server()),
             None => (set_server_level("ctl-1", level), server()),
         },

@@ -2,10 +2,10 @@
 
 use super::fleet::any_node;
 use super::{HOSTED, HOSTS, Proposal};
-use crate::catalog::{KeyHash, Liveness};
+use crate::catalog::{InstanceAttributes, KeyHash, Liveness};
 use crate::command::{
-    CommandKind, DrainNode1, EnrolNode1, GroupChange1, ScaleChange1, SecretChange1, SourceReport,
-    SourceResult, SyncSources1,
+    CommandKind, DrainNode1, EnrolNode1, GroupChange1, InstanceSync, LogEntry, ScaleChange1,
+    SecretChange1, SourceReport, SourceResult, SyncInstances1, SyncSources1, TableChange,
 };
 use crate::group::{GroupSettings, JoinProof, JwtJoinRule};
 use crate::hash::sha256;
@@ -16,7 +16,7 @@ use crate::state::ClusterState;
 use crate::testing::groups::{group_settings, group_token};
 use crate::testing::{
     START, TestRng, admin, agent, create_api_key, delete_secret, enrol, name, renew_site, revoke,
-    revoke_api_key, revoke_user, server, set_liveness, token,
+    revoke_api_key, revoke_user, server, set_liveness, spec, token,
 };
 use crate::trust::{Principal, Revoked, Role, SealedKey, TokenGrant};
 
@@ -34,6 +34,22 @@ pub(super) fn any_change(rng: &mut TestRng, state: &ClusterState) -> Proposal {
         12 => any_scale(rng),
         _ => any_source(rng, state),
     }
+}
+
+pub(super) fn any_table_change(rng: &mut TestRng) -> LogEntry {
+    let (host, service) = (rng.pick(&HOSTS), rng.pick(&HOSTED));
+    let upsert = vec![spec(service, service, &[("v", rng.pick(&["1", "2"]))])];
+    let instances = SyncInstances1 { node: name(host), upsert, remove: Vec::new() };
+    let attributes = InstanceAttributes {
+        #[cfg(test)]
+        sample: Some(u32::from(rng.byte(3))),
+    };
+    let sync = InstanceSync::new(instances, [(name(service), attributes)].into());
+    let by = agent(if rng.below(8) == 0 { "n-1" } else { host });
+    let mut entry =
+        TableChange::SyncInstances(sync).proposed_by(by, Some(name("00aa11bb22cc33dd")));
+    entry.set_time(START);
+    entry
 }
 
 fn any_secret(rng: &mut TestRng, state: &ClusterState) -> Proposal {
@@ -79,7 +95,11 @@ fn managed_meta() -> SecretMeta {
         send_to: Vec::new(),
         certificate: Some(certificate),
         public_key: Some(text()),
-        challenges: vec![PendingChallenge { host: text(), token: text(), key_authorization: text() }],
+        challenges: vec![PendingChallenge {
+            host: text(),
+            token: text(),
+            key_authorization: text(),
+        }],
         last_error: Some(text()),
         retry_at: Some(START),
     }
@@ -91,7 +111,11 @@ fn any_rollout(rng: &mut TestRng, state: &ClusterState) -> Proposal {
     let change = RolloutChange1::Act {
         service: name("shop"),
         action: actions.get(usize::from(rng.byte(9))).copied(),
-        expected: state.rollouts().get("shop").map(|old| old.modified).filter(|_| rng.below(2) == 0),
+        expected: state
+            .rollouts()
+            .get("shop")
+            .map(|old| old.modified)
+            .filter(|_| rng.below(2) == 0),
         reason: "a reason".to_owned(),
         counts: (rng.below(2) == 0).then(Box::default),
     };
@@ -131,16 +155,22 @@ fn any_source(rng: &mut TestRng, state: &ClusterState) -> Proposal {
         0 => SourceResult::Unchanged,
         1 => SourceResult::Failed("timeout".to_owned()),
         2 => SourceResult::Listed(vec![endpoint("a.example:80", false)]),
-        _ => SourceResult::Listed(vec![endpoint("10.0.0.7:80", false), endpoint("10.0.0.8:80", true)]),
+        _ => SourceResult::Listed(vec![
+            endpoint("10.0.0.7:80", false),
+            endpoint("10.0.0.8:80", true),
+        ]),
     };
-    let report = |(service, discovery): (&crate::name::ServiceName, &crate::policy::Discovery)| SourceReport {
-        service: service.clone(),
-        query: discovery.query.clone(),
-        kind: "consul".to_owned(),
-        result: result.clone(),
+    let report = |(service, discovery): (&crate::name::ServiceName, &crate::policy::Discovery)| {
+        SourceReport {
+            service: service.clone(),
+            query: discovery.query.clone(),
+            kind: "consul".to_owned(),
+            result: result.clone(),
+        }
     };
     let host = rng.pick(&HOSTS);
-    let sync = SyncSources1 { node: name(host), reports: state.discoveries().map(report).collect() };
+    let sync =
+        SyncSources1 { node: name(host), reports: state.discoveries().map(report).collect() };
     (CommandKind::SyncSources1(sync), agent(host))
 }
 
@@ -156,7 +186,8 @@ fn any_group(rng: &mut TestRng, state: &ClusterState) -> Proposal {
             jwks_url: Some(text()),
             jwks: Some("{}".to_owned()),
         };
-        let settings = GroupSettings { jwt: Some(jwt), ..group_settings(2 + u32::from(rng.byte(4))) };
+        let settings =
+            GroupSettings { jwt: Some(jwt), ..group_settings(2 + u32::from(rng.byte(4))) };
         return of_group(GroupChange1::Set(settings), admin());
     };
     let members: Vec<_> = group.members.keys().map(|node| node.as_str()).collect();

@@ -30,7 +30,13 @@ pub(super) fn any_usage(rng: &mut TestRng, state: &ClusterState) -> Proposal {
 
 fn account(at: UnixMillis, kind: AccountKind) -> Account {
     let period = Period::containing(CalendarUnit::Day, at);
-    Account { period, service: name("shop"), name: name("api"), key: vec![LimitKey::Identity], kind }
+    Account {
+        period,
+        service: name("shop"),
+        name: name("api"),
+        key: vec![LimitKey::Identity],
+        kind,
+    }
 }
 
 fn any_batch(rng: &mut TestRng, state: &ClusterState, host: &str) -> UsageBatch {

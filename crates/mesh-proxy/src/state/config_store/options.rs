@@ -35,27 +35,109 @@ impl Options {
     }
 
     /// Returns the options after applying `batch`, which produced `snapshot`. A service's options
-    /// are added and removed together with its routes.
+    /// are added and removed together with its routes, and those of its rules and sites together
+    /// with its access rules.
     pub(super) fn with_batch_applied(&self, batch: &MeshBatch, snapshot: &ProxySnapshot) -> Self {
         let mut next = self.0.clone();
         for resource in &batch.resources {
-            if let Resource::Routes(routes) = resource {
-                next.remove(&routes.service);
+            match resource {
+                Resource::Routes(routes) => {
+                    let mut old = next.remove(&routes.service).unwrap_or_default();
+                    if routes.outside.is_none() && !(old.rules.is_empty() && old.sites.is_empty()) {
+                        move_access_part(&mut old, next.entry(routes.service.clone()).or_default());
+                    }
+                }
+                Resource::Access(access) => {
+                    next.get_mut(&access.service).into_iter().for_each(clear_access_part);
+                }
+                _ => {}
             }
         }
         for resource in &batch.resources {
-            if let Resource::Options(one) = resource {
-                next.insert(one.service.clone(), one.options.clone());
+            let Resource::Options(one) = resource else { continue };
+            let (entry, mut new) =
+                (next.entry(one.service.clone()).or_default(), one.options.clone());
+            if !one.follows_access {
+                std::mem::swap(entry, &mut new);
             }
+            move_access_part(&mut new, entry);
         }
-        next.retain(|service, _| snapshot.routes.contains_key(service));
+        next.retain(|service, options| {
+            let (routes, has_access) =
+                (snapshot.routes.get(service), snapshot.access.contains_key(service));
+            if !has_access && routes.is_none_or(|routes| routes.outside.is_none()) {
+                clear_access_part(options);
+            }
+            if routes.is_none() {
+                move_access_part(&mut std::mem::take(options), options);
+            }
+            *options != ProxyOptions::DEFAULT
+        });
         Self(next)
     }
+}
+
+fn move_access_part(from: &mut ProxyOptions, to: &mut ProxyOptions) {
+    to.rules.append(&mut from.rules);
+    to.sites.append(&mut from.sites);
+}
+
+fn clear_access_part(options: &mut ProxyOptions) {
+    options.rules.clear();
+    options.sites.clear();
 }
 
 #[cfg(test)]
 impl<const N: usize> From<[(ServiceName, ProxyOptions); N]> for Options {
     fn from(all: [(ServiceName, ProxyOptions); N]) -> Self {
         Self(all.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use mesh_core::compile;
+    use mesh_core::resource::{ResourceKey, ServiceOptions};
+    use mesh_core::snapshot::HostIdentity;
+    use mesh_core::testing::{World, name};
+
+    use super::*;
+
+    #[test]
+    fn each_part_changes_only_with_the_resource_that_it_follows() {
+        let (state, web) = (World::new().state, name::<ServiceName>("web"));
+        let [routes, access] = [ResourceKey::Routes, ResourceKey::Access]
+            .map(|key| compile::resource(&state, &key(web.clone())).unwrap());
+        let [mut own, mut of_rules] = [(); 2]
+            .map(|()| ServiceOptions::new(web.clone(), ProxyOptions::DEFAULT, Default::default()));
+        own.options.proxy_protocol = true;
+        of_rules.follows_access = true;
+        of_rules.options.rules.insert(name("allow.web/a"), Default::default());
+        let [own, of_rules] = [own, of_rules].map(|table| Resource::Options(Box::new(table)));
+
+        let (trust_domain, datacenter) = (name("td.mesh.internal"), name("dc1"));
+        let host = HostIdentity { trust_domain, datacenter, node: name("n-1") };
+        let mut snapshot = ProxySnapshot::empty(host, state.bundle().unwrap());
+        let mut options = Options::default();
+        let steps = [
+            (vec![&access, &of_rules], false, (false, 1)),
+            (vec![&routes, &own], false, (true, 1)),
+            (vec![&routes], false, (false, 1)),
+            (vec![&routes, &access, &own], false, (true, 0)),
+            (vec![&access, &of_rules], false, (true, 1)),
+            (vec![&routes, &own], true, (true, 0)),
+            (vec![], true, (false, 0)),
+        ];
+        for (step, (resources, full, expected)) in steps.into_iter().enumerate() {
+            let resources: Vec<_> = resources.into_iter().cloned().collect();
+            snapshot = snapshot.with_batch(state.revision, full, resources.clone()).unwrap();
+            let batch = MeshBatch { revision: state.revision, full, resources, deltas: Vec::new() };
+            options = options.with_batch_applied(&batch, &snapshot);
+            let found = options.of(&web);
+            assert_eq!((found.proxy_protocol, found.rules.len()), expected, "step {step}");
+        }
+        assert!(options.is_empty());
     }
 }

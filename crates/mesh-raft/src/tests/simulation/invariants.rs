@@ -47,10 +47,10 @@ impl Ledger {
     /// leader.
     pub(super) fn record_request(&self, from: u64, path: &str, sent: &[u8]) {
         if path == wire::VOTE {
-            let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
+            let VoteRequest::<RaftConfig> { vote, .. } = decode(sent).unwrap();
             self.seen().votes(from, vote.leader_id().term(), from);
         } else if path == wire::APPEND {
-            let append: wire::Append<AppendEntriesRequest<TypeConfig>> = decode(sent).unwrap();
+            let append: wire::Append<AppendEntriesRequest<RaftConfig>> = decode(sent).unwrap();
             let term = append.rpc.vote.leader_id().term();
             let mut seen = self.seen();
             let leader = *seen.leaders.entry(term).or_insert(from);
@@ -65,8 +65,8 @@ impl Ledger {
         &self, from: u64, to: u64, path: &str, sent: &[u8], answer: &[u8],
     ) {
         if path == wire::VOTE {
-            let VoteRequest::<TypeConfig> { vote, .. } = decode(sent).unwrap();
-            let VoteResponse::<TypeConfig> { vote_granted, .. } = decode(answer).unwrap();
+            let VoteRequest::<RaftConfig> { vote, .. } = decode(sent).unwrap();
+            let VoteResponse::<RaftConfig> { vote_granted, .. } = decode(answer).unwrap();
             if vote_granted {
                 self.seen().votes(to, vote.leader_id().term(), from);
             }

@@ -34,7 +34,9 @@ impl<'a> Checker<'a> {
         let cycle = self.find_cycle();
         let Some(first) = cycle.first() else { return };
         let names = cycle.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" -> ");
-        let is_first = |object: &&PolicyObject| matches!(object, PolicyObject::Options(table) if table.service == **first);
+        let is_first = |object: &&PolicyObject| {
+            object.service_options().is_some_and(|table| table.service == **first)
+        };
         for (file_index, file) in files.iter().enumerate() {
             if let Some(object) = file.objects.iter().find(is_first) {
                 let message = format!(

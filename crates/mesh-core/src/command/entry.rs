@@ -1,0 +1,147 @@
+//! The entries of the Raft log. [`CommandKind`] is released and gains no variant, so a new command is
+//! a [`TableChange`].
+
+use std::collections::BTreeMap;
+
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{Command, CommandKind, SyncInstances1};
+use crate::catalog::InstanceAttributes;
+use crate::feature::Feature;
+use crate::name::{InstanceId, RequestId};
+use crate::time::UnixMillis;
+use crate::trust::Principal;
+
+/// An entry of the Raft log. It is encoded as the bare command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+#[non_exhaustive]
+pub enum LogEntry {
+    /// A command of feature levels 1 to 4.
+    Command(Command),
+    /// A later command.
+    Table(TableCommand),
+}
+
+impl LogEntry {
+    /// Returns the feature level that every server must support before this may enter the log.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::Command(command) => command.kind.level(),
+            Self::Table(command) => command.change.feature().level(),
+        }
+    }
+
+    /// Returns the principal that requested the action, and the leader's timestamp.
+    pub fn author(&self) -> (&Principal, UnixMillis) {
+        match self {
+            Self::Command(Command { by, at, .. }) | Self::Table(TableCommand { by, at, .. }) => {
+                (by, *at)
+            }
+        }
+    }
+
+    /// Sets the leader's timestamp.
+    pub fn set_time(&mut self, now: UnixMillis) {
+        match self {
+            Self::Command(Command { at, .. }) | Self::Table(TableCommand { at, .. }) => *at = now,
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for LogEntry {
+    /// An untagged enum would buffer the whole entry, and lose the cause of an error.
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields, rename = "LogEntry")]
+        struct Fields {
+            at: UnixMillis,
+            by: Principal,
+            kind: Option<CommandKind>,
+            request: Option<RequestId>,
+            change: Option<TableChange>,
+        }
+        match Fields::deserialize(deserializer)? {
+            Fields { at, by, kind: Some(kind), request: None, change: None } => {
+                Ok(Self::Command(Command { at, by, kind }))
+            }
+            Fields { at, by, kind: None, request, change: Some(change) } => {
+                Ok(Self::Table(TableCommand { at, by, request, change }))
+            }
+            Fields { .. } => Err(D::Error::custom("expected either a kind or a change")),
+        }
+    }
+}
+
+/// A change to a replicated table, with its principal and the leader's timestamp.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct TableCommand {
+    /// The leader's timestamp.
+    pub at: UnixMillis,
+    /// The principal that requested the change.
+    pub by: Principal,
+    /// The ID of the API request, for the audit log.
+    pub request: Option<RequestId>,
+    /// The change.
+    pub change: TableChange,
+}
+
+/// A change to a replicated table.
+///
+/// A payload may gain a field that is omitted while it is unset. `feature` must then return a new
+/// feature whenever that field is set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub enum TableChange {
+    /// Adds, updates and removes a node's instances together with their attributes.
+    SyncInstances(InstanceSync),
+}
+
+impl TableChange {
+    /// Returns the entry by which `by` proposes this change. The leader sets its time.
+    pub fn proposed_by(self, by: Principal, request: Option<RequestId>) -> LogEntry {
+        LogEntry::Table(TableCommand { at: UnixMillis::default(), by, request, change: self })
+    }
+
+    /// Returns the newest feature that the change uses.
+    pub fn feature(&self) -> Feature {
+        match self {
+            Self::SyncInstances(sync) => {
+                let features = sync.attributes.values().map(InstanceAttributes::feature);
+                Feature::newest(features).unwrap_or(Feature::InstanceAttributes)
+            }
+        }
+    }
+
+    /// Checks the permissions that do not depend on the state. The table checks the others.
+    pub(crate) fn is_permitted(&self, by: &Principal) -> bool {
+        match self {
+            Self::SyncInstances(sync) => {
+                matches!(by, Principal::Node(node) if *node == sync.instances.node)
+            }
+        }
+    }
+}
+
+/// See [`TableChange::SyncInstances`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct InstanceSync {
+    /// The instances.
+    pub instances: SyncInstances1,
+    /// The attributes of those in `instances.upsert` that have any.
+    pub attributes: BTreeMap<InstanceId, InstanceAttributes>,
+}
+
+impl InstanceSync {
+    /// Creates the payload.
+    pub fn new(
+        instances: SyncInstances1, attributes: BTreeMap<InstanceId, InstanceAttributes>,
+    ) -> Self {
+        Self { instances, attributes }
+    }
+}

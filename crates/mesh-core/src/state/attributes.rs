@@ -1,0 +1,155 @@
+//! The table of instance attributes.
+//!
+//! Every registration of an instance replaces its attributes. They are read only through an existing
+//! instance, so those of one that was removed in another way can wait for the clean-up.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::apply::not_found;
+use super::diff::diff_map;
+use super::table::{Applied, Context, Finished, Table};
+use super::{ChangeVisitor, ClusterState, StateExtensions, audit_format};
+use crate::catalog::{Instance, InstanceAttributes};
+use crate::command::{CommandKind, InstanceSync, Rejected, SyncInstances1};
+use crate::time::UnixMillis;
+
+impl ClusterState {
+    /// Returns the attributes of `instance`, if it has any.
+    pub fn attributes(&self, instance: &Instance) -> Option<&InstanceAttributes> {
+        let key = (instance.node.clone(), instance.spec.id.clone());
+        self.extensions.instance_attributes.get(&key).map(Arc::as_ref)
+    }
+
+    /// Replaces the attributes of the instances that `sync` has written.
+    fn put_attributes(&mut self, sync: &SyncInstances1, with: Option<&InstanceSync>) {
+        for id in &sync.remove {
+            self.extensions.instance_attributes.remove(&(sync.node.clone(), id.clone()));
+        }
+        for spec in &sync.upsert {
+            let new = with.and_then(|with| with.attributes.get(&spec.id));
+            let new = new.filter(|new| !new.is_empty());
+            let (table, key) =
+                (&mut self.extensions.instance_attributes, (sync.node.clone(), spec.id.clone()));
+            let old = match new {
+                Some(new) => table.insert(key, Arc::new(new.clone())),
+                None => table.remove(&key),
+            };
+            if old.as_deref() != new {
+                self.core_mut().write_instance(&sync.node, spec);
+            }
+        }
+    }
+}
+
+pub(super) struct Attributes;
+
+impl Table for Attributes {
+    type Change<'a> = &'a InstanceSync;
+
+    fn apply(
+        state: &mut ClusterState, change: &InstanceSync, context: &Context<'_>,
+    ) -> Result<Applied, Rejected> {
+        let sync = &change.instances;
+        let registered: BTreeSet<_> = sync.upsert.iter().map(|spec| &spec.id).collect();
+        if let Some(id) = change.attributes.keys().find(|id| !registered.contains(id)) {
+            return Err(not_found("in this registration, instance", id));
+        }
+        state.core_mut().sync_instances(sync)?;
+        state.core_mut().allocate_addresses(context.before);
+        state.put_attributes(sync, Some(change));
+        let [before, after] =
+            [context.before, state].map(|state| audit_format::affected_instances(state, sync));
+        Ok((before != after).then(|| audit_format::sync(sync, &before, &after)).into())
+    }
+
+    /// The attributes belong to the instances of the backup. Agents then register their own again.
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, _is_same_mesh: bool) {
+        state.extensions.instance_attributes = backup.instance_attributes.clone();
+    }
+
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
+        let [old, new] = [before, after].map(|state| &state.extensions.instance_attributes);
+        diff_map("instance_attributes", old, new, visitor);
+    }
+
+    fn after_command(state: &mut ClusterState, command: &Finished<'_>) {
+        if let Some(CommandKind::SyncInstances1(sync)) = command.accepted
+            && !state.extensions.instance_attributes.is_empty()
+        {
+            state.put_attributes(sync, None);
+        }
+    }
+
+    fn clean_up(state: &mut ClusterState, _now: UnixMillis) {
+        for key @ (node, id) in state.extensions.instance_attributes.clone().keys() {
+            if state.instances_named(node, &BTreeSet::from([id])).is_empty() {
+                state.extensions.instance_attributes.remove(key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, Outcome, TableChange};
+    use crate::compile;
+    use crate::resource::ResourceKey;
+    use crate::testing::{START, World, admin, agent, name, restore_cluster, spec, sync};
+
+    fn mesh_at(level: u32) -> ClusterState {
+        let mut world = World::new();
+        world.level(level);
+        world.node("n-1", &["web"], 1);
+        world.state.into()
+    }
+
+    fn register(state: &mut ClusterState, by: &str, id: &str, sample: u32) -> Outcome {
+        let (node, upsert) = (name("n-1"), vec![spec("web-1", "web", &[])]);
+        let attributes = [(name(id), InstanceAttributes { sample: Some(sample) })].into();
+        let sync = InstanceSync::new(SyncInstances1 { node, upsert, remove: vec![] }, attributes);
+        let entry = TableChange::SyncInstances(sync).proposed_by(agent(by), None);
+        state.apply_entry(state.revision.index + 1, &entry)
+    }
+
+    fn apply(state: &mut ClusterState, by: crate::trust::Principal, kind: CommandKind) {
+        let at = state.clock.max(START).plus(3_600_000);
+        state.apply(state.revision.index + 1, &Command { at, by, kind }).revision().unwrap();
+    }
+
+    fn sample(state: &ClusterState) -> Option<u32> {
+        state.attributes(state.instances(&name("web")).next()?)?.sample
+    }
+
+    #[test]
+    fn only_the_node_sets_attributes_of_its_instances_from_level_5() {
+        for (level, by, id) in [(4, "n-1", "web-1"), (5, "n-2", "web-1"), (5, "n-1", "other")] {
+            let mut state = mesh_at(level);
+            assert!(matches!(register(&mut state, by, id, 7), Outcome::Rejected(_)), "{by} {id}");
+            assert_eq!(state, mesh_at(level));
+        }
+    }
+
+    #[test]
+    fn attributes_follow_their_instance() {
+        let (mut state, key) = (mesh_at(5), ResourceKey::Endpoints(name("web")));
+        register(&mut state, "n-1", "web-1", 7).revision().unwrap();
+        let backup = state.clone();
+        assert!(state.address_of(&name("web")).is_some());
+        let changed = register(&mut state, "n-1", "web-1", 8).revision().unwrap();
+        register(&mut state, "n-1", "web-1", 8).revision().unwrap();
+        assert_eq!((sample(&state), compile::modified(&state, &key)), (Some(8), changed));
+
+        // This is what an agent sends after a downgrade.
+        apply(&mut state, agent("n-1"), sync("n-1", vec![spec("web-1", "web", &[])], &[]));
+        assert_eq!((sample(&state), compile::modified(&state, &key)), (None, state.revision));
+
+        let restore = restore_cluster(2, &backup);
+        assert_eq!(restore.level(), 5);
+        apply(&mut state, admin(), restore);
+        assert_eq!(sample(&state), Some(7));
+        apply(&mut state, admin(), CommandKind::RemoveNode1(name("n-1")));
+        assert!(state.extensions.is_empty());
+    }
+}

@@ -1,0 +1,142 @@
+//! The contract of a replicated table, and the one place that calls every table.
+//!
+//! A table is a field of `StateExtensions`. It does not check permissions or levels, advance the
+//! revision, write the audit log or undo a failed change: [`ClusterState::change`] does that.
+
+use super::{ChangeVisitor, ClusterState, StateExtensions};
+use crate::audit::{AuditScope, EntryBody};
+use crate::command::{CommandKind, Outcome, Rejected, TableChange};
+use crate::name::RequestId;
+use crate::time::UnixMillis;
+use crate::trust::Principal;
+
+/// A replicated table. Every function must depend only on its arguments.
+pub(super) trait Table {
+    /// The payload of the table's commands. Its permission and feature are declared with it.
+    type Change<'a>;
+
+    /// Applies `change` to `state`, a copy that is at the command's revision and is discarded after
+    /// an error.
+    fn apply(
+        state: &mut ClusterState, change: Self::Change<'_>, context: &Context<'_>,
+    ) -> Result<Applied, Rejected>;
+
+    /// Decides what remains of the table after a restore, which has already replaced `state.core`.
+    /// A backup of the same mesh must not bring back access that has since been taken away.
+    fn restore(state: &mut ClusterState, backup: &StateExtensions, is_same_mesh: bool);
+
+    /// Reports every object that differs. Whatever this omits is missing from the state hash.
+    fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor);
+
+    /// Follows any command, so that the table can keep in step with the rest of the state.
+    fn after_command(_state: &mut ClusterState, _command: &Finished<'_>) {}
+
+    /// Removes what is unused or has expired at `now`. It runs after each policy change, and in
+    /// each hour of the mesh's clock that has a command.
+    fn clean_up(_state: &mut ClusterState, _now: UnixMillis) {}
+}
+
+/// Who asked for a change, and when.
+pub(super) struct Context<'a> {
+    pub(super) at: UnixMillis,
+    pub(super) by: &'a Principal,
+    pub(super) request: Option<&'a RequestId>,
+    /// The state before the command.
+    pub(super) before: &'a ClusterState,
+}
+
+/// The result of an accepted change.
+#[derive(Default)]
+pub(super) struct Applied {
+    pub(super) audit: Option<EntryBody>,
+    /// The audit log, if it is not that of the principal.
+    pub(super) audit_scope: Option<AuditScope>,
+    /// The outcome, if it is not `Outcome::Done`.
+    pub(super) outcome: Option<Outcome>,
+}
+
+impl From<Option<EntryBody>> for Applied {
+    fn from(audit: Option<EntryBody>) -> Self {
+        Self { audit, ..Self::default() }
+    }
+}
+
+/// A command that has been applied or rejected.
+pub(super) struct Finished<'a> {
+    /// The command, if it was accepted and is one of `CommandKind`.
+    pub(super) accepted: Option<&'a CommandKind>,
+    pub(super) has_changed_policy: bool,
+}
+
+/// Registers each table with its field of `StateExtensions`, and with the commands that change it.
+/// Tables are called in this order, which replicas of all releases must agree on.
+macro_rules! tables {
+    ($($table:ty { $($field:ident),+ } for $source:ident: $pattern:pat => $change:expr;)*) => {
+        impl ClusterState {
+            /// Applies `command`, which is admissible, if it belongs to a table.
+            pub(super) fn apply_to_table(
+                &self, index: u64, command: AnyChange<'_>, context: &Context<'_>,
+            ) -> Option<Result<(Self, Outcome), Rejected>> {
+                match command {
+                    $(AnyChange::$source($pattern) => {
+                        Some(self.change::<$table>(index, $change, context))
+                    })*
+                    AnyChange::Command(_) => None,
+                }
+            }
+
+            pub(super) fn restore_tables(&mut self, backup: &StateExtensions, is_same_mesh: bool) {
+                // A field that belongs to no table does not compile.
+                let StateExtensions { $($($field: _,)+)* policy_index: _ } = backup;
+                $(<$table>::restore(self, backup, is_same_mesh);)*
+            }
+
+            pub(super) fn table_changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
+                $(<$table>::changes(before, self, visitor);)*
+            }
+
+            pub(super) fn notify_tables(&mut self, command: &Finished<'_>) {
+                $(<$table>::after_command(self, command);)*
+            }
+
+            pub(super) fn clean_up_tables(&mut self, now: UnixMillis) {
+                $(<$table>::clean_up(self, now);)*
+            }
+        }
+    };
+}
+
+/// The payload of either kind of log entry.
+#[derive(Clone, Copy)]
+pub(super) enum AnyChange<'a> {
+    Command(&'a CommandKind),
+    Table(&'a TableChange),
+}
+
+tables! {
+    super::secrets::Secrets { secrets } for Command: CommandKind::ChangeSecrets1(change) => change;
+    super::usage::Usage { usage } for Command: CommandKind::ChangeUsage1(change) => change;
+    super::scale::ScaleOverrides { scale_overrides }
+        for Command: CommandKind::ChangeScale1(service, change) => (service, change);
+    super::groups::Groups { groups }
+        for Command: CommandKind::ChangeGroup1(name, change) => (name, change);
+    super::rollouts::Rollouts { rollouts, trial_gates }
+        for Command: CommandKind::ChangeRollout1(change) => change;
+    super::attributes::Attributes { instance_attributes }
+        for Table: TableChange::SyncInstances(sync) => sync;
+}
+
+impl ClusterState {
+    /// Returns the state after `change`, and the outcome.
+    fn change<T: Table>(
+        &self, index: u64, change: T::Change<'_>, context: &Context<'_>,
+    ) -> Result<(Self, Outcome), Rejected> {
+        let (mut next, revision) = (self.clone(), self.revision_at(index));
+        next.core_mut().advance_to(revision, context.at);
+        let Applied { audit, audit_scope, outcome } = T::apply(&mut next, change, context)?;
+        if let Some(body) = audit {
+            next.core_mut().append_audit_by(context.by, context.request, audit_scope, body);
+        }
+        Ok((next, outcome.unwrap_or(Outcome::Done(revision))))
+    }
+}
