@@ -10,7 +10,6 @@ use std::time::Duration;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::backends::local;
 use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
@@ -237,7 +236,8 @@ impl Mesh {
     }
 
     fn responds(&self, host: &str, port: u16, authority: &str, path: &str) -> bool {
-        let answer = self.net.host(host).run(|| http::get(local(port), authority, path));
+        let answer =
+            self.net.host(host).run(|| http::get(([127, 0, 0, 1], port).into(), authority, path));
         answer.is_ok_and(|answer| answer.status == 200)
     }
 
@@ -548,7 +548,10 @@ impl Agent {
     /// # Panics
     /// If the request fails.
     pub fn admin(&self, page: &str) -> String {
-        self.host.run(|| http::get(local(ADMIN_PORT), "localhost", page)).expect("admin page").body
+        self.host
+            .run(|| http::get(([127, 0, 0, 1], ADMIN_PORT).into(), "localhost", page))
+            .expect("admin page")
+            .body
     }
 }
 

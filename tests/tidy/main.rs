@@ -159,6 +159,7 @@ fn the_core_is_pure() {
         "imbl",
         "sha2",
         "smol_str",
+        "percent-encoding",
     ];
     let extra: Vec<_> = found.iter().filter(|name| !allowed.contains(&name.as_str())).collect();
     assert!(extra.is_empty(), "mesh-core may not depend on {extra:?}");

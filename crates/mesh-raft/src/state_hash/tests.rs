@@ -42,6 +42,9 @@ proptest! {
 /// the recorded logs.
 #[test]
 fn released_logs_replay_to_the_same_hashes() {
+    if std::env::var("MESH_GOLDEN").is_ok_and(|how| how == "release") {
+        record_release();
+    }
     let mut entries = 0;
     for file in std::fs::read_dir(RELEASES).unwrap() {
         let (file, mut bytes) = (file.unwrap().path(), Vec::new());
@@ -68,8 +71,6 @@ fn released_logs_replay_to_the_same_hashes() {
 }
 
 /// Records this release, for later ones to replay.
-#[test]
-#[ignore = "run once, on the commit of a release"]
 fn record_release() {
     let record = |(level, seed): (u32, u64)| {
         let mut fold = StateHash::default();

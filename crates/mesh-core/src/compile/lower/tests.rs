@@ -106,7 +106,7 @@ fn every_step_applies_to_the_same_resource() {
     let config = state.agent_config(&ResourceKey::Routes(name("a")), 3, &|_, _, _| None).unwrap();
     let Resource::Routes(routes) = &config.resource else { panic!("{config:?}") };
     assert_eq!(rules(&config).unwrap().rules, []);
-    let weighted = super::super::routes(&state.with_rollout_weights([&name("a")]), &name("a"));
+    let weighted = crate::compile::routes(&state.with_rollout_weights([&name("a")]), &name("a"));
     assert_eq!(routes.routes, weighted.unwrap().routes);
     assert_ne!(routes.routes, state.routes(&name("a")).unwrap().routes);
 }
@@ -131,7 +131,7 @@ fn older_agent_responds_with_503_instead_of_sending_a_secret() {
     let Resource::Routes(routes) = sent.resource else { panic!("{sent:?}") };
     let actions = &routes.routes[0].steering;
     assert!(actions.answer.is_some() && actions.headers.request.is_empty(), "{actions:?}");
-    let shown = super::super::routes(&world.state, &name("a")).unwrap().for_display();
+    let shown = crate::compile::routes(&world.state, &name("a")).unwrap().for_display();
     assert_eq!(shown.for_older_agent(), None);
 }
 
