@@ -158,7 +158,7 @@ mod tests {
     /// changes its line. Packages are installed only if their version differs, so a higher level
     /// needs a new version.
     const RELEASES: [(&str, u32, Option<usize>); 3] =
-        [("0.1.0", 3, Some(14)), ("0.1.1", 4, Some(39)), ("0.1.2", 5, None)];
+        [("0.1.0", 3, Some(14)), ("0.1.1", 4, Some(40)), ("0.1.2", 5, None)];
 
     #[test]
     fn higher_level_needs_a_new_version() {

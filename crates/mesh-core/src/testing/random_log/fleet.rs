@@ -104,11 +104,11 @@ pub(super) fn any_server(rng: &mut TestRng, state: &ClusterState) -> Proposal {
     match (rng.below(8), unused) {
         (0, _) => (CommandKind::RemoveServer1(name("ctl-2")), admin()),
         (1, _) => match behind {
-            Some(one) => {
+            Some(one) if rng.below(4) > 0 => {
                 (set_server_level(one.name.as_str(), next), Principal::Server(one.name.clone()))
             }
-            None if next > level => (CommandKind::SetFeatureLevel1(next), server()),
-            None => (set_server_level("ctl-1", level), server()),
+            _ if next > level => (CommandKind::SetFeatureLevel1(next), server()),
+            _ => (set_server_level("ctl-1", level), server()),
         },
         (_, Some(token)) => {
             let enrol = enrol_server(token.id.as_str(), "ctl-2", 110 + rng.byte(100));
