@@ -4,6 +4,7 @@
 //! names on `ClusterState` use the index, and give the same results.
 
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::ops::Deref;
 
 use crate::name::{ServiceName, SiteName};
@@ -123,7 +124,8 @@ impl<'a> PolicyView<'a> {
         indexed.into_iter().flatten().filter_map(object_at).chain(scanned.into_iter().flatten())
     }
 
-    /// Returns at least the shared objects of type `T` that have one of `keys`, in file order.
+    /// Returns at least the shared objects of type `T` that have one of `keys`: by file, and in
+    /// each file from the last to the first, which is the order that the API shows.
     fn shared<'k, T>(self, keys: impl Iterator<Item = Option<&'k str>>) -> Vec<Position<'a>> {
         if !self.state.may_have_shared_policy() {
             return Vec::new();
@@ -133,12 +135,12 @@ impl<'a> PolicyView<'a> {
             let positions = files.flat_map(|active| {
                 let (end, count) =
                     (active.file.objects.len(), active.file.shared_objects().count());
-                (end - count..end).map(move |position| (&**active, position))
+                (end - count..end).rev().map(move |position| (&**active, position))
             });
             return positions.collect();
         };
         let mut found: Vec<_> = keys.flat_map(|key| index.find::<T>(key)).collect();
-        found.sort_by_key(|(active, position)| (&active.file.name, *position));
+        found.sort_by_key(|(active, position)| (&active.file.name, Reverse(*position)));
         found
     }
 }
