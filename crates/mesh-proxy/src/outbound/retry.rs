@@ -126,7 +126,7 @@ impl RetryableBody {
         self.unsent.take().or_else(empty).or_else(replayed)
     }
 
-    /// Takes back the body of a failed attempt, if that left it `unread`.
+    /// Recovers the request body for a retry, if the failed attempt returned it in `unread`.
     fn restore(&mut self, unread: Option<Box<ProxyBody>>) {
         if let Some(body) = unread.filter(|_| self.replay.is_none()) {
             self.unsent = Some(*body);
