@@ -5,7 +5,7 @@ from scenes.ending import back_in, by_rpm, lintian, purge
 from scenes.failing import (
     cut_off, frozen, full_disk, long_off, one_way, unplugged, without_servers, wrong_clock,
 )
-from scenes.healing import healed, real_addresses
+from scenes.healing import healed, real_addresses, rules_at_boot
 from scenes.making import (
     adopted, again, bootstrap, calls, no_other_mesh, packages, playbooks, proposed, told_apart,
 )
@@ -20,14 +20,14 @@ from scenes.web_server import port_80
 SCENES = [
     packages, typed, newcomer, single_host, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
-    without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
+    rules_at_boot, without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     pools, host_group,
     purge, by_rpm, lintian,
 ]
 # Scenes that --short leaves out.
 LONG = SCENES[SCENES.index(upgrade) : SCENES.index(lintian)]
 # The scenes of --released.
-RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted]
+RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 # Scenes on hosts of their own, which go on beside the others.
 BESIDE = [typed, newcomer, single_host]
 # Scenes without which no other has anything to go by.

@@ -30,6 +30,31 @@ while True:
     connection.close()
 """
 CALLER = 'import socket; print(socket.create_connection(("greeter.mesh", 7070), 9).recv(99))'
+BOOT_ORDERS = {
+    # With cloud-init, the network is configured before sysinit.target.
+    "a network manager": "DefaultDependencies=no\nAfter=network-pre.target\nBefore=sysinit.target",
+    "a daemon": "After=network.target",
+}
+# The witness fails if it starts before the rules, and the delay keeps it from passing by luck.
+INSTALL_WITNESS = """
+cd /etc/systemd/system
+cat >witness.service <<END
+[Unit]
+{order}
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=nft list table inet mesh
+END
+systemctl add-wants multi-user.target witness.service
+mkdir -p mesh-net.service.d
+printf '%s\\n' [Service] 'ExecStartPre=sleep 2' >mesh-net.service.d/delay.conf
+"""
+REMOVE_WITNESS = """
+cd /etc/systemd/system
+rm -f witness.service multi-user.target.wants/witness.service mesh-net.service.d/delay.conf
+systemctl daemon-reload
+"""
 
 
 def healed(fleet: Fleet) -> None:
@@ -45,6 +70,24 @@ def healed(fleet: Fleet) -> None:
     fleet.sh("app-1", f"cat >/run/session.py <<'END'{SESSION}END")
     fleet.sh("app-1", "mesh exec shop -- python3 /run/session.py")
     fleet.calls_pass(30)
+
+
+def rules_at_boot(fleet: Fleet) -> None:
+    """At boot, the rules are active before the network and before the daemons that wait for it."""
+    show_state = "systemctl is-system-running --wait >&2 || true; systemctl is-active witness"
+    try:
+        for witness, order in BOOT_ORDERS.items():
+            fleet.sh("app-1", INSTALL_WITNESS.format(order=order))
+            fleet.lab("stop", "app-1")
+            fleet.lab("start", "app-1")
+            state = fleet.sh("app-1", show_state, check=False).strip()
+            expect(state == "active", f"{witness} did not find the rules: its unit is {state}")
+            report = fleet.sh("app-1", "systemd-analyze verify --man=no multi-user.target 2>&1")
+            expect("ordering cycle" not in report, report)
+    finally:
+        fleet.sh("app-1", REMOVE_WITNESS)
+    fleet.well(120)
+    fleet.calls_pass(60)
 
 
 def real_addresses(fleet: Fleet) -> None:
