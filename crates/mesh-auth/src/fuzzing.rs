@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use mesh_core::compile::EdgeIndex;
+use mesh_core::policy::IssuerOptions;
 use mesh_core::resource::ServiceEdge;
 use mesh_core::secret::{Secret, SecretId, SecretMeta, SecretValue};
 use mesh_core::state::MeshState;
@@ -64,6 +65,11 @@ pub fn endpoints(document: &[u8], issuer: &str) -> Vec<String> {
 pub fn is_signed(document: &[u8], token: &[u8]) -> bool {
     let keys = KeySet::default().update(&parse_json(document), UnixMillis(0)).unwrap_or_default();
     Jwt::parse(token).is_ok_and(|token| keys.find_signer(&token, UnixMillis(0)).is_some())
+}
+
+/// Returns the user that `token` names, for an issuer with the default settings.
+pub fn subject(token: &[u8]) -> Option<String> {
+    Jwt::parse(token).ok()?.subject(&IssuerOptions::default()).ok()
 }
 
 /// Compiles `state`, which has [`SAMPLE_POLICY`], with new secrets and `issuer` as the issuer's URL.

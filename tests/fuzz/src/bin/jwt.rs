@@ -3,7 +3,7 @@
 #![no_main]
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
-use mesh_auth::fuzzing::{endpoints, is_signed};
+use mesh_auth::fuzzing::{endpoints, is_signed, subject};
 use mesh_auth::unverified_claims;
 use mesh_http::message::is_value;
 
@@ -12,8 +12,12 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let [header, claims, document] = [(); 3].map(|()| lines.next().unwrap_or_default());
     let token = [header, claims, &[7; 64]].map(|part| BASE64.encode(part)).join(".");
     if let Ok(claims) = unverified_claims(&token) {
-        assert!(["iss", "aud", "exp"].iter().all(|name| claims.contains_key(*name)), "{claims:?}");
-        assert!(matches!(&claims["sub"][..], [subject] if is_value(subject.as_bytes())));
+        // Whether `aud` and `sub` are required depends on the issuer's settings.
+        assert!(["iss", "exp"].iter().all(|name| claims.contains_key(*name)), "{claims:?}");
+        if let Some(user) = subject(token.as_bytes()) {
+            assert!(is_value(user.as_bytes()), "{user:?}");
+            assert_eq!(claims["sub"], [user]);
+        }
     }
     assert!(!is_signed(document, token.as_bytes()));
     for url in endpoints(document, "https://login.test") {
