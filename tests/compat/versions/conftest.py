@@ -32,7 +32,9 @@ def upgraded(
     """The unpacked archive, with the binaries under test. No process of the mesh runs yet."""
     with deploy(tmp_path_factory.mktemp("upgraded"), binaries) as mesh:
         mesh.unpack(archive)
-        mesh.processes.env.update(clock_at(mesh.expected["time"] + 60))
+        clock = clock_at(mesh.expected["time"] + 60)
+        for one in (mesh, mesh.peer):
+            one.processes.env.update(clock)
         yield mesh
 
 

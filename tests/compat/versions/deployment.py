@@ -59,6 +59,9 @@ class Application(BaseHTTPRequestHandler):
 class Deployment(Cluster):
     """The service `web` on the node "caller" may read from `orders` on the node "callee"."""
 
+    peer: Cluster
+    """A second mesh in a subdirectory, which exists from feature level 5 on."""
+
     def populate(self) -> None:
         """Applies the policy, adds both hosts, and waits until a request passes through them."""
         self.mesh("apply", self.processes.write("policy/orders.toml", POLICY), "-m", "add orders")
@@ -77,11 +80,12 @@ class Deployment(Cluster):
     def unpack(self, archive: Path) -> None:
         """Takes over the files of a recording, which another user made in another directory."""
         self.processes.run("tar", "--no-same-owner", "-xzpf", archive)
-        for config in [*self.home.glob("*.toml"), *self.home.glob("*/agent.toml")]:
+        for config in [*self.home.rglob("meshd.toml"), *self.home.rglob("agent.toml")]:
             config.write_text(config.read_text().replace(self.expected["home"], str(self.home)))
         for file in self.home.glob("caller/services.d/*.toml"):
             file.write_text(file.read_text().replace('user = "0"', f'user = "{os.getuid()}"'))
         self.load()
+        self.peer.load()
 
     @property
     def expected(self) -> Any:
@@ -131,4 +135,9 @@ def deploy(directory: Path, binaries: Path, ports: range = NEW_PORTS) -> Iterato
             Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
             stack.callback(server.shutdown)
         processes = stack.enter_context(Processes(directory))
-        yield Deployment(processes, binaries, servers=0, next_port=iter(ports).__next__)
+        # An agent that runs as root and finds no helper would change this machine's nftables rules.
+        processes.env["MESH_AGENT_FIREWALL_SOCKET"] = os.devnull
+        mesh = Deployment(processes, binaries, servers=0, next_port=iter(ports).__next__)
+        peer_processes = stack.enter_context(Processes(directory / "east"))
+        mesh.peer = Cluster(peer_processes, binaries, servers=0, next_port=mesh.next_port)
+        yield mesh

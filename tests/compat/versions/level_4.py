@@ -1,6 +1,6 @@
 """Makes a deployment store everything that feature level 4 added, for make_fixture.py.
 
-The service `probe` on the node "front" calls the services on the node "back". test_level_4.py
+The service `probe` on the node "front" calls the services on the node "back". test_upgrade.py
 checks what is stored here.
 """
 
@@ -100,7 +100,6 @@ def record_for_checkpoint(mesh: Deployment) -> None:
     join_group(mesh)
     mesh.mesh("login", "--name", "alice", "--login-file", mesh.home / "login.json")
     change_every_table(mesh, "first", instances=1)
-    apply_with_gate(mesh, "probe")
 
 
 def record_for_log(mesh: Deployment) -> None:
@@ -124,8 +123,6 @@ def record_for_log(mesh: Deployment) -> None:
     processes.write("addresses.json", json.dumps({"dns": virtual_ip, "consul": addresses}))
 
     change_every_table(mesh, "second", instances=2)
-    # This gate fails as soon as `probe` calls the service.
-    apply_with_gate(mesh, "mistyped")
     wait_for(mesh, "accounts", 200, bearer(mesh, "user.jwt"))
     wait_for(mesh, "shop-front", 200)
     processes.wait_until("the new listing is used", lambda: port_of("shop-listed") == CANARY)
@@ -295,11 +292,11 @@ def usage(mesh: Deployment, tenants: str) -> int:
     return sum(row["requests"] for row in rows if f'"{tenants}' in json.dumps(row))
 
 
-def look_up(name: str) -> str:
+def look_up(name: str, port: int = DNS) -> str:
     """Returns the address of `name` according to the agent's DNS server."""
     labels = b"".join(bytes([len(label)]) + label for label in name.encode().split(b"."))
     with socket.socket(type=socket.SOCK_DGRAM) as client:
         client.settimeout(60)
         header = bytes.fromhex("0001 0100 0001 0000 0000 0000")
-        client.sendto(header + labels + bytes.fromhex("00 0001 0001"), (LOOPBACK, DNS))
+        client.sendto(header + labels + bytes.fromhex("00 0001 0001"), (LOOPBACK, port))
         return socket.inet_ntoa(client.recv(512)[-4:])

@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from versions import level_4
+from versions import level_4, level_5
 from versions.deployment import RECORDED_PORTS, REQUESTS, Deployment, deploy
 
 CHECKPOINT_EVERY = 100
@@ -20,7 +20,7 @@ CHECKPOINT_EVERY = 100
 QUERIES = ("log --limit 200", "get", "tokens", "audit list --what policy", "ca status")
 """Commands whose output must survive an upgrade."""
 
-LEVELS = {4: level_4}
+LEVELS = {4: level_4, 5: level_5}
 """The modules that store what each feature level added."""
 
 
@@ -47,9 +47,15 @@ def fill(mesh: Deployment) -> None:
     features = [module for level, module in LEVELS.items() if level <= mesh.level()]
     for module in features:
         module.record_for_checkpoint(mesh)
+    # A pending version comes last, because it blocks all other policy changes.
+    if level_4 in features:
+        level_4.apply_with_gate(mesh, "probe")
     write_checkpoint(mesh)
     for module in features:
         module.record_for_log(mesh)
+    if level_4 in features:
+        # This gate fails as soon as `probe` calls the service.
+        level_4.apply_with_gate(mesh, "mistyped")
 
     for _ in range(REQUESTS):
         assert (mesh.status("/public"), mesh.status("/private")) == (200, 403)

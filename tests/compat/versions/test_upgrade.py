@@ -12,15 +12,17 @@ from typing import Any
 
 import pytest
 
-from harness.consul_api import ConsulApi, send, wait_for_api
-from harness.processes import is_listening
+from harness import company
+from harness.consul_api import ConsulApi, send, wait_for_api, wait_for_kv
+from harness.processes import LOOPBACK, is_listening
 from harness.releases import FIRST_RELEASE, FIXTURES, released_binaries
-from versions import level_4
+from versions import level_4, level_5
 from versions.deployment import APPLICATION, CANARY, POLICY, REQUESTS, Deployment
 from versions.level_4 import bearer, call, port_of, visit, wait_for
 
 every_release = pytest.mark.parametrize("release", FIXTURES)
-since_level_4 = pytest.mark.parametrize("release", [it for it in FIXTURES if it != FIRST_RELEASE])
+since_level_4 = pytest.mark.parametrize("release", list(FIXTURES)[1:])
+since_level_5 = pytest.mark.parametrize("release", list(FIXTURES)[2:])
 
 DISCARDED = re.compile(r" ERROR | WARN .* ignoring ")
 
@@ -28,6 +30,7 @@ VOLATILE = {
     "audit": "revision head",
     "ca": "live away",
     "group": "state",
+    "peer": "state at error",
     "rollout": "instances requests mean_latency_us",
     "scale": "complete running ready slots reason metrics available reporting",
     "service": "healthy modified state",
@@ -101,7 +104,7 @@ def assert_output_is_unchanged(mesh: Deployment, commands: Iterable[str]) -> Non
 
 
 def assert_nothing_was_discarded(mesh: Deployment) -> None:
-    for log in mesh.home.glob("*.log"):
+    for log in [*mesh.home.glob("*.log"), *mesh.peer.home.glob("*.log")]:
         errors = [line for line in log.read_text().splitlines() if DISCARDED.search(line)]
         assert not errors, f"{log.name}: {errors}"
     # A server that cannot read its checkpoint sets it aside, and may recover from its log.
@@ -225,19 +228,67 @@ def test_every_feature_works(release: str, old: str, upgraded: Deployment) -> No
 
 @since_level_4
 def test_server_is_rebuilt_from_its_backup(upgraded: Deployment) -> None:
-    (upgraded.home / "server").rename(upgraded.home / "lost")
-    upgraded.mesh("server", "recover", "--config=meshd.toml", "--backup=backup.snap", "--yes")
-    upgraded.start_server()
+    rebuild_server(upgraded)
     # A backup has neither recorded requests nor the state of instances.
     tables = [it for it in level_4.QUERIES if not it.startswith(("suggest", "service"))]
     assert_output_is_unchanged(upgraded, tables)
     assert_nothing_was_discarded(upgraded)
 
 
-def start_hosts(mesh: Deployment, binaries: Path | None) -> None:
+@since_level_5
+@pytest.mark.parametrize("old", ["nothing", "agents", "server", "peer"])
+def test_level_5_features_work(release: str, old: str, upgraded: Deployment) -> None:
+    """They work from the agents' own files, then with the servers, and then after a restore."""
+    mesh = upgraded
+    released = {} if old == "nothing" else {old: released_binaries(release)}
+    start_level_5_hosts(mesh, released.get("agents"), released.get("peer"))
+    check_level_5_traffic(mesh)
+
+    mesh.start_server(binaries=released.get("server"))
+    mesh.peer.start_server(binaries=released.get("peer"))
+    mesh.wait_for_agents()
+    check_level_5_tables(mesh)
+    check_sessions_and_locks(mesh)
+
+    mesh.mesh("consul", "kv", "put", "app/first/value", "changed")
+    mesh.mesh("snapshot", "restore", "--yes", "backup.snap")
+    mesh.wait_for_agents()
+    check_level_5_tables(mesh)
+    check_sessions_and_locks(mesh)
+    check_peer_follows_changes(mesh)
+    check_level_5_traffic(mesh)
+    assert_nothing_was_discarded(mesh)
+
+
+@since_level_5
+def test_rebuilt_server_has_the_level_5_tables(upgraded: Deployment) -> None:
+    """Such a recovery ends all sessions."""
+    mesh = upgraded
+    rebuild_server(mesh)
+    mesh.peer.start_server()
+    mesh.peer.start_agent("host")
+    check_level_5_tables(mesh)
+    assert mesh.query("consul", "kv", "status")["locks"] == []
+    assert level_5.run_as(mesh, "second", "get").returncode != 0
+    level_5.log_in(mesh, "second", "new")
+    check_peer_follows_changes(mesh)
+    assert_nothing_was_discarded(mesh)
+
+
+def rebuild_server(mesh: Deployment) -> None:
+    (mesh.home / "server").rename(mesh.home / "lost")
+    mesh.mesh("server", "recover", "--config=meshd.toml", "--backup=backup.snap", "--yes")
+    mesh.start_server()
+
+
+def require_root() -> None:
     if os.getuid() != 0:
         missing = pytest.fail if os.environ.get("MESH_TESTS_REQUIRE") == "all" else pytest.skip
-        missing("only root may declare pools and exec checks")
+        missing("only root may declare pools, exec checks and Unix sockets")
+
+
+def start_hosts(mesh: Deployment, binaries: Path | None) -> None:
+    require_root()
     mesh.start_systemd("back")
     for host in mesh.hosts:
         mesh.start_agent(host, binaries)
@@ -291,3 +342,100 @@ def answers(address: tuple[str, int]) -> bool:
         return send(address, "GET", "/").status == 200
     except ConnectionError:
         return False
+
+
+def start_level_5_hosts(mesh: Deployment, own: Path | None, peer: Path | None) -> None:
+    require_root()
+    for host in level_5.HOSTS:
+        mesh.start_agent(host, own)
+    mesh.peer.start_agent("host", peer)
+
+
+def check_level_5_traffic(mesh: Deployment) -> None:
+    wait_until, seen_by = mesh.processes.wait_until, level_5.wait_for
+
+    def status(service: str, path: str = "/", headers: dict[str, str] | None = None) -> int:
+        return level_5.send(level_5.UPSTREAMS[service], path, headers).status
+
+    # Only the mandatory rule denies anything in audit mode, and "/old" is rewritten to its path.
+    seen_by(mesh, "store-pages")
+    paths = ("/actuator", "/old", "/manual")
+    assert [status("store-pages", path) for path in paths] == [403, 403, 307]
+    user = bearer(mesh, "user.jwt")
+    assert seen_by(mesh, "store-users", "/", user)["x-plan"] == "gold"
+    assert status("store-users", "/basic", user) == 403
+    for name in level_5.STEPS:
+        seen_by(mesh, "store-keys", "/", bearer(mesh, f"bulk-{name}.key"))
+    assert seen_by(mesh, "store-versioned")["port"] == CANARY
+
+    wait_until("a wildcard matches", lambda: level_5.tunnel("localhost", APPLICATION).status == 200)
+    assert "403" in level_5.tunnel("a.closed.test", APPLICATION).text
+    # Only the egress gateway has this secret.
+    assert seen_by(mesh, "store-billing")["authorization"] == "Bearer second"
+
+    assert "prompt=consent" in wait_until("a login starts", lambda: level_5.start_login(mesh))
+    page = send((LOOPBACK, level_5.HTTP), "GET", "/actuator", Host="any.test", Accept="text/html")
+    assert (page.text, page.headers["x-frame-options"]) == ("<h1>Sorry</h1>", "DENY")
+
+    for service in ("stock-east", "store-stock"):
+        assert seen_by(mesh, service)["x-mesh-caller"].endswith("/dc/west/svc/app")
+    wait_until("east calls this mesh", lambda: level_5.send(level_5.FROM_EAST).status == 200)
+
+    identity = company.export(mesh, "client", "app") / "identity.pem"
+    mesh.processes.run(
+        "openssl", "verify", "-CAfile", "client/ca.pem", "-untrusted", identity, identity
+    )
+    consul = ConsulApi(level_5.CONSUL)
+    wait_for_api(mesh, consul)
+    check_cluster(mesh, consul)
+    for name in level_5.STEPS:
+        assert consul.get(f"agent/service/job-{name}").json["Weights"]["Warning"] == 2
+    assert consul.get("agent/checks").json["disk"]["Status"] == "passing"
+
+
+def check_cluster(mesh: Deployment, consul: ConsulApi) -> None:
+    """A further port is open, and a member's address reaches it although it fails its check."""
+    assert level_5.wait_for(mesh, "store-db")["port"] == APPLICATION
+    further = (level_4.look_up("store-db.mesh", level_5.DNS), CANARY)
+    members = [entry["Service"] for entry in consul.get("health/service/store-db").json]
+    [failing] = ((one["Address"], one["Port"]) for one in members if "failing" in one["ID"])
+    mesh.processes.wait_until("both respond", lambda: answers(further) and answers(failing))
+    assert send(further, "GET", "/").json["port"] == CANARY
+    assert failing not in consul.addresses("store-db").values()
+
+
+def check_level_5_tables(mesh: Deployment) -> None:
+    assert company.chain_serial(mesh) == (mesh.home / "chain.serial").read_text()
+    for name in level_5.STEPS:
+        assert mesh.mesh("consul", "kv", "get", f"app/{name}/value").stdout == name
+    assert import_from_east(mesh)["endpoints"] == 1
+    assert_output_is_unchanged(mesh, ["rollout history", "server kek status"])
+    rejected = mesh.processes.write("policy/versioned.toml", level_5.ROLLOUT.format("v2", "v1"))
+    assert "release_conflict" in mesh.mesh("plan", rejected, check=False).stderr
+
+
+def check_sessions_and_locks(mesh: Deployment) -> None:
+    consul = ConsulApi(level_5.CONSUL)
+    wait_for_kv(mesh, consul, "app/none")
+    rival = consul.put("session/create").json["ID"]
+    for name in level_5.STEPS:
+        assert level_5.run_as(mesh, name, "get").returncode == 0
+        assert level_5.run_as(mesh, f"{name}-revoked", "get").returncode != 0
+        holder = consul.get(f"kv/app/{name}/lock?raw").text
+        assert consul.get(f"kv/app/{name}/lock").json[0]["Session"] == holder
+        assert consul.put(f"session/renew/{holder}").json[0]["Name"] == name
+        assert consul.put(f"kv/app/{name}/lock?acquire={rival}", "").json is False
+
+
+def check_peer_follows_changes(mesh: Deployment) -> None:
+    """The servers of both meshes still trust each other."""
+    for verb, usable in (("drain", 0), ("undrain", 1)):
+        mesh.peer.mesh("node", verb, "host")
+        mesh.processes.wait_until(
+            f"{usable} endpoints are usable", lambda n=usable: import_from_east(mesh)["usable"] == n
+        )
+
+
+def import_from_east(mesh: Deployment) -> Any:
+    [east] = (peer for peer in mesh.query("peer", "list") if peer["name"] == "east")
+    return east["imports"][0]
