@@ -8,7 +8,7 @@ from fleet import AGENTS, HERE, HOSTS, ROOT, Fleet, eventually, expect, run
 
 from scenes.making import FIRST, NEXT, applications, build, strip_binaries
 
-VERSION, COMMIT = "0.1.1", "5f5854d9"
+VERSION, COMMIT, LEVEL = "0.1.2", "65dcb2a0", 5
 
 
 def released(fleet: Fleet) -> None:
@@ -32,7 +32,7 @@ def released(fleet: Fleet) -> None:
     fleet.play(str(tree / "ansible/bootstrap.yml"), "-e", f"mesh_packages={tree}/packages")
     fleet.lab("push", "ctl-1", str(HERE / "policy.toml"), "/root/policy.toml")
     fleet.mesh("apply /root/policy.toml && mesh wait")
-    eventually("the mesh is at that release's level", 30, lambda: feature_level(fleet) == 4)
+    eventually("the mesh is at that release's level", 30, lambda: feature_level(fleet) == LEVEL)
 
 
 def released_rules(fleet: Fleet) -> None:
@@ -46,7 +46,7 @@ def released_rules(fleet: Fleet) -> None:
 
 def upgraded(fleet: Fleet) -> None:
     """The level rises, and the rules and the backup of the previous release still work."""
-    eventually("the feature level rises", 30, lambda: feature_level(fleet) > 4)
+    eventually("the feature level rises", 30, lambda: feature_level(fleet) > LEVEL)
     for host in AGENTS:
         version = fleet.sh(host, "mesh-agent --version")
         expect(FIRST in version, f"{host} has {version}")
