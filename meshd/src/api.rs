@@ -44,6 +44,7 @@ mod request;
 mod rollouts;
 mod rules;
 mod scale;
+#[cfg(test)]
 mod schema;
 mod scrape;
 mod secrets;

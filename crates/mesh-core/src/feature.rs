@@ -9,10 +9,10 @@
 use std::fmt;
 
 /// The highest feature level that this release supports.
-pub(crate) const FEATURE_LEVEL: u32 = 5;
+pub(crate) const FEATURE_LEVEL: u32 = 6;
 
 /// Each earlier release with its feature level.
-const EARLIER_RELEASES: [(&str, u32); 2] = [("0.1.0", 3), ("0.1.1", 4)];
+const EARLIER_RELEASES: [(&str, u32); 3] = [("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5)];
 
 /// Returns the feature level of the release `version`. One that is unknown here is newer.
 pub(crate) fn level_of_release(version: &str) -> u32 {
@@ -128,9 +128,9 @@ features! {
     EgressGateways = (5, Denies, "egress gateways"),
     Peers = (5, Ignores, "peers, imports and failover"),
     #[cfg(test)]
-    SampleRestriction = (5, Denies, "a restriction that only tests have"),
+    SampleRestriction = (6, Denies, "a restriction that only tests have"),
     #[cfg(test)]
-    SampleSetting = (5, Ignores, "a setting that only tests have"),
+    SampleSetting = (6, Ignores, "a setting that only tests have"),
 }
 
 impl Feature {
@@ -198,8 +198,12 @@ mod tests {
     /// Each release with its feature level and its number of features. A release that is out never
     /// changes its line. Packages are installed only if their version differs, so a higher level
     /// needs a new version.
-    const RELEASES: [(&str, u32, Option<usize>); 3] =
-        [("0.1.0", 3, Some(14)), ("0.1.1", 4, Some(40)), ("0.1.2", 5, None)];
+    const RELEASES: [(&str, u32, Option<usize>); 4] = [
+        ("0.1.0", 3, Some(14)),
+        ("0.1.1", 4, Some(40)),
+        ("0.1.2", 5, Some(69)),
+        ("0.1.3", 6, None),
+    ];
 
     #[test]
     fn higher_level_needs_a_new_version() {

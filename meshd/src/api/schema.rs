@@ -74,7 +74,6 @@ fn strip_doc_links(schema: &mut Schema) {
 
 /// Validates `value` against a schema that this module generates. The error names the location of
 /// the mismatch.
-#[cfg(test)]
 pub(super) fn check(value: &Value, schema: &Value, at: &str) -> Result<(), String> {
     static ALL: std::sync::LazyLock<Map<String, Value>> = std::sync::LazyLock::new(schemas);
     if let Some(name) = schema["$ref"].as_str() {

@@ -60,7 +60,7 @@ sample_restriction = true
 
 fn mesh() -> ClusterState {
     let mut world = World::new();
-    world.level(5);
+    world.level(6);
     world.policy("a.toml", POLICY);
     world.state.into()
 }
@@ -118,19 +118,19 @@ fn misplaced_and_misspelled_keys_are_errors() {
 #[test]
 fn keys_enter_the_log_only_at_their_level() {
     let mut world = World::new();
-    world.level(4);
+    world.level(5);
     for table in POLICY.split("\n\n").filter(|table| table.contains("sample_")) {
         let site = "[site.routed]\ngateway = 'edge'\nhosts = ['b.test']\ntls = false\nto = 'web'\n";
         let policy = format!("{site}{table}");
         let outcome = world.apply(&admin(), files(vec![file("a.toml", &policy)], &[]));
-        assert_eq!(outcome, Outcome::Rejected(Rejected::FeatureLevel { now: 4, found: 5 }));
+        assert_eq!(outcome, Outcome::Rejected(Rejected::FeatureLevel { now: 5, found: 6 }));
     }
-    assert_eq!(mesh().level(), 5);
+    assert_eq!(mesh().level(), 6);
 }
 
 #[test]
 fn callers_get_the_keys_of_routes_and_older_ones_a_503() {
-    let [new, old] = [5, 4].map(|level| config(ResourceKey::Routes(name("web")), level));
+    let [new, old] = [6, 5].map(|level| config(ResourceKey::Routes(name("web")), level));
     let options = new.options.unwrap().options;
     assert_eq!((options.routes.len(), options.rules.len()), (2, 0));
     let Resource::Routes(routes) = old.resource else { panic!("{old:?}") };
@@ -140,10 +140,10 @@ fn callers_get_the_keys_of_routes_and_older_ones_a_503() {
 #[test]
 fn hosts_get_the_keys_of_rules_and_older_ones_lose_the_allow() {
     let key = ResourceKey::Access(name("web"));
-    let options = config(key.clone(), 5).options.unwrap();
+    let options = config(key.clone(), 6).options.unwrap();
     assert_eq!(options.options.rules.len(), 2);
     assert_eq!(Resource::Options(options).key(), key);
-    for level in [3, 4] {
+    for level in [3, 4, 5] {
         let old = config(key.clone(), level);
         let Resource::Access(access) = old.resource else { panic!("{old:?}") };
         let ids: Vec<_> = access.rules.iter().map(|rule| rule.id.to_string()).collect();
@@ -154,7 +154,7 @@ fn hosts_get_the_keys_of_rules_and_older_ones_lose_the_allow() {
 
 #[test]
 fn callers_of_an_external_service_get_the_keys_of_its_rules() {
-    let [new, old] = [5, 4].map(|level| config(ResourceKey::Routes(name("mail")), level));
+    let [new, old] = [6, 5].map(|level| config(ResourceKey::Routes(name("mail")), level));
     assert_eq!(new.options.unwrap().options.rules.len(), 1);
     let Resource::Routes(routes) = old.resource else { panic!("{old:?}") };
     assert_eq!((routes.outside.unwrap().access.rules, old.options), (vec![], None));
@@ -162,7 +162,7 @@ fn callers_of_an_external_service_get_the_keys_of_its_rules() {
 
 #[test]
 fn older_gateway_serves_neither_a_restricted_site_nor_a_restricted_route() {
-    let [new, old] = [5, 4].map(|level| config(ResourceKey::Access(name("edge")), level));
+    let [new, old] = [6, 5].map(|level| config(ResourceKey::Access(name("edge")), level));
     assert_eq!((new.edge.unwrap().sites.len(), new.options.unwrap().options.sites.len()), (2, 2));
     let sites = old.edge.unwrap().sites;
     let served: Vec<_> =
