@@ -3,8 +3,11 @@
 //! serde compiles a type's code once for every reader and writer type that it meets. This module
 //! therefore has exactly one of each, and nothing else calls rmp-serde.
 
+mod decoder;
+
 use std::io::{self, Write};
 
+use decoder::Decoder;
 use mesh_core::stream::{Decode, Encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -136,11 +139,12 @@ impl Write for CountingWriter {
 /// Returns a `PackError` if the value has another type, is nested deeper than `DEPTH_MAX`, or is
 /// followed by more bytes. Unknown fields are errors if the type denies them.
 pub fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, PackError> {
-    let mut rest = bytes;
-    let mut deserializer = rmp_serde::Deserializer::new(&mut rest);
-    deserializer.set_max_depth(DEPTH_MAX);
-    let value = T::deserialize(&mut deserializer).map_err(PackError::Read)?;
-    if rest.is_empty() { Ok(value) } else { Err(PackError::Trailing(rest.len())) }
+    let mut decoder = Decoder::new(bytes);
+    let value = T::deserialize(&mut decoder).map_err(PackError::Read)?;
+    match decoder.rest.len() {
+        0 => Ok(value),
+        trailing => Err(PackError::Trailing(trailing)),
+    }
 }
 
 /// The MessagePack codec for message bodies on the agent stream.
