@@ -47,27 +47,36 @@ impl Invocation {
         }
     }
 
+    /// Parses `words` for the released commands and `additions`.
     pub(crate) fn parse_with(
         additions: &[Addition], words: impl IntoIterator<Item = OsString>,
     ) -> Result<Self, clap::Error> {
-        let released = command_tree(additions);
-        let words = spellings::to_visible(&released, words.into_iter().collect());
-        let checked =
-            args::help::format(spellings::visible_tree(&released)).try_get_matches_from(&words);
-        let words = spellings::to_released(&released, words);
-        if let Err(mut error) = checked {
-            spellings::correct_tip(&released, &words, &mut error);
-            return Err(args::help::reword_number_error(error));
-        }
-        let matches = released.try_get_matches_from(words)?;
-        let selected = additions.iter().find_map(|added| Some((added, added.matches(&matches)?)));
-        let action = match selected.and_then(|(added, _)| added.run) {
+        let tree = command_tree(additions);
+        let words = to_released_spelling(&tree, words.into_iter().collect())?;
+        let matches = tree.try_get_matches_from(words)?;
+        let addition = additions.iter().find(|addition| addition.matches(&matches).is_some());
+        let action = match addition.and_then(|addition| addition.run) {
             Some(run) => Action::Added(run),
             None => Action::Released(Box::new(args::read_command(&matches)?)),
         };
-        let global = args::read_global(&matches)?;
-        Ok(Self { global, action, added_args: selected.map(|(_, args)| args.clone()) })
+        let added_args = addition.and_then(|addition| addition.matches(&matches)).cloned();
+        Ok(Self { global: args::read_global(&matches)?, action, added_args })
     }
+}
+
+/// Returns `words`, which may have any spelling, as the `released` tree spells them.
+///
+/// They are checked against the visible tree, so that help and errors show only visible spellings.
+fn to_released_spelling(
+    released: &clap::Command, words: Vec<OsString>,
+) -> Result<Vec<OsString>, clap::Error> {
+    let visible_words = spellings::to_visible(released, words);
+    let visible_tree = args::help::format(spellings::visible_tree(released));
+    let usage_error = visible_tree.try_get_matches_from(&visible_words).err();
+    let released_words = spellings::to_released(released, visible_words);
+    let Some(mut error) = usage_error else { return Ok(released_words) };
+    spellings::correct_tip(released, &released_words, &mut error);
+    Err(args::help::reword_number_error(error))
 }
 
 #[cfg(test)]

@@ -201,45 +201,58 @@ impl PoolManager {
 fn advance(
     pool: &mut ManagedPool, spec: &Pool, usable: &[u16], health: &Report, is_in_service: bool,
 ) -> bool {
-    let ManagedPool { slots, gate, .. } = pool;
-    let passing = |ports: Vec<u16>| {
-        ports.into_iter().filter(|port| passes(spec, *port, health)).collect::<Vec<_>>()
-    };
-    pool.capacity = usable.len() + slots.stored.phases.len();
-    if gate.is_holding() {
-        slots.wake();
+    pool.capacity = usable.len() + pool.slots.stored.phases.len();
+    if pool.gate.is_holding() {
+        pool.slots.wake();
     }
-    let mut failing = slots.ports(SlotPhase::Serving);
-    failing.retain(|port| {
-        let known = spec.slot_id(*port).and_then(|id| health.get(&id));
-        is_in_service && known.is_some_and(|one| one.health == Health::Critical)
-    });
-    let (ready, patience) =
-        (passing(slots.ports(SlotPhase::Serving)), Duration::from_millis(spec.start_timeout_ms));
-    slots.plan(usable, &SlotHealth { ready, failing, patience }, Instant::now());
-    let StoredPool { phases, origins, .. } = &mut slots.stored;
-    origins.retain(|port, _| phases.contains_key(port));
-    let unknown = Vec::from_iter(phases.keys().filter(|port| !origins.contains_key(port)));
-    origins.extend(
-        unknown
-            .into_iter()
-            .filter_map(|port| Some((*port, SlotOrigin::of(&spec.slot(*port)?.file)))),
-    );
-    let serving = slots.ports(SlotPhase::Serving);
-    let ready = passing(serving.clone());
-    let can_serve = !ready.is_empty() || (serving.is_empty() && !slots.is_backing_off());
-    let wakes = slots.stored.wake && is_in_service && can_serve;
-    gate.set_targets(GateTargets {
-        running: serving
-            .into_iter()
-            .chain(slots.ports(SlotPhase::Draining))
-            .map(|port| address(spec, port))
-            .collect(),
+    let slot_health = serving_health(pool, spec, health, is_in_service);
+    pool.slots.plan(usable, &slot_health, Instant::now());
+    update_origins(&mut pool.slots.stored, spec);
+
+    let serving = pool.slots.ports(SlotPhase::Serving);
+    let ready = passing_ports(spec, &serving, health);
+    let can_serve = !ready.is_empty() || (serving.is_empty() && !pool.slots.is_backing_off());
+    let wakes = pool.slots.stored.wake && is_in_service && can_serve;
+    let running = serving.into_iter().chain(pool.slots.ports(SlotPhase::Draining));
+    pool.gate.set_targets(GateTargets {
+        running: running.map(|port| address(spec, port)).collect(),
         ready: ready.iter().map(|port| address(spec, *port)).collect(),
-        holds: wakes || !slots.ports(SlotPhase::Starting).is_empty(),
+        holds: wakes || !pool.slots.ports(SlotPhase::Starting).is_empty(),
     });
     pool.ready = ready.len();
     wakes
+}
+
+/// Returns which of the serving slots are ready, and which fail. Out of service, none counts as failing.
+fn serving_health(
+    pool: &ManagedPool, spec: &Pool, health: &Report, is_in_service: bool,
+) -> SlotHealth {
+    let serving = pool.slots.ports(SlotPhase::Serving);
+    let is_failing = |port: &u16| {
+        let instance = spec.slot_id(*port).and_then(|id| health.get(&id));
+        is_in_service && instance.is_some_and(|instance| instance.health == Health::Critical)
+    };
+    SlotHealth {
+        ready: passing_ports(spec, &serving, health),
+        failing: serving.into_iter().filter(is_failing).collect(),
+        patience: Duration::from_millis(spec.start_timeout_ms),
+    }
+}
+
+/// Records the definition that each new slot starts with, and forgets those of stopped slots.
+fn update_origins(StoredPool { phases, origins, .. }: &mut StoredPool, spec: &Pool) {
+    origins.retain(|port, _| phases.contains_key(port));
+    for port in phases.keys() {
+        if !origins.contains_key(port)
+            && let Some(slot) = spec.slot(*port)
+        {
+            origins.insert(*port, SlotOrigin::of(&slot.file));
+        }
+    }
+}
+
+fn passing_ports(pool: &Pool, ports: &[u16], health: &Report) -> Vec<u16> {
+    ports.iter().copied().filter(|port| passes(pool, *port, health)).collect()
 }
 
 /// `health` may not have caught up with a slot that has just started or returned from draining.

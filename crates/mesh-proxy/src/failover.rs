@@ -16,7 +16,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_http::message::Fields;
 use mesh_link::{Code, LinkError, Target, TcpOpen};
-use site::{ProbeResult, Site};
+use site::{ProbeResult, Site, UnlistedFailure};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::RequestError;
@@ -141,7 +141,7 @@ fn conditions(
         let Some(site) = sites.get(name).filter(|_| share(name) < 1.0) else { continue };
         let cause = site.failure().map_or_else(
             || "it has too few usable endpoints, or has only just recovered".to_owned(),
-            |(_, text)| text,
+            |failure| failure.example,
         );
         let message = format!(
             "it sends {:.0}% of its calls for {name} to {to}: {cause}",
@@ -153,10 +153,10 @@ fn conditions(
     let standbys: BTreeSet<_> = chains.iter().flat_map(|chain| &chain[1..]).collect();
     for (name, site) in sites {
         let is_standby = standbys.contains(&name);
-        if let Some((count, cause)) =
+        if let Some(UnlistedFailure { count, example }) =
             site.failure().filter(|_| is_standby || config.snapshot.is_import(name))
         {
-            let message = format!("it cannot use {count} of the endpoints of {name}: {cause}");
+            let message = format!("it cannot use {count} of the endpoints of {name}: {example}");
             let fix =
                 "check that instance, and that this host can connect to the agent's port there"
                     .to_owned();

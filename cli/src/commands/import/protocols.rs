@@ -30,10 +30,19 @@ impl Protocols {
 
     /// Gives both services of each link the same protocol, as Consul requires.
     pub(super) fn spread(&mut self, links: &[(&String, &String)]) {
-        let both_ways = || links.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]);
-        while both_ways().fold(false, |has_changed, (from, to)| {
-            let protocol = self.get(from).filter(|protocol| protocol != "tcp");
-            protocol.is_some_and(|protocol| self.assume(to, &protocol)) || has_changed
-        }) {}
+        // A protocol crosses at least one more link in each round.
+        let mut has_changed = true;
+        while has_changed {
+            has_changed = false;
+            for (a, b) in links {
+                has_changed |= self.pass_on(a, b);
+                has_changed |= self.pass_on(b, a);
+            }
+        }
+    }
+
+    /// Gives the protocol of `from` to `to`, unless that is TCP, and returns whether it did.
+    fn pass_on(&mut self, from: &str, to: &str) -> bool {
+        self.get(from).is_some_and(|protocol| protocol != "tcp" && self.assume(to, &protocol))
     }
 }

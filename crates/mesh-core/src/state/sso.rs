@@ -126,6 +126,7 @@ fn replace_method(
     Ok(entry_body(action, name, before, after))
 }
 
+/// Adds `session`. Its credential was checked against the method as of the revision `seen`.
 fn start_session(
     store: &mut SsoStore, session: &SsoSession, seen: Revision,
 ) -> Result<EntryBody, Rejected> {
@@ -136,19 +137,25 @@ fn start_session(
     if store.sessions.contains_key(id) {
         return Err(Rejected::Exists { what: "token".to_owned(), name: id.to_string() });
     }
-    let of_method = || store.sessions().filter(|one| one.method == *method);
-    let own = || of_method().filter(|one| one.subject == *subject);
-    let oldest = own().min_by_key(|one| one.expires_at).map(|one| one.id.clone());
-    match oldest.filter(|_| own().count() >= SESSIONS_PER_SUBJECT_MAX) {
-        Some(oldest) => drop(store.sessions.remove(&oldest)),
-        None => {
-            let what = format!("number of sessions of the auth method {method}");
-            at_most(&what, of_method().count() + 1, SESSIONS_PER_METHOD_MAX)?;
-        }
-    }
+    make_room_for(store, session)?;
     store.sessions.insert(id.clone(), Arc::new(session.clone()));
     let after = format!("subject {subject}, {}, until {expires_at}", role(&session.role));
     Ok(entry_body("sign_in", session.author(), String::new(), after))
+}
+
+/// Ends the oldest session of a subject that is at its limit. Otherwise the method must have room.
+fn make_room_for(store: &mut SsoStore, new: &SsoSession) -> Result<(), Rejected> {
+    let of_method = || store.sessions().filter(|session| session.method == new.method);
+    let of_subject: Vec<_> = of_method().filter(|session| session.subject == new.subject).collect();
+    if of_subject.len() < SESSIONS_PER_SUBJECT_MAX {
+        let what = format!("number of sessions of the auth method {}", new.method);
+        return at_most(&what, of_method().count() + 1, SESSIONS_PER_METHOD_MAX);
+    }
+    if let Some(oldest) = of_subject.into_iter().min_by_key(|session| session.expires_at) {
+        let id = oldest.id.clone();
+        store.sessions.remove(&id);
+    }
+    Ok(())
 }
 
 fn end_sessions(store: &mut SsoStore, ends: impl Fn(&SsoSession) -> bool) -> usize {

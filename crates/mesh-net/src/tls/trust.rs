@@ -19,7 +19,11 @@ use crate::clock;
 
 /// The current roots and deny list. Each handshake loads them once, without blocking.
 #[derive(Debug)]
-pub struct TrustStore(ArcSwap<PreparedBundle>, ArcSwap<Vec<TrustedPeer>>);
+pub struct TrustStore {
+    /// This mesh's own.
+    own: ArcSwap<PreparedBundle>,
+    peers: ArcSwap<Vec<TrustedPeer>>,
+}
 
 /// Another mesh, whose services may use the data path.
 #[derive(Debug)]
@@ -27,6 +31,14 @@ struct TrustedPeer {
     name: Datacenter,
     trust: Arc<PeerTrust>,
     prepared: Arc<PreparedBundle>,
+}
+
+impl TrustedPeer {
+    /// Returns `None` if the peer's roots are invalid.
+    fn new(name: &Datacenter, trust: &Arc<PeerTrust>) -> Option<Self> {
+        let prepared = Arc::new(PreparedBundle::new(&bundle_of(trust).ok()?).ok()?);
+        Some(Self { name: name.clone(), trust: Arc::clone(trust), prepared })
+    }
 }
 
 /// A bundle prepared for verification, with parsed anchors and an indexed deny list.
@@ -52,7 +64,7 @@ impl TrustStore {
     /// `TlsError::Root` if a root is not a valid trust anchor, or `TlsError::Roots` if there are
     /// none or too many.
     pub fn new(bundle: &Bundle) -> Result<Arc<Self>, TlsError> {
-        Ok(Arc::new(Self(ArcSwap::from_pointee(PreparedBundle::new(bundle)?), ArcSwap::default())))
+        Ok(Self::without_peers(PreparedBundle::new(bundle)?))
     }
 
     /// Creates a store that trusts nothing, for configurations that pin a root before the bundle is
@@ -61,10 +73,11 @@ impl TrustStore {
         #[expect(clippy::expect_used, reason = "the literal is a valid trust domain")]
         let trust_domain: TrustDomain = "nobody.invalid".parse().expect("a trust domain");
         let bundle = Bundle { trust_domain, roots: Vec::new(), revoked: Vec::new() };
-        Arc::new(Self(
-            ArcSwap::from_pointee(PreparedBundle::index(&bundle, Vec::new())),
-            ArcSwap::default(),
-        ))
+        Self::without_peers(PreparedBundle::index(&bundle, Vec::new()))
+    }
+
+    fn without_peers(own: PreparedBundle) -> Arc<Self> {
+        Arc::new(Self { own: ArcSwap::from_pointee(own), peers: ArcSwap::default() })
     }
 
     /// Uses `bundle` for all later handshakes. On error, the current bundle is kept.
@@ -84,7 +97,7 @@ impl TrustStore {
     pub fn update_with(
         &self, bundle: &Bundle, retired_roots: &[CertDer], servers: &[KeyHash],
     ) -> Result<(), TlsError> {
-        let current = self.0.load();
+        let current = self.own.load();
         if !current.bundle.roots.is_empty() && current.bundle.trust_domain != bundle.trust_domain {
             let (found, expected) =
                 (bundle.trust_domain.clone(), current.bundle.trust_domain.clone());
@@ -95,7 +108,7 @@ impl TrustStore {
             trusted.retired_anchors = anchors(retired_roots)?;
             trusted.servers = servers.iter().copied().collect();
         }
-        self.0.store(Arc::new(trusted));
+        self.own.store(Arc::new(trusted));
         Ok(())
     }
 
@@ -110,21 +123,15 @@ impl TrustStore {
     /// Accepts the services of exactly these `peers`, each under its own roots and deny list. One
     /// whose roots are invalid is left out.
     pub fn set_peers(&self, peers: &[(Datacenter, Arc<PeerTrust>)]) {
-        let current = self.1.load();
-        if current
-            .iter()
-            .map(|one| (&one.name, &one.trust))
-            .eq(peers.iter().map(|(name, trust)| (name, trust)))
-        {
+        let current = self.peers.load();
+        let trusted = current.iter().map(|peer| (&peer.name, &peer.trust));
+        if trusted.eq(peers.iter().map(|(name, trust)| (name, trust))) {
             return;
         }
-        let prepare = |(name, trust): &(Datacenter, Arc<PeerTrust>)| {
-            let prepared = Arc::new(PreparedBundle::new(&bundle_of(trust).ok()?).ok()?);
-            Some(TrustedPeer { name: name.clone(), trust: Arc::clone(trust), prepared })
-        };
-        self.1.store(Arc::new(peers.iter().filter_map(prepare).collect()));
+        let valid = peers.iter().filter_map(|(name, trust)| TrustedPeer::new(name, trust));
+        self.peers.store(Arc::new(valid.collect()));
         // Open connections are checked again when the bundle is another object.
-        self.0.rcu(|old| PreparedBundle {
+        self.own.rcu(|old| PreparedBundle {
             bundle: Arc::new(Bundle::clone(&old.bundle)),
             ..PreparedBundle::clone(old)
         });
@@ -132,14 +139,18 @@ impl TrustStore {
 
     /// Returns the local ID of a peer's service, given the `id` in its certificate.
     pub fn local_id(&self, id: &SpiffeId) -> Option<SpiffeId> {
-        let peers = self.1.load();
+        let peers = self.peers.load();
         let peer = peers.iter().find(|one| one.trust.owns(id))?;
-        Some(SpiffeId::service(&self.0.load().bundle.trust_domain, &peer.name, id.as_service()?.1))
+        Some(SpiffeId::service(
+            &self.own.load().bundle.trust_domain,
+            &peer.name,
+            id.as_service()?.1,
+        ))
     }
 
     /// The inverse of `local_id`.
     pub fn certified_id(&self, local: &SpiffeId) -> Option<SpiffeId> {
-        let (peers, (name, service)) = (self.1.load(), local.as_service()?);
+        let (peers, (name, service)) = (self.peers.load(), local.as_service()?);
         let PeerTrust { trust_domain, datacenter, .. } =
             &*peers.iter().find(|one| one.name == *name)?.trust;
         Some(SpiffeId::service(trust_domain, datacenter, service))
@@ -147,7 +158,7 @@ impl TrustStore {
 
     /// Returns the bundle that must verify `id`: that of its peer, or else this mesh's.
     pub(crate) fn bundle_for(&self, id: &SpiffeId) -> Arc<PreparedBundle> {
-        let peers = self.1.load();
+        let peers = self.peers.load();
         let peer =
             peers.iter().find(|one| one.trust.owns(id)).filter(|_| id.as_service().is_some());
         peer.map_or_else(|| self.load(), |peer| Arc::clone(&peer.prepared))
@@ -155,13 +166,13 @@ impl TrustStore {
 
     /// Returns the current bundle.
     pub fn bundle(&self) -> Arc<Bundle> {
-        self.0.load().bundle.clone()
+        self.own.load().bundle.clone()
     }
 
     /// Returns whether the deny list matches the peer's identity, key or serial, or its issuer's
     /// key. Open connections are rechecked with this when the list changes.
     pub fn is_revoked(&self, peer: &PeerIdentity) -> bool {
-        self.0.load().denies(peer)
+        self.own.load().denies(peer)
     }
 
     /// Like `is_revoked`, for the service of another mesh that has connected under the local ID `id`.
@@ -169,14 +180,14 @@ impl TrustStore {
     pub fn is_foreign_revoked(&self, peer: &PeerIdentity, id: &SpiffeId) -> bool {
         self.local_id(&peer.id).as_ref() != Some(id)
             || self.bundle_for(&peer.id).denies(peer)
-            || self.0.load().identities.contains(id)
+            || self.own.load().identities.contains(id)
             || self.is_revoked(peer)
     }
 
     /// Returns whether the deny list matches a certificate itself, ignoring its issuer. Used for
     /// this process's own certificates and for those whose key is already known.
     pub fn is_named(&self, id: &SpiffeId, key: &KeyHash, serial: &str) -> bool {
-        self.0.load().revoked_by(id, key, serial).is_some()
+        self.own.load().revoked_by(id, key, serial).is_some()
     }
 
     /// Returns the peer identified by `certs`, the chain of a completed handshake, or `None` if
@@ -188,7 +199,7 @@ impl TrustStore {
         &self, certs: Option<&[CertificateDer<'_>]>,
     ) -> Result<Option<PeerIdentity>, TlsError> {
         let mut peer = super::peer_identity(certs)?;
-        let rotated = !self.0.load().retired_anchors.is_empty();
+        let rotated = !self.own.load().retired_anchors.is_empty();
         if let (Some(peer), Some(certs), true) = (&mut peer, certs, rotated) {
             peer.expired |= self.verify(certs, clock::now()).is_err();
         }
@@ -207,7 +218,7 @@ impl TrustStore {
     }
 
     pub(crate) fn load(&self) -> Arc<PreparedBundle> {
-        self.0.load_full()
+        self.own.load_full()
     }
 }
 

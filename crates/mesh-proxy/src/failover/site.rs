@@ -160,14 +160,29 @@ impl Site {
         self.is_up
     }
 
-    /// Returns how many endpoints are down although the servers count them as usable, and why one is.
-    pub(super) fn failure(&self) -> Option<(usize, String)> {
-        let listed = self.endpoints.iter().filter(|(_, status)| status.is_listed);
-        let mut down =
-            listed.filter_map(|(key, status)| Some((key, status.result.as_ref()?.as_ref().err()?)));
-        let ((node, instance), cause) = down.next()?;
-        Some((down.count() + 1, format!("{instance} on {node} {cause}")))
+    /// Returns the endpoints that are down although the servers count them as usable, if any are.
+    pub(super) fn failure(&self) -> Option<UnlistedFailure> {
+        let mut failure = None;
+        for ((node, instance), status) in &self.endpoints {
+            if status.is_listed
+                && let Some(Err(cause)) = &status.result
+            {
+                let first = || UnlistedFailure {
+                    count: 0,
+                    example: format!("{instance} on {node} {cause}"),
+                };
+                failure.get_or_insert_with(first).count += 1;
+            }
+        }
+        failure
     }
+}
+
+/// Endpoints that are down, of which the servers do not know.
+pub(super) struct UnlistedFailure {
+    pub(super) count: usize,
+    /// Names one of them, and says why it is down.
+    pub(super) example: String,
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mesh_core::name::ServiceName;
+use mesh_core::name::{ServiceName, SiteName};
 use mesh_core::policy::EdgeChange;
 use mesh_core::resource::{CompiledSite, Resource, ServiceEdge};
 use mesh_core::revision::Revision;
-use mesh_core::secret::{ApiKeyIndex, PendingChallenge, SecretId};
+use mesh_core::secret::{ApiKeyIndex, PendingChallenge, Secret, SecretId};
 use mesh_core::snapshot::ProxySnapshot;
 use serde::{Deserialize, Serialize};
 
@@ -113,31 +113,62 @@ impl Edges {
         if next == **self { Arc::clone(self) } else { Arc::new(next) }
     }
 
-    /// Returns the edge `head` with the sites, secrets and API keys that `change` and `parts` leave.
+    /// Builds an edge that has arrived in parts. `head` has everything but its items.
     fn combine(
         &self, head: &ServiceEdge, parts: &[&ServiceEdge], change: &EdgeChange, revision: Revision,
     ) -> (ServiceEdge, ApiKeyIndex) {
-        let (mut edge, mut keys, mut sites) =
-            (head.clone(), ApiKeyIndex::default(), BTreeMap::new());
-        if let Some(held) = self.of(&head.service).filter(|_| change.base.is_some()) {
-            sites.extend(held.sites.iter().map(|one| (&one.site.name, one.clone())));
-            edge.secrets.clone_from(&held.secrets);
-            keys = self.api_keys(&head.service);
-        }
-        change.removed_sites.iter().for_each(|name| drop(sites.remove(name)));
-        change.removed_secrets.iter().for_each(|id| drop(edge.secrets.remove(id)));
-        change.removed_keys.iter().for_each(|hash| keys.remove(hash));
+        let mut items = match change.base {
+            Some(_) => self.held_items(&head.service),
+            None => HeldItems::default(),
+        };
+        items.remove(change);
         for part in parts {
-            for received in &part.sites {
-                let mut site = CompiledSite::clone(received);
-                Arc::make_mut(&mut site.routes).revision = revision;
-                sites.insert(&received.site.name, site);
-            }
-            edge.secrets.extend(part.secrets.clone());
-            keys.extend(part.api_keys.iter().cloned());
+            items.add(part, revision);
         }
-        edge.sites = sites.into_values().collect();
-        (edge, keys)
+        let sites = items.sites.into_values().collect();
+        (ServiceEdge { sites, secrets: items.secrets, ..head.clone() }, items.api_keys)
+    }
+
+    fn held_items(&self, service: &ServiceName) -> HeldItems {
+        let Some(edge) = self.of(service) else { return HeldItems::default() };
+        let by_name = |compiled: &CompiledSite| (compiled.site.name.clone(), compiled.clone());
+        HeldItems {
+            sites: edge.sites.iter().map(by_name).collect(),
+            secrets: edge.secrets.clone(),
+            api_keys: self.api_keys(service),
+        }
+    }
+}
+
+/// The items of a large edge, of which servers send only those that change.
+#[derive(Default)]
+struct HeldItems {
+    sites: BTreeMap<SiteName, CompiledSite>,
+    secrets: BTreeMap<SecretId, Secret>,
+    api_keys: ApiKeyIndex,
+}
+
+impl HeldItems {
+    fn remove(&mut self, change: &EdgeChange) {
+        for name in &change.removed_sites {
+            self.sites.remove(name);
+        }
+        for id in &change.removed_secrets {
+            self.secrets.remove(id);
+        }
+        for hash in &change.removed_keys {
+            self.api_keys.remove(hash);
+        }
+    }
+
+    /// Adds the items of `part`. Its sites are sent without a revision, and get `revision`.
+    fn add(&mut self, part: &ServiceEdge, revision: Revision) {
+        for mut compiled in part.sites.iter().cloned() {
+            Arc::make_mut(&mut compiled.routes).revision = revision;
+            self.sites.insert(compiled.site.name.clone(), compiled);
+        }
+        self.secrets.extend(part.secrets.clone());
+        self.api_keys.extend(part.api_keys.iter().cloned());
     }
 }
 
