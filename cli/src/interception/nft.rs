@@ -24,9 +24,14 @@ pub(crate) async fn listing_of(table: &str) -> Result<String, CliError> {
     let output = subprocess::run("nft", &args, None).await?;
     match output.success {
         true => Ok(output.stdout),
-        false if output.stderr.contains("No such file or directory") => Ok(String::new()),
+        false if is_absent(&output) => Ok(String::new()),
         false => Err(refused(&output)),
     }
+}
+
+/// Returns whether nft failed because the table or set does not exist. It has no exit code for that.
+pub(crate) fn is_absent(output: &CommandOutput) -> bool {
+    output.stderr.contains("No such file or directory")
 }
 
 /// Returns what `listing` would return with `script` applied, by running `nft` in a temporary
@@ -142,7 +147,7 @@ pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<PlaintextCaller
         let output = subprocess::run("nft", &args, None).await?;
         match output.success {
             true => all.extend(read_callers(&output.stdout, table)),
-            false if output.stderr.contains("No such file or directory") => {}
+            false if is_absent(&output) => {}
             false => return Err(refused(&output)),
         }
     }

@@ -108,10 +108,10 @@ impl Providers {
             found.extend(services.into_iter().map(|service| {
                 if state.keys.is_usable(now) {
                     let message = format!("{service} uses earlier keys of the issuer {issuer}, because new ones cannot be fetched: {error}");
-                    Condition::warning(ISSUER_KEYS, Some(service), message, FIX.to_owned())
+                    Condition::warning(ISSUER_KEYS, Some(service), message, FIX.to_owned()).about(issuer)
                 } else {
                     let message = format!("{service} rejects the users of the issuer {issuer}, because its keys cannot be fetched: {error}");
-                    Condition::outage(ISSUER_KEYS, Some(service), message, FIX.to_owned())
+                    Condition::outage(ISSUER_KEYS, Some(service), message, FIX.to_owned()).about(issuer)
                 }
             }));
         }

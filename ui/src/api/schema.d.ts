@@ -3012,6 +3012,11 @@ export interface components {
             service: components["schemas"]["Name"] | null;
             /** @description How much it matters. */
             severity: components["schemas"]["Severity"];
+            /**
+             * @description Which of the service's objects it is about, if the kind has several: the name of a site, or the
+             *     URL of an issuer. Agents before 0.1.3 leave it out.
+             */
+            subject?: string | null;
         };
         /** @description `PUT /v1/node/conditions`. */
         ConditionReport: {

@@ -5,10 +5,10 @@ use std::fmt::Write;
 use mesh_core::access::{Decision, Reason};
 use mesh_core::policy::text::resilience_lines;
 use mesh_core::policy::{ExternalTls, LimitScope, Origin, Protocol, RuleKind};
+use mesh_core::why::WhyCaller;
 use mesh_core::why::{
     ExplainResponse, ExplainTarget, WhyBackend, WhyLimit, WhyQuery, WhyResilience, WhyResponse,
 };
-use mesh_core::why::{PEER_NOTE_PREFIX, WhyCaller};
 
 use crate::output::{sanitize, table};
 
@@ -134,11 +134,13 @@ fn reason(response: &WhyResponse) -> String {
     let chosen = || response.backends.iter().filter(|b| b.weight > 0);
     let deciding =
         denying_backend(response).or_else(|| chosen().next().filter(|_| response.allowed));
-    let deciding =
-        deciding.or_else(|| chosen().find(|b| !b.is_there() && note_on(response, b).is_some()));
+    let deciding = deciding.or_else(|| {
+        chosen().find(|b| !b.is_there() && response.peer_note_on(&b.service).is_some())
+    });
     if let Some(backend) = deciding {
-        let remote =
-            note_on(response, backend).or(peer_note(response).filter(|_| response.allowed));
+        let remote = response
+            .peer_note_on(&backend.service)
+            .or(peer_note(response).filter(|_| response.allowed));
         return remote.map_or_else(|| format!("by {}", decided_by(&backend.decision)), sanitize);
     }
     if response.allowed && response.backends.is_empty() {
@@ -153,18 +155,12 @@ fn reason(response: &WhyResponse) -> String {
     }
 }
 
-/// Returns the note on `backend`, if a peer decides about it.
-fn note_on<'a>(response: &'a WhyResponse, backend: &WhyBackend) -> Option<&'a str> {
-    let subject = format!(": {} is ", backend.service);
-    response
-        .notes
-        .iter()
-        .map(String::as_str)
-        .find(|note| note.starts_with(PEER_NOTE_PREFIX) && note.contains(&subject))
-}
-
 fn peer_note(response: &WhyResponse) -> Option<&str> {
-    response.backends.iter().filter(|b| b.weight > 0).find_map(|backend| note_on(response, backend))
+    response
+        .backends
+        .iter()
+        .filter(|b| b.weight > 0)
+        .find_map(|backend| response.peer_note_on(&backend.service))
 }
 
 fn decided_by(decision: &Decision) -> String {
@@ -214,7 +210,7 @@ fn backend_text(backend: &WhyBackend, response: &WhyResponse) -> String {
     let total: u64 = response.backends.iter().map(|b| u64::from(b.weight)).sum();
     let usable = backend.endpoints.iter().filter(|e| e.usable).count();
     let verdict = if backend.decision.allowed { "allowed" } else { "denied" };
-    let verdict = match note_on(response, backend) {
+    let verdict = match response.peer_note_on(&backend.service) {
         Some(note) => sanitize(note.split(':').next().unwrap_or(note)),
         None => format!("{verdict} by {}", decided_by(&backend.decision)),
     };

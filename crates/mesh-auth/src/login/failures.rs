@@ -65,7 +65,7 @@ impl LoginFailures {
                 ),
             };
             let new = if *kind == FailureKind::Provider { Condition::outage } else { Condition::warning };
-            new(SITE_LOGIN, gateway, format!("site {site}: {effect}: {cause}"), fix.to_owned())
+            new(SITE_LOGIN, gateway, format!("site {site}: {effect}: {cause}"), fix.to_owned()).about(site)
         });
         conditions.collect()
     }

@@ -19,6 +19,10 @@ pub struct Condition {
     pub message: String,
     /// What to do about it, or empty.
     pub fix: String,
+    /// Which of the service's objects it is about, if the kind has several: the name of a site, or the
+    /// URL of an issuer. Agents before 0.1.3 leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
 }
 
 /// How much a condition matters.
@@ -45,17 +49,43 @@ impl Condition {
     /// Creates a notice.
     pub fn notice(kind: &str, service: Option<ServiceName>, message: String) -> Self {
         let (kind, severity) = (kind.to_owned(), Severity::Notice);
-        Self { kind, severity, service, message, fix: String::new() }
+        Self { kind, severity, service, message, fix: String::new(), subject: None }
     }
 
     /// Creates a warning.
     pub fn warning(kind: &str, service: Option<ServiceName>, message: String, fix: String) -> Self {
-        Self { kind: kind.to_owned(), severity: Severity::Warning, service, message, fix }
+        Self {
+            kind: kind.to_owned(),
+            severity: Severity::Warning,
+            service,
+            message,
+            fix,
+            subject: None,
+        }
     }
 
     /// Creates an outage.
     pub fn outage(kind: &str, service: Option<ServiceName>, message: String, fix: String) -> Self {
-        Self { kind: kind.to_owned(), severity: Severity::Outage, service, message, fix }
+        Self {
+            kind: kind.to_owned(),
+            severity: Severity::Outage,
+            service,
+            message,
+            fix,
+            subject: None,
+        }
+    }
+
+    /// Sets the `subject`.
+    #[must_use]
+    pub fn about(self, subject: impl ToString) -> Self {
+        Self { subject: Some(subject.to_string()), ..self }
+    }
+
+    /// Returns whether it has this `subject`, or names none.
+    pub(crate) fn may_be_about(&self, subject: &str) -> bool {
+        let reported = subject.chars().take(Self::TEXT_CHARS_MAX);
+        self.subject.as_ref().is_none_or(|own| own.chars().eq(reported))
     }
 }
 
@@ -76,8 +106,8 @@ impl ConditionReport {
     pub fn new(mut conditions: Vec<Condition>) -> Self {
         conditions.sort_by_key(|condition| condition.severity);
         conditions.truncate(Condition::PER_NODE_MAX);
-        for Condition { kind, message, fix, .. } in &mut conditions {
-            for text in [kind, message, fix] {
+        for Condition { kind, message, fix, subject, .. } in &mut conditions {
+            for text in [kind, message, fix].into_iter().chain(subject) {
                 *text = text.chars().take(Condition::TEXT_CHARS_MAX).collect();
             }
         }

@@ -13,10 +13,11 @@ use crate::state::ClusterState;
 /// The kind of condition with which a gateway reports a site that none of its listeners can serve.
 pub const SITE_NOT_LISTENING: &str = "site_not_listening";
 
-/// The kind of condition with which an agent reports that it cannot fetch an issuer's keys.
+/// The kind of condition with which an agent reports that it cannot fetch an issuer's keys. Its
+/// subject is the issuer's URL.
 pub const ISSUER_KEYS: &str = "issuer_keys";
 
-/// The kind of condition with which a gateway reports failed logins. Its message names the site.
+/// The kind of condition with which a gateway reports failed logins. Its subject is the site.
 pub const SITE_LOGIN: &str = "site_login";
 
 /// The kind of condition with which servers report a host that has traffic, but no lease.
@@ -51,10 +52,10 @@ pub fn diagnose_login(
     let site = state.view().site(name);
     let issuer = site.and_then(|site| state.view().issuer(&site.login.as_ref()?.issuer));
     let Some((site, issuer)) = site.zip(issuer) else { return Vec::new() };
-    let is_about_it = |Condition { kind, service, message, .. }: &Condition| {
-        service.as_ref() == Some(&site.gateway)
-            && (kind == SITE_LOGIN && message.starts_with(&format!("site {name}:"))
-                || kind == ISSUER_KEYS && message.contains(&format!(" {},", issuer.url)))
+    let is_about_it = |condition: &Condition| {
+        condition.service.as_ref() == Some(&site.gateway)
+            && (condition.kind == SITE_LOGIN && condition.may_be_about(name.as_str())
+                || condition.kind == ISSUER_KEYS && condition.may_be_about(&issuer.url))
     };
     let own = conditions.iter().filter(|one| is_about_it(&one.condition));
     diagnose_hosts(state, &[], &Vec::from_iter(own.cloned()))

@@ -1,6 +1,6 @@
 //! Explains calls from and to peers.
 
-use super::WhyBackend;
+use super::{WhyBackend, WhyResponse};
 use crate::access::{Decision, Reason};
 use crate::compile;
 use crate::identity::SpiffeId;
@@ -12,8 +12,23 @@ use crate::state::{ClusterState, Mesh};
 /// know it.
 pub const PEER_PLACEHOLDER_DOMAIN: &str = "peer.invalid";
 
-/// Starts the note on a backend that is an import. The peer's name and a colon follow.
+/// How a note begins that says that a peer decides about a request.
 pub const PEER_NOTE_PREFIX: &str = "decided by ";
+
+/// Released responses say that only in a note, which is written and recognized only here.
+impl WhyResponse {
+    /// Returns the note that `peer` decides about the requests to `service`, which is in this `state`.
+    fn peer_note(peer: &Datacenter, service: &ServiceName, state: &str) -> String {
+        format!("{PEER_NOTE_PREFIX}{peer}: {service} is {state}")
+    }
+
+    /// Returns the note that a peer decides about the requests to `service`, if there is one.
+    pub fn peer_note_on(&self, service: &ServiceName) -> Option<&str> {
+        let subject = format!(": {service} is ");
+        let mut notes = self.notes.iter().map(String::as_str);
+        notes.find(|note| note.starts_with(PEER_NOTE_PREFIX) && note.contains(&subject))
+    }
+}
 
 /// Returns `caller` as rules see it.
 pub(super) fn resolve(state: &ClusterState, mesh: &Mesh, caller: SpiffeId) -> SpiffeId {
@@ -65,7 +80,11 @@ pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBacken
         return notes;
     }
     if let Some((standby, import)) = active_standby(state, caller, backend) {
-        notes.push(format!("{PEER_NOTE_PREFIX}{}: {service} is unusable, and has failed over to {standby} ({import})", import.peer));
+        notes.push(WhyResponse::peer_note(
+            &import.peer,
+            service,
+            &format!("unusable, and has failed over to {standby} ({import})"),
+        ));
     } else if let Some(import) = state.import(service) {
         let known = match state.imported(service) {
             None => "which is not exported to this mesh",
@@ -74,7 +93,7 @@ pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBacken
             }
             Some(_) => "whose rules do not admit this caller",
         };
-        notes.push(format!("{PEER_NOTE_PREFIX}{}: {service} is {import}, {known}", import.peer));
+        notes.push(WhyResponse::peer_note(&import.peer, service, &format!("{import}, {known}")));
     }
     for standby in state.standbys(service) {
         let detail = state.import(standby).map(|import| match state.imported(standby) {

@@ -46,7 +46,7 @@ pub(crate) async fn interception() -> Option<Observed<InterceptionFacts>> {
     };
     if !output.success {
         let error = output.stderr.trim();
-        let absent = error.contains("No such file or directory");
+        let absent = crate::interception::nft::is_absent(&output);
         let lost = absent && matches!(confirmed(Path::new(CONFIRMED_DIR)), Ok(Some(_)));
         return match (lost, absent) {
             (true, _) => Some(Ok(InterceptionFacts { ports: Vec::new(), lost })),
