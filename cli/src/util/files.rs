@@ -2,7 +2,7 @@
 
 mod host_dirs;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use mesh_core::limits::{
 };
 use mesh_core::policy::text::{self, Diagnostic};
 use mesh_core::policy::{PolicyFile, lint};
+use mesh_core::pseudo_service::reserved_name_warning;
 
 use super::input::{is_stdin, read_stdin};
 use crate::error::CliError;
@@ -268,6 +269,11 @@ pub(crate) fn check_any(files: &[InputFile]) -> CheckedFiles {
     let warnings = lint(objects(), objects()).take(DIAGNOSTICS_MAX);
     checked.warnings = warnings.map(|warning| with_local_paths(&warning, files)).collect();
     host_dirs::check(&host_files, &mut checked);
+    for (file, instances) in &host_files {
+        let services: BTreeSet<_> = instances.iter().map(|one| &one.file.service).collect();
+        let warnings = services.into_iter().filter_map(reserved_name_warning);
+        checked.warnings.extend(warnings.map(|text| format!("{}: {text}", file.path.display())));
+    }
     checked.warnings.extend(identity_warnings(files));
     checked
 }

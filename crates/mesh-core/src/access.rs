@@ -105,9 +105,10 @@ impl From<&CompiledRule> for RuleRef {
     }
 }
 
-/// Authorizes a `request` that has no end user and no client address.
+/// Like [`decide_with_options`], for a request without an end user or a client address, and for rules
+/// that have no further keys.
 pub fn decide(access: &ServiceAccess, request: &AccessRequest<'_>) -> Decision {
-    decide_with(access, request, RequestContext::default())
+    decide_with_options(access, &NO_OPTIONS, request, RequestContext::default())
 }
 
 /// Like [`decide_with_options`], for rules that have no further keys.

@@ -7,7 +7,7 @@ use crate::compile;
 use crate::name::{NodeName, ServiceName};
 use crate::resource::ResourceKey;
 use crate::revision::Revision;
-use crate::state::MeshState;
+use crate::state::{ClusterState, MeshState, PolicyView};
 
 /// An agent's subscriptions, each with the revision that the agent has, or `Revision::ZERO` if it
 /// has none.
@@ -43,6 +43,26 @@ pub struct Piece {
 pub fn plan(
     state: &MeshState, node: &NodeName, held: &HeldRevisions, cursor: Revision,
 ) -> Option<BatchPlan> {
+    plan_of(state.view(), node, held, cursor)
+}
+
+impl ClusterState {
+    /// Like [`plan`], with the policy index.
+    pub fn plan_batch(
+        &self, node: &NodeName, held: &HeldRevisions, cursor: Revision,
+    ) -> Option<BatchPlan> {
+        plan_of(self.view(), node, held, cursor)
+    }
+
+    /// Like [`latest_relevant_revision`], with the policy index.
+    pub fn latest_relevant_revision(&self, node: &NodeName, held: &HeldRevisions) -> Revision {
+        latest_revision_of(self.view(), node, held)
+    }
+}
+
+fn plan_of(
+    state: PolicyView<'_>, node: &NodeName, held: &HeldRevisions, cursor: Revision,
+) -> Option<BatchPlan> {
     let revision = state.revision;
     if revision < cursor {
         return None;
@@ -50,8 +70,8 @@ pub fn plan(
     let full = revision.epoch > cursor.epoch;
     let resources: Vec<_> = held
         .iter()
-        .filter(|(key, _)| is_visible_to(state, node, key))
-        .map(|(key, held_revision)| (key, compile::modified(state, key), held_revision))
+        .filter(|(key, _)| is_visible_to(&state, node, key))
+        .map(|(key, held_revision)| (key, compile::modified_of(state, key), held_revision))
         .filter(|(_, modified, held_revision)| full || modified > held_revision)
         .map(|(key, modified, _)| (key.clone(), modified))
         .collect();
@@ -87,9 +107,13 @@ pub fn mark_sent(held: &mut HeldRevisions, full: bool, updates: &[Piece]) {
 pub fn latest_relevant_revision(
     state: &MeshState, node: &NodeName, held: &HeldRevisions,
 ) -> Revision {
+    latest_revision_of(state.view(), node, held)
+}
+
+fn latest_revision_of(state: PolicyView<'_>, node: &NodeName, held: &HeldRevisions) -> Revision {
     held.keys()
-        .filter(|key| is_visible_to(state, node, key))
-        .map(|key| compile::modified(state, key))
+        .filter(|key| is_visible_to(&state, node, key))
+        .map(|key| compile::modified_of(state, key))
         .max()
         .unwrap_or(Revision::ZERO)
 }

@@ -5,8 +5,9 @@
 //! exceptions are sites, end users and shared policy, for which an apply also marks the dependent
 //! services as changed.
 //!
-//! `ClusterState::agent_config` is all that an agent receives. The functions here that take a bare
-//! `MeshState` compile one part of it, without the policy index.
+//! `ClusterState::agent_config` is all that an agent receives: a resource, and what the `parts` add
+//! to it. The functions here that take a bare `MeshState` compile only the resource, and lack the
+//! policy index.
 
 mod affected;
 mod agent;
@@ -17,7 +18,7 @@ mod egress;
 mod idle_pools;
 mod lower;
 mod mandatory;
-mod metering;
+mod parts;
 mod peering;
 mod released;
 mod rollout;
@@ -33,7 +34,6 @@ pub use released::{EdgeIndex, MeteringIndex};
 use crate::catalog::{Health, Instance, Liveness};
 use crate::identity::SpiffeId;
 use crate::name::{ServiceName, SubsetName};
-use crate::policy::egress::index_service;
 use crate::policy::{
     AccessMode, External, Limit, PeerService, Protocol, Route, Rule, RuleKind, ServicePolicy,
     Target,
@@ -71,6 +71,16 @@ fn resource_of(state: PolicyView<'_>, key: &ResourceKey) -> Option<Resource> {
 
 /// Returns the revision of the last change that affected the resource for `key`.
 pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
+    modified_of(state.view(), key)
+}
+
+pub(crate) fn modified_of(view: PolicyView<'_>, key: &ResourceKey) -> Revision {
+    let of_parts = parts::PARTS.iter().filter_map(|part| part.revision(view, key));
+    of_parts.fold(own_revision(&view, key), Revision::max)
+}
+
+/// Returns the revision of the last change to the service of `key`, or to the bundle.
+fn own_revision(state: &MeshState, key: &ResourceKey) -> Revision {
     // An unknown service may have been removed, and its revision must never go backwards.
     let first = Revision::new(state.revision.epoch, 0);
     let forgotten = state.services_forgotten.map_or(first, |forgotten| forgotten.max(first));
@@ -79,11 +89,6 @@ pub fn modified(state: &MeshState, key: &ResourceKey) -> Revision {
     let instances = |service| state.services.get(service).map_or(forgotten, |entry| entry.modified);
     match key {
         ResourceKey::Bundle => state.trust_modified,
-        // The index of hosts depends on every external service, including removed ones.
-        ResourceKey::Routes(service) if service == index_service() => {
-            let all = state.policy.services.values().map(|entry| entry.modified);
-            all.chain(state.access_modified).fold(forgotten, Revision::max)
-        }
         // Access also depends on the mesh-wide mode, and the routes of an external service embed
         // its access rules.
         ResourceKey::Routes(service) | ResourceKey::Access(service) => {
@@ -138,7 +143,7 @@ fn routes_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceRoute
             }
             None => state.service_id(state.egress_gateway(service).unwrap_or(service))?,
         },
-        revision: modified(state, &ResourceKey::Routes(service.clone())),
+        revision: modified_of(view, &ResourceKey::Routes(service.clone())),
         protocol: policy.and_then(|p| p.protocol),
         timeout_ms,
         connect_timeout_ms,
@@ -257,7 +262,7 @@ fn access_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceAcces
     let mut access = ServiceAccess {
         service: service.clone(),
         id: state.service_id(service)?,
-        revision: modified(state, &ResourceKey::Access(service.clone())),
+        revision: modified_of(view, &ResourceKey::Access(service.clone())),
         protocol: policy.and_then(|p| p.protocol),
         mode: policy.and_then(|p| p.access).unwrap_or(mesh.access),
         version: rules.iter().map(|(_, version)| *version).fold(own_version, u64::max),

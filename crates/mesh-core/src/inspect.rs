@@ -8,7 +8,9 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use crate::access::names_caller;
-use crate::access::{AccessRequest, could_match, counts, decide, is_caller};
+use crate::access::{
+    AccessRequest, RequestContext, could_match, counts, decide_with_options, is_caller,
+};
 use crate::identity::SpiffeId;
 use crate::path::{self, Escapes, PATH_LEN_MAX, PathError};
 use crate::policy::{
@@ -242,7 +244,16 @@ impl<'a> Inspector<'a> {
                         could_match(access, rule, &one) == could_match(access, rule, &two)
                     })
                 } else {
-                    decide(access, &one) == decide(access, &two)
+                    // Without conditions or a peer, no option matters.
+                    let decide = |request| {
+                        decide_with_options(
+                            access,
+                            &ProxyOptions::DEFAULT,
+                            request,
+                            RequestContext::default(),
+                        )
+                    };
+                    decide(&one) == decide(&two)
                 };
             let counted =
                 |limit| counts(limit, Some(&request.http)) == counts(limit, Some(&other.http));

@@ -14,6 +14,7 @@
 //! - `intercept` generates a host's nftables rules.
 //! - `stream`, `query` and `api` define the wire types, and `redact` removes secrets from text.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests cover the released twins"))]
 #![warn(missing_docs)]
 
 #[cfg(feature = "schema")]
@@ -89,6 +90,7 @@ pub mod recording;
 pub mod peer_trust;
 pub mod peering;
 pub mod plan;
+pub mod pseudo_service;
 
 pub mod compile;
 pub mod consul;

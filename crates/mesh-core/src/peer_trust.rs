@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::KeyHash;
 use crate::identity::{SpiffeId, TrustDomain};
-use crate::name::{Datacenter, ServiceName};
+use crate::name::Datacenter;
+pub use crate::pseudo_service::{peer_of, trust_service};
 
 /// A peer's identity, roots and deny list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,17 +41,4 @@ impl PeerTrust {
     pub fn owns(&self, id: &SpiffeId) -> bool {
         id.trust_domain == self.trust_domain && id.datacenter() == Some(&self.datacenter)
     }
-}
-
-/// What the name of a peer follows in [`trust_service`].
-const PREFIX: &str = "mesh-peer-";
-
-/// Returns the name under which agents subscribe to the trust of `peer`, unless that is too long.
-pub fn trust_service(peer: &Datacenter) -> Option<ServiceName> {
-    format!("{PREFIX}{peer}").parse().ok()
-}
-
-/// The inverse of [`trust_service`].
-pub fn peer_of(service: &ServiceName) -> Option<Datacenter> {
-    service.as_str().strip_prefix(PREFIX)?.parse().ok()
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::catalog::Health;
 use crate::identity::{SpiffeId, TrustDomain};
 use crate::name::{Datacenter, InstanceId, NodeName, ServiceName};
+use crate::pseudo_service::PseudoService;
 use crate::resource::{
     Endpoint, ExternalService, Resource, ResourceKey, ServiceAccess, ServiceEndpoints,
     ServiceRoutes,
@@ -112,6 +113,17 @@ pub struct UpstreamListener {
 }
 
 impl ProxySnapshot {
+    /// Returns the routes of services, without those under which other data has arrived.
+    pub fn service_routes(&self) -> impl Iterator<Item = &Arc<ServiceRoutes>> {
+        self.routes.values().filter(|routes| {
+            let endpoints = self.endpoints.get(&routes.service);
+            PseudoService::of(&routes.service).is_none()
+                || routes.origin.is_some()
+                || routes.outside.is_some()
+                || endpoints.is_some_and(|all| !all.endpoints.is_empty())
+        })
+    }
+
     /// Creates a snapshot with no services.
     pub fn empty(host: HostIdentity, bundle: Bundle) -> Self {
         Self {

@@ -10,8 +10,6 @@ use mesh_core::flow::{EndpointCounts1, Flows, Traffic};
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
 use mesh_core::name::{Datacenter, NodeName};
-use mesh_core::peer_trust::peer_of;
-use mesh_core::policy::egress::index_service;
 use mesh_core::query::{SlowCall, SlowFilter, slowest};
 use mesh_core::recording::PolicyWatch;
 use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
@@ -140,14 +138,7 @@ impl Viewer {
             revision: snapshot.revision,
             workers: self.0.len() as u64,
             open: self.0.iter().map(|worker| worker.connections.open() as u64).sum(),
-            routes: snapshot
-                .routes
-                .values()
-                .filter(|routes| {
-                    routes.service != *index_service() && peer_of(&routes.service).is_none()
-                })
-                .map(|routes| routes.for_display())
-                .collect(),
+            routes: snapshot.service_routes().map(|routes| routes.for_display()).collect(),
             endpoints,
             limits: limits.map(|limit| limiter.limit_status(limit)).collect(),
             names: names.collect(),

@@ -10,6 +10,7 @@ pub mod attest;
 mod body;
 pub mod config;
 mod connection;
+mod egress_target;
 pub mod error;
 mod failover;
 #[cfg(feature = "fuzzing")]

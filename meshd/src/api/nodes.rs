@@ -108,6 +108,9 @@ async fn sync_instances(
     let sync = SyncInstances1 { node: node.clone(), upsert, remove };
     let new_services = {
         let state = request.server.node.cluster_state();
+        for spec in &sync.upsert {
+            state.check_service_name(&spec.service).map_err(|why| Failure::field("upsert", why))?;
+        }
         check_node_size(&state, &sync)?;
         check_consul_size(&state, &sync, &attributes)?;
         count_new_services(&state, &sync.upsert)

@@ -109,6 +109,7 @@ async fn read_addition(
     node.linearizable(NODES_FRESH_MAX).await?;
     let state = ClusterState::clone(&node.cluster_state());
     state.check_peer_name(&name)?;
+    state.check_no_service_named_after(&name)?;
     remote::check_addresses(&offer::addresses(&state, &body.addresses))
         .map_err(|error| Failure::field("addresses", error))?;
     Ok((name, body, state))

@@ -31,7 +31,7 @@ use mesh_core::limits::{
 use mesh_core::policy::text::{self, CheckError, CheckErrorKind, Diagnostic};
 use mesh_core::policy::{PolicyFile, PolicyObject};
 use mesh_core::revision::Revision;
-use mesh_core::state::MeshState;
+use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 
@@ -143,6 +143,7 @@ async fn apply_change(
         let _body_permit = body_permit;
         let mut change = change(&task_state)?;
         let diff = validate_change(&task_state, &mut change, &principal)?;
+        check_service_names(&live, &change.files)?;
         rollouts::check_history(
             &live,
             &task_state,
@@ -156,6 +157,14 @@ async fn apply_change(
         return apply_response((state.policy.version, state.revision), diff, change.warnings, None);
     }
     write_change(request, change, diff, confirm_seconds).await
+}
+
+fn check_service_names(state: &ClusterState, files: &[PolicyFile]) -> Result<(), Failure> {
+    for object in files.iter().flat_map(|file| &file.objects) {
+        let refuse = |why| Failure::field("files", format!("{}: {why}", object.origin()));
+        state.check_service_name(object.service()).map_err(refuse)?;
+    }
+    Ok(())
 }
 
 /// Returns the state including all writes so far, so that the diff in the response is accurate.

@@ -79,7 +79,9 @@ impl ResourceCache {
             // Older agents exist only during an upgrade, and their weights depend on the instances.
             return build_frames(state, kek, key, level);
         }
-        let before = Some(*base).filter(|base| *base != Revision::ZERO && base < modified);
+        let has_deltas = matches!(key, ResourceKey::Endpoints(_));
+        let before =
+            Some(*base).filter(|base| has_deltas && *base != Revision::ZERO && base < modified);
         let before = before.and_then(|base| history.state_at(key, base));
         let delta = before.and_then(|before| {
             self.get_or_build(key, (*modified, *base), || build_delta_frame(&before, state, key))

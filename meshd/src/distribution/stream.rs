@@ -13,8 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::channel::Channel;
 use mesh_core::batch_plan::{
-    BatchPlan, HeldRevisions, Piece, latest_relevant_revision, mark_sent, plan, resource_updates,
-    subscribed_services,
+    BatchPlan, HeldRevisions, Piece, mark_sent, resource_updates, subscribed_services,
 };
 use mesh_core::command::HealthChange;
 use mesh_core::compile::EdgeUpdate;
@@ -376,12 +375,12 @@ impl<'a> AgentStream<'a> {
     }
 
     /// Plans the batch from `cursor` to `state`, and records the stream's progress.
-    fn plan_batch(&self, state: &MeshState, cursor: Revision) -> Option<BatchPlan> {
+    fn plan_batch(&self, state: &ClusterState, cursor: Revision) -> Option<BatchPlan> {
         let (node, held) = (&self.caller.node, lock(&self.held_revisions));
-        let newest = latest_relevant_revision(state, node, &held);
+        let newest = state.latest_relevant_revision(node, &held);
         self.distributor.liveness.agents.set_wanted(node, self.id, newest);
         self.subscription.record_examined(state.revision, newest);
-        plan(state, node, &held, cursor)
+        state.plan_batch(node, &held, cursor)
     }
 
     /// Sends quotas, queries, flow acknowledgements, drain responses and node records as they

@@ -44,10 +44,8 @@ impl SocketService {
                 .get(name)
                 .is_some_and(|of| of.endpoints.iter().any(|one| one.state.usable()))
         };
-        for (service, routes) in snapshot.routes.iter().filter(|(name, _)| {
-            *name != mesh_core::policy::egress::index_service()
-                && mesh_core::peer_trust::peer_of(name).is_none()
-        }) {
+        for routes in snapshot.service_routes() {
+            let service = &routes.service;
             let endpoints = snapshot
                 .endpoints
                 .get(service)

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use super::parts::PARTS;
 use crate::name::ServiceName;
-use crate::policy::egress::index_service;
 use crate::state::MeshState;
 
 /// The services whose resources a change may have affected. It may include too many, but never too
@@ -17,7 +17,7 @@ pub enum Touched {
     Services(BTreeSet<ServiceName>),
 }
 
-/// Returns the services for which `modified` may differ between `before` and `after`. This includes
+/// Returns the services whose resources may differ between `before` and `after`. This includes
 /// services whose hosts changed.
 pub fn touched(before: &MeshState, after: &MeshState) -> Touched {
     let common = |state: &MeshState| {
@@ -32,11 +32,8 @@ pub fn touched(before: &MeshState, after: &MeshState) -> Touched {
         return Touched::All;
     }
     let mut services: BTreeSet<_> = after.services_changed_since(before).cloned().collect();
-    let is_external = |state: &MeshState, service| {
-        state.policy.services.get(service).is_some_and(|entry| entry.external.is_some())
-    };
-    let changes_hosts = !before.policy.files.ptr_eq(&after.policy.files)
-        && services.iter().any(|one| is_external(before, one) || is_external(after, one));
-    services.extend(changes_hosts.then(|| index_service().clone()));
+    for part in PARTS {
+        part.touched(before, after, &mut services);
+    }
     Touched::Services(services)
 }

@@ -1,12 +1,9 @@
 //! Compiles everything that an agent receives for one resource key.
 
-use super::edge::{add_secrets, edge};
-use super::metering::{add_metering, metering};
-use super::{access_of, lower, routes_of};
-use crate::feature::{FEATURE_LEVEL, Feature};
+use super::parts::{PARTS, PartInput};
+use super::{access_of, lower, resource_of, routes_of};
 use crate::name::ServiceName;
-use crate::policy::egress::index_service;
-use crate::policy::{Meter, PolicyObject, ProxyOptions, ServiceOptions, UsageQuota};
+use crate::policy::{Origin, PolicyObject, ProxyOptions, ServiceOptions};
 use crate::resource::{Resource, ResourceKey, ServiceAccess, ServiceEdge, ServiceRoutes};
 use crate::secret::{SecretId, SecretValue};
 use crate::state::ClusterState;
@@ -33,6 +30,51 @@ impl AgentConfig {
     pub fn into_resources(self) -> [Option<Resource>; 3] {
         [Some(self.resource), self.edge.map(Resource::Edge), self.options.map(Resource::Options)]
     }
+
+    /// Returns the options of `service`, after creating them if there are none.
+    pub(super) fn options_mut(&mut self, service: &ServiceName) -> &mut ProxyOptions {
+        let table = self.options.get_or_insert_with(|| {
+            let mut table =
+                ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, Origin::default());
+            table.follows_access = matches!(self.resource, Resource::Access(_));
+            Box::new(table)
+        });
+        &mut table.options
+    }
+
+    /// Lets `edit` create or change the options.
+    pub(super) fn edit_options(&mut self, edit: impl FnOnce(&mut Option<ServiceOptions>)) {
+        let mut options = self.options.take().map(|table| *table);
+        edit(&mut options);
+        self.options = options.map(Box::new);
+    }
+
+    /// Returns the access rules: the resource itself, or those in the routes of an external service.
+    pub(super) fn access_mut(&mut self) -> Option<&mut ServiceAccess> {
+        match &mut self.resource {
+            Resource::Access(access) => Some(access),
+            Resource::Routes(routes) => Some(&mut routes.outside.as_mut()?.access),
+            _ => None,
+        }
+    }
+
+    /// Makes the access rules, if there are any, deny every caller.
+    pub(super) fn deny_all(&mut self) {
+        let Some(access) = self.access_mut() else { return };
+        access.deny_all();
+        if let Some(table) = &mut self.options {
+            table.options.rules.clear();
+        }
+    }
+
+    /// Makes callers expect the service's own identity, instead of a gateway's or a peer's.
+    pub(super) fn expect_own_identity(&mut self, state: &ClusterState) {
+        if let Resource::Routes(routes) = &mut self.resource
+            && let Some(id) = state.service_id(&routes.service)
+        {
+            routes.id = id;
+        }
+    }
 }
 
 impl ClusterState {
@@ -43,53 +85,24 @@ impl ClusterState {
     pub fn agent_config(
         &self, key: &ResourceKey, level: u32, open: OpenSecret<'_>,
     ) -> Option<AgentConfig> {
-        self.lowered(self.newest_config(key, open)?, key, level)
+        self.compile_config(key, level, Some(open))
     }
 
-    pub(super) fn lowered(
-        &self, config: AgentConfig, key: &ResourceKey, level: u32,
+    /// Without `open`, the edge lacks the service's own secrets and API keys.
+    pub(super) fn compile_config(
+        &self, key: &ResourceKey, level: u32, open: Option<OpenSecret<'_>>,
     ) -> Option<AgentConfig> {
-        if self.needs_lowering(key, level) {
-            lower::lower(self, config, level)
-        } else {
-            Some(config)
-        }
-    }
-
-    /// Returns whether an agent at `level` may get another configuration for `key` than the newest
-    /// agent. This is much cheaper than compiling it.
-    pub fn needs_lowering(&self, key: &ResourceKey, level: u32) -> bool {
-        let service = match key {
-            ResourceKey::Routes(service) | ResourceKey::Access(service) => service,
-            ResourceKey::Endpoints(service) => {
-                return !Feature::Peers.is_supported_at(level) && self.import(service).is_some();
+        let resource = resource_of(self.view(), key)?;
+        let mut config = AgentConfig { resource, edge: None, options: None };
+        if let Some(input) = PartInput::new(self, key, open) {
+            for part in PARTS {
+                part.add(&input, &mut config);
             }
-            ResourceKey::Bundle => return false,
-        };
-        let (view, entry) = (self.view(), self.policy.services.get(service));
-        let is_new = |feature: Feature| !feature.is_supported_at(level);
-        let (mut meters, mut quotas) =
-            (view.tables::<Meter>(Some(service)), view.tables::<UsageQuota>(Some(service)));
-        let is_gated = self.trial_gates().is_some_and(|trial| trial.services.contains(service));
-        let uses_new_keys = || {
-            let part = view.access_options(service);
-            part != ProxyOptions::DEFAULT && is_new(part.feature())
-        };
-        self.options(service).is_some_and(|table| is_new(table.options.feature()))
-            || level < FEATURE_LEVEL && uses_new_keys()
-            || entry.and_then(|entry| entry.feature()).is_some_and(is_new)
-            || is_new(Feature::CallerPatterns) && !view.pattern_rules(service).is_empty()
-            || is_new(Feature::InstanceAttributes) && !self.attributes_of(service).is_empty()
-            || is_new(Feature::EgressHosts)
-                && (self.egress(service).is_some() || service == index_service())
-            || is_new(Feature::Peers) && self.trust_under(service).is_some()
-            || is_new(Feature::LargeEdges) && self.has_large_edge(service)
-            || is_new(Feature::Metering) && meters.next().is_some()
-            || is_new(Feature::Quotas) && quotas.next().is_some()
-            || is_new(Feature::Rollouts)
-                && (is_gated || self.rollouts_behind(service).next().is_some())
-            || is_new(Feature::Secrets) && self.secrets().of(service).is_some()
-            || is_new(Feature::Sites) && view.sites(Some(service)).next().is_some()
+        }
+        if self.needs_lowering(key, level) {
+            config = lower::lower(self, key, config, level);
+        }
+        Some(config)
     }
 
     /// Like [`routes`](super::routes), with the policy index.
@@ -114,88 +127,5 @@ impl ClusterState {
             [object].into_iter().chain(options.map(PolicyObject::Options))
         });
         with_options.collect()
-    }
-
-    pub(super) fn newest_config(
-        &self, key: &ResourceKey, open: OpenSecret<'_>,
-    ) -> Option<AgentConfig> {
-        self.compile_config(key, Some(open))
-    }
-
-    /// Without `open`, the edge lacks the service's own secrets and API keys.
-    pub(super) fn compile_config(
-        &self, key: &ResourceKey, open: Option<OpenSecret<'_>>,
-    ) -> Option<AgentConfig> {
-        let (view, mut edge_part, mut options) = (self.view(), None, None);
-        let mut resource = super::resource_of(view, key)?;
-        self.add_peer_data(&mut resource);
-        match &resource {
-            Resource::Routes(routes) => {
-                let service = &routes.service;
-                options = self.options(service).cloned();
-                options.iter_mut().for_each(|table| table.options.claim_headers.clear());
-                self.add_rollout_options(service, &mut options);
-                add_metering(metering(view, service).as_ref(), service, &mut options);
-                self.add_attributes(service, &mut options);
-                self.add_egress(service, &mut options);
-                if let Some(trust) = self.trust_under(service) {
-                    let new = || {
-                        ServiceOptions::new(
-                            service.clone(),
-                            ProxyOptions::DEFAULT,
-                            Default::default(),
-                        )
-                    };
-                    options.get_or_insert_with(new).options.peer_trust = Some(trust);
-                }
-                // The callers of an external service enforce its rules.
-                if routes.outside.is_some() {
-                    self.add_companions(service, &mut options);
-                }
-            }
-            Resource::Access(ServiceAccess { service, .. }) => {
-                let mut all =
-                    edge(view, service).unwrap_or_else(|| ServiceEdge::empty(service.clone()));
-                add_secrets(&mut all, view, self.secrets(), open);
-                edge_part = Some(Box::new(all)).filter(|all| !all.is_empty());
-                self.add_companions(service, &mut options);
-                options.iter_mut().for_each(|table| table.follows_access = true);
-            }
-            _ => {}
-        }
-        Some(AgentConfig { resource, edge: edge_part, options: options.map(Box::new) })
-    }
-
-    /// Adds the attributes of the instances of `service` to `options`.
-    fn add_attributes(&self, service: &ServiceName, options: &mut Option<ServiceOptions>) {
-        let new =
-            || ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, Default::default());
-        for (instance, attributes) in self.attributes_of(service) {
-            let all = &mut options.get_or_insert_with(new).options.instances;
-            let of_node = all.entry(instance.0.clone()).or_default();
-            of_node.insert(instance.1.clone(), attributes);
-        }
-    }
-
-    /// Adds the further keys of an external `service` to `options`, or the index of all hosts.
-    fn add_egress(&self, service: &ServiceName, options: &mut Option<ServiceOptions>) {
-        let new =
-            || ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, Default::default());
-        if let Some(egress) = self.egress(service) {
-            options.get_or_insert_with(new).options.egress = Some(Box::new(egress.clone()));
-        }
-        if service == index_service() {
-            options.get_or_insert_with(new).options.host_index = Some(self.host_index().into());
-        }
-    }
-
-    /// Adds the part of the options of `service` that follows its access rules.
-    fn add_companions(&self, service: &ServiceName, options: &mut Option<ServiceOptions>) {
-        let mut part = self.view().access_options(service);
-        if part != ProxyOptions::DEFAULT {
-            let new =
-                || ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, Default::default());
-            part.move_access_part(&mut options.get_or_insert_with(new).options);
-        }
     }
 }

@@ -65,7 +65,7 @@ impl ClusterState {
             }
             _ => return Some((self.agent_config(key, level, open)?, None)),
         };
-        let mut config = self.lowered(self.compile_config(key, None)?, key, level)?;
+        let mut config = self.compile_config(key, level, None)?;
         let edge = config.edge.get_or_insert_with(|| Box::new(ServiceEdge::empty(service.clone())));
         let sites = std::mem::take(&mut edge.sites).into_iter().map(|mut compiled| {
             // Otherwise every site would differ after each change. The agent sets it again.

@@ -1,6 +1,6 @@
 //! Builds the index of external hosts, and finds the egress gateways of external services.
 
-use crate::access::{AccessRequest, decide};
+use crate::access::{AccessRequest, RequestContext, decide_with_options};
 use crate::catalog::InstanceAttributes;
 use crate::identity::SpiffeId;
 use crate::name::ServiceName;
@@ -32,7 +32,10 @@ impl ClusterState {
         let candidates = index.candidates(host, declares, may_pass);
         let request = AccessRequest { caller, http: None };
         let allowing = candidates.iter().find(|rule| {
-            self.access(&rule.service).is_some_and(|access| decide(&access, &request).allowed)
+            let options = self.view().access_options(&rule.service);
+            self.access(&rule.service).is_some_and(|access| {
+                decide_with_options(&access, &options, &request, RequestContext::default()).allowed
+            })
         });
         Some((allowing.or(candidates.first())?.service.clone(), allowing.is_some()))
     }

@@ -1,17 +1,15 @@
-//! Compiles what a peer gets of an exported service, and what agents get of a peer.
+//! Compiles what a peer gets of an exported service, and maps its callers to local IDs.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use super::endpoints;
 use crate::catalog::ServiceGlob;
 use crate::identity::SpiffeId;
 use crate::limits::INSTANCE_WEIGHT_MAX;
 use crate::name::{Datacenter, NodeName, ServiceName, SubsetName};
-use crate::peer_trust::{PeerTrust, peer_of};
 use crate::peering::ExportedService;
 use crate::policy::{PeerPolicy, RouteMatch, RuleKind, Source, UserSource};
-use crate::resource::{CompiledRule, Endpoint, Resource, ServiceAccess};
+use crate::resource::{CompiledRule, Endpoint, ServiceAccess};
 use crate::rollout::WEIGHT_MAX;
 use crate::state::ClusterState;
 
@@ -110,28 +108,7 @@ impl ClusterState {
         all
     }
 
-    /// Returns the peer whose trust agents get under the name `service`.
-    pub(super) fn trust_under(
-        &self, service: &ServiceName,
-    ) -> Option<(Datacenter, Arc<PeerTrust>)> {
-        let peer = peer_of(service)?;
-        let trust = Arc::clone(&self.peers().get(&peer)?.mesh.trust);
-        Some((peer, trust))
-    }
-
-    /// Adds the endpoints of an import, and the local IDs of the peers' services that rules deny.
-    pub(super) fn add_peer_data(&self, resource: &mut Resource) {
-        match resource {
-            Resource::Endpoints(of) => {
-                of.endpoints.extend(
-                    self.imported(&of.service).into_iter().flat_map(|it| it.endpoints.clone()),
-                );
-            }
-            Resource::Access(access) => self.deny_local_ids(access),
-            _ => {}
-        }
-    }
-
+    /// Replaces each certificate ID of a peer's service in a deny rule by its local ID.
     pub(crate) fn deny_local_ids(&self, access: &mut ServiceAccess) {
         for rule in access.rules.iter_mut().filter(|rule| rule.id.kind == RuleKind::Deny) {
             let from = match rule.from.as_mut_slice() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::edge::edge;
-use super::metering::{add_metering, metering};
+use super::parts::{add_metering, metering};
 use crate::feature::Feature;
 use crate::name::{ServiceName, SiteName};
 use crate::policy::{Issuer, Meter, Metering, ServiceOptions, Site, UsageQuota};

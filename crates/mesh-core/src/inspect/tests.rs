@@ -4,6 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::access::decide;
 use crate::compile;
 use crate::testing::{World, name};
 

@@ -6,7 +6,7 @@ use crate::api::{SuggestedRule, Suggestion};
 use crate::identity::SpiffeId;
 use crate::name::ServiceName;
 use crate::policy::ExternalHost;
-use crate::policy::egress::{HostPattern, PASSED_METHOD, index_service};
+use crate::policy::egress::{HostPattern, RecordedHost, index_service};
 use crate::recording::{DecisionStage, History, RecordTarget};
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
@@ -36,11 +36,11 @@ pub(super) fn dialed_hosts(
     callers.flat_map(move |(caller, kinds)| {
         let recent = kinds.iter().filter(move |(_, counts)| counts.last_seen >= since);
         recent.filter_map(move |(kind, counts)| {
-            let host = kind.path.strip_prefix('/')?.parse().ok();
+            let RecordedHost { host, may_pass } = RecordedHost::decode(&kind.method, &kind.path)?;
             Some(DialedHost {
                 caller,
-                host: host.filter(|host: &HostPattern| !host.is_wildcard())?,
-                may_pass: &*kind.method == PASSED_METHOD,
+                host,
+                may_pass,
                 count: counts.since(since),
                 last_seen: counts.last_seen,
             })

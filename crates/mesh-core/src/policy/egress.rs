@@ -5,24 +5,22 @@
 
 mod index;
 mod pattern;
+mod recorded;
 #[cfg(test)]
 mod tests;
 
 use std::net::{IpAddr, Ipv4Addr};
 
-pub use index::{HostIndex, HostRule, index_service};
+pub use index::{HostIndex, HostRule};
 pub use pattern::{HostPattern, InvalidHostPattern};
+pub use recorded::{PASSED_METHOD, REQUIRED_METHOD, RecordedHost};
 use serde::{Deserialize, Serialize};
 
 use crate::feature::Feature;
 use crate::intercept::Net;
 use crate::name::ServiceName;
 use crate::policy::{ExternalHost, Field, is_host_local};
-
-/// The recorded method of a connection that fails unless policy names its host.
-pub const REQUIRED_METHOD: &str = "CONNECT";
-/// The recorded method of a connection that is passed through unless policy names its host.
-pub const PASSED_METHOD: &str = "PASS";
+pub use crate::pseudo_service::index_service;
 
 /// The further keys of `[external.NAME]`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

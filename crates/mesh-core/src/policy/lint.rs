@@ -17,6 +17,7 @@ use super::{
     Defaults, ExtensionKind, HttpMatch, PathMatch, PatternRule, PeerPolicy, PolicyObject, Protocol,
     RouteMatch, RuleKind, is_forwarding_header, unused,
 };
+use crate::pseudo_service::reserved_name_warning;
 
 /// Returns warnings about `objects`, each starting with its location. `context` is all known
 /// policy.
@@ -58,8 +59,18 @@ pub fn lint<'a>(
         warnings.extend(overlaps.warnings(object));
         warnings.extend(access.warnings(object));
         warnings.extend(skipped_routes(object, &peers, &routed));
+        warnings.extend(reserved_name(object));
         warnings
     })
+}
+
+fn reserved_name(object: &PolicyObject) -> Option<String> {
+    let is_declaration = matches!(
+        object,
+        PolicyObject::Service(_) | PolicyObject::External(_) | PolicyObject::Rule(_)
+    );
+    let warning = reserved_name_warning(object.service()).filter(|_| is_declaration)?;
+    Some(format!("{}: {warning}", object.origin()))
 }
 
 fn has_matching_routes(object: &PolicyObject) -> bool {

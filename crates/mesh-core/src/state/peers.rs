@@ -13,11 +13,11 @@ use crate::command::Rejected;
 use crate::identity::TrustDomain;
 use crate::limits::INSTANCE_WEIGHT_MAX;
 use crate::name::{Datacenter, ServiceName};
-use crate::peer_trust::trust_service;
 use crate::peering::{
     ExportedService, Invitation, PeerChange, PeerHealth, PeerMesh, PeerStore, Peering,
 };
 use crate::policy::{ExtensionKind, PatternRule, PeerService, PolicyObject, RuleKind, Source};
+use crate::pseudo_service::{PseudoService, reserved_name_warning, trust_service};
 use crate::time::UnixMillis;
 
 const PEERS_MAX: usize = 64;
@@ -127,6 +127,36 @@ impl ClusterState {
             return at_most("number of peers", self.peers().peers.len() + 1, PEERS_MAX);
         };
         Err(Rejected::JoinDenied(problem))
+    }
+
+    /// Checks that a service can be called `name`: the mesh does not use that name, or the service
+    /// has been there before. The API checks this, because released logs have such names.
+    ///
+    /// # Errors
+    /// Returns the reason, with the fix.
+    pub fn check_service_name(&self, name: &ServiceName) -> Result<(), String> {
+        let is_in_use = match PseudoService::of(name) {
+            Some(PseudoService::HostIndex) => true,
+            Some(PseudoService::PeerTrust(peer)) => {
+                self.peers().get(&peer).is_some() || self.peers().invitations.contains_key(&peer)
+            }
+            None => false,
+        };
+        let is_new = !self.has_service(name) && self.address_of(name).is_none();
+        reserved_name_warning(name).filter(|_| is_in_use && is_new).map_or(Ok(()), Err)
+    }
+
+    /// Checks that no service has the name under which agents would get the trust of `peer`.
+    ///
+    /// # Errors
+    /// Returns the reason, with the fix.
+    pub fn check_no_service_named_after(&self, peer: &Datacenter) -> Result<(), Rejected> {
+        match trust_service(peer).filter(|service| self.has_service(service)) {
+            Some(service) => Err(Rejected::JoinDenied(format!(
+                "a peer called {peer} needs the name {service}, which a service has: call the peer something else"
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn check_peer_absent(&self, name: &Datacenter) -> Result<(), Rejected> {

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
+use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::header_secrets::HeaderSecrets;
 use crate::state::config_store::ActiveConfig;
@@ -42,7 +43,7 @@ pub(super) struct ResolvedHost {
 pub(super) fn lacks_address(
     snapshot: &ProxySnapshot, service: &ServiceName, instance: &str,
 ) -> bool {
-    instance.contains('/') || gateway_of(snapshot, service).is_some()
+    EgressTarget::decode(instance).host.is_some() || gateway_of(snapshot, service).is_some()
 }
 
 fn gateway_of<'a>(snapshot: &'a ProxySnapshot, service: &ServiceName) -> Option<&'a ServiceName> {
@@ -55,7 +56,7 @@ impl Worker {
         self: &Arc<Self>, incoming: Incoming, peer: Peer, gateway: &ServiceName,
     ) {
         let instance = incoming.open.target().instance.as_str();
-        let named = instance.split('/').next().and_then(|name| name.parse::<ServiceName>().ok());
+        let named = EgressTarget::decode(instance).service();
         let gateway = gateway.clone();
         let is_application = |config: &ActiveConfig| {
             config.snapshot.hosted.get(instance).is_some_and(|one| one.service == gateway)
@@ -108,8 +109,8 @@ impl Worker {
             service: service.to_string(),
         };
         let names = &self.shared.resolver.names;
-        let hosts = match instance.split_once('/') {
-            Some((_, text)) => {
+        let hosts = match EgressTarget::decode(instance).host {
+            Some(text) => {
                 let is_own = |host: &HostPattern| {
                     find_exact(&external.hosts, host).is_some()
                         || !host.is_wildcard() && egress.is_some_and(|it| it.has_wildcard_for(host))

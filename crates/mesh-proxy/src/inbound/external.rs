@@ -20,6 +20,7 @@ use super::AppSendParams;
 use super::egress::lacks_address;
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
+use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::http::headers::CALLER;
 use crate::state::config_store::ActiveConfig;
@@ -123,7 +124,8 @@ impl Worker {
         if lacks_address(&config.snapshot, service, instance) {
             let egress = config.options.of(service).egress.as_deref();
             let to = self.resolve_egress_host((service, external), egress, instance, peer).await?;
-            let connected = self.connect_egress(external, &to, instance.contains('/')).await;
+            let is_by_name = EgressTarget::decode(instance).host.is_some();
+            let connected = self.connect_egress(external, &to, is_by_name).await;
             return connected.map_err(|error| unreachable(service, &error));
         }
         let (address, host) = self.external_address(service, instance)?;

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use mesh_core::access::{AccessRequest, decide};
+use mesh_core::access::{AccessRequest, RequestContext, decide_with_options};
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::{
-    HostIndex, HostPattern, PASSED_METHOD, REQUIRED_METHOD, index_service,
-};
+use mesh_core::policy::egress::{HostIndex, HostPattern, RecordedHost, index_service};
 use mesh_core::recording::{DecisionStage, Matchers};
 use mesh_core::revision::Revision;
 use mesh_http::http1::Raw;
@@ -42,7 +40,13 @@ impl Worker {
             for rule in candidates.iter().filter(|_| candidates.len() > 1) {
                 let Ok((_, routes)) = self.wait_for_routes(&rule.service).await else { break };
                 let request = AccessRequest { caller: &source.id, http: None };
-                if routes.outside.as_ref().is_some_and(|it| decide(&it.access, &request).allowed) {
+                let config = self.shared.config.load_active();
+                let options = config.options.of(&rule.service);
+                let allows = |access| {
+                    decide_with_options(access, options, &request, RequestContext::default())
+                        .allowed
+                };
+                if routes.outside.as_ref().is_some_and(|external| allows(&external.access)) {
                     return Some(rule.service.clone());
                 }
             }
@@ -65,13 +69,14 @@ impl Worker {
     }
 
     fn record_host(&self, source: &CallerIdentity, host: &HostPattern, may_pass: bool) {
+        let recorded = RecordedHost::new(host.clone(), may_pass);
         let sample = KindSample {
             service: index_service(),
             stage: &DecisionStage::Route,
             revision: Revision::ZERO,
             caller: &source.id,
-            method: if may_pass { PASSED_METHOD } else { REQUIRED_METHOD },
-            path: &format!("/{host}"),
+            method: recorded.method(),
+            path: &recorded.path(),
             ambiguous: false,
             denied: false,
         };

@@ -21,6 +21,7 @@ use super::relays::blame_gateway;
 use super::retry::permit_error;
 use super::sticky::SessionAffinity;
 use super::{CallerIdentity, backend_routes, failover, fallback, link_identity, route_resilience};
+use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::http::headers;
 use crate::outbound::exchange::FIRST_USES;
@@ -436,7 +437,7 @@ async fn connect_to(
 ) -> Result<UpstreamStream, (RequestError, Option<Outcome>)> {
     let TcpRouteDecision { snapshot, service: callee, .. } = decision;
     let instance = match &decision.host {
-        Some(host) => format!("{callee}/{host}"),
+        Some(host) => EgressTarget::encode(callee, host),
         None => endpoint.instance.to_string(),
     };
     let target = Target { instance, port: decision.port };

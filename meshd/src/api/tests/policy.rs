@@ -66,3 +66,19 @@ async fn unknown_callers_produce_warnings() {
     assert_eq!(answer.warnings, want);
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn name_that_the_mesh_uses_is_refused() {
+    let world = TestServer::new().await;
+    let node = world.enrol("web-7", &["*"]).await;
+    let policy = apply("a.toml", "[service.mesh-egress-hosts]\n");
+    let errors = [
+        node.register(&["mesh-egress-hosts"]).await.unwrap_err().to_string(),
+        world.admin.apply_policy(&policy).await.unwrap_err().to_string(),
+    ];
+    for error in errors {
+        assert!(error.contains("the name mesh-egress-hosts is reserved"), "{error}");
+    }
+    node.register(&["mesh-peer-discovery"]).await.unwrap();
+    world.stop().await;
+}

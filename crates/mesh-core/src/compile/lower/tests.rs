@@ -1,96 +1,15 @@
-//! Properties of lowering, over the states of random logs.
-
-use std::collections::BTreeSet;
+//! Examples of lowering. Its properties are tested with the parts.
 
 use super::*;
-use crate::access::{AccessRequest, RequestContext, decide, decide_with};
-use crate::command::FEATURE_LEVEL;
-use crate::policy::{EndUser, HttpRequest};
-use crate::resource::ResourceKey;
-use crate::secret::SecretValue;
-use crate::testing::{World, name, random_log, seeds};
-
-/// Calls `check` for each version of each service's routes and rules, with the newest configuration.
-fn for_each_config(mut check: impl FnMut(&ClusterState, &ResourceKey, AgentConfig)) {
-    for step in (0..4).flat_map(|seed| random_log(FEATURE_LEVEL, seeds(seed, 250))) {
-        let state = &step.after;
-        let services = state.policy.services.iter();
-        for (service, _) in services.filter(|(_, entry)| entry.modified == state.revision) {
-            if matches!(step.outcome, crate::command::Outcome::Rejected(_)) {
-                break;
-            }
-            for key in [ResourceKey::Routes(service.clone()), ResourceKey::Access(service.clone())]
-            {
-                let open = |_: &_, _: &_, _: &_| Some(SecretValue(Vec::new()));
-                check(state, &key, state.newest_config(&key, &open).unwrap());
-            }
-        }
-    }
-}
+use crate::name::ServiceName;
+use crate::resource::ServiceAccess;
+use crate::testing::{World, name};
 
 fn rules(config: &AgentConfig) -> Option<&ServiceAccess> {
     match &config.resource {
         Resource::Access(access) => Some(access),
         Resource::Routes(routes) => routes.outside.as_ref().map(|external| &external.access),
         _ => None,
-    }
-}
-
-#[test]
-fn needs_lowering_misses_no_difference() {
-    let mut skipped = 0;
-    for_each_config(|state, key, newest| {
-        assert!(!state.needs_lowering(key, FEATURE_LEVEL), "{key:?}");
-        for level in (0..=FEATURE_LEVEL).filter(|level| !state.needs_lowering(key, *level)) {
-            assert_eq!(lower(state, newest.clone(), level).as_ref(), Some(&newest), "{level}");
-            skipped += usize::from(level < 4);
-        }
-    });
-    assert!(skipped > 100, "only {skipped} configurations were the same for every agent");
-}
-
-/// An agent that knows less never allows a request that the newest one would reject, whoever its end
-/// user turns out to be.
-#[test]
-fn lowering_never_allows_what_was_denied() {
-    let user = |source: &str, claim: &str, value: &str| EndUser {
-        sources: vec![name(source)],
-        subject: "ann".to_owned(),
-        claims: [(claim.to_owned(), vec![value.to_owned()])].into(),
-    };
-    let users = [user("staff", "groups", "support"), user("partners", "plan", "closed")];
-    let contexts = [None, Some(&users[0]), Some(&users[1])]
-        .map(|user| [None, Some(name("10.0.0.7"))].map(|client| RequestContext { user, client }));
-    let mut seen = BTreeSet::new();
-    for_each_config(|state, key, newest| {
-        let Some(new) = rules(&newest) else { return };
-        let lowered = lower(state, newest.clone(), 3).unwrap();
-        let old = rules(&lowered).unwrap();
-        let options = state.view().options_or_default(&new.service);
-        // With any of these, the newest agent can reject every request that the rules allow.
-        let quotas = metering(state.view(), &new.service).is_some_and(|all| all.is_enforced());
-        let has_hook = !options.users.is_empty() || options.authorize.is_some();
-        let may_reject_all = quotas
-            || has_hook
-            || options.proxy_protocol
-            || options.clustered
-            || options.preserve_source_address.is_some();
-        for caller in ["web", "edge", "shop", "shop-a", "batch-a"] {
-            let caller = &state.service_id(&name(caller)).unwrap();
-            let http = |method, path| Some(HttpRequest { method, path, headers: &[] });
-            for http in [None, http("GET", "/v2/a"), http("DELETE", "/health")] {
-                let request = AccessRequest { caller, http };
-                let allows =
-                    |context: &RequestContext<'_>| decide_with(new, &request, *context).allowed;
-                let is_allowed = !may_reject_all && contexts.as_flattened().iter().all(allows);
-                let was_allowed = decide(old, &request).allowed;
-                assert!(is_allowed || !was_allowed, "{key:?} allows {request:?}: {old:?}");
-                seen.insert((old != new, is_allowed, was_allowed));
-            }
-        }
-    });
-    for case in [(true, true, true), (true, true, false), (true, false, false)] {
-        assert!(seen.contains(&case), "{case:?} never occurred");
     }
 }
 

@@ -6,9 +6,9 @@ use crate::feature::FEATURE_LEVEL;
 use crate::peering::{PeerChange, PeerHealth};
 use crate::policy::lint;
 use crate::resource::EndpointState::{Critical, Healthy};
-use crate::resource::ResourceKey;
-use crate::testing::peers::exported;
+use crate::resource::{Resource, ResourceKey};
 use crate::testing::peers::world::PeerWorld;
+use crate::testing::peers::{exported, peer_mesh};
 use crate::testing::{START, agent, file, name, set_health, spec, sync};
 use crate::why::{WhyCaller, WhyQuery, why_indexed};
 
@@ -64,6 +64,54 @@ fn certified(service: &str) -> SpiffeId {
 
 fn rule(kind: &str, source: &str) -> String {
     format!("[[{kind}.orders]]\nfrom = [\"{source}\"]\n")
+}
+
+#[test]
+fn deny_that_is_older_than_the_peering_is_sent_again() {
+    let denied = certified("batch");
+    for table in ["deny.orders", "deny.\"ord*\""] {
+        let mut world = PeerWorld::new();
+        world.change("east", PeerChange::Remove).unwrap();
+        let allow = rule("allow", "*@east");
+        world.policy(&format!("{EXPORT}{allow}[[{table}]]\nfrom = [\"{denied}\"]\n"));
+        let (key, before) = (ResourceKey::Access(name("orders")), world.0.revision);
+        let held = [(key.clone(), before)].into();
+        world.change("east", PeerChange::Join(peer_mesh("east.internal"), Vec::new())).unwrap();
+
+        let state = &world.0;
+        let batch = state.plan_batch(&name("host-1"), &held, before).unwrap();
+        assert_eq!(batch.resources, [(key.clone(), state.revision)], "{table}");
+        let mut config = state.agent_config(&key, FEATURE_LEVEL, &|_, _, _| None).unwrap();
+        let access = config.access_mut().unwrap();
+        assert_eq!(access.revision, state.revision);
+        assert_eq!(access.rules[0].from, [Source::Spiffe(state.local_id(&denied).unwrap())]);
+    }
+}
+
+#[test]
+fn new_names_cannot_collide_with_pseudo_services() {
+    let mut world = PeerWorld::new();
+    world.policy("[service.mesh-peer-west]\n");
+    let state = &world.0;
+    let cases = [
+        ("mesh-egress-hosts", false),
+        ("mesh-peer-east", false),
+        ("mesh-peer-west", true),
+        ("mesh-peer-discovery", true),
+        ("orders", true),
+    ];
+    for (service, is_free) in cases {
+        assert_eq!(state.check_service_name(&name(service)).is_ok(), is_free, "{service}");
+    }
+    assert!(state.check_no_service_named_after(&name("west")).is_err());
+    assert_eq!(state.check_no_service_named_after(&name("north")), Ok(()));
+    // A service that an earlier release accepted keeps working.
+    world.policy("[service.mesh-peer-east]\n");
+    assert_eq!(world.0.check_service_name(&name("mesh-peer-east")), Ok(()));
+    let policy = file("a.toml", "[service.mesh-egress-hosts]\n");
+    let warnings: Vec<_> = lint(policy.objects.iter(), policy.objects.iter()).collect();
+    let expected = "a.toml:1: the name mesh-egress-hosts is reserved for the index of external hosts: rename the service";
+    assert_eq!(warnings, [expected]);
 }
 
 #[test]

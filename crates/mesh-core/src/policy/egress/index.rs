@@ -15,11 +15,6 @@ const ENTRY_BYTES: usize = 64;
 /// The most services of one host whose rules are consulted.
 const CANDIDATES_MAX: usize = 16;
 
-/// Returns the name under which agents subscribe to the index and record host names.
-pub fn index_service() -> &'static ServiceName {
-    ServiceName::egress_hosts()
-}
-
 /// The hosts of all external services. State kind: *derived*.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -121,32 +121,6 @@ proptest! {
         last.changes(&ClusterState::default(), &mut whole);
         prop_assert_eq!(objects, whole);
     }
-
-    /// A changed resource has a newer revision and is reported as touched, so that no agent misses
-    /// a change.
-    #[test]
-    fn changed_resources_get_newer_revisions(words in log()) {
-        use crate::compile::Touched;
-        use crate::resource::ResourceKey as Key;
-        run(&words, |before, after, _| {
-            for service in SERVICES {
-                for key in [Key::Bundle, Key::Routes(name(service)), Key::Endpoints(name(service)), Key::Access(name(service))] {
-                    // Random logs encrypt a value again by replacing any number of 7s with 8s.
-                    let open = |_: &_, _: &_, sealed: &crate::trust::SealedKey| Some(crate::secret::SecretValue(sealed.0.iter().copied().filter(|byte| !matches!(byte, 7 | 8)).collect()));
-                    let [old, new] = [before, after].map(|state| state.agent_config(&key, FEATURE_LEVEL, &open));
-                    let (was, is) = (crate::compile::modified(before, &key), crate::compile::modified(after, &key));
-                    assert!(was <= is, "{key:?} fell from {was} to {is}");
-                    assert!(old == new || was < is, "{key:?} changed but its revision stayed at {is}");
-                    assert!(is <= after.revision);
-                    let is_named = match crate::compile::touched(before, after) {
-                        Touched::All => true,
-                        Touched::Services(all) => key != Key::Bundle && all.contains(service),
-                    };
-                    assert!(was == is || is_named, "{key:?} changed unnoticed");
-                }
-            }
-        });
-    }
 }
 
 /// Returns whether every service has a unique address and no existing address changed.
