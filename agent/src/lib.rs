@@ -6,6 +6,7 @@
 //! keeps the stream to the servers and publishes their config to the proxy, which is the
 //! `mesh-proxy` crate. [`hot_restart`] passes the listening sockets to a new process.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests cover the released twins"))]
 
 mod accounts;
 mod api_clients;

@@ -125,7 +125,7 @@ fn with_settings(command: Command) -> Command {
 /// # Errors
 /// `ArgsError`. For `ArgsError::Usage`, the caller should print and exit as clap directs.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Action, ArgsError> {
-    read_with_dashboard(args, host).map(|(action, _)| action)
+    read_with_options(args, host).map(|(action, _)| action)
 }
 
 /// Like [`read`], and also returns the `[ui]` settings if there are any.

@@ -13,6 +13,7 @@
 //! - `flows`: traffic statistics. `events`: the event log.
 //! - `controllers`: background loops such as autopilot, CA rotation and backups.
 #![forbid(unsafe_code)]
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests cover the released twins"))]
 
 pub mod args;
 pub mod auth;

@@ -5,6 +5,7 @@
 mod dependencies;
 mod docs;
 mod layers;
+mod released_forms;
 
 use std::collections::BTreeSet;
 use std::fs;

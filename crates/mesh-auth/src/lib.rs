@@ -1,11 +1,13 @@
 //! End-user authentication: bearer tokens, API keys and OpenID Connect login.
 //!
-//! A gateway calls [`AuthRuntime::login`], which turns a session cookie into a signed assertion.
-//! The callee's agent calls [`AuthRuntime::authenticate`], which turns an assertion, a JWT or an
-//! API key into the user that rules decide on.
+//! A gateway calls [`AuthRuntime::login_with_options`], which turns a session cookie into a signed
+//! assertion.
+//! The callee's agent calls [`AuthRuntime::authenticate_with_options`], which turns an assertion, a
+//! JWT or an API key into the user that rules decide on.
 //!
 //! No credential appears in an error, a log line or `Debug` output. A cached result is used only
 //! with the configuration that produced it.
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests cover the released twins"))]
 
 mod assertion;
 mod cache;

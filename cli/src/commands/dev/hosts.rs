@@ -64,7 +64,7 @@ pub(super) async fn start_agent(
         predecessor: None,
     };
     tasks.spawn(async move {
-        mesh_agent::run(config, deps).await.map_err(|error| {
+        mesh_agent::run_extended(config, Default::default(), deps).await.map_err(|error| {
             let error = mesh_net::telemetry::Chain(&error);
             CliError::Refused(format!("agent {node} failed: {error}"))
         })

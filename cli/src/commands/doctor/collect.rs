@@ -49,7 +49,7 @@ const AGENTS_TRIED: usize = 32;
 /// the packaged default.
 pub(super) fn agent_config(path: &Path) -> Option<Observed<AgentConfig>> {
     let args = config_args("mesh-agent", path).filter(|_| !is_as_packaged(path))?;
-    let read = mesh_agent::args::read(args, &raw_host_name());
+    let read = mesh_agent::args::read_extended(args, &raw_host_name()).map(|(config, _)| config);
     Some(read.map_err(|error| Chain(&error).to_string()))
 }
 
@@ -61,7 +61,7 @@ pub(super) fn server_config(path: &Path) -> Option<Observed<ServerConfig>> {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
-    Some(match meshd::args::read(args, &raw_host_name()) {
+    Some(match meshd::args::read_with_options(args, &raw_host_name()).map(|(action, _)| action) {
         Ok(Action::Run(config)) if is_as_packaged(path) && is_empty(&config.data_dir) => {
             return None;
         }

@@ -7,7 +7,9 @@ use std::sync::{Arc, LazyLock};
 use http::Method;
 use mesh_auth::fuzzing::{OFFLINE_ISSUER, SAMPLE_POLICY, compile_sample, offline_runtime};
 use mesh_auth::{LoginRequest, LoginStep};
+use mesh_core::policy::ProxyOptions;
 use mesh_core::resource::ServiceEdge;
+use mesh_core::secret::ApiKeyIndex;
 use mesh_core::time::UnixMillis;
 use mesh_fuzz::{path, policy_state};
 use mesh_http::message::{Fields, is_name, is_value};
@@ -33,14 +35,17 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
 
 async fn check(target: &str, fields: &mut Fields) {
     let (auth, now) = (offline_runtime(&EDGE), UnixMillis(1));
-    assert!(!matches!(auth.authenticate(&EDGE, fields, now).await, Ok(Some(_))));
+    let options = ProxyOptions::default();
+    let (settings, keys) = ((&*EDGE, &options), ApiKeyIndex::default());
+    let user = auth.authenticate_with_options(settings, &keys, fields, now).await;
+    assert!(!matches!(user, Ok(Some(_))));
     let request = LoginRequest {
         method: &Method::GET,
         authority: "shop.test",
         path_and_query: target,
         fields,
     };
-    match auth.login(&EDGE, &EDGE.sites[0].site, request, now).await {
+    match auth.login_with_options(settings, (&EDGE.sites[0].site, "host"), request, now).await {
         LoginStep::Continue(session) => {
             assert!(session.is_none() && !fields.contains("mesh-user"));
             let sent = target.split('?').next().unwrap_or_default();

@@ -1,0 +1,84 @@
+//! Confines what exists only because it was released: short twins of functions, and facts in text.
+
+use std::fs;
+
+use crate::{code_lines, only_in_product, product_sources, root, sources};
+
+fn product_files() -> impl Iterator<Item = (String, String)> {
+    product_sources().into_iter().flat_map(|directory| sources(&directory))
+}
+
+/// Returns the names of the functions that `text` defines.
+fn functions(text: &str) -> Vec<&str> {
+    let after_keyword = code_lines(text).filter_map(|line| Some(line.split_once("fn ")?.1));
+    after_keyword.filter_map(|rest| rest.split(['(', '<']).next()).collect()
+}
+
+/// The short twin ignores settings, and its name is the one that a newcomer would pick.
+#[test]
+fn short_twins_are_disallowed() {
+    let bans = fs::read_to_string(root().join("clippy.toml")).unwrap();
+    let mut twins = 0;
+    for (file, text) in product_files() {
+        let defined = functions(&text);
+        for long in &defined {
+            let short = long.strip_suffix("_with_options").or(long.strip_suffix("_extended"));
+            // `send_extended` only returns more than `send`.
+            if let Some(short) = short.filter(|name| defined.contains(name) && *name != "send") {
+                let bans_it = |line: &str| {
+                    line.contains(&format!("::{short}\","))
+                        && line.contains(&format!("call {long}\""))
+                };
+                assert!(bans.lines().any(bans_it), "{file}: add {short} to clippy.toml");
+                twins += 1;
+            }
+        }
+    }
+    assert!(twins > 10, "found only {twins} twins");
+}
+
+/// Returns whether `line` searches a text for a phrase of several words.
+fn searches_for_phrase(line: &str) -> bool {
+    let searches =
+        [".contains(", ".starts_with(", ".ends_with(", ".strip_prefix(", ".split_once(", "== "];
+    searches.iter().flat_map(|search| line.split(search).skip(1)).any(|argument| {
+        let literal = argument.trim_start_matches("&format!(").strip_prefix('"');
+        let words = literal.and_then(|rest| rest.split('"').next()).unwrap_or_default().split(' ');
+        words.filter(|word| word.starts_with(|first: char| first.is_ascii_alphabetic())).count() > 1
+    })
+}
+
+#[test]
+fn no_code_branches_on_the_text_of_a_message() {
+    // Released wire formats. Decision 0023 lists them.
+    let ours = [
+        "agent/src/admin/socket.rs",
+        "crates/mesh-core/src/api/wording.rs",
+        "crates/mesh-core/src/diagnosis/warning.rs",
+        "crates/mesh-net/src/tls/error.rs",
+    ];
+    // These read what other programs and libraries say only as text.
+    let foreign = [
+        "cli/src/args/help.rs",
+        "cli/src/commands/doctor/collect.rs",
+        "cli/src/commands/import/inventory.rs",
+        "cli/src/commands/net/standby.rs",
+        "cli/src/interception/nft.rs",
+        "crates/mesh-core/src/tomltext/syntax.rs",
+        "crates/mesh-core/src/wording.rs",
+    ];
+    let found = product_files().filter(|(_, text)| code_lines(text).any(searches_for_phrase));
+    let mut found: Vec<_> = found.map(|(file, _)| file).collect();
+    let mut expected = [&ours[..], &foreign].concat();
+    found.sort();
+    expected.sort_unstable();
+    assert_eq!(found, expected, "put the fact into a field instead");
+}
+
+#[test]
+fn hidden_encodings_are_decoded_in_one_place() {
+    let core = |file: &str| format!("crates/mesh-core/src/{file}");
+    only_in_product("\"mesh-peer-", &[&core("pseudo_service.rs")]);
+    only_in_product("\"mesh-egress-hosts", &[&core("name.rs")]);
+    only_in_product("PASSED_METHOD", &[&core("policy/egress")]);
+}
