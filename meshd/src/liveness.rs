@@ -4,10 +4,12 @@
 //! reports them to the leader every second, and [`leases`] decides which changes the leader commits.
 //! [`rebalance`] spreads agents over the servers, [`leader_reachability`] redirects them when this
 //! server cannot reach the leader, and [`reaper`] removes nodes that have been down for long.
+//! [`elections`] notices when the leader changes too often.
 
 mod agents;
 pub(crate) mod conditions;
 mod duplicates;
+pub(crate) mod elections;
 mod leader_reachability;
 mod leases;
 mod reaper;
@@ -39,6 +41,7 @@ pub(crate) struct LivenessTracker {
     /// Status reported by agents. Ephemeral.
     pub(crate) agents: Arc<Agents>,
     pub(crate) conditions: conditions::ConditionTable,
+    pub(crate) elections: elections::ElectionHistory,
     /// The distribution of agents over the servers. Ephemeral.
     pub(crate) rebalancer: Rebalancer,
     /// The lease settings.

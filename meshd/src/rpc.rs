@@ -70,6 +70,9 @@ impl AppHandler for PeerRpcHandler {
             if name == conditions::CONDITIONS {
                 return write(&targets.liveness.conditions.list());
             }
+            if name == liveness::elections::ELECTIONS {
+                return write(&targets.liveness.election_report());
+            }
             if name == flows::SOON {
                 targets.flows.expect_bootstrap(&from);
                 return Ok(Bytes::new());

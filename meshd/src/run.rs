@@ -281,9 +281,11 @@ fn assemble(
     let (node, clock_skew) = (credentials.node.clone(), Arc::clone(&credentials.clock_skew));
     let (streams, stop) = (TaskTracker::new(), CancellationToken::new());
     let flows = Arc::new(Flows::new());
+    let agents = Arc::new(Agents::new(node.name().clone()));
     let liveness = Arc::new(LivenessTracker {
         node: node.clone(),
-        agents: Arc::new(Agents::new(node.name().clone())),
+        elections: liveness::elections::ElectionHistory::new(agents.now()),
+        agents,
         conditions: Default::default(),
         rebalancer: Rebalancer::default(),
         rules: Rules { heartbeat: millis(config.heartbeat), ttl: millis(config.lease) },

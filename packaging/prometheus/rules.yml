@@ -291,7 +291,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The state of {{ $value }} control servers has diverged from the leader's"
-          description: "Find them with mesh status, and replace them"
+          description: "The leader may be the faulty one. For the server to replace, run: mesh status"
           runbook_url: docs/how-to/troubleshooting.md#meshserversdiffer
       - alert: MeshClockOff
         expr: abs(meshd_clock_off_seconds) > 10

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use mesh_core::api::{Condition, NameStatus};
+use mesh_core::diagnosis::REGISTRATION_FAILED;
 use mesh_core::name::ServiceName;
 
 use super::Status;
@@ -73,7 +74,7 @@ pub(super) fn of_status(status: &Status, looked_up: &BTreeSet<ServiceName>) -> V
     }
     if let Some(error) = register_error {
         let message = format!("changes to its instances are not registered: {error}");
-        found.push(Condition::warning("registration_failed", None, message, SEE_DOCTOR.to_owned()));
+        found.push(Condition::warning(REGISTRATION_FAILED, None, message, SEE_DOCTOR.to_owned()));
     }
     if let Some(error) = reload_error {
         let message = format!("its last reload failed, so its next start may fail too: {error}");

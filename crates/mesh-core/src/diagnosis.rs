@@ -24,8 +24,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 pub use conditions::{
-    ISSUER_KEYS, SITE_LOGIN, SITE_NOT_LISTENING, STILL_SERVING, diagnose_hosts, diagnose_login,
-    with_serving_hosts,
+    FREQUENT_ELECTIONS, ISSUER_KEYS, REGISTRATION_FAILED, SITE_LOGIN, SITE_NOT_LISTENING,
+    STILL_SERVING, diagnose_hosts, diagnose_login, with_serving_hosts,
 };
 pub use peers::describe_peers;
 pub use pools::diagnose_pools;

@@ -127,6 +127,8 @@ features! {
     EgressHosts = (5, Ignores, "wildcards among external hosts"),
     EgressGateways = (5, Denies, "egress gateways"),
     Peers = (5, Ignores, "peers, imports and failover"),
+
+    RevisionHash = (6, Ignores, "a reported state hash that changes only with the revision"),
     #[cfg(test)]
     SampleRestriction = (6, Denies, "a restriction that only tests have"),
     #[cfg(test)]

@@ -22,6 +22,8 @@ use crate::clock;
 const SHOWN_MS: u64 = 3_600_000;
 /// An error recurs once it has been logged for this long, in milliseconds, without such a pause.
 const RECURRING_MS: u64 = 90_000;
+/// A recurring error has ended after twice its longest pause, but after at least this long.
+const ENDED_MS_MIN: u64 = 10_000;
 /// The number of errors that are shown, the latest first.
 const SHOWN_MAX: usize = 4;
 
@@ -40,6 +42,8 @@ struct LoggedError {
     /// When it was first logged after the last pause.
     first: UnixMillis,
     last: UnixMillis,
+    /// The longest time between two occurrences since `first`, in milliseconds.
+    longest_pause: u64,
     message: String,
     /// The other fields.
     details: String,
@@ -48,16 +52,26 @@ struct LoggedError {
 }
 
 impl LoggedError {
+    /// Counts this as a repetition of `earlier`, from the same statement, unless that was long ago.
+    fn continue_from(&mut self, earlier: &Self) {
+        let pause = self.last.since(earlier.last);
+        if pause < RECURRING_MS {
+            self.first = earlier.first;
+            self.longest_pause = earlier.longest_pause.max(pause);
+        }
+    }
+
     fn condition(&self, unit: &str, now: UnixMillis) -> Option<Condition> {
         const KIND: &str = "logged_error";
         let (age, since) = (now.since(self.last), self.first);
         if self.fix.is_none() && age >= SHOWN_MS {
             return None;
         }
+        let ended_after = (2 * self.longest_pause).clamp(ENDED_MS_MIN, RECURRING_MS);
         let text = redact(&format!("{}{}", self.message, self.details)).into_owned();
         Some(match &self.fix {
             Some(fix) => Condition::warning(KIND, None, format!("{unit}: {text}"), fix.clone()),
-            None if age < RECURRING_MS && self.last.since(since) >= RECURRING_MS => {
+            None if age < ended_after && self.last.since(since) >= RECURRING_MS => {
                 let message = format!("{unit} has kept logging an error since {since}: {text}");
                 Condition::warning(
                     KIND,
@@ -106,8 +120,8 @@ impl<S: Subscriber> Layer<S> for ErrorRecorder {
         }
         let place = (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
         let mut errors = lock();
-        if let Some(earlier) = errors.get(&place).filter(|one| now.since(one.last) < RECURRING_MS) {
-            error.first = earlier.first;
+        if let Some(earlier) = errors.get(&place) {
+            error.continue_from(earlier);
         }
         errors.insert(place, error);
     }
@@ -148,20 +162,40 @@ mod tests {
         );
     }
 
+    /// Returns the severity at second `now` of an error that was logged every `step` seconds until `last`.
+    fn severity(step: usize, last: u64, now: u64) -> Option<Severity> {
+        let at = |second: u64| UnixMillis(second * 1000);
+        let logged =
+            |second| LoggedError { first: at(second), last: at(second), ..LoggedError::default() };
+        let latest = (0..=last).step_by(step).map(logged).reduce(|earlier, mut error| {
+            error.continue_from(&earlier);
+            error
+        });
+        latest?.condition("meshd", at(now)).map(|condition| condition.severity)
+    }
+
     #[test]
-    fn recurring_error_is_a_warning_until_it_pauses() {
-        let severity = |last, now, fix: Option<&str>| {
-            let error = LoggedError {
-                last: UnixMillis(last),
-                fix: fix.map(str::to_owned),
-                ..LoggedError::default()
-            };
-            error.condition("meshd", UnixMillis(now)).map(|condition| condition.severity)
-        };
-        assert_eq!(severity(RECURRING_MS - 1, RECURRING_MS, None), Some(Severity::Notice));
-        assert_eq!(severity(RECURRING_MS, RECURRING_MS, None), Some(Severity::Warning));
-        assert_eq!(severity(RECURRING_MS, 2 * RECURRING_MS, None), Some(Severity::Notice));
-        assert_eq!(severity(0, SHOWN_MS, None), None);
-        assert_eq!(severity(0, SHOWN_MS, Some("restart it")), Some(Severity::Warning));
+    fn recurring_error_is_a_warning_until_it_ends() {
+        let (notice, warning) = (Some(Severity::Notice), Some(Severity::Warning));
+        let cases = [
+            (1, 89, 89, notice),
+            (1, 90, 99, warning),
+            (1, 90, 100, notice),
+            (15, 300, 329, warning),
+            (15, 300, 330, notice),
+            (60, 300, 389, warning),
+            (60, 300, 390, notice),
+            (90, 900, 900, notice),
+            (1, 0, 3600, None),
+        ];
+        for (step, last, now, expected) in cases {
+            assert_eq!(
+                severity(step, last, now),
+                expected,
+                "every {step} s until {last}, at {now}"
+            );
+        }
+        let lasting = LoggedError { fix: Some("restart it".to_owned()), ..LoggedError::default() };
+        assert_eq!(lasting.condition("meshd", UnixMillis(SHOWN_MS)).map(|it| it.severity), warning);
     }
 }

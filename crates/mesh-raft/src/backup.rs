@@ -90,7 +90,7 @@ pub struct Header {
 pub struct Inspection {
     /// The backup's header.
     pub header: Header,
-    /// The state hash, comparable to the one that servers report at that revision.
+    /// The state hash that servers report for this state.
     pub state_hash: [u8; 32],
     /// The total size in bytes.
     pub bytes: u64,
@@ -179,7 +179,7 @@ pub fn inspect(bytes: &[u8]) -> Result<Inspection, BackupError> {
     let (header, state) = open(bytes)?;
     Ok(Inspection {
         header,
-        state_hash: StateHash::of(&state).hash(&state),
+        state_hash: StateHash::of(&state).reported_hash(&state),
         bytes: bytes.len() as u64,
         servers: state.servers.len(),
         nodes: state.nodes.len(),

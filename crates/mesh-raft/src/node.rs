@@ -199,6 +199,17 @@ impl Node {
         self.cluster.published.applied()
     }
 
+    /// Like [`Self::in_force`], with the hash that the API reports. From feature level 6 on, that covers
+    /// only what changes with the revision.
+    pub fn reported_state(&self) -> AppliedState {
+        self.cluster.published.reported()
+    }
+
+    /// Returns how long ago a sync of the log last took too long for an election, if one has.
+    pub fn slow_sync_age(&self) -> Option<Duration> {
+        self.wal.slow_sync_age()
+    }
+
     /// Returns the state hash after entry `index`, if that state was published recently.
     pub fn hash_at(&self, index: u64) -> Option<[u8; 32]> {
         self.cluster.published.hashes().at(index)

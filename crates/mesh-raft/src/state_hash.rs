@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use mesh_core::audit::AuditEntry;
+use mesh_core::feature::Feature;
 use mesh_core::state::{ChangeVisitor, ClusterState};
 use serde::Serialize;
 
@@ -16,30 +17,64 @@ use crate::codec;
 /// compared.
 const HASHES_KEPT: usize = 4096;
 
-/// The sum of the hashes of a state's objects, each hashed together with its map and key.
+/// The hashes of a state's objects, each hashed together with its map and key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StateHash([u64; 4]);
+pub(crate) struct StateHash {
+    revised: HashSum,
+    private: HashSum,
+}
 
 impl StateHash {
-    /// Computes the sum from scratch, with a pass over all of `state`.
+    /// Computes the sums from scratch, with a pass over all of `state`.
     pub(crate) fn of(state: &ClusterState) -> Self {
         let mut state_hash = Self::default();
         state_hash.advance(&ClusterState::default(), state);
         state_hash
     }
 
-    /// Updates the sum from `before`, which it must describe, to `after`.
+    /// Updates the sums from `before`, which they must describe, to `after`.
     pub(crate) fn advance(&mut self, before: &ClusterState, after: &ClusterState) {
-        after.changes(
-            before,
-            &mut StateHashUpdater { state_hash: self, buffer: Vec::with_capacity(BUFFER_SIZE) },
-        );
+        let mut updater =
+            HashUpdater { sum: self.revised, buffer: Vec::with_capacity(BUFFER_SIZE) };
+        after.revised_changes(before, &mut updater);
+        self.revised = std::mem::replace(&mut updater.sum, self.private);
+        after.private_changes(before, &mut updater);
+        self.private = updater.sum;
     }
 
-    /// Returns the final hash of `state`, which this sum must describe.
+    /// Returns the hash of all of `state`, which these sums must describe.
     pub(crate) fn hash(&self, state: &ClusterState) -> [u8; 32] {
-        let lanes: Vec<u8> = self.0.iter().flat_map(|lane| lane.to_be_bytes()).collect();
-        codec::sha256(&[encoded(&mut Vec::with_capacity(BUFFER_SIZE), &state.husk()), &lanes])
+        let mut whole = self.revised;
+        whole.add(self.private.to_bytes(), u64::wrapping_add);
+        whole.finish(state)
+    }
+
+    /// Returns the hash that users see. Clients compare it at equal revisions, so it leaves out the
+    /// private tables, unless a server of an earlier release may report the other hash.
+    pub(crate) fn reported_hash(&self, state: &ClusterState) -> [u8; 32] {
+        if state.supports(Feature::RevisionHash) {
+            self.revised.finish(state)
+        } else {
+            self.hash(state)
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct HashSum([u64; 4]);
+
+impl HashSum {
+    fn finish(self, state: &ClusterState) -> [u8; 32] {
+        codec::sha256(&[
+            encoded(&mut Vec::with_capacity(BUFFER_SIZE), &state.husk()),
+            &self.to_bytes(),
+        ])
+    }
+
+    fn to_bytes(self) -> [u8; 32] {
+        let mut bytes = [0; 32];
+        bytes.as_chunks_mut().0.copy_from_slice(&self.0.map(u64::to_be_bytes));
+        bytes
     }
 
     fn add(&mut self, hash: [u8; 32], op: fn(u64, u64) -> u64) {
@@ -50,25 +85,25 @@ impl StateHash {
     }
 }
 
-/// Applies changes to a `StateHash`, with a buffer for encoding each object.
-struct StateHashUpdater<'a> {
-    state_hash: &'a mut StateHash,
+/// Applies changes to a sum, with a buffer for encoding each object.
+struct HashUpdater {
+    sum: HashSum,
     buffer: Vec<u8>,
 }
 
 /// Large enough for most objects.
 const BUFFER_SIZE: usize = 1 << 10;
 
-impl ChangeVisitor for StateHashUpdater<'_> {
+impl ChangeVisitor for HashUpdater {
     fn object<K: Serialize, V: Serialize>(
         &mut self, map: &'static str, key: K, before: Option<V>, after: Option<V>,
     ) {
         let mut hash = |value: &V| codec::sha256(&[encoded(&mut self.buffer, &(map, &key, value))]);
         if let Some(before) = &before {
-            self.state_hash.add(hash(before), u64::wrapping_sub);
+            self.sum.add(hash(before), u64::wrapping_sub);
         }
         if let Some(after) = &after {
-            self.state_hash.add(hash(after), u64::wrapping_add);
+            self.sum.add(hash(after), u64::wrapping_add);
         }
     }
 
@@ -78,10 +113,10 @@ impl ChangeVisitor for StateHashUpdater<'_> {
         &mut self, _: &'static str, _: u64, before: Option<&AuditEntry>, after: Option<&AuditEntry>,
     ) {
         if let Some(before) = before {
-            self.state_hash.add(before.hash.0, u64::wrapping_sub);
+            self.sum.add(before.hash.0, u64::wrapping_sub);
         }
         if let Some(after) = after {
-            self.state_hash.add(after.hash.0, u64::wrapping_add);
+            self.sum.add(after.hash.0, u64::wrapping_add);
         }
     }
 }

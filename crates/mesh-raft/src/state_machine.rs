@@ -47,12 +47,14 @@ pub(crate) struct PublishedState {
 struct StateViews {
     cluster: Arc<ClusterState>,
     applied: Arc<AppliedState>,
+    reported_hash: [u8; 32],
 }
 
 impl StateViews {
-    fn new(state: &Arc<ClusterState>, index: u64, hash: [u8; 32]) -> Self {
-        let applied = AppliedState { state: Arc::clone(&state.core), index, hash };
-        Self { cluster: Arc::clone(state), applied: Arc::new(applied) }
+    fn new(state: &Arc<ClusterState>, index: u64, state_hash: &StateHash) -> Self {
+        let hash = state_hash.hash(state);
+        let applied = Arc::new(AppliedState { state: Arc::clone(&state.core), index, hash });
+        Self { cluster: Arc::clone(state), applied, reported_hash: state_hash.reported_hash(state) }
     }
 }
 
@@ -79,6 +81,12 @@ impl PublishedState {
     /// Returns the state with its position in the log and its hash.
     pub(crate) fn applied(&self) -> Arc<AppliedState> {
         Arc::clone(&self.current.load().applied)
+    }
+
+    /// Like `applied`, with the hash that users see.
+    pub(crate) fn reported(&self) -> AppliedState {
+        let views = self.current.load();
+        AppliedState { hash: views.reported_hash, ..AppliedState::clone(&views.applied) }
     }
 
     pub(crate) fn changed(&self) -> watch::Receiver<Revision> {
@@ -190,12 +198,12 @@ impl Machine {
             None => (SnapshotMeta::default(), Arc::default()),
         };
         let state_hash = StateHash::of(&state);
-        let (index, hash) =
-            (meta.last_log_id.map_or(0, |last| last.index), state_hash.hash(&state));
+        let views =
+            StateViews::new(&state, meta.last_log_id.map_or(0, |last| last.index), &state_hash);
         let mut hashes = HashHistory::default();
-        hashes.push(index, hash);
+        hashes.push(views.applied.index, views.applied.hash);
         let published = Arc::new(PublishedState {
-            current: ArcSwap::from_pointee(StateViews::new(&state, index, hash)),
+            current: ArcSwap::from_pointee(views),
             revision: watch::Sender::new(state.revision),
             trust_modified: watch::Sender::new(state.trust_modified),
             kv_index: watch::Sender::new(state.kv().index()),
@@ -221,8 +229,7 @@ impl Machine {
 
     fn publish(&self) {
         let index = self.last_applied.map_or(0, |last| last.index);
-        let hash = self.state_hash.hash(&self.state);
-        self.published.publish(StateViews::new(&self.state, index, hash));
+        self.published.publish(StateViews::new(&self.state, index, &self.state_hash));
     }
 
     /// Halts the server if this release does not support the level `found`.

@@ -291,6 +291,11 @@ impl Wal {
         Ok(state.image.entries.range(first..).map(|(_, body)| body.len()).sum())
     }
 
+    /// Returns how long ago a sync last took too long for an election, if one has.
+    pub(crate) fn slow_sync_age(&self) -> Option<Duration> {
+        Some(self.shared().lock().ok()?.slow_sync_at?.elapsed())
+    }
+
     /// Returns the vote, the commit and purge positions, and the first and last entry.
     ///
     /// # Errors

@@ -127,8 +127,13 @@ impl Failure {
         let Self { kind, code, message: reason, field: _, retry_after: _ } = self;
         let (route, request_id) = (spec.path, request_id.as_str());
         let allowed = match kind {
-            FailureKind::OutcomeUnknown | FailureKind::Internal => {
+            FailureKind::Internal => {
                 tracing::error!(route, request_id, code, why = reason, "a request failed");
+                return;
+            }
+            // A leader or an agent went away. That is reported by itself, and is no error of this server.
+            FailureKind::OutcomeUnknown => {
+                tracing::warn!(route, request_id, code, why = reason, "a request failed");
                 return;
             }
             FailureKind::TooManyRequests => RATE_LIMITED.allow(),

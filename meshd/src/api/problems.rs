@@ -10,7 +10,8 @@ use mesh_core::api::{
     WriteResponse,
 };
 use mesh_core::diagnosis::{
-    diagnose, diagnose_edge, diagnose_hosts, diagnose_pools, with_serving_hosts,
+    REGISTRATION_FAILED, diagnose, diagnose_edge, diagnose_hosts, diagnose_pools,
+    with_serving_hosts,
 };
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::time::UnixMillis;
@@ -168,11 +169,15 @@ pub(super) fn update_metric(request: &ApiRequest) {
 
 async fn agents(server: &Server) -> AgentReports {
     // Without a leader, this server still knows its own agents.
-    let (statuses, conditions, pools) = tokio::join!(
+    let (statuses, mut conditions, pools) = tokio::join!(
         liveness::all_agents(&server.liveness),
         server.liveness.all_conditions(),
         super::scale::decisions(server)
     );
+    if server.node.leader().is_none() {
+        // That is no fault of the hosts, and the missing leader is reported by itself.
+        conditions.retain(|report| report.condition.kind != REGISTRATION_FAILED);
+    }
     let statuses = statuses.unwrap_or_else(|_| server.liveness.agents.all());
     AgentReports { statuses, conditions, pools }
 }

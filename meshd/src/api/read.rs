@@ -257,7 +257,7 @@ pub(super) fn status(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 
 /// Returns the status of this server.
 pub(super) fn server_status(request: &ApiRequest) -> Result<ServerStatus, Failure> {
-    let (node, applied) = (&request.server.node, request.server.node.in_force());
+    let (node, applied) = (&request.server.node, request.server.node.reported_state());
     let state = &applied.state;
     let mesh = mesh(state)?;
     let raft = node.metrics();

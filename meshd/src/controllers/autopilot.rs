@@ -4,6 +4,7 @@
 //! from the servers' health to at most one change. [`task`] probes the servers, applies the change,
 //! and reports their health and [clock skew](crate::clock_skew) to the followers.
 
+mod comparison;
 pub(crate) mod rule;
 pub(crate) mod task;
 

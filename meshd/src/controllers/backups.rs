@@ -138,6 +138,11 @@ pub(crate) async fn run(
                 *backups.lock_status() = BackupStatus { last: Some(done), error: None };
                 Duration::ZERO
             }
+            // The missing leader is reported by itself, and so is a backup that becomes overdue.
+            Err(error @ ScheduledBackupError::Behind(_)) => {
+                tracing::warn!(error = %Chain(&error), "the scheduled backup is postponed");
+                FRESH_MAX
+            }
             Err(error) => {
                 let error = Chain(&error).to_string();
                 tracing::error!(reported = true, error, "the scheduled backup failed");

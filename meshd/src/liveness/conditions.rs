@@ -1,6 +1,6 @@
 //! The conditions that agents and servers report about themselves. State kind: *ephemeral*, on the
 //! leader. A new leader has them again once each has repeated its report. Without a leader, a report
-//! stays on the server that received it.
+//! stays on the server that received it, until that server follows a leader again.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -55,6 +55,11 @@ impl ConditionTable {
             none if none.is_empty() => self.lock().remove(&node),
             conditions => self.lock().insert(node, (Instant::now(), conditions)),
         };
+    }
+
+    /// Forgets all reports, because later ones go to another server.
+    pub(super) fn clear(&self) {
+        self.lock().clear();
     }
 
     /// Returns the current conditions, the most severe first.
@@ -128,6 +133,7 @@ pub(crate) async fn report_own(
         let mut is_clear = false;
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
+            tracker.follow_elections().await;
             for node in flows.sightings.confirmed(clock::now()) {
                 let message = "its lease has expired, but other hosts still report its traffic";
                 let notice = Condition::notice(STILL_SERVING, None, message.to_owned());
@@ -136,7 +142,8 @@ pub(crate) async fn report_own(
                     .put_conditions(Reporter::Peers(node), ConditionReport::new(vec![notice]))
                     .await;
             }
-            let all = [own(), logged_errors::conditions("meshd")].concat();
+            let elections = Vec::from_iter(tracker.election_condition());
+            let all = [own(), elections, logged_errors::conditions("meshd")].concat();
             let is_empty = all.is_empty();
             if !(is_clear && is_empty) {
                 let put = tracker

@@ -136,6 +136,8 @@ async fn report_to_leader(tracker: &LivenessTracker, leader: &ServerName) {
             return leader_reachability::probe_for_leader(tracker, Some(leader)).await;
         }
         if last {
+            // Otherwise faults that have ended would come back if this server became the leader.
+            tracker.conditions.clear();
             return tracker.rebalancer.reachability.record_contact(tracker.agents.now());
         }
     }

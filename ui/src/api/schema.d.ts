@@ -6099,7 +6099,10 @@ export interface components {
              * @description The number of services.
              */
             services: number;
-            /** @description The SHA-256 of the state, in hex. It is equal on all servers at the same revision. */
+            /**
+             * @description The SHA-256 of the state, in hex. It is equal on all servers at the same `applied_index`. From
+             *     feature level 6 on, it leaves out what changes without a new revision, such as the KV store.
+             */
             state_hash: string;
             /**
              * Format: uint64

@@ -38,7 +38,8 @@ pub struct ServerStatus {
     pub revision: Revision,
     /// The last log index applied.
     pub applied_index: u64,
-    /// The SHA-256 of the state, in hex. It is equal on all servers at the same revision.
+    /// The SHA-256 of the state, in hex. It is equal on all servers at the same `applied_index`. From
+    /// feature level 6 on, it leaves out what changes without a new revision, such as the KV store.
     pub state_hash: String,
     /// The trust domain.
     pub trust_domain: TrustDomain,

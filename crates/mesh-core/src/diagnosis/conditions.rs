@@ -23,20 +23,30 @@ pub const SITE_LOGIN: &str = "site_login";
 /// The kind of condition with which servers report a host that has traffic, but no lease.
 pub const STILL_SERVING: &str = "still_serving";
 
+/// The kind of condition with which an agent reports that it cannot register its instances.
+pub const REGISTRATION_FAILED: &str = "registration_failed";
+
+/// The kind of condition with which the leader reports a problem of all servers: too many elections.
+pub const FREQUENT_ELECTIONS: &str = "frequent_elections";
+
 /// Returns the outages and warnings that agents report, and the keys that `agents` are too old for.
 pub fn diagnose_hosts(
     state: &ClusterState, agents: &[AgentStatus], conditions: &[NodeCondition],
 ) -> Vec<TrafficProblem> {
     let faults = conditions.iter().filter(|one| one.condition.severity != Severity::Notice);
     let faults = faults.filter(|one| !is_served_elsewhere(state, &one.condition, conditions));
-    let faults = faults.map(|NodeCondition { node, condition }| TrafficProblem {
-        kind: kind_of(condition).as_str().to_owned(),
-        service: condition.service.clone(),
-        // A server need not be a node.
-        node: state.nodes.contains_key(node).then(|| node.clone()),
-        message: format!("{node}: {}", condition.message),
-        fix: condition.fix.clone(),
-        since: None,
+    let faults = faults.map(|NodeCondition { node, condition }| {
+        let node = Some(node).filter(|_| condition.kind != FREQUENT_ELECTIONS);
+        let prefix = node.map(|node| format!("{node}: ")).unwrap_or_default();
+        TrafficProblem {
+            kind: kind_of(condition).as_str().to_owned(),
+            service: condition.service.clone(),
+            // A server need not be a node.
+            node: node.filter(|node| state.nodes.contains_key(*node)).cloned(),
+            message: format!("{prefix}{}", condition.message),
+            fix: condition.fix.clone(),
+            since: None,
+        }
     });
     let is_old = |agent: &&AgentStatus| {
         agent.connected

@@ -14,7 +14,9 @@ use crate::trust::Principal;
 /// The interval of the mesh's clock at which expired data is removed, in milliseconds.
 const CLEAN_UP_EVERY_MS: u64 = 3_600_000;
 
-/// The state that Raft replicates. Both parts are at the same revision, and it is cheap to clone.
+/// The state that Raft replicates. It is cheap to clone.
+///
+/// Only a log index identifies it, because private tables change without a new revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
     /// The catalog, policy and trust.
@@ -65,8 +67,19 @@ impl ClusterState {
 
     /// Reports every object of either part that differs from `before` to `visitor`.
     pub fn changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
+        self.revised_changes(before, visitor);
+        self.private_changes(before, visitor);
+    }
+
+    /// Like `changes`, for the objects that cannot change while the revision stays the same.
+    pub fn revised_changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
         self.core.changes(&before.core, visitor);
-        self.table_changes(before, visitor);
+        self.table_changes(before, false, visitor);
+    }
+
+    /// Like `changes`, for the other objects, such as those of the KV store.
+    pub fn private_changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
+        self.table_changes(before, true, visitor);
     }
 
     /// Returns these tables with another `core`.

@@ -113,8 +113,13 @@ macro_rules! tables {
                 $(<$table>::after_recovery(self, now);)*
             }
 
-            pub(super) fn table_changes(&self, before: &Self, visitor: &mut impl ChangeVisitor) {
-                $(<$table>::changes(before, self, visitor);)*
+            /// Reports the changes of the tables that are private, or of those that are not.
+            pub(super) fn table_changes(
+                &self, before: &Self, are_private: bool, visitor: &mut impl ChangeVisitor,
+            ) {
+                $(if <$table>::IS_PRIVATE == are_private {
+                    <$table>::changes(before, self, visitor);
+                })*
             }
 
             pub(super) fn notify_tables(&mut self, command: &Finished<'_>) {

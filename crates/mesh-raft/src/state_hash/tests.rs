@@ -38,6 +38,24 @@ proptest! {
     }
 }
 
+/// Released clients take different hashes at one revision for a divergence.
+#[test]
+fn reported_hash_changes_only_with_the_revision() {
+    let mut private_changes = 0;
+    for seed in 0..6 {
+        let mut fold = StateHash::default();
+        for step in testing::random_log(FEATURE_LEVEL, testing::seeds(seed, 300)) {
+            let (before, after) = (&step.before, &step.after);
+            let was = fold.reported_hash(before);
+            fold.advance(before, after);
+            let is_same_revision = before.revision == after.revision;
+            assert_eq!(fold.reported_hash(after) == was, is_same_revision, "{:?}", step.entry);
+            private_changes += usize::from(is_same_revision && before != after);
+        }
+    }
+    assert!(private_changes > 20, "only {private_changes} changes kept the revision");
+}
+
 /// Servers of two releases compare their hashes during an upgrade. The tests of mesh-core describe
 /// the recorded logs.
 #[test]

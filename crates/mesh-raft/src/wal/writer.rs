@@ -53,6 +53,8 @@ pub(super) struct State {
     /// first.
     commit_deadline: Option<Instant>,
     urgent: usize,
+    /// When a sync last took `SLOW_SYNC` or longer.
+    pub(super) slow_sync_at: Option<Instant>,
     writer: WriterActivity,
     closed: bool,
     failed: Option<WalError>,
@@ -77,6 +79,7 @@ impl Shared {
             pending: VecDeque::new(),
             commit_deadline: None,
             urgent: 0,
+            slow_sync_at: None,
             writer: WriterActivity::Busy,
             closed: false,
             failed: None,
@@ -260,6 +263,11 @@ pub(super) fn run(shared: &Shared, mut disk: Disk) {
         let started_at = Instant::now();
         let written = disk.commit(batch.iter().map(|op| &op.record));
         let took = started_at.elapsed();
+        if took >= SLOW_SYNC
+            && let Ok(mut state) = shared.lock()
+        {
+            state.slow_sync_at = Some(Instant::now());
+        }
         if took >= SLOW_SYNC
             && let Some(suppressed) = slow_syncs.allow()
         {

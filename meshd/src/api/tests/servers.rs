@@ -406,10 +406,20 @@ async fn diverged_server_is_reported_and_counted() {
     until("it has the same state", LIMIT, async || same("ctl-3").await == Some(true)).await;
     assert_eq!(parted(), 0);
     let c = c.restart_tampered(config, "web-7").await;
-    until("only ctl-3 is reported as diverged", LIMIT, async || {
+    let reported = until("only ctl-3 is reported as diverged", LIMIT, async || {
         same("ctl-3").await == Some(false) && same("ctl-2").await == Some(true) && parted() == 1
-    })
-    .await;
+    });
+    let write_forever = async {
+        for number in 0_u64.. {
+            let policy = super::forward::apply("busy.toml", &format!("# {number}\n"));
+            // Restarting a server may cause an election.
+            let _ = a.admin.apply_policy(&policy).await;
+        }
+    };
+    tokio::select! {
+        () = reported => {}
+        () = write_forever => unreachable!(),
+    }
     for world in [c, b, a] {
         world.stop().await;
     }

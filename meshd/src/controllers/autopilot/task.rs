@@ -20,6 +20,7 @@ use mesh_raft::{Member, Node, is_listening};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, timeout};
 
+use super::comparison::StateComparison;
 use super::rule::{
     AutopilotChange, HealthHistory, HealthRecord, MemberRole, ObservedServer, Rules, next_change,
 };
@@ -84,12 +85,20 @@ struct ProbeResult {
     ahead_ms: Option<i64>,
 }
 
+/// What this server has observed since it became the leader.
+#[derive(Default)]
+struct Observations {
+    health: HealthHistory,
+    /// By Raft ID.
+    states: BTreeMap<u64, StateComparison>,
+}
+
 /// Runs autopilot while this server is leader, and reports this server's feature level. Returns on
 /// `stop`.
 pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(), Infallible> {
     let mut ticks = tokio::time::interval(EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut history, started_at) = (HealthHistory::default(), Instant::now());
+    let (mut observations, started_at) = (Observations::default(), Instant::now());
     loop {
         // Cancel safe. An interrupted change either completes on its own or is made again.
         tokio::select! {
@@ -98,7 +107,7 @@ pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(),
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
-            () = run_once(&autopilot, &mut history, started_at) => {}
+            () = run_once(&autopilot, &mut observations, started_at) => {}
         }
         tokio::select! {
             () = stop.requested() => return Ok(()),
@@ -107,10 +116,10 @@ pub(crate) async fn run(autopilot: Arc<Autopilot>, mut stop: Stop) -> Result<(),
     }
 }
 
-async fn run_once(autopilot: &Autopilot, history: &mut HealthHistory, started_at: Instant) {
+async fn run_once(autopilot: &Autopilot, observations: &mut Observations, started_at: Instant) {
     if !autopilot.node.is_leader() {
         // The next leader builds its own health history.
-        *history = HealthHistory::default();
+        *observations = Observations::default();
         autopilot.view.lock_healths().clear();
         autopilot.metrics.diverged_servers.set(0);
         let own_health = view(autopilot).await.remove(&autopilot.node.id());
@@ -119,8 +128,8 @@ async fn run_once(autopilot: &Autopilot, history: &mut HealthHistory, started_at
     }
     let servers = observe_servers(autopilot).await;
     let now = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-    let change = next_change(history, now, &servers, &autopilot.rules);
-    publish_health(autopilot, history, now, &servers).await;
+    let change = next_change(&mut observations.health, now, &servers, &autopilot.rules);
+    publish_health(autopilot, observations, now, &servers).await;
     if autopilot.node.metrics().joint {
         return settle(autopilot).await;
     }
@@ -212,10 +221,11 @@ async fn apply_change(autopilot: &Autopilot, change: &AutopilotChange) -> Result
 /// Stores the observations for the API and other servers, including whether each server has the
 /// leader's state.
 async fn publish_health(
-    autopilot: &Autopilot, history: &HealthHistory, now: u64, servers: &[ObservedServer],
+    autopilot: &Autopilot, observations: &mut Observations, now: u64, servers: &[ObservedServer],
 ) {
+    let Observations { health: history, states } = observations;
     let healths = servers.iter().filter_map(|server| Some((server, history.of(server.id)?)));
-    let healths = healths.map(async |(server, health)| {
+    let probes = healths.map(async |(server, health)| {
         let HealthRecord { healthy, since_ms, last_contact_at_ms } = health;
         let should_probe = healthy && server.role != MemberRole::NonMember;
         let probe = if should_probe {
@@ -223,22 +233,20 @@ async fn publish_health(
         } else {
             ProbeResult::default()
         };
-        // Under load, a server may report an index in the middle of one of our batches, which
-        // cannot be compared. That must not clear an earlier mismatch.
-        let before =
-            autopilot.view.lock_healths().get(&server.id).and_then(|health| health.same_state);
+        let mut comparison = states.get(&server.id).copied().unwrap_or_default();
+        comparison.record(probe.same_state);
         let health = ServerHealth {
             well: healthy,
             for_ms: now.saturating_sub(since_ms),
             silent_ms: now.saturating_sub(last_contact_at_ms),
             behind: server.lag,
-            same_state: probe.same_state.or(before.filter(|same| should_probe && !same)),
+            same_state: comparison.is_same().filter(|_| should_probe),
             clock_off_ms: probe.ahead_ms,
         };
-        (server.id, health)
+        ((server.id, health), (server.id, comparison))
     });
-    let mut healths: BTreeMap<_, _> =
-        futures_util::future::join_all(healths).await.into_iter().collect();
+    let mut healths: BTreeMap<_, _>;
+    (healths, *states) = futures_util::future::join_all(probes).await.into_iter().unzip();
     let offsets = healths.iter().filter_map(|(id, health)| Some((*id, health.clock_off_ms?)));
     let offsets: BTreeMap<_, _> = offsets.collect();
     for (id, skew_ms) in clock_skew::skews_from_offsets(&offsets) {
