@@ -404,10 +404,6 @@ pub(super) fn audit() -> AuditResponse {
     AuditResponse { dropped, head: log.head, entries, revision: Revision::new(1, 9) }
 }
 
-pub(super) fn server_with_health(health: Option<ServerHealth>) -> ServerInfo {
-    ServerInfo { health, ..servers().remove(1) }
-}
-
 fn traffic(calls: u64, failed: u64, denied: u64) -> Traffic {
     let mut buckets = [0; Latency::BUCKETS];
     buckets[Latency::bucket(1_200)] = u32::try_from(calls - denied).unwrap();

@@ -1,5 +1,6 @@
 //! Detects the problems that `mesh status` and `mesh doctor` report, each with a suggested fix.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use mesh_core::api::{AgentStatus, ProblemsResponse, ServerStatus, Severity};
@@ -11,7 +12,7 @@ use mesh_core::time::UnixMillis;
 use serde::{Serialize, Serializer};
 
 use super::render::{QueriedServer, StatusInputs, behind};
-use super::servers;
+use super::{divergence, servers};
 use crate::error::count;
 use crate::output::sanitize;
 use crate::util::time::relative;
@@ -61,12 +62,14 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let StatusInputs { status, servers, agents, nodes, instances, services: _, ca, traffic } =
         inputs;
     let mut problems = quorum_problems(status, servers);
-    problems.extend(servers.iter().filter_map(unreachable_server));
-    problems.extend(diverged_servers(servers));
     problems.extend(servers::problems(servers, now));
+    problems.extend(divergence::problems(servers));
+    let gone = nodes.iter().filter(|node| node.liveness == Liveness::Gone);
+    let gone: BTreeSet<_> = gone.map(|node| &node.name).collect();
     let lifetime = ca.as_ref().and_then(|ca| ca.agent_leaf_seconds);
     let lifetime = lifetime.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
     for agent in agents {
+        problems.extend(disconnected(agent, gone.contains(&agent.node), now));
         problems.extend(agent_problems(agent, lifetime / LEAF_LATE_PART, now));
         problems.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
         for text in &agent.report.warnings {
@@ -123,70 +126,42 @@ fn traffic_problems(response: &ProblemsResponse) -> Vec<Problem> {
 
 /// Returns the problems that prevent the servers from committing writes.
 pub(crate) fn quorum_problems(status: &ServerStatus, servers: &[QueriedServer]) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    if status.leader.is_none() {
-        let how = "a majority of them must be running and able to reach each other";
-        let text = format!("the servers have no leader, so writes are unavailable: {how}");
-        problems.push(Problem::new(text, NO_QUORUM));
+    // A server names a leader only while that has a majority, whichever of them this host can reach.
+    let mut statuses = servers.iter().filter_map(|server| server.status.as_ref()).chain([status]);
+    if statuses.any(|status| status.leader.is_some()) {
+        return Vec::new();
     }
+    let how = "a majority of them must be running and able to reach each other";
+    let no_leader = format!("the servers have no leader, so writes are unavailable: {how}");
     let voters = servers.iter().filter(|server| server.info.voter);
     let (all, alive) = (voters.clone().count(), voters.filter(|one| one.status.is_some()).count());
-    if alive * 2 <= all {
-        let text = format!(
-            "{alive} of {all} voting servers respond, expected a majority: writes are unavailable, but traffic continues"
-        );
-        problems.push(Problem::new(text, NO_QUORUM));
+    if alive * 2 > all {
+        return vec![Problem::new(no_leader, NO_ELECTION)];
     }
-    problems
+    let no_majority = format!(
+        "{alive} of {all} voting servers respond, expected a majority: writes are unavailable, but traffic continues"
+    );
+    vec![Problem::new(no_leader, NO_QUORUM), Problem::new(no_majority, NO_QUORUM)]
 }
 
-fn unreachable_server(server: &QueriedServer) -> Option<Problem> {
-    let reason = sanitize(server.error.as_ref()?);
-    let (name, at) = (&server.info.name, sanitize(&server.info.api_address));
-    Some(Problem::new(
-        format!("{name}: no response from {at}: {reason}"),
-        "`systemctl start meshd` there; `journalctl -u meshd` shows why it exited",
-    ))
-}
-
-/// Finds servers whose state hash differs from that of others at the same revision.
-fn diverged_servers(servers: &[QueriedServer]) -> Vec<Problem> {
-    let known = servers.iter().filter_map(|one| Some((&one.info.name, one.status.as_ref()?)));
-    let agreeing = |status: &ServerStatus| {
-        let same = |other: &&ServerStatus| {
-            other.revision == status.revision && other.state_hash == status.state_hash
-        };
-        known.clone().map(|(_, other)| other).filter(same).count()
-    };
-    let differs = |(_, status): &(_, &ServerStatus)| {
-        let others = known.clone().map(|(_, other)| other);
-        let others = others.filter(|other| other.revision == status.revision);
-        others.clone().any(|other| {
-            // In a tie it is unknown which is right, so both are reported.
-            other.state_hash != status.state_hash && agreeing(other) >= agreeing(status)
-        })
-    };
-    let differing = known.clone().filter(differs).map(|(name, status)| {
-        servers::diverged(
-            name,
-            &format!("at revision {} differs from the others'", status.revision),
+/// Removing a node revokes it, so that is mentioned only once its lease has expired.
+fn disconnected(agent: &AgentStatus, is_gone: bool, now: UnixMillis) -> Option<Problem> {
+    let (node, seen) = (&agent.node, relative(agent.seen, now));
+    (!agent.connected).then(|| {
+        let mut fix = "`journalctl -u mesh-agent` there shows why".to_owned();
+        if is_gone {
+            fix += &format!("; if the host is permanently gone: `mesh node remove {node}`");
+        }
+        Problem::new(
+            format!("{node}: no connection, last seen {seen}; if it still runs, it keeps its last config"),
+            fix,
         )
-    });
-    differing.collect()
+    })
 }
 
 fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Problem> {
     let node = &agent.node;
     let mut problems = Vec::new();
-    if !agent.connected {
-        let seen = relative(agent.seen, now);
-        problems.push(Problem::new(
-            format!("{node}: no connection, last seen {seen}; if it still runs, it keeps its last config"),
-            format!(
-                "`journalctl -u mesh-agent` there shows why; if the host is permanently gone: `mesh node remove {node}`"
-            ),
-        ));
-    }
     if let Some(behind) = behind(agent) {
         let (has, wants) = (agent.report.applied, agent.wanted);
         problems.push(Problem::new(
@@ -261,6 +236,7 @@ fn own_certificate(server: &QueriedServer, now: UnixMillis) -> Option<Problem> {
 const DAY_MILLIS: u64 = 24 * 3_600_000;
 
 const NO_QUORUM: &str = "`systemctl start meshd` on each server that does not respond; if a majority is permanently lost, run `mesh server recover` on a remaining one";
+const NO_ELECTION: &str = "an election takes seconds; if this lasts, check the network between the Raft ports of the servers, and their logs for slow disks";
 const SEE_CA: &str = "follow the warning's advice; `mesh ca status` lists all CA certificates";
 const SEE_TOKENS: &str =
     "follow the warning's advice; `mesh token list` lists all tokens and their expiry";
@@ -276,32 +252,32 @@ mod tests {
     use crate::commands::samples::{self, NOW};
 
     #[test]
-    fn diverged_server_is_reported() {
-        let at = |name: &str, revision: u64, hash: &str| {
-            let mut asked = samples::queried_servers().remove(0);
-            asked.info.name = name.parse().unwrap();
-            let status = ServerStatus {
-                revision: Revision::new(1, revision),
-                state_hash: hash.to_owned(),
-                ..samples::status()
-            };
-            QueriedServer { status: Some(status), ..asked }
-        };
-        type Case<'a> = (&'a str, &'a [(&'a str, u64, &'a str)], &'a [&'a str]);
-        let cases: &[Case<'_>] = &[
-            ("all alike", &[("a", 7, "x"), ("b", 7, "x"), ("c", 7, "x")], &[]),
-            ("one behind", &[("a", 7, "x"), ("b", 6, "y"), ("c", 7, "x")], &[]),
-            ("one differs", &[("a", 7, "x"), ("b", 7, "y"), ("c", 7, "x")], &["b"]),
-            ("a tie", &[("a", 7, "x"), ("b", 7, "y")], &["a", "b"]),
-            ("one", &[("a", 7, "x")], &[]),
+    fn destructive_steps_need_a_confirmed_loss() {
+        let faults: [InjectFault; 4] = [
+            lose_leader,
+            |s| make_unreachable(&mut s.servers[0]),
+            |s| s.agents[0].connected = false,
+            |s| first_server_status(s).state_hash = "x".to_owned(),
         ];
-        for (name, servers, expected) in cases {
-            let servers: Vec<_> = servers.iter().map(|(n, r, h)| at(n, *r, h)).collect();
-            let found = diverged_servers(&servers);
-            let named: Vec<_> =
-                found.iter().filter_map(|one| one.found.split(':').next()).collect();
-            assert_eq!(named, *expected, "{name}");
+        for fault in faults {
+            let mut inputs = healthy_inputs();
+            fault(&mut inputs);
+            let [problem] = &all(&inputs, NOW)[..] else { panic!("{:#?}", all(&inputs, NOW)) };
+            let steps = ["server recover", "server remove", "node remove"];
+            assert!(!steps.iter().any(|step| problem.fix.contains(step)), "{problem:?}");
         }
+    }
+
+    fn healthy_inputs() -> StatusInputs {
+        let mut inputs = samples::status_inputs();
+        inputs.agents.retain(|agent| agent.connected);
+        inputs.nodes.remove(0);
+        inputs
+    }
+
+    fn lose_leader(inputs: &mut StatusInputs) {
+        let statuses = inputs.servers.iter_mut().filter_map(|server| server.status.as_mut());
+        statuses.chain([&mut inputs.status]).for_each(|status| status.leader = None);
     }
 
     /// Introduces one fault into a healthy mesh.
@@ -310,30 +286,27 @@ mod tests {
     /// Each kind of problem, with an excerpt of its line in `mesh status` and an excerpt of its
     /// fix.
     const KINDS: &[(InjectFault, &str, &str)] = &[
+        (lose_leader, "have no leader, so writes are unavailable: a", "an election takes seconds"),
         (
-            |s| s.status.leader = None,
-            "have no leader, so writes are unavailable: a",
+            |s| {
+                lose_leader(s);
+                make_unreachable(&mut s.servers[0]);
+            },
+            "1 of 2 voting servers respond",
             "server recover",
         ),
         (
-            |s| make_unreachable(&mut s.servers[0]),
-            "1 of 2 voting servers respond",
-            "server recover",
+            |s| {
+                first_server_status(s).leader = None;
+                s.servers[0].info.health.as_mut().unwrap().silent_ms = 7_000;
+            },
+            "ctl-1: it runs, but has been cut off from the leader for 7s",
+            "between 10.0.0.1:7301 and",
         ),
         (
             |s| make_unreachable(&mut s.servers[0]),
             "ctl-1: no response from 10.0.0.1:7300: no",
             "start meshd",
-        ),
-        (
-            |s| first_server_status(s).state_hash = "x".to_owned(),
-            "ctl-1: its state at revision 1.42 differs from the others': remove it with `mesh server remove ctl-1`, rejoin it with a new token, and report this as a bug",
-            "mesh server remove ctl-1",
-        ),
-        (
-            |s| s.servers[1].info.health.as_mut().unwrap().same_state = Some(false),
-            "ctl-2: its state differs from the leader's at the same log entry: remove it with `mesh server remove ctl-2`, rejoin it with a new token, and report this as a bug",
-            "mesh server remove ctl-2",
         ),
         (
             |s| s.servers[1].info.health.as_mut().unwrap().clock_off_ms = Some(-90_000),
@@ -350,7 +323,14 @@ mod tests {
             "expected every 1h",
             "journalctl -u meshd",
         ),
-        (|s| s.agents[0].connected = false, "no connection, last seen", "mesh node remove web-7"),
+        (
+            |s| {
+                s.agents[0].connected = false;
+                s.nodes[0].liveness = Liveness::Gone;
+            },
+            "no connection, last seen",
+            "mesh node remove web-7",
+        ),
         (
             |s| s.agents[0].wanted = Revision::new(1, 50),
             "web-7: behind by 8 (has 1.42, wants 1.50)",
@@ -407,9 +387,7 @@ mod tests {
     #[test]
     fn each_kind_of_problem_has_a_fix() {
         for (harm, line, fix) in KINDS {
-            let mut inputs = samples::status_inputs();
-            inputs.agents.retain(|agent| agent.connected);
-            inputs.nodes.remove(0);
+            let mut inputs = healthy_inputs();
             assert_eq!(all(&inputs, NOW), [], "the mesh starts out healthy");
             harm(&mut inputs);
             let found = all(&inputs, NOW);

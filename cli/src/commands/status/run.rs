@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mesh_agent::status::Status;
-use mesh_core::api::{AgentStatus, ServerInfo};
+use mesh_core::api::{AgentStatus, ServerInfo, ServerStatus};
 use mesh_core::api::{NodeCondition, Severity};
 use mesh_core::api_routes::route;
 use mesh_core::catalog::Instance;
@@ -14,6 +14,7 @@ use mesh_net::clock::now;
 use super::adoption;
 use super::args::{OutageArgs, StatusArgs};
 use super::render::{self, MeshHealth, QueriedServer, StatusInputs};
+use super::settle::settled_agents;
 use crate::agent_socket::{self, AgentRequest};
 use crate::context::{Context, Credentials};
 use crate::error::CliError;
@@ -97,16 +98,18 @@ async fn exposed_instances(
 /// Queries the servers and evaluates the mesh's health.
 pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let credentials = context.credentials()?;
-    let client = credentials.client(context.addresses())?;
-    let status = client.status().await?.value;
+    let (client, status, servers) = query_servers(context, &credentials).await?;
     // Without a leader only stale reads work, and that is when the status matters most.
     let (read, live_read) = match status.leader {
         Some(_) => (context.read(), ReadOptions::default()),
         None => (ReadOptions::stale(), ReadOptions::stale()),
     };
-    let servers = query_each_server(&credentials, client.servers(read).await?.value).await?;
-    let agents = client.agents(live_read).await?.value;
     let nodes = client.nodes(read).await?.value;
+    let fetch_agents = async || client.agents(live_read).await.map(|response| response.value);
+    let mut agents = fetch_agents().await?;
+    if status.leader.is_some() {
+        agents = settled_agents(agents, &nodes, now, fetch_agents).await;
+    }
     let instances = exposed_instances(&client, &agents, read).await;
     let services = client.services(read).await?.value;
     // Older releases lack this route. The rest of the status is still useful.
@@ -133,6 +136,32 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let conditions = client.route::<route::Conditions>().send(&()).await;
     health.notes.extend(notices(&conditions.map(|response| response.value).unwrap_or_default()));
     Ok(health)
+}
+
+/// Returns a client for the further reads, the status of its server, and the responses of all servers.
+/// If the first server is cut off from the leader, the client is that of one which is not.
+async fn query_servers(
+    context: &Context, credentials: &Credentials,
+) -> Result<(Client, ServerStatus, Vec<QueriedServer>), CliError> {
+    let mut client = credentials.client(context.addresses())?;
+    let mut status = client.status().await?.value;
+    let read = if status.leader.is_some() { context.read() } else { ReadOptions::stale() };
+    let mut servers = query_each_server(credentials, client.servers(read).await?.value).await?;
+    let with_leader = servers.iter().find_map(|server| {
+        let status = server.status.as_ref().filter(|status| status.leader.is_some())?;
+        Some((server.info.api_address.clone(), status.clone()))
+    });
+    if let Some((address, other)) = with_leader.filter(|_| status.leader.is_none()) {
+        (client, status) = (credentials.client(vec![address])?, other);
+        // Only the leader knows their health.
+        let members = client.servers(context.read()).await?.value;
+        for server in &mut servers {
+            if let Some(member) = members.iter().find(|member| member.id == server.info.id) {
+                server.info = member.clone();
+            }
+        }
+    }
+    Ok((client, status, servers))
 }
 
 /// Returns the first notices among `conditions`. The others are among the traffic problems.

@@ -1,4 +1,4 @@
-//! Problems of control servers: diverged state, clock skew and failed backups.
+//! Problems of control servers: lost contact, clock skew and failed backups.
 
 use mesh_core::api::{BackupInfo, ServerStatus};
 use mesh_core::limits::CLOCK_OFF_MS_MAX;
@@ -10,29 +10,41 @@ use super::render::QueriedServer;
 use crate::output::sanitize;
 use crate::util::time::{coarse, relative};
 
-/// Returns the servers' problems other than being unreachable.
+/// How long the leader must have heard nothing of a server that is cut off, in milliseconds.
+const CUT_OFF_MS: u64 = 5_000;
+
+/// Returns the servers' problems other than a lost quorum and diverged state.
 pub(super) fn problems(servers: &[QueriedServer], now: UnixMillis) -> Vec<Problem> {
-    let mismatched = servers.iter().filter(|server| {
-        server.info.health.as_ref().is_some_and(|health| health.same_state == Some(false))
-    });
-    let mismatched = mismatched.map(|server| {
-        diverged(&server.info.name, "differs from the leader's at the same log entry")
-    });
+    let lost = servers.iter().filter_map(|server| unreachable(server).or_else(|| cut_off(server)));
     let backups = servers.iter().filter_map(|server| {
         let backups = server.status.as_ref()?.backups.as_ref()?;
         backup_problem(&server.info.name, backups, now)
     });
-    mismatched.chain(backups).chain(servers.iter().filter_map(clock)).collect()
+    lost.chain(backups).chain(servers.iter().filter_map(clock)).collect()
 }
 
-/// Returns the problem for a server whose state has diverged, as described by `how`. Such a server
-/// can only be replaced, not repaired.
-pub(super) fn diverged(name: &ServerName, how: &str) -> Problem {
-    let fix = format!(
-        "remove it with `mesh server remove {name}`, rejoin it with a new token, and report this as a bug"
-    );
-    let advice = format!(": {fix}");
-    Problem::new(format!("{name}: its state {how}"), fix).with_advice(advice)
+fn unreachable(server: &QueriedServer) -> Option<Problem> {
+    let reason = sanitize(server.error.as_ref()?);
+    let (name, at) = (&server.info.name, sanitize(&server.info.api_address));
+    Some(Problem::new(
+        format!("{name}: no response from {at}: {reason}"),
+        "`systemctl start meshd` there; `journalctl -u meshd` shows why it exited; if it runs, check the network to it",
+    ))
+}
+
+/// Returns a problem if the server runs, but it and the leader have lost each other.
+fn cut_off(server: &QueriedServer) -> Option<Problem> {
+    let silent_ms = server.info.health.as_ref()?.silent_ms;
+    let is_cut_off = server.status.as_ref()?.leader.is_none() && silent_ms >= CUT_OFF_MS;
+    is_cut_off.then(|| {
+        let (name, at) = (&server.info.name, sanitize(&server.info.raft_address));
+        let text = format!(
+            "{name}: it runs, but has been cut off from the leader for {}",
+            coarse(silent_ms)
+        );
+        let fix = format!("check the network between {at} and the Raft ports of the other servers");
+        Problem::new(text, &fix).with_advice(format!("; {fix}"))
+    })
 }
 
 /// Returns a problem if the server's clock skew exceeds what the mesh tolerates.
@@ -107,10 +119,10 @@ const GRACE_MS: u64 = 300_000;
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-    use mesh_core::api::{BackupDone, ServerHealth};
+    use mesh_core::api::BackupDone;
 
     use super::*;
-    use crate::commands::samples::{self, NOW, server_with_health};
+    use crate::commands::samples::{self, NOW};
 
     /// Returns the problems as they are printed.
     fn problem_lines(servers: &[QueriedServer]) -> Vec<String> {
@@ -171,22 +183,12 @@ mod tests {
     }
 
     #[test]
-    fn diverged_state_learners_and_old_releases_are_reported() {
+    fn learners_and_old_releases_are_noted() {
         let mut asked = samples::queried_servers();
         assert_eq!(problem_lines(&asked), Vec::<String>::new());
         assert_eq!(notes(&samples::status(), &asked), Vec::<String>::new());
         asked[0].info.feature_level = 2;
-        asked[1].info = server_with_health(Some(ServerHealth {
-            well: true,
-            for_ms: 0,
-            silent_ms: 0,
-            behind: 0,
-            same_state: Some(false),
-            clock_off_ms: None,
-        }));
         asked[1].info.voter = false;
-        let found = problem_lines(&asked);
-        assert!(found.len() == 1 && found[0].contains("mesh server remove ctl-2"), "{found:?}");
         let want = [
             "ctl-2 is a learner and becomes a voter once it has caught up",
             "feature level 1 is active, but some servers support 2: upgrade ctl-2, or raise `feature_level` in meshd.toml there",
