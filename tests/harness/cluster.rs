@@ -369,7 +369,7 @@ impl Mesh {
         assert!(waited.is_some(), "{agents} agents are not synced: {last:#?}");
     }
 
-    /// Waits until every server reports the same revision and state hash.
+    /// Waits until every server reports the same log index and state hash.
     ///
     /// # Panics
     /// If that takes over 20 s.
@@ -379,9 +379,9 @@ impl Mesh {
             last = self.json(&["status"])["servers"].take();
             let states = last.as_array()?.iter().map(|one| {
                 let status = &one["status"];
-                Some((status["revision"].as_str()?, status["state_hash"].as_str()?))
+                Some((status["applied_index"].as_u64()?, status["state_hash"].as_str()?))
             });
-            let states: Vec<(&str, &str)> = states.collect::<Option<_>>()?;
+            let states: Vec<(u64, &str)> = states.collect::<Option<_>>()?;
             let same = states.windows(2).all(|pair| pair[0] == pair[1]);
             (states.len() == self.servers.len() && same).then_some(())
         });

@@ -2,10 +2,12 @@
 //! requests may fail only where a fault explains it, and the mesh must recover automatically once
 //! the faults are repaired.
 
+mod calm;
 mod faults;
 mod kv;
 mod leader_failover;
 mod plan;
+mod sign_on;
 mod writers;
 
 use std::collections::BTreeSet;
@@ -16,6 +18,7 @@ use serde_json::{Value, json};
 
 use self::kv::KvClients;
 use self::plan::{BACKS, Plan, SMALL_DISK, Step};
+use self::sign_on::SignOn;
 use self::writers::{Ledger, Writers, policy_ids};
 use super::Outcome;
 use super::args::Args;
@@ -38,8 +41,37 @@ pub struct Options {
     pub longest: Duration,
     /// Requests per second, HTTP and TCP in equal parts.
     pub rate: u32,
-    /// Whether to include partitions between two servers and lost disks.
-    pub shapes: bool,
+    /// Which faults occur.
+    pub faults: Faults,
+    /// How often `mesh status` is called before the first fault.
+    pub status_calls: usize,
+}
+
+/// The forms of the test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Faults {
+    /// No fault, and clients that write without a pause.
+    None,
+    /// The faults of a seeded plan.
+    Plain,
+    /// Also partitions between two servers, and lost disks.
+    All,
+    /// Only the leader is killed.
+    Leader,
+}
+
+impl Faults {
+    const BY_NAME: [(&str, Self); 4] = [
+        ("none", Self::None),
+        ("plain", Self::Plain),
+        ("all", Self::All),
+        ("leader", Self::Leader),
+    ];
+
+    /// Returns how long a client waits between its operations, if it waits `usual` during faults.
+    fn pause(self, usual: Duration) -> Duration {
+        if self == Self::None { Duration::ZERO } else { usual }
+    }
 }
 
 /// Returns the chaos test selected by the command-line options.
@@ -52,18 +84,19 @@ pub fn from_args(args: &mut Args) -> Result<Box<dyn Fn() -> Outcome>, String> {
     if rate == 0 {
         return Err("--rate must be at least 1".to_owned());
     }
-    let faults = args.text("faults", "plain");
-    if !["plain", "all", "leader"].contains(&faults.as_str()) {
-        return Err(format!("--faults {faults:?}: plain, all or leader"));
-    }
-    let shapes = faults == "all";
-    let (length, longest) = (Duration::from_secs(minutes * 60), Duration::from_secs(60));
-    let options = Options { length, seed: args.number("seed", 1)?, longest, rate, shapes };
-    let form: Box<dyn Fn() -> Outcome> = match faults.as_str() {
-        "leader" => Box::new(move || leader_failover::run(&options)),
-        _ => Box::new(move || run(&options)),
+    let name = args.text("faults", "plain");
+    let Some((_, faults)) = Faults::BY_NAME.into_iter().find(|(known, _)| *known == name) else {
+        return Err(format!("--faults {name:?}: none, plain, all or leader"));
     };
-    Ok(form)
+    let options = Options {
+        length: Duration::from_secs(minutes * 60),
+        seed: args.number("seed", 1)?,
+        longest: Duration::from_secs(60),
+        rate,
+        faults,
+        status_calls: args.number("calls", if faults == Faults::None { 1000 } else { 0 })?,
+    };
+    Ok(Box::new(move || run(&options)))
 }
 
 /// The state of a chaos run.
@@ -81,14 +114,18 @@ struct Chaos {
 /// # Panics
 /// If the mesh cannot be set up.
 pub fn run(options: &Options) -> Outcome {
-    under_load(options, |chaos| {
-        for step in Plan::new(options.seed, options.longest, options.shapes) {
-            if chaos.world.elapsed() >= options.length {
-                break;
+    match options.faults {
+        Faults::None => under_load(options, |_| {}),
+        Faults::Leader => leader_failover::run(options),
+        Faults::Plain | Faults::All => under_load(options, |chaos| {
+            for step in Plan::new(options.seed, options.longest, options.faults == Faults::All) {
+                if chaos.world.elapsed() >= options.length {
+                    break;
+                }
+                chaos.run_step(step);
             }
-            chaos.run_step(step);
-        }
-    })
+        }),
+    }
 }
 
 /// Runs `faults` against a mesh under traffic and writes, and evaluates the results.
@@ -96,9 +133,10 @@ fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
     let mut net = world::net(&BACKS);
     net.set_env("MESHD_CHECKPOINT_EVERY", "100");
     let mut world = World::start(net, &BACKS, Some(SMALL_DISK));
-    let kv_clients = KvClients::start(&mut world);
+    let kv_clients = KvClients::start(&mut world, options.faults.pause(kv::PAUSE));
+    let sign_on = SignOn::start(&world, options.faults.pause(Duration::from_secs(2)));
     let traffic = Traffic::start(&world.front(), options.rate, world.began());
-    let writers = Writers::start(&world);
+    let writers = Writers::start(&world, options.faults.pause(writers::WRITE_INTERVAL));
     let mut chaos = Chaos {
         world,
         traffic,
@@ -107,7 +145,12 @@ fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
         slowest: Duration::ZERO,
         failures: Vec::new(),
     };
+    chaos.raises_no_alarm(options.status_calls);
     faults(&mut chaos);
+    match sign_on.stop() {
+        0 => chaos.failures.push("no sign-in succeeded".to_owned()),
+        sessions => chaos.world.say(&format!("{sessions} sign-ins")),
+    }
     let (policy, services, registers) = writers.stop();
     match registers.judge() {
         Ok(answers) => chaos.world.say(&format!("{answers} register operations are linearizable")),
@@ -224,7 +267,8 @@ impl Chaos {
                 "minutes": options.length.as_secs_f64() / 60.0,
                 "seed": options.seed,
                 "rate": options.rate,
-                "faults": if options.shapes { "all" } else { "plain" },
+                "faults": format!("{:?}", options.faults).to_lowercase(),
+                "status_calls": options.status_calls,
                 "longest_fault_s": options.longest.as_secs(),
                 "whole_again_within_s": RECOVERY_TIMEOUT.as_secs(),
                 "grace_s": {
@@ -264,6 +308,8 @@ mod tests {
             let words = ["--faults", faults].map(str::to_owned);
             from_args(&mut Args::parse(words.into_iter()).unwrap()).is_ok()
         };
-        assert!(["plain", "all", "leader"].into_iter().all(is_known) && !is_known("leaders"));
+        assert!(
+            ["none", "plain", "all", "leader"].into_iter().all(is_known) && !is_known("leaders")
+        );
     }
 }

@@ -14,8 +14,8 @@ use mesh_tests::long::{Outcome, chaos, churn, flood, idle, scale, soak, world, w
 use mesh_tests::{Needs, has};
 
 const USAGE: &str = "usage: mesh-long soak  [--minutes N] [--rate N] [--clock N] [--out FILE]
-       mesh-long chaos [--minutes N] [--rate N] [--seed N] [--faults plain|all|leader]
-                       [--out FILE]
+       mesh-long chaos [--minutes N] [--rate N] [--seed N] [--faults none|plain|all|leader]
+                       [--calls N] [--out FILE]
        mesh-long churn [--minutes N] [--rate N] [--reused N] [--out FILE]
        mesh-long flood [--calls N] [--out FILE]
        mesh-long idle  [--http N] [--tcp N] [--seconds N] [--rounds N] [--out FILE]

@@ -30,6 +30,9 @@ pub const NEEDS: &[Needs] = &[
     Needs::Program("redis-server"),
 ];
 
+/// One clean call of `mesh status` would hide an alarm that comes and goes.
+const CLEAN_CALLS: usize = 5;
+
 /// The local port on which `web` reaches `orders`.
 pub const ORDERS: u16 = 9001;
 /// The local port on which `web` reaches `cache`.
@@ -195,8 +198,8 @@ impl World {
         within(limit, || self.mesh.is_ready(host).then_some(())).is_some()
     }
 
-    /// Waits until `mesh status` is clean, every agent is present and all servers have the same
-    /// state.
+    /// Waits until `mesh status` is clean several times in a row, every agent is present and all servers
+    /// have the same state. Returns the time until the first of those calls.
     ///
     /// # Errors
     /// Describes what is still wrong after `limit`.
@@ -205,8 +208,12 @@ impl World {
         let agents = self.agent_names().len();
         let mut last = Value::Null;
         let clean = within(limit, || {
-            last = operator.json(&["status", "--timeout", "3s"]);
-            is_clean(&last, agents).then(|| began.elapsed())
+            let mut is_clean_now = || {
+                last = operator.json(&["status", "--timeout", "3s"]);
+                is_clean(&last, agents)
+            };
+            let first = is_clean_now().then(|| began.elapsed())?;
+            (1..CLEAN_CALLS).all(|_| is_clean_now()).then_some(first)
         });
         clean.ok_or_else(|| {
             let of = |list: &str, field: &str| {
@@ -214,9 +221,9 @@ impl World {
                 all.iter().map(|one| one["status"][field].to_string()).collect::<Vec<_>>().join(" ")
             };
             format!(
-                "not clean within {limit:?}: {}; {agents} agents expected; revisions {}",
+                "not clean within {limit:?}: {}; {agents} agents expected; log indexes {}",
                 last["problems"],
-                of("servers", "revision"),
+                of("servers", "applied_index"),
             )
         })
     }
@@ -242,12 +249,8 @@ impl World {
 
 fn is_clean(status: &Value, agents: usize) -> bool {
     let servers = status["servers"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let states = servers.iter().map(|one| {
-        let own = &one["status"];
-        Some((own["revision"].as_str()?, own["state_hash"].as_str()?))
-    });
-    let states: Option<Vec<_>> = states.collect();
-    let same = states.is_some_and(|all| all.windows(2).all(|pair| pair[0] == pair[1]));
+    // Writes go on, so only the leader can compare the states at one log index.
+    let same = servers.iter().all(|server| server["info"]["health"]["same_state"] == true);
     let all = status["agents"].as_array().map_or(0, Vec::len) == agents;
     status["ok"] == true && servers.len() == SERVERS.len() && same && all
 }
@@ -271,18 +274,18 @@ mod tests {
     #[test]
     fn clean_status_needs_same_state_and_all_agents() {
         let server =
-            |hash: &str| serde_json::json!({ "status": { "revision": "1.7", "state_hash": hash } });
-        let status = |ok: bool, last: &str, agents: usize| {
+            |same: bool| serde_json::json!({ "info": { "health": { "same_state": same } } });
+        let status = |ok: bool, last: bool, agents: usize| {
             serde_json::json!({
                 "ok": ok,
-                "servers": [server("a"), server("a"), server(last)],
+                "servers": [server(true), server(true), server(last)],
                 "agents": vec![0; agents],
             })
         };
-        assert!(is_clean(&status(true, "a", 2), 2));
-        assert!(!is_clean(&status(false, "a", 2), 2));
-        assert!(!is_clean(&status(true, "b", 2), 2));
-        assert!(!is_clean(&status(true, "a", 1), 2));
+        assert!(is_clean(&status(true, true, 2), 2));
+        assert!(!is_clean(&status(false, true, 2), 2));
+        assert!(!is_clean(&status(true, false, 2), 2));
+        assert!(!is_clean(&status(true, true, 1), 2));
         assert!(!is_clean(&Value::Null, 0));
     }
 }

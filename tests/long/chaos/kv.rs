@@ -21,7 +21,7 @@ use crate::long::world::World;
 const POLICY: &str = "[[consul.kv]]\nprefix = \"chaos/\"\nwrite = [\"locker\"]\n";
 const INSTANCE: &str = "[instance.locker]\nservice = \"locker\"\nuser = 0\n";
 const PORT: u16 = 8500;
-const PAUSE: Duration = Duration::from_millis(100);
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
 /// The registers, by their numbers in the history.
 const KEY: usize = 0;
 const LOCK: usize = 1;
@@ -39,13 +39,16 @@ struct SharedHistory {
     releases: AtomicU64,
     lost_locks: AtomicU64,
     stop: AtomicBool,
+    /// How long a client holds the lock, and waits before it takes it again.
+    pause: Duration,
 }
 
 impl KvClients {
     /// Restarts the agents of the application hosts with Consul's API, and starts the clients.
-    pub(super) fn start(world: &mut World) -> Self {
+    pub(super) fn start(world: &mut World, pause: Duration) -> Self {
         world.mesh.apply("kv.toml", POLICY).good();
-        let (shared, mut threads) = (Arc::<SharedHistory>::default(), Vec::new());
+        let (shared, mut threads) =
+            (Arc::new(SharedHistory { pause, ..SharedHistory::default() }), Vec::new());
         for name in BACKS {
             world.mesh.cli(&["node", "allow", name, "locker"]).good();
             let agent = world.mesh.agent_mut(name);
@@ -92,7 +95,7 @@ impl SharedHistory {
         while let Some(session) = self.repeat(create_session) {
             while self.lock_once(&session) && !self.stop.load(Ordering::Relaxed) {
                 self.swap_once();
-                sleep(PAUSE);
+                sleep(self.pause);
             }
             // A request with an unknown outcome has no effect once its session has ended.
             self.repeat(|| send("PUT", &format!("session/destroy/{session}"), ""));
@@ -112,7 +115,7 @@ impl SharedHistory {
             OperationResult::Done => {}
             other => return other == OperationResult::Refused,
         }
-        sleep(PAUSE);
+        sleep(self.pause);
         self.read(LOCK);
         let swap = Operation::Swap { from: Some(held), to: self.next_value() };
         let count = match self.write(LOCK, &format!("release={session}"), swap) {

@@ -8,7 +8,6 @@ use mesh_core::api::ApplyRequest;
 use mesh_net::client::{ClientBuilder, Trust};
 use mesh_net::telemetry::Chain;
 use mesh_net::token::Secret;
-use serde_json::json;
 
 use super::plan::Plan;
 use super::{Chaos, Options, RECOVERY_TIMEOUT, under_load};
@@ -24,7 +23,8 @@ pub(super) fn run(options: &Options) -> Outcome {
     let mut times = Vec::new();
     let mut outcome = under_load(options, |chaos| {
         let mut plan = Plan::new(options.seed, options.longest, false);
-        while chaos.world.elapsed() < options.length {
+        let end = Instant::now() + options.length;
+        while Instant::now() < end {
             let next = Instant::now() + plan.leader_kill_interval();
             match chaos.kill_leader(times.len()) {
                 Ok(time) => times.push(time),
@@ -34,7 +34,6 @@ pub(super) fn run(options: &Options) -> Outcome {
         }
         chaos.converges("killing the last leader");
     });
-    outcome.parameters["faults"] = json!("leader");
     outcome.figures["written_again"] = latency_summary(times);
     outcome
 }

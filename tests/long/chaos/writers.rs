@@ -60,8 +60,8 @@ pub(super) struct Writers {
 
 impl Writers {
     /// Starts three policy writers, each preferring a different server; one client per application
-    /// host that registers instances; and three register clients.
-    pub(super) fn start(world: &World) -> Self {
+    /// host that registers instances; and three register clients. Each waits for `pause` between writes.
+    pub(super) fn start(world: &World, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let policy = (0..3).map(|number| {
             let mut operator = world.mesh.operator();
@@ -82,13 +82,13 @@ impl Writers {
             std::thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     registers.turn(&operator, "3s");
-                    sleep(WRITE_INTERVAL);
+                    sleep(pause);
                 }
             })
         });
         let swappers = swappers.collect();
-        let policy = policy.map(|client| client.start(&stop)).collect();
-        let services = services.map(|client| client.start(&stop)).collect();
+        let policy = policy.map(|client| client.start(&stop, pause)).collect();
+        let services = services.map(|client| client.start(&stop, pause)).collect();
         Self { stop, policy, services, registers, swappers }
     }
 
@@ -121,7 +121,7 @@ enum Work {
 }
 
 impl Client {
-    fn start(mut self, stop: &Arc<AtomicBool>) -> JoinHandle<Ledger> {
+    fn start(mut self, stop: &Arc<AtomicBool>, pause: Duration) -> JoinHandle<Ledger> {
         let stop = Arc::clone(stop);
         std::thread::spawn(move || {
             for turn in 0_u64.. {
@@ -129,7 +129,7 @@ impl Client {
                     break;
                 }
                 self.turn(turn);
-                sleep(WRITE_INTERVAL);
+                sleep(pause);
             }
             self.ledger
         })
@@ -249,7 +249,7 @@ impl Ledger {
 
 /// The maximum number of live objects per client.
 const LIVE_OBJECTS_MAX: usize = 40;
-const WRITE_INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const WRITE_INTERVAL: Duration = Duration::from_millis(300);
 
 #[cfg(test)]
 mod tests {

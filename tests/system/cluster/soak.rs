@@ -28,10 +28,29 @@ fn short_chaos_passes() {
     }
     // Allow enough time for the second fault to start, even if recovery from the first is slow.
     let (length, longest) = (Duration::from_secs(30), Duration::from_secs(2));
-    let options = chaos::Options { length, seed: 23, longest, rate: 100, shapes: false };
+    let options = chaos::Options {
+        length,
+        seed: 23,
+        longest,
+        rate: 100,
+        faults: chaos::Faults::Plain,
+        status_calls: 0,
+    };
     let outcome = chaos::run(&options);
     assert_passed("chaos", &outcome);
     assert!(outcome.figures["steps"].as_array().unwrap().len() > 1, "{outcome:#?}");
+}
+
+#[test]
+fn busy_mesh_raises_no_alarm_before_or_after_leader_kills() {
+    let _turn = acquire_all_slots();
+    if !has(&[world::NEEDS, chaos::NEEDS].concat()) {
+        return;
+    }
+    let (length, faults) = (Duration::from_secs(15), chaos::Faults::Leader);
+    let options =
+        chaos::Options { length, seed: 1, longest: length, rate: 20, faults, status_calls: 15 };
+    assert_passed("leader kills", &chaos::run(&options));
 }
 
 #[test]
