@@ -435,3 +435,9 @@ pub(super) fn edges_answer() -> EdgesResponse {
     let window = Window { from, to, known_since: UnixMillis(0), gaps: vec![] };
     EdgesResponse { window, step_ms: 60_000, edges }
 }
+
+/// Makes every server in `inputs` report that it knows no leader.
+pub(crate) fn lose_leader(inputs: &mut StatusInputs) {
+    let statuses = inputs.servers.iter_mut().filter_map(|server| server.status.as_mut());
+    statuses.chain([&mut inputs.status]).for_each(|status| status.leader = None);
+}

@@ -249,7 +249,7 @@ mod tests {
     use mesh_core::revision::Revision;
 
     use super::*;
-    use crate::commands::samples::{self, NOW};
+    use crate::commands::samples::{self, NOW, lose_leader};
 
     #[test]
     fn destructive_steps_need_a_confirmed_loss() {
@@ -273,11 +273,6 @@ mod tests {
         inputs.agents.retain(|agent| agent.connected);
         inputs.nodes.remove(0);
         inputs
-    }
-
-    fn lose_leader(inputs: &mut StatusInputs) {
-        let statuses = inputs.servers.iter_mut().filter_map(|server| server.status.as_mut());
-        statuses.chain([&mut inputs.status]).for_each(|status| status.leader = None);
     }
 
     /// Introduces one fault into a healthy mesh.

@@ -357,7 +357,7 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
     #[test]
     fn missing_leader_agents_and_servers_are_problems() {
         let mut inputs = StatusInputs { agents: vec![], ..samples::status_inputs() };
-        inputs.status.leader = None;
+        samples::lose_leader(&mut inputs);
         let health = evaluate_health(inputs, NOW);
         let problems = problem_lines(&health);
         let found: Vec<&str> = problems.iter().filter_map(|text| text.split(':').next()).collect();
@@ -368,10 +368,12 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
         let mut servers = samples::queried_servers();
         let first = servers.remove(0).info;
         servers.insert(0, QueriedServer::new(first, Err("refused".to_owned())));
-        let inputs =
+        let mut inputs =
             StatusInputs { servers, agents: vec![], nodes: vec![], ..samples::status_inputs() };
+        samples::lose_leader(&mut inputs);
         let health = evaluate_health(inputs, NOW);
         let want = [
+            "the servers have no leader, so writes are unavailable: a majority of them must be running and able to reach each other",
             "1 of 2 voting servers respond, expected a majority: writes are unavailable, but traffic continues",
             "ctl-1: no response from 10.0.0.1:7300: refused",
         ];

@@ -42,7 +42,7 @@ proptest! {
 #[test]
 fn reported_hash_changes_only_with_the_revision() {
     let mut private_changes = 0;
-    for seed in 0..6 {
+    for seed in 0..14 {
         let mut fold = StateHash::default();
         for step in testing::random_log(FEATURE_LEVEL, testing::seeds(seed, 300)) {
             let (before, after) = (&step.before, &step.after);
