@@ -147,10 +147,6 @@ fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
     };
     chaos.raises_no_alarm(options.status_calls);
     faults(&mut chaos);
-    match sign_on.stop() {
-        0 => chaos.failures.push("no sign-in succeeded".to_owned()),
-        sessions => chaos.world.say(&format!("{sessions} sign-ins")),
-    }
     let (policy, services, registers) = writers.stop();
     match registers.judge() {
         Ok(answers) => chaos.world.say(&format!("{answers} register operations are linearizable")),
@@ -163,6 +159,10 @@ fn under_load(options: &Options, faults: impl FnOnce(&mut Chaos)) -> Outcome {
     chaos.verify_writes(&policy, &services, "after the last fault");
     chaos.restart_all_servers();
     chaos.verify_writes(&policy, &services, "after all servers were killed");
+    match sign_on.stop() {
+        0 => chaos.failures.push("no sign-in succeeded".to_owned()),
+        sessions => chaos.world.say(&format!("{sessions} sign-ins")),
+    }
     chaos.evaluate(options, &[policy, services].concat())
 }
 
