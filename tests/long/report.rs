@@ -1,5 +1,6 @@
 //! The result of a long-running test: its parameters, environment, measurements and verdict.
 
+use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +9,7 @@ use std::time::{Duration, Instant};
 use mesh_net::clock;
 use serde_json::{Value, json};
 
-use crate::process::output;
+use crate::process::{binary, output};
 
 /// The outcome of a long-running test.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +48,7 @@ pub fn write(out: &Path, name: &str, began: &Began, outcome: &Outcome) -> io::Re
         "took_s": began.at.elapsed().as_secs(),
         "kernel": kernel(),
         "cores": std::thread::available_parallelism().map_or(0, usize::from),
-        "profile": if cfg!(debug_assertions) { "debug" } else { "release" },
+        "profile": binary("meshd").parent().and_then(Path::file_name).and_then(OsStr::to_str),
         "commit": commit(),
         "parameters": outcome.parameters,
         "figures": outcome.figures,
