@@ -437,7 +437,7 @@ pub(super) fn edges_answer() -> EdgesResponse {
 }
 
 /// Makes every server in `inputs` report that it knows no leader.
-pub(crate) fn lose_leader(inputs: &mut StatusInputs) {
+pub(super) fn lose_leader(inputs: &mut render::StatusInputs) {
     let statuses = inputs.servers.iter_mut().filter_map(|server| server.status.as_mut());
     statuses.chain([&mut inputs.status]).for_each(|status| status.leader = None);
 }
