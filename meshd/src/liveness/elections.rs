@@ -159,7 +159,7 @@ impl KnownElections {
             let fix = "`journalctl -u meshd` there shows why it stopped";
             (format!("meshd restarted on {restarted}"), fix)
         } else if !slow.is_empty() {
-            let fix = "give `data_dir` in meshd.toml there a faster or less busy disk";
+            let fix = "check whether that host or VM was paused; if not, give `data_dir` in meshd.toml there a faster or less busy disk";
             (format!("syncing the Raft log took too long on {slow}"), fix)
         } else {
             let fix = "check their CPU load and the packet loss between them; servers that are far apart need `profile = \"wan\"` in meshd.toml";

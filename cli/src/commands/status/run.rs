@@ -108,7 +108,7 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let fetch_agents = async || client.agents(live_read).await.map(|response| response.value);
     let mut agents = fetch_agents().await?;
     if status.leader.is_some() {
-        agents = settled_agents(agents, &nodes, now, fetch_agents).await;
+        agents = settled_agents(agents, &nodes, fetch_agents).await;
     }
     let instances = exposed_instances(&client, &agents, read).await;
     let services = client.services(read).await?.value;

@@ -42,7 +42,7 @@ fn cut_off(server: &QueriedServer) -> Option<Problem> {
             "{name}: it runs, but has been cut off from the leader for {}",
             coarse(silent_ms)
         );
-        let fix = format!("check the network between {at} and the Raft ports of the other servers");
+        let fix = format!("unless it has just started, check the network between {at} and the Raft ports of the other servers");
         Problem::new(text, &fix).with_advice(format!("; {fix}"))
     })
 }

@@ -10,19 +10,15 @@ use mesh_core::api::AgentStatus;
 use mesh_core::catalog::{Liveness, Node};
 use mesh_core::name::NodeName;
 use mesh_core::revision::Revision;
-use mesh_core::time::UnixMillis;
 use tokio::time::sleep;
 
 /// The pauses before each further look, in milliseconds. A follower reports its agents every second.
 const PAUSES_MS: [u64; 8] = [100, 200, 300, 500, 500, 900, 1_000, 1_500];
-/// An agent that has been silent for longer is not just moving to another server. Heartbeats are three
-/// seconds apart by default.
-const MOVING_MS_MAX: u64 = 7_000;
 
 /// Returns the agents once none is in transit, or after five seconds. `fetch` lists them again. Each has
 /// as `wanted` what it needed in `agents`, if that is less than it needs now.
 pub(super) async fn settled_agents<E>(
-    mut agents: Vec<AgentStatus>, nodes: &[Node], now: impl Fn() -> UnixMillis,
+    mut agents: Vec<AgentStatus>, nodes: &[Node],
     mut fetch: impl AsyncFnMut() -> Result<Vec<AgentStatus>, E>,
 ) -> Vec<AgentStatus> {
     let mut targets: BTreeMap<NodeName, Revision> = BTreeMap::new();
@@ -33,7 +29,7 @@ pub(super) async fn settled_agents<E>(
             agent.wanted =
                 agent.wanted.min(*targets.entry(agent.node.clone()).or_insert(agent.wanted));
         }
-        let Some(pause) = pauses.next().filter(|_| is_any_in_transit(&agents, nodes, now())) else {
+        let Some(pause) = pauses.next().filter(|_| is_any_in_transit(&agents, nodes)) else {
             return agents;
         };
         sleep(Duration::from_millis(pause)).await;
@@ -44,15 +40,14 @@ pub(super) async fn settled_agents<E>(
     }
 }
 
-fn is_any_in_transit(agents: &[AgentStatus], nodes: &[Node], now: UnixMillis) -> bool {
+fn is_any_in_transit(agents: &[AgentStatus], nodes: &[Node]) -> bool {
     let by_node: BTreeMap<_, _> = agents.iter().map(|agent| (&agent.node, agent)).collect();
     nodes.iter().any(|node| match by_node.get(&node.name) {
         Some(agent) if agent.connected => {
             agent.error.is_none() && agent.report.applied < agent.wanted
         }
-        Some(agent) => node.liveness == Liveness::Alive && now.since(agent.seen) < MOVING_MS_MAX,
-        // A new leader has not heard of it yet.
-        None => node.liveness == Liveness::Alive,
+        // It is moving to another server, or a new leader has not heard of it yet.
+        Some(_) | None => node.liveness == Liveness::Alive,
     })
 }
 
@@ -61,7 +56,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::commands::samples::{self, NOW};
+    use crate::commands::samples;
 
     /// Returns whether the agent is synced in the end, and how long that took. `change` makes each
     /// sample from its number.
@@ -74,8 +69,7 @@ mod tests {
             agents
         };
         let first = sample();
-        let agents =
-            settled_agents(first, &samples::nodes(), || NOW, async || Ok::<_, ()>(sample())).await;
+        let agents = settled_agents(first, &samples::nodes(), async || Ok::<_, ()>(sample())).await;
         let is_synced =
             |agent: &AgentStatus| agent.connected && agent.report.applied >= agent.wanted;
         (agents.get(1).is_some_and(is_synced), began.elapsed().as_millis())
