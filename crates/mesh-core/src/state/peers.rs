@@ -153,7 +153,7 @@ impl ClusterState {
     pub fn check_no_service_named_after(&self, peer: &Datacenter) -> Result<(), Rejected> {
         match trust_service(peer).filter(|service| self.has_service(service)) {
             Some(service) => Err(Rejected::JoinDenied(format!(
-                "a peer called {peer} needs the name {service}, which a service has: call the peer something else"
+                "a peer called {peer} needs the name {service}, which a service has: rename that service (see `mesh service show {service}`), or call the peer something else"
             ))),
             None => Ok(()),
         }

@@ -77,6 +77,11 @@ pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBacken
             true => format!("{peer} follows its own routes, and reaches only the instances of the catch-all route"),
             false => format!("{service} is not exported to {peer}, so no rule is evaluated: add it to export in [peer.{peer}]"),
         });
+        if state.peers().get(peer).is_none() {
+            notes.push(format!(
+                "{peer} is not a peer now, so no such call can arrive: see `mesh peer list`"
+            ));
+        }
         return notes;
     }
     if let Some((standby, import)) = active_standby(state, caller, backend) {
