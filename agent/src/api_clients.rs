@@ -1,6 +1,6 @@
 //! Holds the client for the servers' API and rebuilds it when the node certificate is renewed.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use mesh_net::client::{ADDRESSES_MAX, Client, ClientBuilder, ClientError, Trust};
@@ -17,7 +17,7 @@ pub(crate) struct ApiClients {
     /// The addresses from the settings. They are always retained, so that an operator can recover
     /// from a wrong list sent by the servers.
     configured: Vec<String>,
-    addresses: Mutex<Vec<String>>,
+    addresses: watch::Sender<Vec<String>>,
     renewed: watch::Sender<u64>,
 }
 
@@ -34,7 +34,7 @@ impl ApiClients {
             identity,
             trust,
             configured,
-            addresses: Mutex::new(addresses),
+            addresses: watch::Sender::new(addresses),
             renewed: watch::Sender::new(0),
         })
     }
@@ -69,7 +69,12 @@ impl ApiClients {
 
     /// Returns the server addresses in use.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.addresses.borrow().clone()
+    }
+
+    /// Completes once the addresses in use differ from `known`. Cancel safe.
+    pub(crate) async fn addresses_differ_from(&self, known: &[String]) {
+        drop(self.addresses.subscribe().wait_for(|addresses| addresses != known).await);
     }
 
     /// Adopts the server list that a server advertised.
@@ -79,9 +84,7 @@ impl ApiClients {
             return;
         }
         match self.current().set_addresses(next.clone()) {
-            Ok(()) => {
-                *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = next;
-            }
+            Ok(()) => drop(self.addresses.send_replace(next)),
             Err(error) => tracing::warn!("ignoring the advertised server list: {error}"),
         }
     }

@@ -100,6 +100,7 @@ pub(crate) async fn run(mut manager: CertManager, shutdown: CancellationToken) {
             manager.revalidate(&mut slots, &mut checked_bundle, now);
             let due: Vec<CertOwner> =
                 slots.iter().filter(|(_, slot)| slot.due <= now).map(|(o, _)| o.clone()).collect();
+            manager.save_servers().await;
             manager.renew_due(&mut slots, due).await;
             manager.publish_status();
             manager.wait(&mut slots, &forbidden).await;
@@ -311,6 +312,17 @@ impl CertManager {
         }
     }
 
+    /// Stores the servers' addresses as soon as they change, because the configured ones may all be
+    /// gone by the next start.
+    async fn save_servers(&mut self) {
+        let servers = self.clients.addresses();
+        if servers != self.enrolled.servers {
+            self.enrolled.servers = servers;
+            let (store, enrolled) = (self.store.clone(), self.enrolled.clone());
+            save_to_disk(move || store.put_enrolled(&enrolled)).await;
+        }
+    }
+
     async fn renew_node(&mut self) -> Result<Arc<Svid>, IssueFailure> {
         let key = self
             .store
@@ -323,7 +335,6 @@ impl CertManager {
         let svid = parse_leaf(&response.chain_pem, &key, &self.enrolled.host.node_id())?;
         self.enrolled.chain_pem = response.chain_pem;
         self.enrolled.roots_pem = response.roots_pem;
-        self.enrolled.servers = self.clients.addresses();
         let (store, enrolled) = (self.store.clone(), self.enrolled.clone());
         self.identities.node().swap(svid);
         save_to_disk(move || store.put_enrolled(&enrolled)).await;
@@ -360,6 +371,7 @@ impl CertManager {
         tokio::select! {
             () = tokio::time::sleep(next) => {}
             () = policy => {}
+            () = self.clients.addresses_differ_from(&self.enrolled.servers) => {}
             changed = self.host.changed() => if changed.is_err() {
                 std::future::pending::<()>().await;
             },
@@ -441,7 +453,9 @@ async fn save_to_disk(write: impl FnOnce() -> Result<(), StoreError> + Send + 's
         Ok(Err(error)) => Chain(&error).to_string(),
         Err(error) => Chain(&error).to_string(),
     };
-    tracing::warn!("certificate is active but could not be saved to disk: {error}");
+    tracing::warn!(
+        "a certificate or the list of servers is in use, but could not be saved to disk: {error}"
+    );
 }
 
 impl CertOwner {

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mesh_tests::cluster::{Mesh, path};
+use mesh_tests::files::instances;
 use mesh_tests::net::Net;
 use mesh_tests::process::{CommandOutput, output, run};
 use mesh_tests::tmpfs::Tmpfs;
@@ -134,6 +135,30 @@ fn check_scheduled_backups(mesh: &Mesh, folder: &Path, began: Instant) {
     let told = mesh.json(&["status"]);
     let last = &told["servers"][0]["status"]["backups"]["last"];
     assert!(last["bytes"].as_u64().unwrap() > 1000, "{told:#}");
+}
+
+#[test]
+fn restarted_agent_finds_the_server_that_replaced_its_own() {
+    let _turn = acquire_slot();
+    if !has(&NEEDS) {
+        return;
+    }
+    let mut mesh = Mesh::start(Net::new(&["ctl-1", "ctl-2", "web"]), &["ctl-1"]);
+    mesh.add_agent("web", "first,second", "");
+    mesh.add_server("ctl-2");
+    wait_voters(&mesh, 2);
+    mesh.cli(&["server", "transfer", "--to", "ctl-2"]).good();
+    mesh.cli(&["server", "remove", "ctl-1"]).good();
+    mesh.forget_server("ctl-1");
+    for service in ["first", "second"] {
+        let file = mesh.agent("web").dir.join("services.d/host.toml");
+        std::fs::write(file, instances(&[(service, 8081)])).unwrap();
+        eventually("the agent registers with ctl-2", Duration::from_secs(60), || {
+            mesh.cli(&["service", "list"]).stdout.contains(service).then_some(())
+        });
+        mesh.agent_mut("web").kill();
+        mesh.agent_mut("web").start();
+    }
 }
 
 /// One of three servers loses its disk. It refuses to start under its old id, and rejoins with a
