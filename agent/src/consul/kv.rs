@@ -4,6 +4,7 @@
 //! access, so a reload loses nothing. Blocking queries wait here, on one request for changes.
 
 mod client;
+mod contact;
 mod keys;
 mod sessions;
 mod watch;
@@ -52,7 +53,7 @@ impl KvApi {
 
     /// Wakes the blocking queries whose keys change. Never returns.
     pub(super) async fn follow_changes(&self) {
-        self.watches.follow(&self.client).await;
+        tokio::join!(self.watches.follow(&self.client), self.client.restore_contact());
     }
 
     pub(super) async fn handle(
@@ -147,12 +148,10 @@ impl KvApi {
         let mut request = request(caller, KvAction::Read(query), params);
         request.seen = seen;
         loop {
-            let turn = self.client.turn(caller).await?;
-            let reply = self.client.send(&request).await?;
+            let reply = self.client.read(caller, &request).await?;
             if !reply.is_known_at(request.seen) {
                 return Ok(reply);
             }
-            drop(turn);
             let changed = async {
                 match &mut watch {
                     Some(watch) => watch.changed().await,

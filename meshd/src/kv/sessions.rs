@@ -3,9 +3,11 @@
 //! Renewals are not in the log. A new leader therefore starts every clock again, so a session may
 //! outlast its TTL but never ends before it.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mesh_core::kv::Session;
 use mesh_core::revision::Revision;
 use mesh_core::state::ClusterState;
 use tokio::time::Instant;
@@ -14,6 +16,9 @@ use tokio::time::Instant;
 const TTL_FACTOR: u32 = 2;
 /// After a longer pause of this process, clients had no chance to renew.
 const PAUSE_MAX: Duration = Duration::from_secs(6);
+/// The least time from the loss of a node until another session gets its locks, which is Consul's default
+/// lock delay. The holder needs it to notice that it has been cut off.
+const HANDOVER_MIN: Duration = Duration::from_secs(15);
 /// The maximum number of sessions that one entry ends.
 const BATCH_MAX: usize = 256;
 
@@ -25,6 +30,8 @@ pub(super) struct SessionClocks {
     renewed: BTreeMap<String, Option<Instant>>,
     /// The sessions that had lost their access at a revision. Only policy changes that.
     denied: (Option<Revision>, BTreeSet<String>),
+    /// Since when the node of each session has been lost.
+    lost_since: BTreeMap<String, Instant>,
 }
 
 impl SessionClocks {
@@ -49,7 +56,8 @@ impl SessionClocks {
         if term.is_some() && self.denied.0 != Some(state.revision) {
             self.denied = (Some(state.revision), state.sessions_without_access());
         }
-        let mut due = Vec::new();
+        let (mut due, lost_before) = (Vec::new(), std::mem::take(&mut self.lost_since));
+        let holders = LazyCell::new(|| BTreeSet::from_iter(state.kv().locks().map(|(id, _)| id)));
         for session in state.kv().sessions().filter(|_| term.is_some()) {
             if !self.renewed.contains_key(&session.id) {
                 self.renewed.insert(session.id.clone(), Some(now));
@@ -58,7 +66,15 @@ impl SessionClocks {
             let limit = Duration::from_millis(session.ttl_ms) * TTL_FACTOR;
             let is_late = |at: Instant| session.ttl_ms > 0 && now.duration_since(at) >= limit;
             let (service, node) = (&session.service, &session.node);
-            let reason = match state.session_fault(session) {
+            let mut fault = state.session_fault(session);
+            if fault == Some(Session::NODE_CHECK) {
+                let since = lost_before.get(&session.id).copied().unwrap_or(now);
+                self.lost_since.insert(session.id.clone(), since);
+                let delay =
+                    now.duration_since(since) + Duration::from_millis(session.lock_delay_ms);
+                fault = fault.filter(|_| delay >= HANDOVER_MIN || !holders.contains(&*session.id));
+            }
+            let reason = match fault {
                 _ if due.len() >= BATCH_MAX => continue,
                 Some(check) => format!("{service} on {node} fails the check {check}"),
                 None if self.denied.1.contains(&session.id) => {
@@ -79,7 +95,7 @@ impl SessionClocks {
 #[cfg(test)]
 mod tests {
     use mesh_core::command::{Command, FEATURE_LEVEL, TableChange};
-    use mesh_core::kv::{KvChange, KvCommand, Session};
+    use mesh_core::kv::{KvChange, KvCommand};
     use mesh_core::testing::{START, World, admin, agent, file, files, name, spec, sync};
 
     use super::*;

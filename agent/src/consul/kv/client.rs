@@ -16,6 +16,7 @@ use mesh_net::telemetry::Chain;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::contact::ServerContact;
 use crate::api_clients::ApiClients;
 use crate::consul::request::ConsulError;
 
@@ -39,12 +40,19 @@ pub(super) struct KvClient {
     turns: Mutex<BTreeMap<ServiceName, Weak<Semaphore>>>,
     requests: Semaphore,
     renewals: Semaphore,
+    contact: ServerContact,
 }
 
 impl KvClient {
     pub(super) fn new(clients: Arc<ApiClients>) -> Self {
-        let (requests, renewals) = (Semaphore::new(REQUESTS_MAX), Semaphore::new(RENEWALS_MAX));
-        Self { clients, own: Mutex::default(), turns: Mutex::default(), requests, renewals }
+        Self {
+            clients,
+            own: Mutex::default(),
+            turns: Mutex::default(),
+            requests: Semaphore::new(REQUESTS_MAX),
+            renewals: Semaphore::new(RENEWALS_MAX),
+            contact: ServerContact::default(),
+        }
     }
 
     /// Waits until `service` may have one more request in progress.
@@ -63,6 +71,33 @@ impl KvClient {
         timeout(QUEUE_MAX, share.acquire_owned()).await.ok().and_then(Result::ok).ok_or_else(busy)
     }
 
+    /// Sends a read in a turn of `service`. Unless it may be stale, it fails once the servers are lost.
+    pub(super) async fn read(
+        &self, service: &ServiceName, request: &KvRequest,
+    ) -> Result<KvReply, ConsulError> {
+        let reading = async {
+            let _turn = self.turn(service).await?;
+            self.send(request).await
+        };
+        // Cancel safe: a read changes nothing.
+        tokio::select! {
+            biased;
+            result = reading => result,
+            () = self.contact.lost(), if !request.stale => {
+                Err(ConsulError::Failed("No cluster leader: no server with a leader responds".to_owned()))
+            }
+        }
+    }
+
+    /// Finds out when the servers are back, which a read may have no time for. Never returns.
+    pub(super) async fn restore_contact(&self) {
+        loop {
+            self.contact.in_doubt().await;
+            drop(self.changes(&KvChangesRequest::default()).await);
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
     pub(super) async fn send(&self, request: &KvRequest) -> Result<KvReply, ConsulError> {
         let is_renewal = matches!(request.action, KvAction::RenewSession(_));
         let slots = if is_renewal { &self.renewals } else { &self.requests };
@@ -72,7 +107,13 @@ impl KvClient {
         loop {
             let client = self.client().map_err(|error| explain(&error))?;
             let call = client.route::<route::NodeKv>();
-            let error = match if is_safe { call.idempotent() } else { call }.send(request).await {
+            let sent_at = Instant::now();
+            let result = if is_safe { call.idempotent() } else { call }.send(request).await;
+            // A server without a leader answers stale reads too.
+            if !request.stale {
+                self.contact.record(sent_at, is_answered(&result));
+            }
+            let error = match result {
                 Ok(response) => return Ok(response.value),
                 Err(error) => error,
             };
@@ -98,8 +139,10 @@ impl KvClient {
         let client = self.client()?.with_timeout(CHANGES_TIMEOUT);
         let wait = Duration::from_millis(KvChangesRequest::WAIT_MS);
         let call = client.route::<route::KvChanges>().idempotent().extra_time(wait);
-        let response = call.send(request).await.inspect_err(|_| client.prefer_next())?;
-        Ok(response.value)
+        let sent_at = Instant::now();
+        let result = call.send(request).await.inspect_err(|_| client.prefer_next());
+        self.contact.record(sent_at, is_answered(&result));
+        Ok(result?.value)
     }
 
     fn client(&self) -> Result<Client, ClientError> {
@@ -115,6 +158,11 @@ impl KvClient {
         client.prefer(&current.preferred());
         Ok(own.insert((client, current)).0.clone())
     }
+}
+
+fn is_answered<T>(result: &Result<T, ClientError>) -> bool {
+    let kind = result.as_ref().err().map(ClientError::kind);
+    !matches!(kind, Some(ErrorKind::Unavailable | ErrorKind::Unknown))
 }
 
 fn busy() -> ConsulError {
