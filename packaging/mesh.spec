@@ -94,7 +94,7 @@ if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
         echo "mesh-agent was not replaced: see journalctl -u mesh-agent" >&2
     if systemctl -q is-active mesh-agent.service; then systemctl start mesh-units.socket mesh-firewall.socket || :; fi
     if systemctl -q is-active mesh-net.service mesh-names.service mesh-virtual-ips.service; then systemctl start mesh-net-watch.service || :; fi
-    if systemctl -q is-active mesh-net.service; then systemctl start mesh-names.service || :; fi
+    if systemctl -q is-active mesh-net.service; then systemctl start mesh-names.service || :; systemctl reload mesh-net.service || :; fi
 fi
 
 %preun -n mesh-agent

@@ -128,10 +128,9 @@ pub(crate) async fn run_with_options(
 async fn probe_ports(plan: ExposurePlan) -> Vec<ExposedPort> {
     let mut found = plan.exposed;
     for port in plan.to_try {
-        if matches!(
-            timeout(EXPOSURE_PROBE_TIMEOUT, connect_as_remote(port.address)).await,
-            Ok(Ok(()))
-        ) {
+        // A port whose probe gets no answer is not known to be closed. Docker's translation does that.
+        let probed = timeout(EXPOSURE_PROBE_TIMEOUT, connect_as_remote(port.address)).await;
+        if !matches!(probed, Ok(Err(_))) {
             found.push(port);
         }
     }

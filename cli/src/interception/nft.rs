@@ -1,5 +1,7 @@
 //! Runs `nft`. The mesh touches only its own nftables tables.
 
+use std::collections::BTreeSet;
+
 use mesh_core::intercept::{TABLE, Table};
 use mesh_core::unit::UnitPath;
 use serde::{Deserialize, Serialize};
@@ -142,7 +144,7 @@ pub(crate) struct PlaintextCaller {
 /// `CliError::Refused` if nftables cannot be queried.
 pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<PlaintextCaller>, CliError> {
     let mut all = Vec::new();
-    for set in ["callers4", "callers6"] {
+    for set in ["callers4", "callers6", "dialed4", "dialed6"] {
         let args = ["-j", "list", "set", "inet", "mesh", set];
         let output = subprocess::run("nft", &args, None).await?;
         match output.success {
@@ -152,6 +154,9 @@ pub(crate) async fn callers(table: Option<&Table>) -> Result<Vec<PlaintextCaller
         }
     }
     all.sort_by(|a, b| (b.connections, &a.from, a.port).cmp(&(a.connections, &b.from, b.port)));
+    // A connection is counted before and after any translation, so the larger count is the true one.
+    let mut seen = BTreeSet::new();
+    all.retain(|caller| seen.insert((caller.from.clone(), caller.port)));
     Ok(all)
 }
 

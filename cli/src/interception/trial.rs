@@ -9,7 +9,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_core::intercept::Table;
+use mesh_core::intercept::{Table, with_forwarding_rules};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
@@ -226,7 +226,7 @@ pub(crate) const CONFIRMED_DIR: &str = "/var/lib/mesh-net";
 /// # Errors
 /// Returns a `CliError` if they cannot be read.
 pub(crate) fn confirmed(dir: &Path) -> Result<Option<String>, CliError> {
-    read(&dir.join(RULES))
+    Ok(read(&dir.join(RULES))?.as_deref().map(with_forwarding_rules))
 }
 
 /// Returns whether systemd manages this host and this process is in its network namespace, rather

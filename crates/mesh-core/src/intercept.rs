@@ -5,6 +5,7 @@
 //! nftables script (`Table::script`) and the verdict for a single connection (`Table::taken`).
 
 mod cidr;
+mod forwarding;
 mod members;
 mod nftables;
 mod rules;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use cidr::read_client_networks;
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
+pub use forwarding::with_forwarding_rules;
 pub use members::{MEMBER_TABLE, MemberRules};
 pub use nftables::{TABLE, register_unit_script, unit_set, units_of, virtual_ip_script};
 pub use rules::{Caller, Verdict};

@@ -49,9 +49,10 @@ pub(super) fn copies(listings: &[&str], registrations: &str) -> String {
 }
 
 fn after_original(line: &str) -> String {
-    let priority = match line.trim_start().split(' ').take(2).collect::<Vec<_>>()[..] {
-        ["type", "nat"] => -99,
-        ["type", "filter"] => 1,
+    let priority = match line.trim_start().split(' ').take(4).collect::<Vec<_>>()[..] {
+        ["type", "nat", ..] | ["type", "filter", _, "prerouting"] => -109,
+        ["type", "filter", _, "output"] => -299,
+        ["type", "filter", ..] => 1,
         _ => return line.to_owned(),
     };
     let hook = line.split(" priority ").next().unwrap_or(line);

@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use super::forwarding::{BEFORE_NAT, with_forwarding_rules};
 use super::rules::{CallerMatch, Rule};
 use super::{Net, Plaintext, Ports, SSH_PORT, ServicePort, Table};
 use crate::hash::fnv1a;
@@ -61,7 +62,7 @@ impl Table {
         if self.takes() {
             self.units.iter().for_each(|unit| out.push_str(&unit_set_definition(unit)));
             let mut lines = vec![
-                "type nat hook output priority -100; policy accept;".to_owned(),
+                format!("type nat hook output priority {BEFORE_NAT}; policy accept;"),
                 format!("{NOT_SYN} return"),
             ];
             lines.extend(self.rules().iter().flat_map(|rule| render_rule(rule, self.agent_ports)));
@@ -73,7 +74,7 @@ impl Table {
             out.push_str(&chain("inbound", &self.inbound_chain()));
         }
         out.push_str("}\n");
-        out
+        with_forwarding_rules(&out)
     }
 
     /// Returns a script that deletes the table if it exists.
@@ -127,7 +128,7 @@ pub fn virtual_ip_script(agent_ports: Option<Ports>) -> String {
     let removal = format!("table {VIRTUAL_IP_TABLE}\ndelete table {VIRTUAL_IP_TABLE}\n");
     let Some(agent_ports) = agent_ports else { return removal };
     let redirect = [
-        "type nat hook output priority -100; policy accept;".to_owned(),
+        format!("type nat hook output priority {BEFORE_NAT}; policy accept;"),
         format!("{NOT_SYN} return"),
         format!("ip daddr {} tcp dport != {SSH_PORT} redirect to :{agent_ports}", Net::NAMES),
     ];

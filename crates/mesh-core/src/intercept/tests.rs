@@ -132,7 +132,7 @@ table inet mesh {
 		comment "/system.slice/web.service"
 	}
 	chain outbound {
-		type nat hook output priority -100; policy accept;
+		type nat hook output priority -110; policy accept;
 		tcp flags & (fin | syn | rst | ack) != syn return
 		tcp dport { 22 } return comment "ssh"
 		meta skuid { 991 } return comment "the agent's own"
@@ -179,6 +179,36 @@ table inet mesh {
 		tcp dport 8081 limit rate 10/minute log prefix "mesh: cache called in plain: "
 		tcp dport { 8080 } reject with tcp reset
 	}
+	set dialed4 {
+		type ipv4_addr . inet_service
+		size 16384
+		flags dynamic,timeout
+		timeout 1d
+	}
+	set dialed6 {
+		type ipv6_addr . inet_service
+		size 16384
+		flags dynamic,timeout
+		timeout 1d
+	}
+	chain dialed {
+		type filter hook prerouting priority -110; policy accept;
+		fib daddr type != local accept
+		tcp flags & (fin | syn | rst | ack) != syn accept
+		iif lo ip daddr 127.0.0.0/8 accept
+		iif lo ip saddr != 127.0.0.0/8 accept
+		iif lo ip6 daddr ::1 accept
+		iif lo ip6 saddr != ::1 accept
+		tcp dport { 8080, 8081, 8082 } update @dialed4 { ip saddr . tcp dport counter }
+		tcp dport { 8080, 8081, 8082 } update @dialed6 { ip6 saddr . tcp dport counter }
+		ip saddr { 10.0.9.9 } accept comment "except_from"
+		tcp dport { 8080 } reject with tcp reset
+	}
+	chain probes {
+		type filter hook output priority -300; policy accept;
+		tcp dport { 8080 } ip saddr 127.0.0.1 ip daddr != 127.0.0.0/8 notrack
+		tcp dport { 8080 } ip6 saddr ::1 ip6 daddr != ::1 notrack
+	}
 }
 "#;
     let name = |unit: &str| unit_set(&unit.parse().unwrap());
@@ -186,6 +216,10 @@ table inet mesh {
         .replace("unit_<batch>", &name("/batch.slice/nightly.service"))
         .replace("unit_<web>", &name("web.service"));
     assert_eq!(full().script(), want);
+    let released = want.split("\tset dialed4").next().unwrap().replace("-110", "-100") + "}\n";
+    for stored in [&released, &want] {
+        assert_eq!(with_forwarding_rules(stored), want);
+    }
     assert_eq!(units_of(&want), full().units.into_iter().collect::<Vec<_>>());
 }
 
