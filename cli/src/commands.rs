@@ -44,6 +44,7 @@ pub(crate) mod man;
 pub(crate) mod members;
 pub(crate) mod net;
 pub(crate) mod node;
+pub(crate) mod output_file;
 pub(crate) mod peer;
 pub(crate) mod plan;
 pub(crate) mod proxy;

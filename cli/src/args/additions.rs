@@ -16,6 +16,7 @@ use crate::commands::kv::{self, KvArgs};
 use crate::commands::login::sso::SsoArgs;
 use crate::commands::net::args::WatchArgs;
 use crate::commands::net::watch;
+use crate::commands::output_file::ForceArgs;
 use crate::commands::peer::{self, PeerArgs};
 use crate::commands::plan::FindingArgs;
 use crate::commands::rollout::{CapacityArgs, HistoryArgs, history};
@@ -36,7 +37,51 @@ pub(crate) const ADDITIONS: &[Addition] = &[
         args: PurgeArgs::augment_args,
         run: Some(|context| Box::pin(usage::purge(context))),
     },
-    Addition { path: &["adopt"], args: DurationArgs::augment_args, run: None },
+    Addition {
+        path: &["adopt"],
+        args: |command| ForceArgs::add(DurationArgs::augment_args(command), "MESH_ADOPT_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["snapshot", "save"],
+        args: |command| ForceArgs::add(command, "MESH_SNAPSHOT_SAVE_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["token", "create"],
+        args: |command| ForceArgs::add(command, "MESH_TOKEN_CREATE_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["token", "renew"],
+        args: |command| ForceArgs::add(command, "MESH_TOKEN_RENEW_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["token", "rescue"],
+        args: |command| ForceArgs::add(command, "MESH_TOKEN_RESCUE_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["server", "add"],
+        args: |command| ForceArgs::add(command, "MESH_SERVER_ADD_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["group", "token"],
+        args: |command| ForceArgs::add(command, "MESH_GROUP_TOKEN_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["group", "join"],
+        args: |command| ForceArgs::add(command, "MESH_GROUP_JOIN_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["ca", "csr"],
+        args: |command| ForceArgs::add(command, "MESH_CA_CSR_FORCE"),
+        run: None,
+    },
     Addition { path: &["status"], args: OutageArgs::augment_args, run: None },
     Addition { path: &["plan"], args: FindingArgs::augment_args, run: None },
     Addition { path: &["rollout", "abort"], args: CapacityArgs::for_abort, run: None },

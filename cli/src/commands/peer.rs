@@ -10,6 +10,7 @@ use mesh_core::api_routes::{JsonRoute, route};
 use mesh_core::name::Datacenter;
 use mesh_net::clock::now;
 
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{comma_list, note, sanitize, table};
@@ -47,6 +48,9 @@ enum PeerCommand {
         /// Write the token to this file instead of printing it
         #[arg(long, env = "MESH_PEER_TOKEN_OUT", value_name = "FILE")]
         out: Option<PathBuf>,
+        /// Replace the output file even if it holds something else
+        #[arg(long, env = "MESH_PEER_TOKEN_FORCE", value_parser = FalseyValueParser::new())]
+        force: bool,
     },
     /// Become a peer of the mesh that created a token
     #[command(after_help = "Examples:\n  mesh peer join east --file peer.token")]
@@ -93,7 +97,10 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let Some(PeerArgs { command }) = context.added_args()? else { return Ok(()) };
     let (output, mut request) = (&context.output, AddPeerRequest::default());
     match command {
-        PeerCommand::Token { peer, ttl, out } => {
+        PeerCommand::Token { peer, ttl, out, force } => {
+            let kind =
+                OutputKind { name: "a peering token", start: "meshpeer1:", is_renamed: true };
+            out.iter().try_for_each(|path| kind.check_unless(force, path))?;
             request.ttl_seconds = Some(whole_seconds("--ttl", ttl));
             let mut response = add::<route::CreatePeerToken>(context, &peer, request).await?;
             if let Some(path) = &out {

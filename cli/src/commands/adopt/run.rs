@@ -15,6 +15,7 @@ use super::args::{AdoptArgs, DurationArgs};
 use super::observations::Observations;
 use super::propose::{Proposal, propose};
 use crate::agent_socket::{AgentRequest, HostServices, query_agent};
+use crate::commands::output_file::OutputKind;
 use crate::commands::service::adopt::agent_socket_path;
 use crate::context::Context;
 use crate::error::CliError;
@@ -74,6 +75,11 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     }
     if let Some(dir) = &args.out {
         std::fs::create_dir_all(dir).map_err(|error| CliError::file("create", dir, error))?;
+        for (name, text) in [(HOST_FILE, &host), (POLICY_FILE, &policy)] {
+            let start = text.lines().next().unwrap_or_default();
+            let kind = OutputKind { name: "a proposal of this command", start, is_renamed: false };
+            kind.check(context, &dir.join(name))?;
+        }
         write(&dir.join(HOST_FILE), &host)?;
         write(&dir.join(POLICY_FILE), &policy)?;
         let value = json!({ "host": dir.join(HOST_FILE), "policy": dir.join(POLICY_FILE) });

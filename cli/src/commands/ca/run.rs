@@ -13,6 +13,7 @@ use mesh_net::clock::now;
 
 use super::args::{CaCommand, CaRotateArgs, SelfSignedArgs};
 use super::render;
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{line, note};
@@ -120,6 +121,9 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
 }
 
 async fn csr(context: &Context, out: Option<PathBuf>) -> Result<(), CliError> {
+    let start = "-----BEGIN CERTIFICATE REQUEST";
+    let kind = OutputKind { name: "a certificate request", start, is_renamed: false };
+    out.iter().try_for_each(|path| kind.check(context, path))?;
     let response = context.client()?.ca_csr().await?;
     let Some(path) = out else { return line(&response.csr_pem) };
     std::fs::write(&path, &response.csr_pem)

@@ -18,6 +18,7 @@ use crate::agent_socket::{AgentConnection, AgentRequest, DEFAULT_SOCKET, query_a
 use crate::commands::join::args::JoinArgs;
 use crate::commands::join::run::{make_parent, parse_server, write_files};
 use crate::commands::leave::{DATA_DIR, empty_dir, systemctl};
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{note, sanitize};
@@ -65,6 +66,7 @@ pub(super) async fn run(context: &Context, args: GroupJoinArgs) -> Result<(), Cl
         .collect::<Result<Vec<_>, _>>()?;
     let (credential, ca) = credential(context, &args).await?;
     let client = ClientBuilder::new(&servers).trust(Trust::Pin(ca)).build()?;
+    OutputKind::TOKEN.check(context, &args.token_out)?;
     [&args.config, &args.token_out].into_iter().try_for_each(|path| make_parent(path))?;
     let secret = random_secret()?;
     let secret_hash = mesh_net::hash::key_hash(&secret);

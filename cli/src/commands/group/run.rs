@@ -9,6 +9,7 @@ use mesh_net::clock::now;
 
 use super::args::{GroupCommand, GroupSetArgs, GroupTokenArgs};
 use super::{join, render};
+use crate::commands::output_file::OutputKind;
 use crate::commands::print_committed;
 use crate::commands::token::run::{check_output_path, checked_ttl_seconds, print_created};
 use crate::context::Context;
@@ -125,7 +126,10 @@ fn jwt_rule(args: &GroupSetArgs) -> Result<Option<JwtJoinRule>, CliError> {
 async fn create_token(context: &Context, args: GroupTokenArgs) -> Result<(), CliError> {
     let GroupTokenArgs { group, uses, ttl, scaler, out } = args;
     let request = GroupTokenRequest { ttl_seconds: checked_ttl_seconds("ttl", ttl)?, uses, scaler };
-    out.as_deref().map(check_output_path).transpose()?;
+    if let Some(path) = &out {
+        check_output_path(path)?;
+        OutputKind::TOKEN.check(context, path)?;
+    }
     let requested_at = now();
     let response = context.client()?.create_group_token(&group, &request).await?;
     let what = match (scaler, uses) {

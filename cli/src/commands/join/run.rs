@@ -15,6 +15,7 @@ use toml::de::DeTable;
 
 use super::args::JoinArgs;
 use super::verify::{API_PORT, verify};
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interception::names;
@@ -63,6 +64,7 @@ fn plan(context: &Context, mut args: JoinArgs) -> Result<JoinPlan, CliError> {
             args.config.display()
         )));
     }
+    OutputKind::TOKEN.check_unless(args.force, &args.token_out)?;
     Ok(JoinPlan { args, token, node, existing })
 }
 

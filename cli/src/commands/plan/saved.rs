@@ -11,6 +11,7 @@ use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
 use serde::{Deserialize, Serialize};
 
+use crate::commands::output_file::OutputKind;
 use crate::error::CliError;
 use crate::output::{note, sanitize};
 
@@ -51,6 +52,9 @@ pub(super) async fn write(
     client: &Client, path: &Path, apply: ScopedApplyRequest, dry_run: ApplyResponse,
 ) -> Result<(), CliError> {
     let ScopedApplyRequest { source, prune, force, files, .. } = apply;
+    let kind =
+        OutputKind { name: "a plan of the mesh", start: "{\n  \"format\"", is_renamed: false };
+    kind.check_unless(force, path)?;
     let ApplyResponse { version: base_version, removed, .. } = dry_run;
     let base_sha256 = digest(&texts(client, base_version).await?);
     let plan = SavedPlan {

@@ -14,6 +14,7 @@ use tokio::fs::OpenOptions;
 use tokio::io::AsyncWrite;
 
 use super::args::SnapshotCommand;
+use crate::commands::output_file::OutputKind;
 use crate::commands::print_committed;
 use crate::context::Context;
 use crate::error::CliError;
@@ -51,6 +52,8 @@ async fn save(context: &Context, path: &Path) -> Result<(), CliError> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".part");
     let temp_path = PathBuf::from(temp_path);
+    OutputKind::BACKUP.check(context, path)?;
+    OutputKind::BACKUP.check(context, &temp_path)?;
     let saved = save_to(&client, &temp_path).await;
     let renamed = saved.and_then(|bytes| {
         let write_error = |reason| CliError::file("write", path, reason);

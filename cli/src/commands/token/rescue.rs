@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::args::TokenRescueArgs;
 use super::run::{checked_ttl_seconds, save_token};
+use crate::commands::output_file::OutputKind;
 use crate::commands::server::setup::{
     ServerSetup, make_parent, refused_error, settings_flag, write_cli_settings,
 };
@@ -14,6 +15,7 @@ use crate::error::CliError;
 pub(super) async fn run(context: &Context, args: TokenRescueArgs) -> Result<(), CliError> {
     let ttl = Duration::from_secs(checked_ttl_seconds("ttl", args.ttl)?);
     let setup = ServerSetup::new(&args.server)?;
+    OutputKind::TOKEN.check(context, &args.out)?;
     make_parent(&args.out)?;
     let created = meshd::bootstrap::rescue::admin_token(&setup.config, ttl).await;
     let created = created.map_err(|error| refused_error(&error))?;

@@ -14,6 +14,7 @@ use mesh_net::token::Secret;
 
 use super::args::{RoleName, TokenCommand, TokenCreateArgs, TokenRenewArgs};
 use super::{render, rescue};
+use crate::commands::output_file::OutputKind;
 use crate::commands::{login, logout, print_committed};
 use crate::context::Context;
 use crate::error::CliError;
@@ -47,6 +48,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     let ttl_seconds = checked_ttl_seconds("ttl", args.ttl)?;
     if let Some(path) = &args.out {
         check_output_path(path)?;
+        OutputKind::TOKEN.check(context, path)?;
     }
     let request = CreateTokenRequest { purpose, ttl_seconds, note: args.note };
     // Measure from before the request, so that a TTL of one hour is shown as one hour.
@@ -90,6 +92,7 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
         CliError::Usage("the current token was not read from a file: specify where to write the new one with --out".into())
     })?;
     check_output_path(&path)?;
+    OutputKind::TOKEN.check(context, &path)?;
     let credentials = context.credentials()?;
     let client = credentials.client(context.addresses())?;
     let tokens = client.tokens(context.read()).await?.value;
