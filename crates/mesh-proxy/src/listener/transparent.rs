@@ -1,9 +1,9 @@
 //! The transparent listener, for connections that nftables redirects to the agent. If a mesh
 //! service is at the original destination, the connection is handled like any other for that
-//! service. So is a TLS connection whose server name is a host of an external service. Any other is
-//! passed through to its address.
+//! service. So is one to a host of an external service. Any other is passed through to its address.
 
 pub(crate) mod addresses;
+mod external_host;
 mod server_name;
 
 use std::io;
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use addresses::AddressIndex;
 use bytes::BytesMut;
+use external_host::{HostMatch, HostMatcher, NAME_WAIT};
 use mesh_core::intercept::{self, Net, Ports};
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::HostPattern;
 use mesh_http::Transport;
 use mesh_http::http1::Raw;
 use mesh_net::fair_pool::{FairPool, Slot};
@@ -23,6 +23,7 @@ use mesh_net::listeners::{Listeners, Listening};
 use mesh_sys::original_dst::original_dst;
 use mesh_telemetry::access_log::{AccessRecord, ByteCounts, LogValue};
 use rustix::net::sockopt::set_socket_keepalive;
+use server_name::NameReader;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
@@ -48,8 +49,6 @@ const PASSED_CONNECT: Duration = Duration::from_secs(15);
 /// The idle timeout of a passthrough connection that is half-closed.
 const PASSED_IDLE: Duration = Duration::from_secs(24 * 3600);
 
-/// How long a connection that may be passed through waits for the index or for its ClientHello.
-const NAME_WAIT: Duration = Duration::from_secs(1);
 /// The destination name, in logs and metrics, of a connection that is passed through. No service
 /// can have this name.
 const OUTSIDE: &str = "(outside)";
@@ -161,6 +160,8 @@ enum RejectReason {
     PassthroughDisabled,
     /// The limit on passthrough connections is reached.
     PassthroughFull,
+    /// It could not be told in time whether the destination is a host of an external service.
+    Undecided,
 }
 
 impl RejectReason {
@@ -171,6 +172,7 @@ impl RejectReason {
             Self::UnknownVirtualIp => "unknown_name",
             Self::PassthroughDisabled => "outside",
             Self::PassthroughFull => "crowded",
+            Self::Undecided => "undecided",
         }
     }
 
@@ -188,6 +190,9 @@ impl RejectReason {
             }
             Self::PassthroughFull => {
                 "too many passthrough connections; narrow `to` and `ports` in intercept.toml"
+            }
+            Self::Undecided => {
+                "an external service has a host on this port, and the client, its server or this host's resolver did not answer in time"
             }
         }
     }
@@ -213,7 +218,7 @@ impl TransparentShared {
     }
 
     async fn serve(
-        &self, worker: Arc<Worker>, mut stream: TcpStream, registration: Registration,
+        &self, worker: Arc<Worker>, stream: TcpStream, registration: Registration,
     ) -> ServeFuture {
         let Some(destination) = original_destination(&stream) else {
             return refuse(&worker, &stream, None, RejectReason::Direct);
@@ -235,64 +240,77 @@ impl TransparentShared {
         if Net::NAMES.contains(destination.ip()) {
             return refuse(&worker, &stream, Some(destination), RejectReason::UnknownVirtualIp);
         }
-        let reading = self.match_name(&worker, &mut stream, (&caller, destination.port()));
-        let (named, sent) = Box::pin(reading).await;
-        if let Some(named) = named {
-            worker.shared.non_service_limit.count(&caller, &registration);
-            let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
-            return by_name::serve(
-                worker,
-                Raw::with_buffered(stream, sent),
-                source,
-                named,
-                registration,
-            );
-        }
-        if !self.passthrough {
-            return refuse(&worker, &stream, Some(destination), RejectReason::PassthroughDisabled);
-        }
-        let Some(slot) = admit(&self.passthrough_slots, &caller, &registration) else {
-            return refuse(&worker, &stream, Some(destination), RejectReason::PassthroughFull);
-        };
-        let (src, service) = match caller {
-            Caller::Service(service) => (service.to_string(), Some(service)),
-            Caller::Other { .. } | Caller::Unknown { .. } => ("unknown".to_owned(), None),
-        };
-        registration.set_check(AuthzCheck::Local(service));
-        ServeFuture(Box::pin(pass_through(
-            worker,
-            (stream, sent),
-            destination,
-            src,
-            (slot, registration),
-        )))
+        Box::pin(self.serve_outside(worker, stream, destination, caller, registration)).await
     }
 
-    /// Returns the external service and the host that the client's server name stands for, and what
-    /// has been read from it.
-    async fn match_name(
-        &self, worker: &Worker, stream: &mut TcpStream, (caller, port): (&Caller, u16),
-    ) -> (Option<(ServiceName, HostPattern)>, BytesMut) {
-        let (limits, now) = (&worker.shared.limits, Instant::now());
-        let (deadline, wait) = match self.passthrough {
-            // Without servers, only the very first connections wait.
-            true => (*self.index_deadline.get_or_init(|| now + NAME_WAIT), NAME_WAIT),
-            false => {
-                (*self.index_deadline.get_or_init(|| now + limits.first_use), limits.handshake)
+    /// Serves a connection to an address that no service has.
+    async fn serve_outside(
+        &self, worker: Arc<Worker>, mut stream: TcpStream, destination: SocketAddr, caller: Caller,
+        registration: Registration,
+    ) -> ServeFuture {
+        let (mut found, mut sent) = (HostMatch::Unknown, BytesMut::new());
+        let (mut slot, mut callee) = (None, None);
+        let take_slot = || admit(&self.passthrough_slots, &caller, &registration);
+        if let Some(mut matcher) = self.host_matcher(&worker, &caller, destination).await {
+            found = matcher.decide(&mut stream).await;
+            slot = matches!(found, HostMatch::Silent).then(take_slot).flatten();
+            if slot.is_some() {
+                registration.set_check(AuthzCheck::Local(service_of(&caller)));
+                found = tokio::select! {
+                    found = matcher.decide_by_first_speaker(&mut stream, &mut callee) => found,
+                    () = registration.close.closed() => HostMatch::Undecided,
+                };
             }
+            sent = matcher.reader.sent;
+        }
+        let admitted = match found {
+            HostMatch::Found(service, host) => {
+                worker.shared.non_service_limit.count(&caller, &registration);
+                let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
+                let stream = Raw::with_buffered(stream, sent);
+                return by_name::serve(worker, stream, source, (service, host), registration);
+            }
+            HostMatch::Unknown if self.passthrough => {
+                slot.or_else(take_slot).ok_or(RejectReason::PassthroughFull)
+            }
+            HostMatch::Unknown => Err(RejectReason::PassthroughDisabled),
+            HostMatch::Silent => Err(RejectReason::PassthroughFull),
+            HostMatch::Undecided => Err(RejectReason::Undecided),
         };
-        let index = worker.host_index(deadline).await;
-        let Some(index) = index.filter(|index| index.inspects_port(port, self.passthrough)) else {
-            return (None, BytesMut::new());
+        let slot = match admitted {
+            Ok(slot) => slot,
+            Err(reason) => return refuse(&worker, &stream, Some(destination), reason),
         };
-        let (name, sent) = server_name::read(stream, wait).await;
-        let Some(host) = name.and_then(|name| HostPattern::host(&name, port).ok()) else {
-            return (None, sent);
-        };
-        let source = worker.identity_of_caller(caller.clone(), None).ok();
-        let service =
-            worker.service_of_host(&index, source.as_ref(), &host, self.passthrough).await;
-        (service.map(|service| (service, host)), sent)
+        let service = service_of(&caller);
+        let src = service.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string);
+        registration.set_check(AuthzCheck::Local(service));
+        let ends = PassthroughEnds { caller: stream, sent, destination, callee };
+        ServeFuture(Box::pin(pass_through(worker, ends, src, (slot, registration))))
+    }
+
+    /// Returns a matcher, if an external service may have a host at the port of `destination`.
+    async fn host_matcher(
+        &self, worker: &Arc<Worker>, caller: &Caller, destination: SocketAddr,
+    ) -> Option<HostMatcher> {
+        let wait = if self.passthrough { NAME_WAIT } else { worker.shared.limits.first_use };
+        // Without servers, only the very first connections wait.
+        let deadline = *self.index_deadline.get_or_init(|| Instant::now() + wait);
+        let index = worker.host_index(deadline).await?;
+        index.inspects_port(destination.port(), false).then(|| HostMatcher {
+            worker: Arc::clone(worker),
+            index,
+            source: worker.identity_of_caller(caller.clone(), None).ok(),
+            destination,
+            may_pass: self.passthrough,
+            reader: NameReader::new(),
+        })
+    }
+}
+
+fn service_of(caller: &Caller) -> Option<ServiceName> {
+    match caller {
+        Caller::Service(service) => Some(service.clone()),
+        Caller::Other { .. } | Caller::Unknown { .. } => None,
     }
 }
 
@@ -360,13 +378,27 @@ fn refuse(
     ServeFuture(Box::pin(std::future::ready(())))
 }
 
+/// The two ends of a connection that is passed through.
+struct PassthroughEnds {
+    caller: TcpStream,
+    /// What has been read from the caller.
+    sent: BytesMut,
+    destination: SocketAddr,
+    /// The connection to the destination, if it is open already.
+    callee: Option<TcpStream>,
+}
+
 /// Relays a connection to its original destination.
 async fn pass_through(
-    worker: Arc<Worker>, (caller, sent): (TcpStream, BytesMut), destination: SocketAddr,
-    src: String, (slot, registration): (Slot<PassthroughOwner>, Registration),
+    worker: Arc<Worker>, ends: PassthroughEnds, src: String,
+    (slot, registration): (Slot<PassthroughOwner>, Registration),
 ) {
+    let PassthroughEnds { caller, sent, destination, callee } = ends;
     let started_at = Instant::now();
-    let connected = slot.run(connect(&caller, destination)).await;
+    let connected = match callee {
+        Some(callee) => Some(Ok(callee)),
+        None => slot.run(connect(&caller, destination)).await,
+    };
     let connected = connected.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
     let mut caller = Raw::with_buffered(caller, sent);
     let (code, bytes, cut, error) = match connected {

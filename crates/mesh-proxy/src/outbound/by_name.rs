@@ -31,10 +31,7 @@ impl Worker {
         &self, index: &HostIndex, source: Option<&CallerIdentity>, host: &HostPattern,
         may_pass: bool,
     ) -> Option<ServiceName> {
-        let caller = source.and_then(|source| source.id.as_service()).map(|(_, service)| service);
-        let declares =
-            |service: &_| caller.is_some_and(|it| self.shared.config.declares(it, service));
-        let candidates = index.candidates(host, declares, may_pass);
+        let candidates = index.candidates(host, |service| self.declares(source, service), may_pass);
         if let Some(source) = source {
             self.record_host(source, host, may_pass);
             for rule in candidates.iter().filter(|_| candidates.len() > 1) {
@@ -52,6 +49,12 @@ impl Worker {
             }
         }
         candidates.first().map(|rule| rule.service.clone())
+    }
+
+    /// Returns whether `source` has `service` among its upstreams.
+    pub(crate) fn declares(&self, source: Option<&CallerIdentity>, service: &ServiceName) -> bool {
+        let caller = source.and_then(|source| source.id.as_service());
+        caller.is_some_and(|(_, caller)| self.shared.config.declares(caller, service))
     }
 
     /// Like `service_of_host`, for a CONNECT request.

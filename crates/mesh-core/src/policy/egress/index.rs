@@ -123,8 +123,14 @@ impl HostIndex {
         }
     }
 
-    /// Returns whether an intercepted connection to `port` must be matched by its server name. If it
-    /// `may_pass`, that is worth a delay only for HTTPS, wildcards and gateways.
+    /// Returns the exact host names with `port`.
+    pub fn names_at_port(&self, port: u16) -> impl Iterator<Item = &HostPattern> {
+        let hosts = self.hosts.keys().filter(move |host| host.port() == port);
+        hosts.filter(|host| !host.is_wildcard() && !host.is_address())
+    }
+
+    /// Returns whether `port` is that of HTTPS, or of a host that clients dial by name. With `may_pass`,
+    /// only wildcards and the hosts behind gateways count.
     pub fn inspects_port(&self, port: u16, may_pass: bool) -> bool {
         port == 443 || self.ports.get(&port).is_some_and(|is_marked| *is_marked || !may_pass)
     }

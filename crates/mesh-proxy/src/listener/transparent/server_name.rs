@@ -1,31 +1,119 @@
-//! Reads the server name of an intercepted TLS connection, without decrypting anything.
-
-use std::time::Duration;
+//! Reads the host that the client of an intercepted connection names: the server name of a TLS
+//! handshake, or the `Host` of an HTTP/1 request. Nothing is decrypted.
 
 use bytes::BytesMut;
+use mesh_core::path::host_and_port;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use crate::listener::mtls::client_hello::{HELLO_READ_SIZE, HelloReader};
 
-/// Returns the server name, if the client sends one within `wait`, and all that it has sent.
-pub(super) async fn read(stream: &mut TcpStream, wait: Duration) -> (Option<String>, BytesMut) {
-    const HANDSHAKE_RECORD: u8 = 22;
-    let (mut reader, mut sent) = (HelloReader::new(), BytesMut::new());
-    let reading = async {
+const HANDSHAKE_RECORD: u8 = 22;
+/// How much of a request is searched for its `Host`.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// What the client's first bytes say.
+#[derive(Debug, PartialEq, Eq)]
+enum Opening {
+    /// They could be the start of any protocol.
+    Unclear,
+    /// They are the start of TLS or HTTP, and a name may follow.
+    Begun,
+    /// There is no more to learn.
+    Complete(Option<String>),
+}
+
+pub(super) struct NameReader {
+    hello: HelloReader,
+    opening: Opening,
+    /// All that the client has sent.
+    pub(super) sent: BytesMut,
+}
+
+impl NameReader {
+    pub(super) fn new() -> Self {
+        Self { hello: HelloReader::new(), opening: Opening::Unclear, sent: BytesMut::new() }
+    }
+
+    /// Returns whether the client speaks TLS or HTTP, and has not named its host yet.
+    pub(super) fn has_begun(&self) -> bool {
+        self.opening == Opening::Begun
+    }
+
+    /// Reads until the client has named a host, or is known to name none. Cancel safe.
+    pub(super) async fn read(&mut self, stream: &mut TcpStream) -> Option<String> {
         let mut buffer = [0; HELLO_READ_SIZE];
         loop {
-            let len = stream.read(&mut buffer).await.ok().filter(|len| *len > 0)?;
-            sent.extend_from_slice(&buffer[..len]);
-            if sent.first() != Some(&HANDSHAKE_RECORD) {
-                return None;
+            if let Opening::Complete(name) = &self.opening {
+                return name.clone();
             }
-            if let Some(accepted) = reader.feed(&buffer[..len]).ok()? {
-                return accepted.client_hello().server_name().map(str::to_owned);
+            let len = stream.read(&mut buffer).await.ok().filter(|len| *len > 0)?;
+            self.feed(&buffer[..len]);
+        }
+    }
+
+    fn feed(&mut self, bytes: &[u8]) {
+        self.sent.extend_from_slice(bytes);
+        self.opening = match *self.sent {
+            [HANDSHAKE_RECORD] | [HANDSHAKE_RECORD, 3, ..] => match self.hello.feed(bytes) {
+                Ok(None) => Opening::Begun,
+                Ok(Some(hello)) => {
+                    Opening::Complete(hello.client_hello().server_name().map(str::to_owned))
+                }
+                Err(_) => Opening::Complete(None),
+            },
+            _ if self.sent.len() > HEAD_BYTES_MAX => Opening::Complete(None),
+            _ => http_host(&self.sent),
+        };
+    }
+}
+
+/// A request to a forward proxy names no host, because the client has dialed the proxy.
+fn http_host(sent: &[u8]) -> Opening {
+    let method_len = sent.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+    if !b" /".iter().zip(&sent[method_len..]).all(|(want, found)| want == found) {
+        return Opening::Complete(None);
+    }
+    let lines = sent.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
+    let mut lines = lines.map(<[u8]>::trim_ascii);
+    let Some(request_line) = lines.next() else { return Opening::Unclear };
+    if !request_line.ends_with(b" HTTP/1.1") && !request_line.ends_with(b" HTTP/1.0") {
+        return Opening::Complete(None);
+    }
+    let is_host =
+        |line: &[u8]| line.get(..5).is_some_and(|name| name.eq_ignore_ascii_case(b"host:"));
+    let Some(line) = lines.find(|line| line.is_empty() || is_host(line)) else {
+        return Opening::Begun;
+    };
+    let value = line.get(5..).and_then(|value| str::from_utf8(value.trim_ascii()).ok());
+    Opening::Complete(value.and_then(|value| Some(host_and_port(value).ok()?.0.into_owned())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tls_and_direct_http_requests_name_a_host() {
+        let named = || Opening::Complete(Some("deb.test".to_owned()));
+        let cases: [(&[u8], Opening); 10] = [
+            (b"GET /a HTTP/1.1\r\nAccept: */*\r\nHOST: Deb.test:8080\r\n", named()),
+            (b"GET / HTTP/1.0\nhost:deb.test\n", named()),
+            (b"GET / HTTP/1.1\r\nHost: deb.te", Opening::Begun),
+            (b"GET / HTTP/1.0\r\n\r\nHost: deb.test\r\n", Opening::Complete(None)),
+            (b"GET http://deb.test/ HTTP/1.1\r\nHost: deb.test\r\n", Opening::Complete(None)),
+            (b"GET /key\r\n", Opening::Complete(None)),
+            (b"PING", Opening::Unclear),
+            (b"\0\0\0\x08\x04\xd2\x16\x2f", Opening::Complete(None)),
+            (b"\x16\x03\x01\x02", Opening::Begun),
+            (b"\x16\x01\0\0", Opening::Complete(None)),
+        ];
+        for (sent, want) in cases {
+            for step in [1, sent.len()] {
+                let mut reader = NameReader::new();
+                sent.chunks(step).for_each(|chunk| reader.feed(chunk));
+                assert_eq!((&reader.opening, &*reader.sent), (&want, sent), "in steps of {step}");
             }
         }
-    };
-    let name = timeout(wait, reading).await.ok().flatten();
-    (name, sent)
+    }
 }

@@ -33,6 +33,7 @@ struct Resolved {
     addresses: Vec<SocketAddr>,
     /// Why the latest lookup failed.
     error: String,
+    is_timed_out: bool,
     expires_at: Option<Instant>,
     /// Whether the latest attempt to connect to the addresses failed.
     is_failing: bool,
@@ -70,6 +71,27 @@ impl NameCache {
         Ok(state.addresses.clone())
     }
 
+    /// Returns whether `host` has `address`, or `None` if the resolver has not answered in time. A client
+    /// may know a newer address than the cache, so a miss is checked again, at most once a second.
+    pub(crate) async fn resolves_to(
+        &self, host: &HostPattern, address: SocketAddr,
+    ) -> Option<bool> {
+        let entry = || lock(&self.0).get(host).cloned();
+        if let Some(entry) = entry() {
+            let mut state = lock(&entry.state);
+            let (now, recent) = (Instant::now(), RESOLVE_INTERVAL - RESOLVE_RETRY_DELAY);
+            // A failed lookup expires that soon by itself.
+            let is_old = |end: Instant| now + RESOLVE_RETRY_DELAY < end && end < now + recent;
+            if !state.addresses.contains(&address) && state.expires_at.is_some_and(is_old) {
+                state.expires_at = Some(now);
+            }
+        }
+        match self.addresses(host).await {
+            Ok(addresses) => Some(addresses.contains(&address)),
+            Err(_) => entry().is_none_or(|entry| !lock(&entry.state).is_timed_out).then_some(false),
+        }
+    }
+
     /// Returns whether the latest attempt to connect to `host` failed.
     pub(crate) fn is_failing(&self, host: &HostPattern) -> bool {
         lock(&self.0).get(host).is_some_and(|entry| {
@@ -99,6 +121,8 @@ impl Resolved {
     fn update(&mut self, found: io::Result<Vec<SocketAddr>>) {
         let ttl = if found.is_ok() { RESOLVE_INTERVAL } else { RESOLVE_RETRY_DELAY };
         self.expires_at = Some(Instant::now() + ttl);
+        self.is_timed_out =
+            found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
         match found {
             Ok(addresses) => (self.addresses, self.is_failing) = (addresses, false),
             Err(error) => self.error = error.to_string(),
