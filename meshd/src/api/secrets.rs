@@ -59,9 +59,15 @@ pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure
     let is_certificate = value.contains("-----BEGIN ")
         || state.sites().any(|site| site.gateway == service && site.mode == mode);
     let current = || Some(state.secrets().get(&service, &id)?.meta.send_to.clone());
+    let mut certificate = is_certificate.then(|| summarize(value.as_bytes())).transpose()?;
+    if let Some((summary, end)) =
+        certificate.as_mut().zip(site_certificate::path_expiry(value.as_bytes()))
+    {
+        summary.not_after = end;
+    }
     let meta = Box::new(SecretMeta {
         send_to: send_to.or_else(current).unwrap_or_default(),
-        certificate: is_certificate.then(|| summarize(value.as_bytes())).transpose()?,
+        certificate,
         ..SecretMeta::default()
     });
     let old = state.secrets().get(&service, &id).and_then(|old| old.meta.certificate.as_ref());

@@ -83,13 +83,38 @@ pub(super) fn summarize(pem: &[u8]) -> Result<CertificateSummary, SiteCertificat
     }
 }
 
+/// Returns when the first certificate expires on the longest-lived path from the leaf in `pem` through its
+/// issuers there. Other certificates in `pem` do not count, because verifiers ignore them.
+pub(super) fn path_expiry(pem: &[u8]) -> Option<UnixMillis> {
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).map_while(Result::ok).collect();
+    let mut unused: Vec<_> = chain
+        .iter()
+        .filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1))
+        .collect();
+    let mut last = (!unused.is_empty()).then(|| unused.remove(0))?;
+    let mut end = last.validity().not_after;
+    while last.issuer() != last.subject() {
+        let (issuers, others): (Vec<_>, _) =
+            unused.into_iter().partition(|other| other.subject() == last.issuer());
+        let Some(issuer) = issuers.into_iter().max_by_key(|issuer| issuer.validity().not_after)
+        else {
+            break;
+        };
+        end = end.min(issuer.validity().not_after);
+        last = issuer;
+        unused = others;
+    }
+    Some(millis(end))
+}
+
+fn millis(time: ASN1Time) -> UnixMillis {
+    UnixMillis(u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000))
+}
+
 fn parse(der: &[u8]) -> Option<CertificateSummary> {
     let (_, leaf) = x509_parser::parse_x509_certificate(der).ok()?;
     let extension = leaf.subject_alternative_name().ok()?;
     let names = extension.iter().flat_map(|extension| &extension.value.general_names);
-    let millis = |time: ASN1Time| {
-        UnixMillis(u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000))
-    };
     Some(CertificateSummary {
         names: names.filter_map(host_name).collect(),
         issuer: leaf.issuer().to_string(),
@@ -107,5 +132,42 @@ fn host_name(name: &GeneralName<'_>) -> Option<String> {
             Some(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    fn certificate(name: &str, issuer: &str, year: i32) -> String {
+        let params = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name);
+            params.not_after = date_time_ymd(year, 1, 1);
+            params
+        };
+        let key = || KeyPair::generate().unwrap();
+        params(name).signed_by(&key(), &Issuer::new(params(issuer), key())).unwrap().pem()
+    }
+
+    #[test]
+    fn path_ends_with_its_first_certificate_to_expire() {
+        let cases = [
+            (vec![], 2040),
+            (vec![("ca", "root", 2035)], 2035),
+            (vec![("root", "root", 2031), ("ca", "root", 2045)], 2031),
+            (vec![("ca", "root", 2031), ("ca", "root", 2036)], 2036),
+            (vec![("unrelated", "root", 2031)], 2040),
+        ];
+        for (others, year) in cases {
+            let all = [("leaf", "ca", 2040)].iter().chain(&others);
+            let pem: String = all.map(|(name, by, year)| certificate(name, by, *year)).collect();
+            let want = millis(date_time_ymd(year, 1, 1).into());
+            assert_eq!(path_expiry(pem.as_bytes()), Some(want), "{others:?}");
+        }
     }
 }
