@@ -149,12 +149,13 @@ fn restarted_agent_finds_the_server_that_replaced_its_own() {
     wait_voters(&mesh, 2);
     mesh.cli(&["server", "transfer", "--to", "ctl-2"]).good();
     mesh.cli(&["server", "remove", "ctl-1"]).good();
-    mesh.forget_server("ctl-1");
+    mesh.server_mut("ctl-1").kill();
     for service in ["first", "second"] {
         let file = mesh.agent("web").dir.join("services.d/host.toml");
         std::fs::write(file, instances(&[(service, 8081)])).unwrap();
         eventually("the agent registers with ctl-2", Duration::from_secs(60), || {
-            mesh.cli(&["service", "list"]).stdout.contains(service).then_some(())
+            let shown = mesh.try_json(&["get", "service", service])?;
+            shown["instances"].get(0).map(drop)
         });
         mesh.agent_mut("web").kill();
         mesh.agent_mut("web").start();
