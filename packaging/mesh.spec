@@ -86,12 +86,15 @@ fi
 
 %post -n mesh-agent
 [ -e /etc/mesh/agent.toml ] || install -D -m 644 /usr/share/mesh-agent/agent.toml /etc/mesh/agent.toml
+# The rules load before /var may be mounted.
+if [ -f /var/lib/mesh-net/rules.nft ]; then cp /var/lib/mesh-net/rules.nft /etc/mesh/rules.nft; fi
 # Only on a new install, because the rule turns on connection tracking. It starts with the agent.
 if [ "$1" = 1 ]; then systemctl --quiet --no-reload enable mesh-virtual-ips.service || :; fi
 if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
     systemctl daemon-reload
     systemctl try-reload-or-restart mesh-agent.service ||
         echo "mesh-agent was not replaced: see journalctl -u mesh-agent" >&2
+    systemctl try-restart mesh-containers.service || :
     if systemctl -q is-active mesh-agent.service; then systemctl start mesh-units.socket mesh-firewall.socket || :; fi
     if systemctl -q is-active mesh-net.service mesh-names.service mesh-virtual-ips.service; then systemctl start mesh-net-watch.service || :; fi
     if systemctl -q is-active mesh-net.service; then systemctl start mesh-names.service || :; systemctl reload mesh-net.service || :; fi
@@ -99,16 +102,21 @@ fi
 
 %preun -n mesh-agent
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
+    for platform in docker podman kubernetes nomad; do
+        if [ -e /etc/mesh/containers.d/$platform.toml ]; then mesh agent containers uninstall $platform --force || :; fi
+    done
     systemctl --no-reload disable --now mesh-group.service || :
     systemctl --no-reload disable --now mesh-net.service mesh-names.service mesh-virtual-ips.service || :
     systemctl --no-reload disable --now mesh-agent.service || :
     systemctl stop mesh-units.socket mesh-firewall.socket || :
-    nft delete table inet mesh_members 2>/dev/null || :
+    for table in mesh_members mesh_handshakes mesh_callers; do
+        nft delete table inet "$table" 2>/dev/null || :
+    done
 fi
 
 %postun -n mesh-agent
 # Remove the saved nftables rules with the agent, so that a reinstall starts without them.
 if [ "$1" = 0 ]; then
-    rm -f /var/lib/mesh-net/rules.nft /etc/systemd/system/*.d/50-mesh-intercept.conf
+    rm -f /var/lib/mesh-net/rules.nft /etc/mesh/rules.nft /etc/systemd/system/*.d/50-mesh-intercept.conf
     if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 fi

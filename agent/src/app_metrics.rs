@@ -73,6 +73,8 @@ struct ScrapeTarget {
     address: SocketAddr,
     /// The Unix socket that stands for `address`, if there is one.
     socket: Option<PathBuf>,
+    /// The key of the container network that `address` is in.
+    network: Option<String>,
     path: String,
 }
 
@@ -216,7 +218,7 @@ pub(crate) async fn run(
 
 async fn scrape(target: ScrapeTarget) -> (ScrapeTarget, Result<Exposition, String>) {
     let request = async {
-        let text = fetch::get(target.address, target.socket.as_deref(), &target.path).await?;
+        let text = fetch::get(&target).await?;
         parse::page(&text)
     };
     let page = timeout(SCRAPE_TIMEOUT, request).await;
@@ -237,6 +239,7 @@ fn scrape_targets(host: &HostState, options: &HostOptions) -> Vec<ScrapeTarget> 
                 .get(id)
                 .and_then(|of| of.socket.clone())
                 .filter(|_| metrics.port == declared.file.port),
+            network: options.get(id).and_then(|of| of.network()).map(str::to_owned),
             path: metrics.path.clone(),
         })
     };

@@ -19,6 +19,7 @@ pub use mesh_net::otlp::Collector;
 use mesh_net::settings::{self, Key, Kind, Table};
 pub use mesh_net::settings::{SettingProblem, Settings, SettingsError as ConfigError};
 pub use mesh_net::telemetry::LogFormat;
+use mesh_net::tls::CertificateFiles;
 use mesh_net::token::JOIN_TOKEN_FILE;
 pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
@@ -111,6 +112,10 @@ pub struct ExtendedConfig {
     pub consul_http: Option<SocketAddr>,
     /// The port of the instance addresses that this API returns. `None` uses 7381.
     pub consul_instance_port: Option<u16>,
+    /// Whether names resolve to virtual IPs on a host with containers too.
+    pub(crate) has_loopback_names: bool,
+    /// The listener of that API for other machines, and its certificate.
+    pub(crate) consul_remote: Option<(SocketAddr, Option<CertificateFiles>)>,
     /// The registries that this agent reads, by name.
     pub(crate) sources: BTreeMap<ServiceName, SourceConfig>,
     /// The HTTP proxy for ACME servers and identity providers.
@@ -121,6 +126,11 @@ pub struct ExtendedConfig {
 }
 
 impl ExtendedConfig {
+    /// Returns the port of the instance addresses.
+    pub(crate) fn instance_port(&self) -> u16 {
+        self.consul_instance_port.unwrap_or(7381)
+    }
+
     /// Returns how many old processes may hold connections after hot restarts.
     pub(crate) fn old_processes_max(&self) -> usize {
         self.old_processes.unwrap_or(OLD_PROCESSES)
@@ -226,7 +236,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESH_AGENT", keys: &KEYS };
 
-const KEYS: [Key; 38] = [
+const KEYS: [Key; 42] = [
     Key::new("node", Kind::Text, "\"web-7\"", "Name of this node [default: the host's name]"),
     Key::new("servers", Kind::List, "[\"ctl-1:7300\"]", "Control servers, as host:port"),
     Key::new("token_file", Kind::Text, "\"/etc/mesh/join.token\"", "File with the join token"),
@@ -276,6 +286,12 @@ const KEYS: [Key; 38] = [
         "\"127.0.0.1:5354\"",
         "DNS listener for the mesh's names; \"\" is off",
     ),
+    Key::new(
+        "dns_addresses",
+        Kind::Text,
+        "\"auto\"",
+        "What names resolve to: loopback, or auto for aliases on a host with containers",
+    ),
     Key::new("dns_consul", Kind::Text, "\"127.0.0.1:8600\"", "DNS listener for Consul-style names"),
     Key::new(
         "dns_left_ports",
@@ -294,6 +310,24 @@ const KEYS: [Key; 38] = [
         Kind::Number,
         "7381",
         "Port of the instance addresses that Consul's HTTP API returns",
+    ),
+    Key::new(
+        "consul_remote.listen",
+        Kind::Text,
+        "\"0.0.0.0:8501\"",
+        "Listener for Consul's HTTP API with tokens, for other machines [default: off]",
+    ),
+    Key::new(
+        "consul_remote.certificate",
+        Kind::Text,
+        "\"/etc/mesh/consul.pem\"",
+        "Certificate chain of that listener, which is plain HTTP without one",
+    ),
+    Key::new(
+        "consul_remote.key",
+        Kind::Text,
+        "\"/etc/mesh/consul.key\"",
+        "Key of that certificate",
     ),
     Key::new("zone", Kind::Text, "\"rack-1\"", "Zone of this host, for locality-aware routing"),
     Key::new(
@@ -440,6 +474,12 @@ impl ConfigReader<'_> {
         let expected = "a port from 1 to 65535 such as";
         ExtendedConfig {
             sources: sources::read(&mut self.0, ca_bundle),
+            consul_remote: self.consul_remote(),
+            has_loopback_names: (self.0)
+                .value("dns_addresses", "\"auto\" or \"loopback\" such as", |text| {
+                    matches!(text, "auto" | "loopback").then_some(text == "loopback")
+                })
+                .unwrap_or_default(),
             outbound_proxy: OutboundProxy::read(&mut self.0),
             acme_dns_command: self.0.path("acme_dns_command"),
             consul_http: self
@@ -458,6 +498,20 @@ impl ConfigReader<'_> {
             consul_instance_port: self.0.value("consul_instance_port", expected, port),
             advertise_port: self.0.value("advertise_port", expected, port),
         }
+    }
+
+    fn consul_remote(&mut self) -> Option<(SocketAddr, Option<CertificateFiles>)> {
+        let [listen, chain, key] =
+            ["consul_remote.listen", "consul_remote.certificate", "consul_remote.key"];
+        let needs = [(listen, "consul_http"), (chain, listen), (chain, key), (key, chain)];
+        for (given, needed) in needs {
+            if self.0.text(given).is_some() && self.0.text(needed).is_none_or(str::is_empty) {
+                return self.0.refuse(given, format!("{given} needs {needed}"));
+            }
+        }
+        let files = self.0.path(chain).zip(self.0.path(key));
+        let files = files.map(|(chain, key)| CertificateFiles::new(chain, key, &[b"http/1.1"]));
+        Some((self.0.parsed(listen, "an address and port such as")?, files))
     }
 
     fn servers(&mut self) -> Option<Vec<String>> {

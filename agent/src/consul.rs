@@ -4,7 +4,7 @@
 //! from that copy. `register` turns registrations into ordinary instances of this host. `kv` passes
 //! requests for keys and sessions on to the servers.
 //!
-//! - The kernel identifies each client as a service. Tokens are ignored.
+//! - Each client is a service. The kernel or its container says which, and for other machines a token.
 //! - A client changes only its own service and what policy grants it, and never which processes
 //!   belong to a service.
 //! - Without a copy of the catalog, a query fails. It never returns an empty list instead.
@@ -13,6 +13,7 @@ mod addresses;
 mod budget;
 mod catalog;
 mod checks;
+mod client;
 mod connect;
 mod definition;
 mod fields;
@@ -20,6 +21,7 @@ mod filter;
 mod json;
 mod kv;
 mod listed;
+mod listeners;
 mod local;
 mod query;
 mod read;
@@ -36,10 +38,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 pub(crate) use catalog::Catalog;
+pub(crate) use listeners::{ConsulListeners, ContainerConnection, serve};
 use mesh_core::snapshot::HostIdentity;
 use mesh_proxy::attest::Callers;
 use mesh_proxy::state::identities::Identities;
-pub(crate) use server::serve;
 pub(crate) use sync::{load_catalog, sync_catalog};
 use tokio::sync::{mpsc, watch};
 

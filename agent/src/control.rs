@@ -10,6 +10,7 @@
 pub(crate) mod advertise;
 pub mod cache;
 pub(crate) mod conditions;
+pub(crate) mod exchanges;
 pub(crate) mod leader_report;
 pub(crate) mod monitor;
 pub(crate) mod outcomes;

@@ -10,6 +10,7 @@
 //! - When the agent is the host's resolver, `forward` relays queries for other zones to the name
 //!   servers that `resolv_conf` finds.
 
+mod aliases;
 mod consul;
 mod forward;
 mod handler;
@@ -23,9 +24,10 @@ mod sample;
 mod server;
 mod write;
 
+pub(crate) use aliases::Aliases;
 pub(crate) use resolv_conf::host_name_servers;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -49,6 +51,13 @@ use crate::status::StatusRegistry;
 pub(crate) struct Dns {
     pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) names: Arc<NameTracker>,
+    pub(crate) container_names: Arc<NameTracker>,
+    /// `None` if names always resolve to virtual IPs.
+    pub(crate) aliases: Option<Arc<Aliases>>,
+    /// The sockets inside containers.
+    pub(crate) container_sockets: watch::Receiver<Vec<Arc<UdpSocket>>>,
+    /// The listener of Consul's HTTP API.
+    pub(crate) consul_api: Option<SocketAddr>,
     /// The proxy's listeners for each name.
     pub(crate) states: watch::Receiver<VirtualIpStates>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
@@ -69,6 +78,10 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
     let Dns {
         config_store,
         names,
+        container_names,
+        aliases,
+        container_sockets,
+        consul_api,
         states,
         host,
         status_registry,
@@ -78,21 +91,21 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
         consul,
         sockets,
     } = dns;
-    let (shuffle_counter, first_use_timeout) = (AtomicU64::new(0), FIRST_USE_TIMEOUT);
-    let first_use_permits = Semaphore::new(FIRST_USES_MAX);
-    let tracker = names.clone();
-    let forwarder = Forwarder::default();
-    let handler = QueryHandler {
-        config_store,
-        names: tracker,
-        states,
-        metrics,
-        shuffle_counter,
-        first_use_timeout,
-        first_use_permits,
-        forwarder,
+    let handler_of = |names: &Arc<NameTracker>| {
+        Arc::new(QueryHandler {
+            config_store: config_store.clone(),
+            names: names.clone(),
+            states: states.clone(),
+            aliases: aliases.clone(),
+            consul_api,
+            metrics: metrics.clone(),
+            shuffle_counter: AtomicU64::new(0),
+            first_use_timeout: FIRST_USE_TIMEOUT,
+            first_use_permits: Semaphore::new(FIRST_USES_MAX),
+            forwarder: Forwarder::default(),
+        })
     };
-    let handler = Arc::new(handler);
+    let handler = handler_of(&names);
     let mut watcher = mesh.and_then(UpstreamWatcher::new);
     // Load the upstream servers first, because early queries would otherwise be refused.
     if let Some(watcher) = &mut watcher {
@@ -117,7 +130,9 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
             });
         }
     };
-    let zone = Zone::Mesh(zone.split('.').map(str::to_owned).collect());
+    let labels = Vec::from_iter(zone.split('.').map(str::to_owned));
+    let (zone, inside) = (Zone::Mesh(labels.clone()), Zone::Container(labels));
+    let containers = server::serve_all(handler_of(&container_names), inside, container_sockets);
     let mesh_server = mesh.map(|address| {
         server::serve(handler.clone(), zone, (address, &sockets), error_reporter("dns"))
     });
@@ -134,16 +149,15 @@ pub(crate) async fn run(dns: Dns, shutdown: CancellationToken) {
         let all = async {
             let (mesh, consul) =
                 (OptionFuture::from(mesh_server), OptionFuture::from(consul_server));
-            tokio::join!(mesh, consul, reloading);
-            // Reached only if neither listener is configured.
-            std::future::pending::<()>().await;
+            tokio::join!(mesh, consul, reloading, containers);
         };
         let _: Option<()> = shutdown.run_until_cancelled(all).await;
         stopped.cancel();
     };
     // The name tracker outlives the last response, so that the next process inherits every name
     // that was looked up.
-    tokio::join!(serving, names::run_name_tracker(names, host, stopped.clone()));
+    let track = |names| names::run_name_tracker(names, host.clone(), stopped.clone());
+    tokio::join!(serving, track(names), track(container_names));
 }
 
 #[cfg(test)]

@@ -88,6 +88,12 @@ pub enum RunError {
         #[source]
         source: io::Error,
     },
+    /// During a hot restart, the new process cannot learn which containers run.
+    #[error("cannot list this host's containers")]
+    Containers(#[source] io::Error),
+    /// The certificate in `[consul_remote]` cannot be used.
+    #[error("cannot load consul_remote.certificate and consul_remote.key: {0}")]
+    RemoteCertificate(String),
     /// The proxy failed to start.
     #[error(transparent)]
     Proxy(#[from] ProxyError),

@@ -1,17 +1,21 @@
-//! Changes the nftables table of clustered services for the unprivileged agent.
+//! Changes nftables rules and socket filters for the unprivileged agent.
 //!
 //! systemd runs `mesh-agent firewall` with `CAP_NET_ADMIN` for each connection to
-//! `mesh-firewall.socket`. A request is one line of JSON, a `MemberRules`, and its response is `ok`
-//! or `error MESSAGE`. An agent that runs as root needs no helper.
+//! `mesh-firewall.socket`. A request is one line of JSON. The response to a `MemberRules` is `ok` or
+//! `error MESSAGE`, and that to a `HelperRequest` is a `HelperEvent`. An agent that runs as root
+//! serves itself.
 
+mod queue;
 mod serve;
 
 use std::io;
+use std::os::unix::net::UnixStream as StdStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::intercept::MemberRules;
-use mesh_proxy::FirewallRequest;
+use mesh_proxy::{FirewallRequest, HelperConnector};
 pub use serve::main;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -30,6 +34,24 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn socket_path() -> PathBuf {
     std::env::var_os("MESH_AGENT_FIREWALL_SOCKET")
         .map_or_else(|| DEFAULT_SOCKET.into(), PathBuf::from)
+}
+
+/// Returns a function that connects to the helper at `socket`.
+pub(crate) fn connector(socket: PathBuf) -> HelperConnector {
+    Arc::new(move || connect(&socket))
+}
+
+fn connect(socket: &Path) -> io::Result<StdStream> {
+    match StdStream::connect(socket) {
+        Err(error)
+            if error.kind() == io::ErrorKind::NotFound && rustix::process::geteuid().is_root() =>
+        {
+            let (own, other) = StdStream::pair()?;
+            std::thread::Builder::new().spawn(move || serve::serve_agent(&other, 0))?;
+            Ok(own)
+        }
+        connected => connected,
+    }
 }
 
 /// Carries out `requests` through the helper at `socket`. Those that wait share one change.
@@ -66,7 +88,14 @@ async fn apply(
     };
     let answered = match reused {
         Some(answered) => Ok(answered),
-        None => async { exchange(UnixStream::connect(socket).await?, &line).await }.await,
+        None => {
+            let exchanging = async {
+                let stream = connect(socket)?;
+                stream.set_nonblocking(true)?;
+                exchange(UnixStream::from_std(stream)?, &line).await
+            };
+            exchanging.await
+        }
     };
     match answered {
         Ok((stream, response)) => {
@@ -75,12 +104,6 @@ async fn apply(
                 "ok" => Ok(()),
                 text => Err(text.strip_prefix("error ").unwrap_or(text).to_owned()),
             }
-        }
-        Err(error)
-            if error.kind() == io::ErrorKind::NotFound && rustix::process::geteuid().is_root() =>
-        {
-            let running = tokio::task::spawn_blocking(move || serve::run_nft(&rules.script(0)));
-            running.await.map_err(|error| error.to_string())?
         }
         Err(error) => {
             Err(format!("no response from the firewall helper at {}: {error}", socket.display()))

@@ -5,6 +5,7 @@
 
 mod acme;
 mod keys;
+mod logouts;
 mod secret_store;
 
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ pub(crate) async fn run(deps: GatewayDeps, shutdown: CancellationToken) {
         () = follow_config(&deps.config_store, sender) => {}
         () = keys::run(&*deps.clients, config.clone()) => {}
         () = acme::run(&deps, config.clone()) => {}
+        () = logouts::run(&deps.auth, &deps.clients) => {}
         () = shutdown.cancelled() => {}
     }
 }

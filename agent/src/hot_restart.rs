@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+pub(crate) use launch::is_binary_replaced;
 pub use launch::{Role, launch, role, spawn_successor};
 use mesh_core::name::ServiceName;
 use mesh_net::listeners::Listeners;

@@ -13,6 +13,7 @@ mod api_clients;
 pub mod backoff;
 pub mod config;
 mod consul;
+pub mod containers;
 mod pools;
 mod reconcile;
 mod usage;

@@ -15,6 +15,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 fn main() -> ExitCode {
+    if let Some(code) = mesh_agent::containers::main(&Vec::from_iter(std::env::args_os())) {
+        return code;
+    }
     if std::env::args_os().nth(1).is_some_and(|word| word == "units") {
         return mesh_agent::starter::main(&std::env::args_os().skip(2).collect::<Vec<_>>());
     }

@@ -7,6 +7,7 @@
 mod jobs;
 mod manager;
 mod orders;
+mod removal;
 mod replacement;
 mod report;
 mod slots;
@@ -47,6 +48,8 @@ pub(crate) struct Pools {
 struct ManagedPool {
     /// The declaration, or `None` while no file has it.
     spec: Option<Arc<Pool>>,
+    /// The latest declaration that this process has seen.
+    last_spec: Option<Arc<Pool>>,
     slots: PoolSlots,
     gate: Arc<PoolGate>,
     /// The number of instances that pass their checks.
@@ -83,6 +86,7 @@ impl Pools {
     fn new_pool(&self, stored: store::StoredPool) -> ManagedPool {
         ManagedPool {
             spec: None,
+            last_spec: None,
             slots: PoolSlots::new(stored, self.generation),
             gate: PoolGate::new(self.changed.clone()),
             ready: 0,

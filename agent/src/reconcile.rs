@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
 use crate::health::Report;
-use crate::registry::{DeclaredInstance, HostOptions, HostProblem, HostState};
+use crate::registry::{DeclaredInstance, HostOptions, HostProblem, HostState, bridges};
 use crate::status::{InstanceLine, StatusRegistry};
 
 /// How often user names are resolved again.
@@ -129,8 +129,7 @@ impl LocalPublisher {
         let health = self.health.borrow_and_update().clone();
         let exposed = self.exposed.borrow_and_update().clone();
         let options = self.options.borrow_and_update().clone();
-        let bridges = options.iter().filter_map(|(id, of)| Some((id.clone(), of.bridge.clone()?)));
-        self.config_store.publish_bridges(bridges.collect());
+        self.config_store.publish_bridges(bridges::judge(&host, &options).0);
         self.config_store.publish_app_listeners(&options);
         let upstreams = host.instances.values().flat_map(|declared| {
             let file = &declared.file;

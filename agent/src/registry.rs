@@ -11,6 +11,8 @@ mod ports;
 mod slots;
 mod watcher;
 
+pub(crate) mod bridges;
+pub(crate) mod bypass;
 pub(crate) mod check_names;
 pub mod exposed;
 pub(crate) mod registered;
@@ -185,6 +187,7 @@ pub(crate) async fn run_with_options(
                 None => return None,
             },
             Ok(()) = loader.slots.changed() => None,
+            Ok(()) = loader.containers.changed() => None,
             () = watcher.changed() => {
                 // A file is often written in several steps, so wait for them to finish.
                 tokio::time::sleep(DEBOUNCE).await;

@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, ExtendedConfig, InterceptOthers};
+use crate::containers::{ContainerFollower, Containers};
 use crate::control::ApiClients;
 use crate::control::cache::Cache;
 use crate::control::stream::LeaveSignal;
@@ -117,7 +118,13 @@ async fn start(
     let status_registry = StatusRegistry::new(config.node.clone(), generation, clock());
     let status_registry = Arc::new(status_registry);
     let parts = AgentParts::new(config, extended, enrolled, svid, store, status_registry, clock)?;
-    let running = RunningAgent::start(parts, address, registry, &handover.listeners).await?;
+    let mut follower = ContainerFollower::new(parts.containers.clone(), &parts.config.services_dir);
+    // Otherwise the follower keeps trying, and reports it.
+    if let (Err(error), Some(_)) = (follower.start().await, predecessor) {
+        return Err(RunError::Containers(error));
+    }
+    let running =
+        RunningAgent::start(parts, address, registry, follower, &handover.listeners).await?;
     running.serve(&ProcessContext { handover, predecessor, lock, shutdown }).await
 }
 
@@ -140,6 +147,9 @@ struct AgentParts {
     callers: Arc<Callers>,
     pools: Arc<Pools>,
     names: Arc<NameTracker>,
+    containers: Arc<Containers>,
+    /// The names that containers have looked up.
+    container_names: Arc<NameTracker>,
     old_processes: Arc<OldProcesses>,
     status_registry: Arc<StatusRegistry>,
     clock: Clock,
@@ -209,6 +219,8 @@ impl AgentParts {
             ),
             callers: Arc::new(callers),
             names: Arc::new(NameTracker::open(&config.data_dir)),
+            containers: Arc::default(),
+            container_names: Arc::new(NameTracker::of_containers(&config.data_dir)),
             config,
             extended,
             enrolled,

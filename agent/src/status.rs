@@ -4,6 +4,7 @@
 //! agent socket read them.
 
 mod conditions;
+pub(crate) mod disks;
 pub(crate) mod resolver;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -198,6 +199,14 @@ impl Status {
             return Err("listeners are not open".to_owned());
         }
         Ok(())
+    }
+}
+
+impl ListenerLine {
+    /// Returns whether an upstream's port is on a bridge that does not exist, and so has no containers.
+    pub fn awaits_bridge(&self) -> bool {
+        let bound = std::net::UdpSocket::bind((self.address.ip(), 0));
+        bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
     }
 }
 

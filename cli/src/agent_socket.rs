@@ -83,6 +83,8 @@ pub(crate) enum AgentRequest {
     LoopbackCallers,
     /// Returns the service that a redirected connection to `address` goes to, if there is one.
     ServiceAt { address: std::net::SocketAddr },
+    /// Tests the links to the agents that this host calls, and returns the errors by node.
+    TestLinks,
 }
 
 /// One entry in the response to `AgentRequest::Catalog`.

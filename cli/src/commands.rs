@@ -12,6 +12,7 @@ pub(crate) mod auth;
 pub(crate) mod ca;
 pub(crate) mod completions;
 pub(crate) mod confirm;
+pub(crate) mod containers;
 pub(crate) mod debug;
 pub(crate) mod delete;
 pub(crate) mod denied;

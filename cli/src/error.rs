@@ -50,7 +50,7 @@ pub enum CliError {
     /// The result is negative and has already been printed, so only the exit code remains.
     #[error("no")]
     No,
-    /// The command that `mesh service exec` ran failed with this exit code, which is passed on.
+    /// The result has been printed, and has this exit code, such as that of `mesh service exec`.
     #[error("the command exited with code {0}")]
     Exited(u8),
 }

@@ -15,7 +15,7 @@ pub(crate) mod trial;
 pub(crate) mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use agent::AgentSettings;
@@ -68,6 +68,26 @@ impl DesiredRules {
     /// Returns whether any connections are redirected.
     pub(crate) fn takes(&self) -> bool {
         self.table.takes()
+    }
+
+    /// Returns warnings about what still leaves directly, if the rules cover the Internet.
+    pub(crate) fn egress_gaps(&self) -> Vec<String> {
+        let covers = |address: IpAddr| {
+            let to = &self.table.reach.to;
+            to.is_empty() || to.iter().any(|net| net.contains(address))
+        };
+        let internet =
+            [IpAddr::from([198, 51, 100, 1]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])];
+        let has_callers = !self.table.users.is_empty() || !self.table.units.is_empty();
+        let family = match internet.map(covers) {
+            [false, false] => return Vec::new(),
+            _ if !has_callers => return Vec::new(),
+            [true, false] => Some("IPv6 connections are not redirected: add \"::/0\" to `to`"),
+            [false, true] => Some("IPv4 connections are not redirected: add \"0.0.0.0/0\" to `to`"),
+            [true, true] => None,
+        };
+        let always = "UDP, such as HTTP/3, and connections to port 22 or to the mesh's own ports are never redirected: only a firewall blocks them";
+        family.into_iter().chain([always]).map(|text| format!("warning: {text}")).collect()
     }
 }
 
@@ -145,7 +165,7 @@ impl HostFiles {
         }
         let Some(mode) = instance.plaintext else { return };
         let service_port = ServicePort { service: instance.service, mode };
-        for port in options.attributes.further_ports().chain([instance.port]) {
+        for port in options.attributes.all_ports().chain([instance.port]) {
             let existing = self.service_ports.entry(port).or_insert_with(|| service_port.clone());
             if existing.mode < service_port.mode {
                 existing.clone_from(&service_port);

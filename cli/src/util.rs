@@ -2,6 +2,7 @@
 
 pub(crate) mod diff;
 pub(crate) mod drain_grace;
+pub(crate) mod exchanges;
 pub(crate) mod files;
 pub(crate) mod github;
 pub(crate) mod host_name;

@@ -185,7 +185,7 @@ impl Config {
 /// The table of all settings.
 pub(crate) static SETTINGS: Table = Table { env: "MESHD", keys: &KEYS };
 
-const KEYS: [Key; 35] = [
+const KEYS: [Key; 36] = [
     Key::new("name", Kind::Text, "\"ctl-1\"", "Name of this server [default: the host's name]"),
     Key::new("data_dir", Kind::Text, "\"/var/lib/meshd\"", "Directory for the log, state and keys"),
     Key::new("api", Kind::Text, "\"[::]:7300\"", "Listen address of the API"),
@@ -270,6 +270,12 @@ const KEYS: [Key; 35] = [
         Kind::List,
         "[\"/usr/lib/mesh/sign-with-vault\", \"pki\", \"168h\"]",
         "Program that has your CA sign a request for the mesh [default: no upstream CA]",
+    ),
+    Key::new(
+        "ca.upstream.root",
+        Kind::Text,
+        "\"/etc/mesh/corp-root.pem\"",
+        "Root certificates that each new chain must verify against [default: the last printed issuer]",
     ),
     Key::new(
         "backup.folder",

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mesh_core::api::Condition;
 use mesh_core::identity::SpiffeId;
+use mesh_core::remedy;
 use mesh_core::rotation::{CaHistory, Scope};
 use mesh_core::state::{Mesh, MeshState};
 use mesh_core::trust::CertDer;
@@ -104,7 +105,7 @@ impl Credentials {
                 "kek_missing",
                 None,
                 "meshd lacks the active key-encryption key, so it serves no agent, issues no certificate and stores no secret".to_owned(),
-                "run `mesh server kek add FILE` with another server's key file, and `systemctl restart meshd` there".to_owned(),
+                remedy::add_kek().into(),
             ),
             Some(kek) if kek.split().count() > 1 => {
                 let message = "meshd holds several key-encryption keys; `mesh server kek status` shows the next step of the rotation";

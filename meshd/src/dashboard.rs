@@ -15,7 +15,6 @@
 mod allowlist;
 mod assets;
 mod backend;
-mod certificate;
 mod guard;
 mod handler;
 mod links;

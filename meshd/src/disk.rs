@@ -175,6 +175,11 @@ impl DataDir {
         self.0.join("flows")
     }
 
+    /// The file with the events of past incidents.
+    pub(crate) fn incidents(&self) -> PathBuf {
+        self.0.join("incidents")
+    }
+
     /// The file with the recorded request kinds.
     pub(crate) fn recorded_requests(&self) -> PathBuf {
         self.0.join("recorded-requests")

@@ -1,12 +1,15 @@
 //! The in-memory event log: what happened in the mesh, as far as this server knows.
 //!
 //! State kind: *ephemeral*. Changes by operators are in the audit log and are replayed from there
-//! after a restart. Node and instance health, leader changes and rejected certificates are only
+//! after a restart, and incidents from a file. Node and instance health, leader changes and rejected certificates are only
 //! known since the process started.
+
+pub(crate) mod incidents;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use mesh_raft::Node;
+use tokio::task::spawn_blocking;
 
 use crate::state_changes::next_change;
 
@@ -58,6 +62,8 @@ struct EventBuffer {
     tap_denials: VecDeque<(UnixMillis, String)>,
     /// The recently recorded rejections of registrations, each with its node and reason.
     registration_rejections: VecDeque<(UnixMillis, NodeName, String)>,
+    /// The events of incidents that are not in the file yet.
+    unsaved: Vec<Event>,
     /// The last known leader and its term.
     leader: Option<(ServerName, u64)>,
 }
@@ -82,6 +88,11 @@ impl Events {
         let read = skipped.min(buffer.events.len()) + events.len();
         let last = oldest + read as u64;
         EventsResponse { server: self.server_name.clone(), since: self.since, last, events }
+    }
+
+    /// Records the beginnings and ends of incidents. They are listed once they are in the file.
+    pub(crate) fn record_incidents(&self, events: Vec<Event>) {
+        self.lock().unsaved.extend(events.into_iter().map(truncate_event));
     }
 
     /// Records that the API rejected a certificate. This is rate-limited, so that unauthenticated
@@ -204,15 +215,24 @@ impl EventBuffer {
     }
 }
 
-/// Records events until `stop`.
-pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<(), Infallible> {
+/// Records events until `stop`, and keeps those of incidents in `file`.
+pub(crate) async fn run(
+    log: Arc<Events>, node: Node, file: PathBuf, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let path = file.clone();
+    let mut stored = spawn_blocking(move || incidents::load(&path)).await.unwrap_or_default();
+    let mut unlisted = stored.clone();
     let mut changed = node.changed();
     let mut ledger = node.cluster_state().ledger().clone();
     let (mut previous, mut last_leader) = (Arc::new(MeshState::default()), None);
     loop {
         changed.borrow_and_update();
         let state = node.state();
-        let events = state.events_since(&previous);
+        let mut events = state.events_since(&previous);
+        if !unlisted.is_empty() {
+            events.extend(std::mem::take(&mut unlisted).into_iter().map(StateEvent::from));
+            events.sort_by_cached_key(|entry| entry.event().at);
+        }
         previous = state;
         let current = node.cluster_state();
         let of_usage = crate::usage::quotas::events(&ledger, &current, clock::now());
@@ -227,6 +247,16 @@ pub(crate) async fn run(log: Arc<Events>, node: Node, mut stop: Stop) -> Result<
         if last_leader.as_ref() != Some(&leader) {
             log.record_leader(leader.as_ref(), node.metrics().term);
             last_leader = Some(leader);
+        }
+        let unsaved = std::mem::take(&mut log.lock().unsaved);
+        if !unsaved.is_empty() {
+            stored.extend_from_slice(&unsaved);
+            stored.drain(..stored.len().saturating_sub(incidents::STORED_MAX));
+            let (path, all) = (file.clone(), stored.clone());
+            // A panic in that task has already been logged.
+            let _ = spawn_blocking(move || incidents::save(&path, &all)).await;
+            let mut buffer = log.lock();
+            unsaved.into_iter().for_each(|event| buffer.push(event));
         }
         // All branches are cancel safe.
         tokio::select! {

@@ -33,6 +33,7 @@ mod credentials;
 mod disk;
 mod distribution;
 mod events;
+mod exchanges;
 mod flows;
 mod http_limits;
 mod kv;

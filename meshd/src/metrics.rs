@@ -6,7 +6,7 @@ mod usage;
 
 use std::sync::atomic::AtomicU64;
 
-use mesh_core::api::TrafficProblem;
+use mesh_core::api::Incident;
 use mesh_core::api_routes::ApiRoute;
 use mesh_core::catalog::Liveness;
 use mesh_core::diagnosis::ProblemKind;
@@ -56,6 +56,8 @@ pub(crate) struct Metrics {
     ca_waiting: Gauge,
     clock_skew: Gauge<f64, AtomicU64>,
     admin_token_expiry: Gauge,
+    /// The expiry of the chain to the upstream CA in Unix time, or 0.
+    pub(crate) upstream_chain_expiry: Gauge,
     /// Agent certificates whose renewal is long overdue. Set by the leader.
     pub(crate) overdue_certificates: Gauge,
     leader: Gauge,
@@ -65,6 +67,7 @@ pub(crate) struct Metrics {
     has_leader: Gauge,
     nodes: Family<LivenessLabels, Gauge>,
     traffic_problems: Family<ProblemLabels, Gauge>,
+    incidents: Family<Vec<(&'static str, String)>, Gauge>,
     pub(crate) sites: SiteMetrics,
     pub(crate) usage: UsageMetrics,
 }
@@ -120,6 +123,7 @@ impl Metrics {
             ca_waiting: Gauge::default(),
             clock_skew: Gauge::default(),
             admin_token_expiry: Gauge::default(),
+            upstream_chain_expiry: Gauge::default(),
             overdue_certificates: Gauge::default(),
             leader: Gauge::default(),
             applied: Gauge::default(),
@@ -128,6 +132,7 @@ impl Metrics {
             has_leader: Gauge::default(),
             nodes: Family::default(),
             traffic_problems: Family::default(),
+            incidents: Family::default(),
             sites: SiteMetrics::default(),
             usage: UsageMetrics::default(),
         };
@@ -153,6 +158,7 @@ impl Metrics {
             ca_waiting,
             clock_skew,
             admin_token_expiry,
+            upstream_chain_expiry,
             overdue_certificates,
             leader,
             applied,
@@ -161,6 +167,7 @@ impl Metrics {
             has_leader,
             nodes,
             traffic_problems,
+            incidents,
             sites,
             usage,
         } = metrics.clone();
@@ -240,6 +247,11 @@ impl Metrics {
             admin_token_expiry,
         );
         registry.register(
+            "meshd_upstream_chain_end_timestamp_seconds",
+            "Expiry of the chain to the upstream CA in Unix time; 0 if there is none",
+            upstream_chain_expiry,
+        );
+        registry.register(
             "meshd_certificates_late",
             "Agent certificates whose renewal is long overdue, as reported by the leader",
             overdue_certificates,
@@ -262,6 +274,11 @@ impl Metrics {
             "meshd_traffic_problems",
             "Problems that break traffic, by kind",
             traffic_problems,
+        );
+        registry.register(
+            "meshd_incidents",
+            "Problems that callers have observed, by cause",
+            incidents,
         );
         metrics
     }
@@ -339,10 +356,21 @@ impl Metrics {
         }
     }
 
-    /// Sets the number of `problems` of each kind.
-    pub(crate) fn set_traffic_problems(&self, problems: &[TrafficProblem]) {
+    /// Sets the number of `incidents` of each kind, and the causes of the first observed ones.
+    pub(crate) fn set_traffic_problems(&self, incidents: &[Incident]) {
+        const CAUSES_MAX: usize = 100;
+        self.incidents.clear();
+        for Incident { problem, .. } in
+            incidents.iter().filter(|it| it.is_observed).take(CAUSES_MAX)
+        {
+            let cause = problem.service.as_ref().map(ToString::to_string);
+            let host = problem.node.as_ref().map(ToString::to_string);
+            let labels = [("kind", Some(problem.kind.clone())), ("cause", cause), ("host", host)];
+            let labels = labels.map(|(name, value)| (name, value.unwrap_or_default()));
+            self.incidents.get_or_create(&labels.to_vec()).inc();
+        }
         for kind in ProblemKind::ALL.iter().map(|kind| kind.as_str()) {
-            let count = problems.iter().filter(|problem| problem.kind == kind).count();
+            let count = incidents.iter().filter(|incident| incident.problem.kind == kind).count();
             let count = i64::try_from(count).unwrap_or(i64::MAX);
             self.traffic_problems.get_or_create(&ProblemLabels { kind }).set(count);
         }

@@ -7,4 +7,5 @@ pub(crate) mod fetch;
 pub(crate) mod offer;
 pub(crate) mod proof;
 pub(crate) mod remote;
+pub(crate) mod report;
 pub(crate) mod token;

@@ -12,6 +12,8 @@ use crate::controllers::quota::{self, QuotaAllocator};
 use crate::controllers::rollouts::{self, RolloutController};
 use crate::controllers::scale::{self, Autoscaler};
 use crate::distribution::{Distributor, acks, delivery};
+use crate::events::{Events, incidents};
+use crate::exchanges::{self, Exchanges};
 use crate::flows::{self, Flows};
 use crate::liveness::conditions;
 use crate::liveness::{self, LivenessTracker};
@@ -24,6 +26,8 @@ pub(crate) struct RpcTargets {
     pub(crate) autopilot: Arc<Autopilot>,
     pub(crate) autoscaler: Arc<Autoscaler>,
     pub(crate) distributor: Arc<Distributor>,
+    pub(crate) events: Arc<Events>,
+    pub(crate) exchanges: Arc<Exchanges>,
     pub(crate) flows: Arc<Flows>,
     pub(crate) recording: Arc<crate::recording::Recording>,
     pub(crate) kv: Arc<crate::kv::KvServer>,
@@ -73,6 +77,14 @@ impl AppHandler for PeerRpcHandler {
             if name == liveness::elections::ELECTIONS {
                 return write(&targets.liveness.election_report());
             }
+            if name == exchanges::ADD {
+                targets.exchanges.add(decode_rpc(&body)?);
+                return Ok(Bytes::new());
+            }
+            if name == incidents::CALL {
+                targets.events.record_incidents(decode_rpc(&body)?);
+                return Ok(Bytes::new());
+            }
             if name == flows::SOON {
                 targets.flows.expect_bootstrap(&from);
                 return Ok(Bytes::new());
@@ -101,7 +113,13 @@ impl AppHandler for PeerRpcHandler {
                     targets.rollouts.add_outcomes(&decode_rpc(&body)?);
                     write(&())
                 }
+                rollouts::PEER_COUNTS => {
+                    targets.rollouts.add_peer_counts(&decode_rpc(&body)?);
+                    write(&())
+                }
+                exchanges::SYMPTOMS => write(&*targets.exchanges.symptoms()),
                 rollouts::STATUS => write(&targets.rollouts.status()),
+                rollouts::DETAILS => write(&targets.rollouts.details()),
                 rollouts::COUNTS => write(&targets.rollouts.counts(&decode_rpc(&body)?)),
                 scale::REPLACE => write(&targets.autoscaler.replace(&decode_rpc(&body)?)),
                 scale::POLL => write(&targets.autoscaler.poll(&decode_rpc(&body)?)),

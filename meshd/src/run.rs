@@ -314,6 +314,7 @@ fn assemble(
         Arc::clone(&liveness.agents),
         Arc::clone(&autoscaler),
     ));
+    let quotas = Arc::new(crate::usage::quotas::QuotaBalancer::new(node.clone()));
     let distributor = Arc::new(Distributor {
         node: node.clone(),
         cache: ResourceCache::default(),
@@ -327,11 +328,7 @@ fn assemble(
         queries: Arc::clone(&queries.dispatcher),
         reports: crate::leader::ReportRouter {
             node: node.clone(),
-            sinks: vec![
-                Arc::new(crate::usage::quotas::QuotaBalancer::new(node.clone())),
-                autoscaler.clone(),
-                rollouts.clone(),
-            ],
+            sinks: vec![quotas.clone(), autoscaler.clone(), rollouts.clone()],
         },
         quota: Arc::new(QuotaAllocator::new(node.clone(), Arc::clone(&liveness.agents))),
         metrics: metrics.clone(),
@@ -341,7 +338,11 @@ fn assemble(
     let verifier = mesh_auth::MachineVerifier::new(options.ca_bundle, options.outbound_proxy);
     Arc::new(Server {
         providers: Arc::new(Providers::new(node.clone(), verifier)),
-        upstream_ca: Arc::new(UpstreamCa::new(Arc::clone(&credentials), options.upstream_command)),
+        upstream_ca: Arc::new(UpstreamCa::new(
+            Arc::clone(&credentials),
+            options.upstream_command,
+            options.upstream_root,
+        )),
         kv: Arc::new(crate::kv::KvServer::new(node.clone())),
         node,
         autopilot,
@@ -351,6 +352,7 @@ fn assemble(
         credentials,
         distributor,
         events: Arc::new(Events::new(config.name.clone())),
+        exchanges: Arc::default(),
         flows,
         recording: Arc::default(),
         liveness,
@@ -363,6 +365,8 @@ fn assemble(
         lints: Default::default(),
         problems: Default::default(),
         older_agents: Default::default(),
+        peer_writes: Default::default(),
+        quotas,
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),
         metrics,
@@ -389,6 +393,8 @@ fn rpc_targets(server: &Server) -> Arc<RpcTargets> {
         autopilot: Arc::clone(&server.autopilot),
         autoscaler: Arc::clone(&server.autoscaler),
         distributor: Arc::clone(&server.distributor),
+        events: Arc::clone(&server.events),
+        exchanges: Arc::clone(&server.exchanges),
         flows: Arc::clone(&server.flows),
         recording: Arc::clone(&server.recording),
         kv: Arc::clone(&server.kv),
@@ -421,15 +427,12 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("recording", crate::recording::run(recording, node(), file, tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), data_dir.clone(), tasks.stop_signal()));
-    tasks.spawn(
-        "peers",
-        crate::peering::fetch::run(Arc::clone(&server.credentials), tasks.stop_signal()),
-    );
+    tasks.spawn("peers", crate::peering::fetch::run(Arc::clone(server), tasks.stop_signal()));
     tasks.spawn("providers", Arc::clone(&server.providers).run(tasks.stop_signal()));
     tasks.spawn("upstream CA", Arc::clone(&server.upstream_ca).run(tasks.stop_signal()));
     let (tracker, parts) = (Arc::clone(&server.liveness), Arc::clone(server));
     let own = move || {
-        let upstream = Vec::from_iter(parts.upstream_ca.conditions());
+        let upstream = parts.upstream_ca.conditions();
         [parts.credentials.conditions(), parts.providers.conditions(), upstream].concat()
     };
     let (flows, stop) = (Arc::clone(&server.flows), tasks.stop_signal());
@@ -448,7 +451,14 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("sessions", crate::kv::run(Arc::clone(&server.kv), tasks.stop_signal()));
     tasks.spawn("announce", notifier::run(Arc::clone(&server.distributor), tasks.stop_signal()));
     tasks.spawn("problems", api::track_problems(Arc::clone(server), tasks.stop_signal()));
-    tasks.spawn("events", events::run(Arc::clone(&server.events), node(), tasks.stop_signal()));
+    tasks.spawn(
+        "events",
+        events::run(Arc::clone(&server.events), node(), data_dir.incidents(), tasks.stop_signal()),
+    );
+    tasks.spawn(
+        "exchanges",
+        crate::exchanges::run(Arc::clone(&server.exchanges), node(), tasks.stop_signal()),
+    );
     tasks.spawn(
         "backups",
         backups::run(server.backups.clone(), node(), metrics(), tasks.stop_signal()),

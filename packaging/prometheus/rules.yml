@@ -92,6 +92,14 @@ groups:
           summary: "Traffic is broken: {{ $value }} problems of kind {{ $labels.kind }}"
           description: "For the service or host, the cause and the fix, run: mesh status"
           runbook_url: docs/how-to/troubleshooting.md#meshtrafficbroken
+      - alert: MeshIncident
+        expr: max by (kind, cause, host) (meshd_incidents) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cause }} {{ $labels.host }} is the cause of an incident: {{ $labels.kind }}"
+          description: "For the figures, the affected services and the next step, run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshincident
       # The delay allows for a new site's first ACME order.
       - alert: MeshSiteDown
         expr: max by (kind) (meshd_traffic_problems{kind=~"site_no_gateway|site_no_certificate|site_certificate_mismatch"}) > 0
@@ -250,6 +258,22 @@ groups:
           summary: "The agent on {{ $labels.node }} is near its resource limits"
           description: "It is shedding load, or soon will. Raise LimitNOFILE, or spread its services over more hosts"
           runbook_url: docs/how-to/troubleshooting.md#meshagentsaturated
+      - alert: MeshServiceOverShare
+        expr: sum by (node, service, role) (rate(mesh_over_share_total[5m])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} exceeds its share of the agent on {{ $labels.node }}, as a {{ $labels.role }}"
+          description: "The agent refuses its connections to protect the other services. For the limit and the likely cause, run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshserviceovershare
+      - alert: MeshMemberLost
+        expr: max(meshd_traffic_problems{kind="member_lost"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} clusters have lost a member"
+          description: "For the member and its host, run: mesh status"
+          runbook_url: docs/how-to/troubleshooting.md#meshmemberlost
       - alert: MeshPortExposed
         expr: mesh_agent_exposed_ports > 0
         for: 10m

@@ -88,7 +88,9 @@ test('peers, imports and remote callers appear with their state', async ({ page 
       );
   }, 200);
   await open(page, 'topology');
-  await expect(link(main, /^orders-west in west, (Healthy|Degraded|Failing)/)).toBeVisible();
+  await expect(
+    link(main, /^orders-west in west, (Healthy|Degraded|Failing|Affected)/),
+  ).toBeVisible();
   await link(main, 'web@west, Remote caller').click();
   await expect(link(card(page, 'web@west'), 'west')).toBeVisible();
   await expect(link(main, 'Open service')).toBeHidden();

@@ -146,6 +146,8 @@ enum AddedRequest {
     LoopbackCallers,
     /// Returns the service that a redirected connection to `address` goes to, if there is one.
     ServiceAt { address: std::net::SocketAddr },
+    /// Tests the links to the agents that this host calls, and returns the errors by node.
+    TestLinks,
 }
 
 /// The response to a request. `ok` distinguishes the variants.
@@ -240,6 +242,8 @@ pub(crate) struct SocketService {
     pub(crate) health_updates: mpsc::Sender<HealthUpdate>,
     pub(crate) drains: DrainTracker,
     pub(crate) proxy: Box<dyn Fn() -> ProxyView + Send + Sync>,
+    /// Tests links, if there is a proxy.
+    pub(crate) links: Option<mesh_proxy::Viewer>,
     pub(crate) handover: Handover,
     /// Counts in-flight requests to this host's services.
     pub(crate) in_flight: InFlightCounts,
@@ -330,6 +334,10 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
                 Ok(AddedRequest::ServiceAt { address }) => {
                     instance_ops::json(&mesh_proxy::service_at(&service.config_store, address))
                 }
+                Ok(AddedRequest::TestLinks) => match &service.links {
+                    Some(viewer) => instance_ops::json(&viewer.test_links().await),
+                    None => Err("the proxy is not running".to_owned()),
+                },
                 Err(_) => Err(invalid_request(&cause)),
             },
         };

@@ -1,8 +1,5 @@
 //! Fetches an application's metrics with a size-limited GET. Redirects are not followed.
 
-use std::net::SocketAddr;
-use std::path::Path;
-
 use bytes::Bytes;
 use http::{Request, header};
 use http_body_util::{BodyExt, Empty, Limited};
@@ -10,22 +7,24 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
+use super::ScrapeTarget;
+
 /// Maximum size of one application's metrics, in bytes.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Returns the response body for `path`. The caller applies the timeout.
+/// Returns the response body of `target`. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
-pub(super) async fn get(
-    address: SocketAddr, socket: Option<&Path>, path: &str,
-) -> Result<String, String> {
+pub(super) async fn get(target: &ScrapeTarget) -> Result<String, String> {
+    let ScrapeTarget { address, socket, network, path, .. } = target;
     // The query may hold a token.
     let shown = path.split('?').next().unwrap_or_default();
     let failed = |error: &dyn std::fmt::Display| format!("cannot scrape {address}{shown}: {error}");
-    let stream = match socket {
-        Some(socket) => mesh_net::local_app::connect_unix(socket).await,
-        None => TcpStream::connect(address).await,
+    let stream = match (socket, network) {
+        (Some(socket), _) => mesh_net::local_app::connect_unix(socket).await,
+        (None, Some(key)) => mesh_proxy::container_sockets::connect(key, address.port()).await,
+        (None, None) => TcpStream::connect(address).await,
     };
     let stream = stream.map_err(|error| failed(&error))?;
     let client = http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).handshake(TokioIo::new(stream));

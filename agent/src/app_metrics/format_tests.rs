@@ -148,6 +148,7 @@ fn protobuf_keeps_types_and_values() {
 fn process_metrics_of_agent_and_application_share_a_family() {
     let apps = AppMetrics::new("web-7".to_owned());
     let source = ScrapeTarget {
+        network: None,
         socket: None,
         instance: "shop-1".parse().unwrap(),
         service: "shop".to_owned(),

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::ConsulDeps;
+use super::client::{ClientOrigin, ConsulClient};
 use super::read::no_catalog;
 use super::request::{ConsulError, Params, Reply};
 
@@ -32,14 +33,15 @@ impl CertificateReader {
         Self { deps, indexes: Mutex::default(), stop }
     }
 
-    /// Returns the leaf of `service`, which must be the caller, or else the roots.
+    /// Returns the leaf of the service of `client`, or else the roots.
     pub(super) async fn read(
-        &self, service: Option<&ServiceName>, params: &Params,
+        &self, client: Option<&ConsulClient>, params: &Params,
     ) -> Result<Reply, ConsulError> {
+        let service = client.map(|client| &client.service);
         let (seen, wait) = params.blocking()?;
         let deadline = Instant::now() + wait;
         loop {
-            let mut value = service.map_or_else(|| self.roots(), |service| self.leaf(service))?;
+            let mut value = client.map_or_else(|| self.roots(), |client| self.leaf(client))?;
             let index = self.index(service, &value);
             if index != seen || Instant::now() >= deadline || self.stop.is_cancelled() {
                 if service.is_some() {
@@ -86,8 +88,19 @@ impl CertificateReader {
         }))
     }
 
-    fn leaf(&self, service: &ServiceName) -> Result<Value, ConsulError> {
-        self.check_export(service)?;
+    fn leaf(&self, ConsulClient { service, origin }: &ConsulClient) -> Result<Value, ConsulError> {
+        let denied =
+            |fix: &str| Err(ConsulError::Denied(format!("the leaf includes a private key: {fix}")));
+        match origin {
+            ClientOrigin::Process(_) => self.check_export(service)?,
+            ClientOrigin::Container(key) => {
+                let options = self.deps.options.borrow();
+                if !options.values().any(|of| of.network() == Some(key) && of.export_key) {
+                    return denied("give the container the label mesh.export_key=true to allow it");
+                }
+            }
+            ClientOrigin::Token(_) => return denied("it does not leave this host"),
+        }
         let missing = || ConsulError::Failed(format!("{service} has no certificate yet"));
         let svid = self.deps.identities.service(service).ok_or_else(missing)?.current();
         Ok(json!({

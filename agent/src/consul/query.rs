@@ -60,6 +60,8 @@ pub(super) struct CatalogQuery {
     tags: Vec<String>,
     node_meta: Vec<String>,
     only_passing: bool,
+    /// Whether the client is on another machine, where the loopback addresses mean nothing.
+    pub(super) is_remote: bool,
 }
 
 impl CatalogQuery {
@@ -71,6 +73,7 @@ impl CatalogQuery {
         Filter::parse(filter, listing.shape())?;
         Ok(Self {
             listing,
+            is_remote: false,
             service: ConsulService::mesh_name(name),
             peer: params.peer(datacenter).map(str::to_owned),
             filter: filter.to_owned(),
@@ -279,7 +282,7 @@ impl ScopedQuery<'_> {
         let ListedInstance { index, loopback, node, listed } = one;
         let (host, port) = if is_connect {
             (node.address.ip().to_string(), node.address.port())
-        } else if loopback == NO_ADDRESS {
+        } else if loopback == NO_ADDRESS || self.query.is_remote {
             (listed.consul.and_then(|it| it.address.clone()).unwrap_or_default(), listed.spec.port)
         } else {
             (loopback.to_string(), self.instance_port)

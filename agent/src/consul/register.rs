@@ -68,13 +68,16 @@ impl RegistrationWriter {
         };
         rights.check_port(&service, address, definition.port)?;
         let mut new = registration::of_service(&service, &definition, address)?;
+        registration::set_network(&mut new, rights.network);
         let _writing = self.writing.lock().await;
         match self.find_service(rights, &definition.id)? {
             Some(old) if old.spec.service != service && old.spec.id != new.file.id => {
                 return Err(declared_in_file(&old));
             }
             Some(old) => {
-                let kept = labeled_checks(&registration_of(&old)?);
+                let before = registration_of(&old)?;
+                let replace_checks = replace_checks || before.options.network() != rights.network;
+                let kept = labeled_checks(&before);
                 shown(&mut new).imported_at = old.consul.as_ref().and_then(|it| it.imported_at);
                 set_checks(&mut new, if replace_checks { Vec::new() } else { kept });
             }
@@ -104,7 +107,13 @@ impl RegistrationWriter {
             },
             None => self.node_check_holder(rights, check.id()),
         };
-        let (service, mut added) = (find()?.file.service, vec![check.clone()]);
+        let (found, mut added) = (find()?, vec![check.clone()]);
+        if found.options.network() != rights.network {
+            return invalid(
+                "Invalid check: its service was registered in another container or on the host",
+            );
+        }
+        let service = found.file.service;
         self.resolve_targets(rights, &service, &mut added).await?;
         let _writing = self.writing.lock().await;
         self.store(rights, find()?, added).await
@@ -316,6 +325,7 @@ impl RegistrationWriter {
         rights.check_node()?;
         let mut holder = registration::empty(rights.caller, &format!("_node:{id}"))?;
         shown(&mut holder).node_check = true;
+        registration::set_network(&mut holder, rights.network);
         let all = local::instances(&self.deps);
         let (same, others): (Vec<_>, Vec<_>) =
             all.iter().partition(|it| it.spec.id == holder.file.id);

@@ -67,6 +67,13 @@ pub(super) fn of_service(
     Ok(registration)
 }
 
+/// Puts `registration` into the container network `key`, if there is one.
+pub(super) fn set_network(registration: &mut InstanceDefinition, key: Option<&str>) {
+    if let Some(key) = key {
+        registration.options.container.get_or_insert_default().network = Some(key.to_owned());
+    }
+}
+
 /// Returns the part of `registration` that only Consul's API shows.
 pub(super) fn shown(registration: &mut InstanceDefinition) -> &mut ConsulService {
     registration.options.attributes.consul.get_or_insert_default()

@@ -3,13 +3,14 @@
 //! The agent connects to whatever is registered. A registration may therefore point only to this host
 //! or to a network that policy grants, and not to a port of the agent or of another service.
 
-use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use mesh_core::api::RegistrarScope;
 use mesh_core::catalog::{ConsulService, ServiceGlob};
 use mesh_core::hostfile::{InstanceFile, InstanceOptions};
 use mesh_core::name::ServiceName;
+use mesh_proxy::container_sockets;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
@@ -23,6 +24,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Rights<'a> {
     deps: &'a ConsulDeps,
     pub(super) caller: &'a ServiceName,
+    /// The key of the container network that the client is in, and that all its addresses refer to.
+    pub(super) network: Option<&'a str>,
     scope: RegistrarScope,
     /// The services that this node may host, if the servers have said.
     node_policy: Option<Vec<ServiceGlob>>,
@@ -33,7 +36,13 @@ impl<'a> Rights<'a> {
         let catalog = deps.catalog.borrow();
         let extras = catalog.as_ref().map(|catalog| &catalog.extras);
         let scope = extras.and_then(|it| it.registrars.get(caller)).cloned().unwrap_or_default();
-        Self { deps, caller, scope, node_policy: extras.and_then(|it| it.node_policy.clone()) }
+        Self {
+            deps,
+            caller,
+            network: None,
+            scope,
+            node_policy: extras.and_then(|it| it.node_policy.clone()),
+        }
     }
 
     pub(super) fn manages(&self, service: &ServiceName) -> bool {
@@ -86,6 +95,16 @@ impl<'a> Rights<'a> {
 
     /// Resolves `host` to an address that a registration may point to. IPv4 is preferred.
     pub(super) async fn resolve(&self, host: &str) -> Result<IpAddr, ConsulError> {
+        if let Some(key) = self.network {
+            // Only the container's own resolver knows a name such as that of its Compose service.
+            let has = |ip| timeout(LOOKUP_TIMEOUT, container_sockets::has_address(key, ip));
+            return match host.parse() {
+                Ok(ip) if !matches!(has(ip).await, Ok(Ok(true))) => invalid(format!(
+                    "Invalid service address {host:?}, expected one of the container's own, and no published port"
+                )),
+                _ => Ok(Ipv4Addr::LOCALHOST.into()),
+            };
+        }
         let resolved =
             timeout(LOOKUP_TIMEOUT, lookup_host((host, 0))).await.ok().and_then(Result::ok);
         let addresses = resolved.into_iter().flatten().map(|address| address.ip().to_canonical());
@@ -100,7 +119,7 @@ impl<'a> Rights<'a> {
     pub(super) fn check_port(
         &self, service: &ServiceName, ip: IpAddr, port: u16,
     ) -> Result<(), ConsulError> {
-        if port == 0 || !is_own(ip) {
+        if port == 0 || self.network.is_some() || !is_own(ip) {
             return Ok(());
         }
         let (all_options, none) = (self.deps.options.borrow().clone(), InstanceOptions::default());
@@ -109,7 +128,9 @@ impl<'a> Rights<'a> {
             let is_shared = [service, self.caller].contains(&&file.service)
                 || (options.registration.is_some() && self.manages(&file.service));
             is_agent_port(file, options, port)
-                || (!is_shared && is_application_port(file, options, port))
+                || (!is_shared
+                    && options.network().is_none()
+                    && is_application_port(file, options, port))
         });
         if is_taken || self.deps.agent_ports.contains(&port) {
             return Err(ConsulError::Denied(format!(
@@ -137,7 +158,7 @@ fn is_agent_port(file: &InstanceFile, options: &InstanceOptions, port: u16) -> b
 
 /// Returns whether an instance serves requests, metrics or health checks on `port`.
 fn is_application_port(file: &InstanceFile, options: &InstanceOptions, port: u16) -> bool {
-    let ports = [file.port].into_iter().chain(options.attributes.further_ports());
+    let ports = [file.port].into_iter().chain(options.attributes.all_ports());
     let ports = ports.chain(file.metrics.iter().map(|metrics| metrics.port));
     // A check of the whole node may probe any program, and a container has ports of its own.
     let is_node_check = options.attributes.consul.as_ref().is_some_and(|it| it.node_check);

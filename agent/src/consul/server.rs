@@ -1,4 +1,4 @@
-//! Accepts connections, identifies their clients and dispatches requests.
+//! Serves a connection, and dispatches its requests.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -6,24 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mesh_core::catalog::ConsulService;
-use mesh_core::name::ServiceName;
-use mesh_net::fair_pool::FairPool;
-use mesh_net::log_throttle::LogThrottle;
-use mesh_proxy::attest::{Caller, CallerRule, Callers};
 use serde_json::json;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use super::budget::BodyBudget;
+use super::client::ConsulClient;
 use super::connect::CertificateReader;
 use super::kv::KvApi;
 use super::query::CatalogQuery;
@@ -34,135 +29,15 @@ use super::rights::Rights;
 use super::routes::{self, ConsulRoute, ReadRoute, WriteRoute};
 use super::{ConsulDeps, definition, local};
 
-/// Prometheus holds one connection for each service that it watches.
-const CONNECTIONS_MAX: usize = 8_192;
-/// The limit for clients that belong to no service, and only ever get an error.
-const DENIED_CONNECTIONS_MAX: usize = 64;
 const HEAD_BYTES_MAX: usize = 32 << 10;
 const BODY_BYTES_MAX: usize = 128 << 10;
 /// The timeout for the next request's headers. It exceeds the 90 s for which Go keeps a connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long requests to the servers may take to finish when the agent stops.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The name under which Consul's DNS has the API.
+const OWN_NAME: &str = "consul.service.consul";
 
-/// Serves the API until `stop`, which also makes blocking queries return. Owns its tasks.
-pub(crate) async fn serve(listener: TcpListener, deps: ConsulDeps, stop: CancellationToken) {
-    let (deps, budget) = (Arc::new(deps), BodyBudget::new());
-    let api = Arc::new(ConsulApi {
-        catalog: CatalogReader::new(Arc::clone(&deps), budget.clone(), stop.clone()),
-        kv: KvApi::new(Arc::clone(&deps), budget, stop.clone()),
-        certificates: CertificateReader::new(Arc::clone(&deps), stop.clone()),
-        registrations: RegistrationWriter::new(Arc::clone(&deps)),
-        deps,
-    });
-    let identified = FairPool::new("connections to Consul's API", CONNECTIONS_MAX);
-    let denied = FairPool::new("unidentified connections to Consul's API", DENIED_CONNECTIONS_MAX);
-    let (accept_errors, mut connections) = (LogThrottle::per_minute(1), JoinSet::new());
-    let mut background =
-        Box::pin(async { tokio::join!(api.registrations.reap(), api.kv.follow_changes()) });
-    loop {
-        // Cancel safe: accept and join_next take one item or none.
-        let accepted = tokio::select! {
-            () = stop.cancelled() => break,
-            _ = &mut background => break,
-            Some(_) = connections.join_next() => continue,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, _)) => {
-                let client = ConsulClient::identify(&api.deps.callers, &stream);
-                let service = client.as_ref().ok().map(|client| client.service.clone());
-                let slot = if service.is_some() { &identified } else { &denied }.admit(service);
-                let serving =
-                    Box::pin(serve_connection(Arc::clone(&api), stream, client, stop.clone()));
-                connections.spawn(async move { slot.run(serving).await });
-            }
-            Err(error) => {
-                if let Some(suppressed) = accept_errors.allow() {
-                    tracing::warn!(suppressed, "cannot accept on consul_http: {error}");
-                }
-                sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-    drop(background);
-    let _ =
-        timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
-    connections.shutdown().await;
-}
-
-async fn serve_connection(
-    api: Arc<ConsulApi>, stream: TcpStream, client: Result<ConsulClient, ConsulError>,
-    stop: CancellationToken,
-) {
-    let (api, client) = (&*api, &client);
-    let service = service_fn(move |request: Request<Incoming>| async move {
-        let result = match client {
-            Ok(client) => api.handle(client, request).await,
-            Err(error) => Err(error.clone()),
-        };
-        Ok::<_, Infallible>(
-            result.map_or_else(|error| error_response(&error), |reply| api.response(reply)),
-        )
-    });
-    let mut connection = pin!(
-        http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(IDLE_TIMEOUT)
-            .max_buf_size(HEAD_BYTES_MAX)
-            .title_case_headers(true)
-            .serve_connection(TokioIo::new(stream), service)
-    );
-    if stop.run_until_cancelled(connection.as_mut()).await.is_none() {
-        connection.as_mut().graceful_shutdown();
-        drop(connection.await);
-    }
-}
-
-/// The service behind a connection.
-struct ConsulClient {
-    service: ServiceName,
-    /// The service's rules when the connection was accepted, one of which identified it.
-    rules: Vec<CallerRule>,
-}
-
-impl ConsulClient {
-    fn identify(callers: &Callers, stream: &TcpStream) -> Result<Self, ConsulError> {
-        match callers.identify_inline(stream) {
-            Caller::Service(service) => {
-                let rules = callers
-                    .rules()
-                    .iter()
-                    .filter(|rule| rule.service == service)
-                    .cloned()
-                    .collect();
-                Ok(Self { service, rules })
-            }
-            Caller::Other { uid } => Err(ConsulError::Denied(format!(
-                "this process (uid {uid}) belongs to no service: name its unit or user in a service file"
-            ))),
-            Caller::Unknown { reason } => Err(ConsulError::Denied(format!(
-                "cannot identify this process ({})",
-                reason.as_str()
-            ))),
-        }
-    }
-
-    fn check_still_identified(&self, callers: &Callers) -> Result<(), ConsulError> {
-        let current = callers.rules();
-        if !self.rules.is_empty() && self.rules.iter().all(|rule| current.contains(rule)) {
-            return Ok(());
-        }
-        Err(ConsulError::Denied(format!(
-            "the unit or user of {} has changed: connect again",
-            self.service
-        )))
-    }
-}
-
-struct ConsulApi {
-    deps: Arc<ConsulDeps>,
+pub(super) struct ConsulApi {
+    pub(super) deps: Arc<ConsulDeps>,
     catalog: CatalogReader,
     kv: KvApi,
     certificates: CertificateReader,
@@ -170,20 +45,82 @@ struct ConsulApi {
 }
 
 impl ConsulApi {
+    pub(super) fn new(deps: ConsulDeps, stop: &CancellationToken) -> Self {
+        let (deps, budget) = (Arc::new(deps), BodyBudget::new());
+        Self {
+            catalog: CatalogReader::new(Arc::clone(&deps), budget.clone(), stop.clone()),
+            kv: KvApi::new(Arc::clone(&deps), budget, stop.clone()),
+            certificates: CertificateReader::new(Arc::clone(&deps), stop.clone()),
+            registrations: RegistrationWriter::new(Arc::clone(&deps)),
+            deps,
+        }
+    }
+
+    /// Never returns.
+    pub(super) async fn run_background(&self) {
+        tokio::join!(self.registrations.reap(), self.kv.follow_changes());
+    }
+
+    /// Without a `client`, each request needs a token.
+    pub(super) async fn serve_connection(
+        self: Arc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin,
+        client: Option<Result<ConsulClient, ConsulError>>, stop: CancellationToken,
+    ) {
+        let (api, client) = (&*self, &client);
+        let service = service_fn(move |request: Request<Incoming>| async move {
+            let result = async {
+                match client {
+                    Some(client) => {
+                        let client = client.as_ref().map_err(Clone::clone)?;
+                        api.check_direct(request.headers())?;
+                        api.handle(client, request).await
+                    }
+                    None => {
+                        let params = Params::parse(request.uri().query().unwrap_or_default())?;
+                        let client = ConsulClient::of_token(&api.deps, request.headers(), &params)?;
+                        Box::pin(api.handle(&client, request)).await
+                    }
+                }
+            };
+            let result = result.await;
+            Ok::<_, Infallible>(
+                result.map_or_else(|error| error_response(&error), |reply| api.response(reply)),
+            )
+        });
+        let mut connection = pin!(
+            http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(IDLE_TIMEOUT)
+                .max_buf_size(HEAD_BYTES_MAX)
+                .title_case_headers(true)
+                .serve_connection(TokioIo::new(stream), service)
+        );
+        if stop.run_until_cancelled(connection.as_mut()).await.is_none() {
+            connection.as_mut().graceful_shutdown();
+            drop(connection.await);
+        }
+    }
+
+    /// Stops DNS rebinding, and a reverse proxy that passes on an outsider's request.
+    fn check_direct(&self, headers: &HeaderMap) -> Result<(), ConsulError> {
+        let is_own = |host: &HeaderValue| {
+            let name = host.to_str().unwrap_or_default().split(':').next().unwrap_or_default();
+            name.eq_ignore_ascii_case(OWN_NAME)
+        };
+        if !headers.get_all(header::HOST).iter().all(is_own) && !crate::admin::is_local(headers) {
+            return Err(ConsulError::Denied(format!(
+                "the Host header must be localhost, a loopback address or {OWN_NAME}"
+            )));
+        }
+        if ["forwarded", "x-forwarded-for"].iter().any(|name| headers.contains_key(*name)) {
+            return Err(ConsulError::Denied("a proxy has forwarded this request".to_owned()));
+        }
+        Ok(())
+    }
+
     async fn handle(
         &self, client: &ConsulClient, request: Request<Incoming>,
     ) -> Result<Reply, ConsulError> {
-        // This stops DNS rebinding, and a reverse proxy that passes on an outsider's request.
-        if request.headers().contains_key(header::HOST)
-            && !crate::admin::is_local(request.headers())
-        {
-            let message = "the Host header must be localhost or a loopback address";
-            return Err(ConsulError::Denied(message.to_owned()));
-        }
-        if ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name))
-        {
-            return Err(ConsulError::Denied("a proxy has forwarded this request".to_owned()));
-        }
         let path = decode(request.uri().path())?;
         if let Some(canonical) = routes::canonical_key_path(&path) {
             let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
@@ -199,24 +136,24 @@ impl ConsulApi {
         let body = request.into_body();
         match route {
             ConsulRoute::Get(route) => {
-                let reply = self.read(&client.service, route, name, &params).await;
+                let reply = self.read(client, route, name, &params).await;
                 // Checked last, because a query may block for minutes.
-                client.check_still_identified(&self.deps.callers).and(reply)
+                client.check_still_identified(&self.deps).and(reply)
             }
             ConsulRoute::Put(route) => {
                 let body = read_body(body, BODY_BYTES_MAX).await?;
-                client.check_still_identified(&self.deps.callers)?;
+                client.check_still_identified(&self.deps)?;
                 // Boxed, so that blocking queries do not carry this future's state.
-                Box::pin(self.write(&client.service, route, name, &params, &body)).await?;
+                Box::pin(self.write(client, route, name, &params, &body)).await?;
                 Ok(Reply::default())
             }
             ConsulRoute::Kv(route) => {
-                client.check_still_identified(&self.deps.callers)?;
+                client.check_still_identified(&self.deps)?;
                 let (caller, registrations) = (&client.service, &self.registrations);
                 let handling = self.kv.handle(caller, (route, name, &params), body, registrations);
                 let reply = Box::pin(handling).await;
                 match params.has("index") {
-                    true => client.check_still_identified(&self.deps.callers).and(reply),
+                    true => client.check_still_identified(&self.deps).and(reply),
                     false => reply,
                 }
             }
@@ -224,28 +161,20 @@ impl ConsulApi {
     }
 
     async fn read(
-        &self, caller: &ServiceName, route: ReadRoute, name: &str, params: &Params,
+        &self, client: &ConsulClient, route: ReadRoute, name: &str, params: &Params,
     ) -> Result<Reply, ConsulError> {
-        let deps = &*self.deps;
+        let (deps, caller) = (&*self.deps, &client.service);
         let rights = || Rights::of(deps, caller);
         let value = match route {
             ReadRoute::List(listing) => {
-                return self
-                    .catalog
-                    .read(
-                        caller,
-                        CatalogQuery::new(
-                            listing,
-                            name,
-                            (params, deps.identity.datacenter.as_str()),
-                        )?,
-                        params,
-                    )
-                    .await;
+                let mut query =
+                    CatalogQuery::new(listing, name, (params, deps.identity.datacenter.as_str()))?;
+                query.is_remote = client.is_remote();
+                return self.catalog.read(caller, query, params).await;
             }
             ReadRoute::Roots => return self.certificates.read(None, params).await,
             ReadRoute::Leaf if ConsulService::mesh_name(name).as_ref() == Some(caller) => {
-                return self.certificates.read(Some(caller), params).await;
+                return self.certificates.read(Some(client), params).await;
             }
             ReadRoute::Leaf => {
                 return Err(ConsulError::Denied(format!(
@@ -278,9 +207,16 @@ impl ConsulApi {
     }
 
     async fn write(
-        &self, caller: &ServiceName, route: WriteRoute, id: &str, params: &Params, body: &[u8],
+        &self, client: &ConsulClient, route: WriteRoute, id: &str, params: &Params, body: &[u8],
     ) -> Result<(), ConsulError> {
-        let (writer, rights) = (&self.registrations, &Rights::of(&self.deps, caller));
+        if client.is_remote() {
+            let message =
+                "a token cannot change this host's services: use an agent on the service's host";
+            return Err(ConsulError::Denied(message.to_owned()));
+        }
+        let mut rights = Rights::of(&self.deps, &client.service);
+        rights.network = client.network();
+        let (writer, rights) = (&self.registrations, &rights);
         let reason = || match params.get("enable") {
             Some(_) => Ok(params.flag("enable")?.then(|| params.get("reason").unwrap_or_default())),
             None => invalid("Missing value for enable"),

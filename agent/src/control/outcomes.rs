@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_core::api_routes::route;
 use mesh_net::telemetry::Chain;
-use mesh_proxy::state::config_store::ConfigStore;
+use mesh_proxy::Viewer;
 use tokio::time::sleep;
 
 use super::ApiClients;
@@ -15,10 +15,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 
 /// Sends the outcomes every second, if there are any. A lost report is not repeated.
-pub(crate) async fn report(clients: Arc<ApiClients>, config: Arc<ConfigStore>) {
+pub(crate) async fn report(clients: Arc<ApiClients>, viewer: Viewer) {
     loop {
         sleep(REPORT_INTERVAL).await;
-        let Some(report) = config.canaries().take_outcomes() else { continue };
+        let Some(report) = viewer.take_outcomes() else { continue };
         if let Err(error) = clients.current().route::<route::ReportOutcomes>().send(&report).await {
             tracing::debug!("cannot report the outcomes of rollouts: {}", Chain(&error));
             if error.has_code("no_route") {

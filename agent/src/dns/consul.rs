@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use mesh_core::catalog::ConsulService;
 use mesh_core::name::{NodeName, ServiceName};
-use mesh_core::policy::PeerService;
+use mesh_core::policy::{PeerService, name_at};
 use mesh_core::resource::{DiscoveredEndpoint, Discovery, Endpoint, EndpointState, ProxyOptions};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_proxy::state::config_store::ActiveConfig;
@@ -50,17 +50,32 @@ pub(super) struct ServiceQuery {
 
 impl ServiceQuery {
     /// Returns the local names that this may stand for. An agent cannot search for an import, so that must
-    /// be called `SERVICE-PEER` or `SERVICE`.
+    /// be called `SERVICE-PEER` or `SERVICE`, or be an implicit one.
     pub(super) fn candidates(&self) -> Vec<ServiceName> {
         let suffixed =
             self.import.as_ref().and_then(|of| format!("{}-{}", of.service, of.peer).parse().ok());
-        suffixed.into_iter().chain([self.service.clone()]).collect()
+        let implicit = self.import.as_ref().and_then(|of| name_at(&of.service, &of.peer));
+        suffixed.into_iter().chain([self.service.clone()]).chain(implicit).collect()
+    }
+
+    /// Returns whether it names no datacenter, and so follows a failover.
+    pub(super) fn may_fail_over(&self) -> bool {
+        self.import.is_none()
     }
 
     /// Returns whether this stands for `candidate`.
     pub(super) fn is(&self, candidate: &ServiceName, config: &ActiveConfig) -> bool {
         self.import.is_none() || config.options.of(candidate).import == self.import
     }
+}
+
+/// The addresses on this host that stand for what has none of its own.
+#[derive(Clone, Copy)]
+pub(super) struct LocalAddresses {
+    /// That of Consul's HTTP API, which is the service `consul`.
+    pub(super) api: Option<SocketAddr>,
+    /// That of the service, for its instances in containers or on Unix sockets.
+    pub(super) virtual_ip: Option<Ipv4Addr>,
 }
 
 /// An instance as DNS shows it.
@@ -84,6 +99,7 @@ pub(super) fn parse_name(labels: &[String], local_dc: &str) -> ConsulName {
                     let import = Some(PeerService::new(peer, query.service.clone()));
                     ConsulName::Service(ServiceQuery { import, alias: None, ..query })
                 }
+                (address @ ConsulName::Address(_), _) => address,
                 _ => ConsulName::Invalid,
             }
         }
@@ -147,9 +163,11 @@ fn address(hex: &str) -> Option<IpAddr> {
     }
 }
 
-/// Builds the reply to a query for this zone from `config`. `seed` seeds the shuffle.
+/// Builds the reply to a query for this zone from `config`. A service with standbys is answered by the
+/// first of `sites` that has an instance. `seed` seeds the shuffle.
 pub(super) fn reply(
-    query: &Query<'_>, name: &ConsulName, config: &ActiveConfig, seed: u64,
+    query: &Query<'_>, name: &ConsulName, config: &ActiveConfig, local: LocalAddresses,
+    sites: &[ServiceName], seed: u64,
 ) -> Reply {
     let snapshot = &*config.snapshot;
     let serial = snapshot.revision.index as u32;
@@ -181,18 +199,35 @@ pub(super) fn reply(
             else {
                 return negative(ResponseCode::NxDomain);
             };
-            let wanted = &ServiceQuery { service, ..asked.clone() };
-            let routes = snapshot.routes.get(&wanted.service);
-            let found = match routes.and_then(|it| Discovery::of(&it.outside.as_ref()?.hosts)) {
-                Some(discovery) => discovered(discovery, wanted),
-                None => healthy(snapshot, config.options.of(&wanted.service), wanted),
+            let own = &ServiceQuery { service, ..asked.clone() };
+            let targets = |service: &ServiceName| {
+                let (wanted, routes) = (
+                    &ServiceQuery { service: service.clone(), ..own.clone() },
+                    snapshot.routes.get(service),
+                );
+                match routes.and_then(|it| Discovery::of(&it.outside.as_ref()?.hosts)) {
+                    Some(discovery) => discovered(discovery, wanted),
+                    None => healthy(snapshot, config.options.of(service), wanted, local),
+                }
             };
+            let mut sites = sites.iter().map(|site| (site, targets(site)));
+            let (service, mut found) = sites
+                .find(|(_, found)| !found.is_empty())
+                .unwrap_or_else(|| (&own.service, targets(&own.service)));
+            if found.is_empty() && own.service.as_str() == ZONE {
+                found.extend(local.api.map(|address| DnsTarget { address, weight: 1 }));
+            }
             let healthy = shuffled(found, seed);
             if healthy.is_empty() {
                 return negative(ResponseCode::NxDomain);
             }
             if query.kind == kind::SRV {
-                return srv_reply(query, &healthy, snapshot.host.datacenter.as_str());
+                let peer = config.options.of(service).import.as_ref().map(|import| &import.peer);
+                return srv_reply(
+                    query,
+                    &healthy,
+                    peer.unwrap_or(&snapshot.host.datacenter).as_str(),
+                );
             }
             let mut seen = BTreeSet::new();
             let each = healthy.iter().map(|endpoint| endpoint.address.ip());
@@ -203,7 +238,7 @@ pub(super) fn reply(
 
 /// Returns the instances that `wanted` selects and that accept requests.
 fn healthy(
-    snapshot: &ProxySnapshot, options: &ProxyOptions, wanted: &ServiceQuery,
+    snapshot: &ProxySnapshot, options: &ProxyOptions, wanted: &ServiceQuery, local: LocalAddresses,
 ) -> Vec<DnsTarget> {
     let registered = || options.all_attributes().filter_map(|one| one.consul.as_deref());
     if wanted.alias.is_some() && !registered().any(|one| one.name == wanted.alias) {
@@ -224,7 +259,13 @@ fn healthy(
         let is_in_subset =
             endpoint.subsets.iter().any(|it| wanted.tag.as_deref() == Some(it.as_str()));
         if has_tag(consul) || is_in_subset {
-            let ip = consul.and_then(own_address).unwrap_or(endpoint.address.ip());
+            let ip = match local.virtual_ip {
+                _ if attributes.is_none_or(|of| !of.unix_socket) => {
+                    consul.and_then(own_address).unwrap_or(endpoint.address.ip())
+                }
+                Some(virtual_ip) => virtual_ip.into(),
+                None => continue,
+            };
             let (address, weight) = (SocketAddr::new(ip, endpoint.port), endpoint.weight);
             found.push(DnsTarget { address, weight: weight.div_ceil(scale) });
         }

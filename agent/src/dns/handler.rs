@@ -1,6 +1,6 @@
 //! Turns a DNS query into a response, using the current config or waiting briefly for it.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,10 +8,11 @@ use std::time::Duration;
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_proxy::VirtualIpState;
-use mesh_proxy::listener::virtual_ip::VirtualIpStates;
+use mesh_proxy::listener::virtual_ip::{VirtualIpStates, current_ports};
 use mesh_proxy::state::config_store::ConfigStore;
 use tokio::sync::{Semaphore, watch};
 
+use super::aliases::Aliases;
 use super::consul;
 use super::forward::Forwarder;
 use super::mesh::{self, ServiceLookup};
@@ -26,6 +27,8 @@ pub(super) enum Zone {
     Mesh(Vec<String>),
     /// The Consul zone.
     Consul,
+    /// Both, inside a container.
+    Container(Vec<String>),
 }
 
 /// Handles DNS queries.
@@ -35,6 +38,8 @@ pub(super) struct QueryHandler {
     pub(super) names: Arc<NameTracker>,
     /// The proxy's listeners for each name.
     pub(super) states: watch::Receiver<VirtualIpStates>,
+    pub(super) aliases: Option<Arc<Aliases>>,
+    pub(super) consul_api: Option<SocketAddr>,
     pub(super) metrics: ControlMetrics,
     /// A response counter that seeds the shuffle.
     pub(super) shuffle_counter: AtomicU64,
@@ -52,6 +57,12 @@ impl QueryHandler {
     pub(super) async fn resolve(
         &self, zone: &Zone, bytes: &[u8], transport: Transport, client: IpAddr,
     ) -> Option<Vec<u8>> {
+        if let Zone::Container(_) = zone {
+            // The response seems to come from the container's own name server.
+            let mut answer = self.answer(zone, bytes, transport).await?;
+            *answer.get_mut(3)? |= RECURSION_AVAILABLE;
+            return Some(answer);
+        }
         let (Zone::Mesh(own_zone), true) = (zone, self.forwarder.serves(client)) else {
             return self.answer(zone, bytes, transport).await;
         };
@@ -112,54 +123,72 @@ impl QueryHandler {
                 "only class IN queries for individual records are supported",
             );
         }
-        match zone {
-            Zone::Mesh(zone) => {
-                let name = mesh::parse_name(&query.labels, zone);
-                let found = match &name {
-                    mesh::MeshName::Service(service)
-                    | mesh::MeshName::Ports(service)
-                    | mesh::MeshName::EmptyNonTerminal(service) => self.find(service).await,
-                    mesh::MeshName::Zone | mesh::MeshName::Invalid | mesh::MeshName::OutOfZone => {
-                        ServiceLookup::NotFound
-                    }
-                };
-                let serial = self.config_store.load().revision.index as u32;
-                mesh::reply(query, &name, found, (zone, serial))
+        let in_container = matches!(zone, Zone::Container(_));
+        let labels = match zone {
+            Zone::Mesh(labels) => labels,
+            Zone::Container(labels) if query.labels.ends_with(labels) => labels,
+            Zone::Container(_) | Zone::Consul => {
+                return self.consul_reply(query, in_container).await;
             }
-            Zone::Consul => {
-                let name = consul::parse_name(
-                    &query.labels,
-                    self.config_store.load().host.datacenter.as_str(),
-                );
-                if let consul::ConsulName::Service(wanted) = &name {
-                    for candidate in wanted.candidates() {
-                        if let Err(error) = self.wait_for_service(&candidate).await {
-                            return Reply::without(ResponseCode::ServFail, error);
-                        }
-                        if wanted.is(&candidate, &self.config_store.load_active()) {
-                            break;
-                        }
-                    }
+        };
+        let name = mesh::parse_name(&query.labels, labels);
+        let found = match &name {
+            mesh::MeshName::Service(service)
+            | mesh::MeshName::Ports(service)
+            | mesh::MeshName::EmptyNonTerminal(service) => self.find(service, in_container).await,
+            mesh::MeshName::Zone | mesh::MeshName::Invalid | mesh::MeshName::OutOfZone => {
+                ServiceLookup::NotFound
+            }
+        };
+        let serial = self.config_store.load().revision.index as u32;
+        mesh::reply(query, &name, found, (labels, serial))
+    }
+
+    async fn consul_reply(&self, query: &Query<'_>, in_container: bool) -> Reply {
+        let name =
+            consul::parse_name(&query.labels, self.config_store.load().host.datacenter.as_str());
+        let mut local = consul::LocalAddresses { api: self.consul_api, virtual_ip: None };
+        let mut sites = Vec::new();
+        if let consul::ConsulName::Service(wanted) = &name {
+            for candidate in wanted.candidates() {
+                if let Err(error) = self.wait_for_service(&candidate).await {
+                    return Reply::without(ResponseCode::ServFail, error);
                 }
-                let seed = self.shuffle_counter.fetch_add(1, Ordering::Relaxed);
-                consul::reply(query, &name, &self.config_store.load_active(), seed)
+                let config = self.config_store.load_active();
+                if !wanted.is(&candidate, &config) {
+                    continue;
+                }
+                if wanted.may_fail_over() {
+                    sites = self.config_store.failover_order(&candidate);
+                }
+                for standby in sites.iter().filter(|site| **site != candidate) {
+                    // One that cannot be loaded has no instance to offer.
+                    let _ = self.wait_for_service(standby).await;
+                }
+                if config.options.of(&candidate).all_attributes().any(|of| of.unix_socket)
+                    && let ServiceLookup::Found(address, _) =
+                        self.find(&candidate, in_container).await
+                {
+                    local.virtual_ip = Some(address);
+                }
+                break;
             }
         }
+        let seed = self.shuffle_counter.fetch_add(1, Ordering::Relaxed);
+        consul::reply(query, &name, &self.config_store.load_active(), local, &sites, seed)
     }
 
     /// Returns where `service` is reachable on this host. The first lookup subscribes to the
     /// service and opens its listeners, and waits for both, because a client connects as soon as it
     /// has the address.
-    async fn find(&self, service: &ServiceName) -> ServiceLookup {
+    async fn find(&self, service: &ServiceName, in_container: bool) -> ServiceLookup {
         let mut states = self.states.clone();
         let snapshot = match self.wait_for_service(service).await {
             Ok(snapshot) => snapshot,
             Err(error) => return ServiceLookup::Unavailable(error),
         };
         let exists = |name: &ServiceName| address(&snapshot, name).is_some();
-        if !exists(service) {
-            return ServiceLookup::NotFound;
-        }
+        let Some(virtual_ip) = address(&snapshot, service) else { return ServiceLookup::NotFound };
         if !self.names.record_lookup(service, exists) {
             return ServiceLookup::Unavailable(
                 "too many service names have been looked up on this host".to_owned(),
@@ -167,15 +196,35 @@ impl QueryHandler {
         }
         // Subscribe even if the host already has the service for another reason, which may go away.
         self.config_store.want(service);
+        if in_container {
+            let ports = current_ports(&self.config_store.load_active(), service);
+            return ServiceLookup::Found(virtual_ip, ports.unwrap_or_default());
+        }
         if let Some(state) = states.borrow().get(service) {
-            return lookup_result(state);
+            return self.lookup_result(state);
         }
         let listening = async {
             let states = states.wait_for(|states| states.contains_key(service)).await;
-            states.ok()?.get(service).map(lookup_result)
+            states.ok()?.get(service).map(|state| self.lookup_result(state))
         };
         let timeout_message = || format!("no listener for {service} yet");
         self.wait(listening, timeout_message).await.unwrap_or_else(ServiceLookup::Unavailable)
+    }
+
+    /// Returns the address only while the service has a listener on it. Otherwise a local process that
+    /// listens on all addresses could be mistaken for the service.
+    fn lookup_result(&self, state: &VirtualIpState) -> ServiceLookup {
+        if state.ports.is_empty() {
+            let none = || "no instance of the service has a port".to_owned();
+            return ServiceLookup::Unavailable(state.problem.clone().unwrap_or_else(none));
+        }
+        let apply = |aliases: &Arc<Aliases>| {
+            aliases.apply(state.address, !self.config_store.bridges().is_empty())
+        };
+        ServiceLookup::Found(
+            self.aliases.as_ref().map_or(state.address, apply),
+            state.ports.clone(),
+        )
     }
 
     /// Waits for `ready` during a first lookup, subject to the concurrency limit and timeout.
@@ -218,19 +267,6 @@ impl QueryHandler {
 
 fn address(snapshot: &ProxySnapshot, service: &ServiceName) -> Option<std::net::Ipv4Addr> {
     snapshot.endpoints.get(service)?.address
-}
-
-/// Returns the address only while the service has a listener on it. Otherwise a local process that
-/// listens on all addresses could be mistaken for the service.
-fn lookup_result(state: &VirtualIpState) -> ServiceLookup {
-    if state.ports.is_empty() {
-        let reason = state
-            .problem
-            .clone()
-            .unwrap_or_else(|| "no instance of the service has a port".to_owned());
-        return ServiceLookup::Unavailable(reason);
-    }
-    ServiceLookup::Found(state.address, state.ports.clone())
 }
 
 #[cfg(feature = "fuzzing")]

@@ -48,7 +48,15 @@ impl NameTracker {
     /// Loads the previous process's state from the file `names` in the data directory. A corrupt
     /// file is treated as empty. Blocks on disk I/O.
     pub(crate) fn open(data_dir: &Path) -> Self {
-        let path = data_dir.join("names");
+        Self::at(data_dir.join("names"))
+    }
+
+    /// The same for the names that containers look up, which need no listeners on the host.
+    pub(crate) fn of_containers(data_dir: &Path) -> Self {
+        Self::at(data_dir.join("container-names"))
+    }
+
+    fn at(path: PathBuf) -> Self {
         let initial = read(&path);
         let StoredNames { looked_up, others: foreign_ports } = initial.clone();
         let all = watch::Sender::new(looked_up.clone());

@@ -32,6 +32,8 @@ pub(super) fn handler() -> QueryHandler {
         config_store: ConfigStore::new(snapshot()),
         names: Arc::new(NameTracker::open(Path::new("/nowhere"))),
         states: watch::Sender::new(states).subscribe(),
+        aliases: None,
+        consul_api: None,
         metrics: Default::default(),
         shuffle_counter: AtomicU64::new(0),
         first_use_timeout: Duration::ZERO,

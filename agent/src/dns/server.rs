@@ -1,8 +1,10 @@
 //! The DNS server's UDP and TCP sockets, which share one address.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener as StdTcp, UdpSocket as StdUdp};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 
 use mesh_net::fair_pool::FairPool;
@@ -11,7 +13,8 @@ use mesh_net::log_throttle::LogThrottle;
 use mesh_net::peer::local_user;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::handler::{QueryHandler, Zone};
@@ -40,13 +43,38 @@ pub(super) async fn serve(
     };
     report_error(None);
     let domain = match &zone {
-        Zone::Mesh(labels) => labels.join("."),
+        Zone::Mesh(labels) | Zone::Container(labels) => labels.join("."),
         Zone::Consul => "consul".to_owned(),
     };
     tracing::info!(%address, zone = %domain, "DNS server is listening");
     let zone = Arc::new(zone);
     let streams = serve_tcp(handler.clone(), zone.clone(), tcp);
     tokio::join!(serve_udp(handler, zone, udp), streams).0
+}
+
+/// Serves `zone` on whichever `sockets` there are.
+pub(super) async fn serve_all(
+    handler: Arc<QueryHandler>, zone: Zone, mut sockets: watch::Receiver<Vec<Arc<StdUdp>>>,
+) -> Infallible {
+    let (zone, mut tasks) = (Arc::new(zone), JoinSet::new());
+    // By descriptor, which is not reused while its socket is held here.
+    let mut served = BTreeMap::<RawFd, (Arc<StdUdp>, AbortHandle)>::new();
+    loop {
+        let mut before = std::mem::take(&mut served);
+        for socket in sockets.borrow_and_update().iter() {
+            let start = || {
+                let own = socket.try_clone().and_then(UdpSocket::from_std).ok()?;
+                Some((socket.clone(), tasks.spawn(serve_udp(handler.clone(), zone.clone(), own))))
+            };
+            let fd = socket.as_raw_fd();
+            served.extend(before.remove(&fd).or_else(start).map(|entry| (fd, entry)));
+        }
+        before.into_values().for_each(|(_, task)| task.abort());
+        while tasks.try_join_next().is_some() {}
+        if sockets.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
 }
 
 type HeldSockets = (Listening<StdUdp>, Listening<StdTcp>);

@@ -3,10 +3,22 @@
 //! The caller is not trusted. None of its text reaches `nft`: a request is decoded into addresses
 //! and ports, and the kernel says which user the rules are for.
 
-use std::io::{self, BufRead, Read, Write};
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::mpsc::sync_channel;
+use std::sync::{Mutex, PoisonError};
 
-use mesh_core::intercept::MemberRules;
+use mesh_core::intercept::{
+    HOLD_QUEUE, HOLD_TTL, HelperEvent, HelperRequest, MemberRules, hold_script, stamp_script,
+};
+use mesh_proxy::attest::hold_back_fins;
+use mesh_sys::fd_pass::recv_fds;
+
+use super::queue::HandshakeQueue;
 
 /// Room for both parts of a request with the most entries, in IPv6.
 const REQUEST_BYTES_MAX: u64 = 2 << 20;
@@ -18,20 +30,114 @@ pub fn main() -> ExitCode {
         let _ = writeln!(io::stderr(), "mesh-agent firewall is started by mesh-firewall.socket");
         return ExitCode::from(2);
     };
-    let apply = |rules: MemberRules| run_nft(&rules.script(agent.uid.as_raw()));
     // An error means that the agent has gone.
-    let _ended = serve(io::stdin().lock(), io::stdout(), apply);
+    let stream = io::stdin().as_fd().try_clone_to_owned();
+    let _ended = stream.and_then(|stream| serve_agent(&stream.into(), agent.uid.as_raw()));
     ExitCode::SUCCESS
 }
 
-/// Serves requests until the input ends or one is malformed.
+/// Serves one connection of the user `agent`. Its first message says which kind of requests it has.
+pub(super) fn serve_agent(stream: &UnixStream, agent: u32) -> io::Result<()> {
+    let mut first = [0];
+    let received = recv_fds(stream, &mut first)?;
+    if !received.fds.is_empty() {
+        let result = received.fds.into_iter().try_for_each(hold_back_fins);
+        return send(stream, &HelperEvent::Done(result.map_err(|error| error.to_string())));
+    }
+    let mut input = BufReader::new(first[..received.len].chain(stream));
+    let line = read_line(&mut input)?;
+    let is_for_members = serde_json::from_slice::<HelperRequest>(&line).is_err();
+    let input = line.as_slice().chain(input);
+    match is_for_members {
+        true => serve(input, stream, |rules| run_nft(&rules.script(agent))),
+        false => serve_events(input, stream),
+    }
+}
+
+fn read_line(input: impl BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    input.take(REQUEST_BYTES_MAX).read_until(b'\n', &mut line)?;
+    Ok(line)
+}
+
+fn send(mut output: impl Write, event: &HelperEvent) -> io::Result<()> {
+    output.write_all((serde_json::to_string(event)? + "\n").as_bytes())
+}
+
+/// Serves `HelperRequest`s until the input ends or one is malformed. No verdict waits for `nft`.
+fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> {
+    let output = Mutex::new(output);
+    let send = |event| send(*output.lock().unwrap_or_else(PoisonError::into_inner), &event);
+    let (queue, (changes, queued)) = (&HandshakeQueue::open()?, sync_channel(1));
+    std::thread::scope(|scope| {
+        let send = &send;
+        scope.spawn(move || {
+            let (mut is_reading, mut can_queue) = (false, true);
+            for request in queued {
+                let result = match request {
+                    HelperRequest::Hold(addresses) => match is_reading {
+                        true => Ok(()),
+                        false => queue.bind().map(|()| {
+                            is_reading = true;
+                            scope.spawn(|| queue.run(|held| send(HelperEvent::Held(held))));
+                        }),
+                    }
+                    .map_err(|error| format!("cannot use netfilter queue {HOLD_QUEUE}: {error}"))
+                    .and_then(|()| hold(&addresses, &mut can_queue)),
+                    HelperRequest::Stamp(users) => run_nft(&stamp_script(&users)),
+                    _ => Err("the firewall helper does not understand the request".to_owned()),
+                };
+                let _gone = send(HelperEvent::Done(result));
+            }
+        });
+        while let Some(request) =
+            read_line(&mut input).ok().and_then(|line| serde_json::from_slice(&line).ok())
+        {
+            match request {
+                HelperRequest::Accept(handshake) => queue.release(handshake, true),
+                HelperRequest::Refuse(handshake) => queue.release(handshake, false),
+                change => drop(changes.send(change)),
+            }
+        }
+        queue.close();
+        drop(changes);
+    });
+    Ok(())
+}
+
+/// Queues the handshakes with `addresses`. If nftables cannot, iptables queues what that marks.
+fn hold(addresses: &BTreeSet<(IpAddr, u16, u16)>, can_queue: &mut bool) -> Result<(), String> {
+    if *can_queue && run_nft(&hold_script(addresses, true)).is_ok() {
+        return Ok(());
+    }
+    run_nft(&hold_script(addresses, false))?;
+    *can_queue = false;
+    let programs = addresses
+        .iter()
+        .map(|(ip, ..)| if ip.is_ipv4() { ("iptables", "ttl") } else { ("ip6tables", "hl") });
+    BTreeSet::from_iter(programs).into_iter().try_for_each(|(program, ttl)| {
+let rule = format!(
+"INPUT -i lo -p tcp --tcp-flags SYN,ACK SYN,ACK -m {ttl} --{ttl}-eq {HOLD_TTL} -j NFQUEUE --queue-num {HOLD_QUEUE} --queue-bypass"
+);
+        let change = |verb| run(program, &format!("-t mangle {verb} {rule}"), "");
+        // An earlier rule could accept the packet.
+        let first = run(program, "-t mangle -S INPUT 1", "").unwrap_or_default();
+        if first.contains(&format!("--queue-num {HOLD_QUEUE} ")) {
+            return Ok(());
+        }
+        let _absent = change("-D");
+        change("-I").map(drop)
+    })
+}
+
+/// Serves `MemberRules` until the input ends or one is malformed.
 fn serve(
     mut input: impl BufRead, mut output: impl Write,
     mut apply: impl FnMut(MemberRules) -> Result<(), String>,
 ) -> io::Result<()> {
     loop {
-        let mut line = Vec::new();
-        if (&mut input).take(REQUEST_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
+        let line = read_line(&mut input)?;
+        if line.is_empty() {
             return Ok(());
         }
         let Ok(rules) = serde_json::from_slice(&line) else {
@@ -50,28 +156,31 @@ fn serve(
     }
 }
 
-/// Runs an nftables script, and returns the first line of its errors if it fails.
-pub(super) fn run_nft(script: &str) -> Result<(), String> {
+fn run_nft(script: &str) -> Result<(), String> {
+    run("nft", "-f -", script).map(drop)
+}
+
+/// Runs `program`, and returns its output, or the first line of its errors if it fails.
+fn run(program: &str, arguments: &str, input: &str) -> Result<String, String> {
     let run = || {
-        let mut command = Command::new("nft");
-        let mut nft = command
-            .args(["-f", "-"])
+        let mut child = Command::new(program)
+            .args(arguments.split(' '))
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
+            .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        // If nft exits before it has read everything, its status tells why.
-        let _written = nft.stdin.take().map(|mut input| input.write_all(script.as_bytes()));
-        nft.wait_with_output()
+        // If it exits before it has read everything, its status tells why.
+        let _written = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
+        child.wait_with_output()
     };
-    let output = run().map_err(|error| format!("cannot run nft: {error}; install nftables"))?;
+    let package = if program == "nft" { "nftables" } else { "iptables" };
+    let output =
+        run().map_err(|error| format!("cannot run {program}: {error}; install {package}"))?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    Err(format!(
-        "nft failed: {}",
-        String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default()
-    ))
+    let errors = String::from_utf8_lossy(&output.stderr);
+    Err(format!("{program} failed: {}", errors.lines().next().unwrap_or_default()))
 }
 
 #[cfg(test)]

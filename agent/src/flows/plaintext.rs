@@ -11,6 +11,7 @@ use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::hostfile::InstanceFile;
 use mesh_core::intercept::Plaintext;
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
+use mesh_core::remedy;
 use mesh_core::snapshot::ProxySnapshot;
 use serde::{Deserialize, Serialize};
 
@@ -75,7 +76,7 @@ pub(crate) fn rejected_host(
         let mut members = snapshot.endpoints.get(&file.service)?.endpoints.iter();
         let node = &members.find(|one| one.address.ip() == *from && one.node != snapshot.host.node)?.node;
         let message = format!("{node} connects to port {port} of {} without the mesh, which plaintext = \"strict\" rejects unless it is in except_from", file.service);
-        let fix = format!("list the caller's unit or user in intercept.toml on {node}, and run `mesh agent intercept apply` there");
+        let fix = remedy::intercept_caller(node).into();
         Some(Condition::warning("not_intercepted", Some(file.service.clone()), message, fix))
     })
 }

@@ -118,7 +118,13 @@ impl Checker {
                 continue;
             }
             let old_names = self.instances.get(id).map(InstanceChecks::names_by_id);
+            let network = |all: &BTreeMap<usize, CheckOptions>| all.get(&0)?.network.clone();
+            let is_restarted = self
+                .instances
+                .get(id)
+                .is_some_and(|old| network(&old.options) != network(&options));
             let mut last_results = self.stop(id);
+            last_results.retain(|_, _| !is_restarted);
             rename_results(&mut last_results, &declared.file.checks);
             // Names depend on the order of the checks, but a result stays with its check's ID.
             if let Some(old_names) = old_names.filter(|names| !names.is_empty()) {
@@ -173,9 +179,14 @@ impl Checker {
                 }
                 None => (CheckState::Unknown, None),
             };
-            let start = updated_at.map_or(ScheduleStart::Now, |updated_at| {
-                ScheduleStart::TtlAge(age(updated_at, clock::now()))
-            });
+            let in_container = self.options.get(id).is_some_and(|of| of.container.is_some());
+            let first = match state {
+                CheckState::Unknown if in_container => ScheduleStart::Started,
+                _ => ScheduleStart::Now,
+            };
+            let state = if first == ScheduleStart::Started { just_started() } else { state };
+            let start = updated_at
+                .map_or(first, |updated_at| ScheduleStart::TtlAge(age(updated_at, clock::now())));
             let (run, task) = self.schedule(id, declared, (checks.len(), check), start);
             checks.push(TrackedCheck { name, check: check.clone(), state, updated_at, run, task });
         }
@@ -311,8 +322,7 @@ impl Checker {
             let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
             let Some(tracked) = entry else { continue };
             tracked.task.abort();
-            let output = "the instance has just started and is not responding yet".to_owned();
-            tracked.state = CheckState::Restored(CheckStatus { passing: false, output });
+            tracked.state = just_started();
             (tracked.run, tracked.task) = (run, task);
         }
     }
@@ -378,7 +388,12 @@ impl Checker {
             | CheckKind::Unit => tracked.state.status(),
         };
         let checks = entry.checks.iter().map(|tracked| (tracked.name.clone(), status(tracked)));
-        combined_health(&entry.declared, checks.collect())
+        let container =
+            self.options.get(&entry.declared.file.id).and_then(|of| of.container.as_ref());
+        let unready = container.and_then(|it| it.unready.clone());
+        let unready =
+            unready.map(|output| ("container".to_owned(), CheckStatus { passing: false, output }));
+        combined_health(&entry.declared, checks.chain(unready).collect())
     }
 
     /// Returns the status of `other` by its own checks, ignoring maintenance and drain.
@@ -404,6 +419,11 @@ impl Checker {
             None => CheckStatus { passing: true, output: format!("{other} passes") },
         }
     }
+}
+
+fn just_started() -> CheckState {
+    let output = "the instance has just started and is not responding yet".to_owned();
+    CheckState::Restored(CheckStatus { passing: false, output })
 }
 
 /// Returns how long ago `updated_at` was. The clock may have been set back slightly since. A time further

@@ -15,6 +15,7 @@ use std::time::Duration;
 use mesh_core::hostfile::{CheckFile, CheckKind, CheckOptions};
 use mesh_core::redact::REDACTED;
 use mesh_net::local_app::{connect_unix, probe_port};
+use mesh_proxy::{container_sockets, published_port};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -22,6 +23,8 @@ use super::state::ProbeResult;
 use crate::registry::{DeclaredInstance, EXEC_REFUSED, Exec};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
+/// How long Docker's port forwarder gets to find out that nothing listens behind it.
+const FORWARDER_PATIENCE: Duration = Duration::from_millis(80);
 
 /// The instance that a probe runs against.
 #[derive(Clone, Debug)]
@@ -115,9 +118,19 @@ async fn with_timeout(
 }
 
 async fn accepts(address: SocketAddr, options: &CheckOptions) -> Result<String, String> {
-    let result = match &options.socket {
-        Some(path) => connect_unix(path).await.map(|_| path.display().to_string()),
-        None => probe_port(address).await.map(|()| address.to_string()),
+    let result = match (&options.socket, &options.network) {
+        (Some(path), _) => connect_unix(path).await.map(|_| path.display().to_string()),
+        (None, Some(key)) => {
+            container_sockets::probe(key, address.port()).await.map(|()| in_container(address))
+        }
+        (None, None) if published_port::is_forwarded(address) => {
+            let confirmed = async {
+                published_port::confirm(&TcpStream::connect(address).await?, FORWARDER_PATIENCE)
+                    .await
+            };
+            confirmed.await.map(|()| address.to_string())
+        }
+        (None, None) => probe_port(address).await.map(|()| address.to_string()),
     };
     result
         .map(|name| format!("{name} accepts connections"))
@@ -126,16 +139,24 @@ async fn accepts(address: SocketAddr, options: &CheckOptions) -> Result<String, 
 
 /// Connects to the check's Unix socket if it has one, and otherwise to `address`.
 async fn connect(address: SocketAddr, options: &CheckOptions) -> io::Result<TcpStream> {
-    match &options.socket {
-        Some(path) => connect_unix(path).await,
-        None => TcpStream::connect(address).await,
+    match (&options.socket, &options.network) {
+        (Some(path), _) => connect_unix(path).await,
+        (None, Some(key)) => container_sockets::connect(key, address.port()).await,
+        (None, None) => TcpStream::connect(address).await,
     }
+}
+
+fn in_container(address: SocketAddr) -> String {
+    format!("port {} of the container", address.port())
 }
 
 fn cannot_connect(address: SocketAddr, options: &CheckOptions, error: &io::Error) -> String {
     match options.socket {
         // The error names the path.
         Some(_) => format!("cannot connect to {error}"),
+        None if options.network.is_some() => {
+            format!("cannot connect to {}: {error}", in_container(address))
+        }
         None => format!("cannot connect to {address}: {error}"),
     }
 }

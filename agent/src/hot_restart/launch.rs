@@ -3,6 +3,7 @@
 use std::env;
 use std::ffi::OsString;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
@@ -54,6 +55,13 @@ pub fn launch() -> Option<Launch> {
             if status.success() { Ok(()) } else { Err(failed()) }
         })
     }))
+}
+
+/// Returns whether this process's command line may now start another binary.
+pub(crate) fn is_binary_replaced() -> bool {
+    let file = |path: PathBuf| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let argv0 = env::args_os().next().map(PathBuf::from).filter(|program| program.is_absolute());
+    argv0.and_then(file).is_none_or(|on_disk| Some(on_disk) != file("/proc/self/exe".into()))
 }
 
 /// Starts the successor and lets systemd adopt it. The launcher exits right away, because systemd

@@ -23,7 +23,7 @@ use super::revalidate::{CertAction, CertChecker};
 use super::store::StoredSvid;
 use super::{Enrolled, IdentityStore, StoreError, check_identity, parse_leaf, renew_at};
 use crate::api_clients::{ApiClients, is_node_removed};
-use crate::registry::HostState;
+use crate::registry::{HostOptions, HostState};
 use crate::status::{NODE_REMOVED, StatusRegistry};
 use crate::{Clock, backoff};
 
@@ -44,6 +44,7 @@ pub(crate) struct CertManager {
     pub(crate) enrolled: Enrolled,
     pub(crate) clients: Arc<ApiClients>,
     pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
     /// Changes when instances were registered, after which their services can get certificates.
     pub(crate) registered: watch::Receiver<u64>,
     /// Changes with the active config, and therefore with the trust bundle.
@@ -87,16 +88,23 @@ pub(crate) async fn run(mut manager: CertManager, shutdown: CancellationToken) {
             }));
     }
     manager.publish_status();
-    let stopped = shutdown.clone();
+    let (stopped, mut of_containers) = (shutdown.clone(), BTreeSet::new());
     let work = async {
         loop {
             let now = (manager.clock)();
             let forbidden = manager.status_registry.status().barred;
             let mut services = manager.host.borrow_and_update().services();
             services.retain(|service| !forbidden.contains(service));
+            for service in manager.services_of_containers().filter(|it| !forbidden.contains(it)) {
+                if of_containers.insert(service.clone()) && manager.load(&service, &mut slots, now)
+                {
+                    checked_bundle = None;
+                }
+            }
             sync_slots(&mut slots, &services, now);
             cap_delays(&mut slots, now);
-            manager.remove_unused(&mut slots, &forbidden, now);
+            manager.remove_unused(&mut slots, &forbidden, &of_containers, now);
+            of_containers.retain(|it| slots.contains_key(&CertOwner::Service(it.clone())));
             manager.revalidate(&mut slots, &mut checked_bundle, now);
             let due: Vec<CertOwner> =
                 slots.iter().filter(|(_, slot)| slot.due <= now).map(|(o, _)| o.clone()).collect();
@@ -115,22 +123,28 @@ pub(crate) fn restore(
     store: &IdentityStore, host: &HostIdentity, identities: &Identities, services: &[ServiceName],
     now: UnixMillis,
 ) {
-    let read = |service: &ServiceName| -> Result<Option<Svid>, Box<dyn std::error::Error>> {
+    let stored =
+        |service: &ServiceName| Some((service.clone(), stored_svid(store, host, service, now)?));
+    identities.set_initial(services.iter().filter_map(stored));
+}
+
+fn stored_svid(
+    store: &IdentityStore, host: &HostIdentity, service: &ServiceName, now: UnixMillis,
+) -> Option<Svid> {
+    let read = || -> Result<Option<Svid>, Box<dyn std::error::Error>> {
         let Some(stored) = store.svid(service)? else { return Ok(None) };
         let svid = Svid::from_kept(&stored.chain_pem, &stored.key_der)?;
         Ok(Some(check_identity(svid, &host.service_id(service))?))
     };
-    identities.set_initial(services.iter().filter_map(|service| {
-        match read(service) {
-            Ok(Some(svid)) if svid.not_after > now => return Some((service.clone(), svid)),
-            Ok(Some(_)) => tracing::info!(%service, "stored certificate has expired"),
-            Ok(None) => {}
-            Err(error) => {
-                tracing::warn!(%service, "ignoring the stored certificate: {}", Chain(&*error));
-            }
+    match read() {
+        Ok(Some(svid)) if svid.not_after > now => return Some(svid),
+        Ok(Some(_)) => tracing::info!(%service, "stored certificate has expired"),
+        Ok(None) => {}
+        Err(error) => {
+            tracing::warn!(%service, "ignoring the stored certificate: {}", Chain(&*error));
         }
-        None
-    }));
+    }
+    None
 }
 
 impl RenewalSlot {
@@ -203,18 +217,42 @@ fn cap_delays(slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis) {
 }
 
 impl CertManager {
+    fn services_of_containers(&self) -> impl Iterator<Item = ServiceName> + use<> {
+        let (host, options) = (self.host.borrow(), self.options.borrow());
+        let ids = options.iter().filter(|(_, of)| of.container.is_some());
+        let all = ids.filter_map(|(id, _)| Some(host.instances.get(id)?.file.service.clone()));
+        BTreeSet::from_iter(all).into_iter()
+    }
+
+    /// Loads the stored certificate of a container that has started after the agent, if it lacks one.
+    fn load(
+        &self, service: &ServiceName, slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis,
+    ) -> bool {
+        let stored = || stored_svid(&self.store, &self.enrolled.host, service, now);
+        let Some(svid) = self.identities.service(service).is_none().then(stored).flatten() else {
+            return false;
+        };
+        slots.insert(CertOwner::Service(service.clone()), RenewalSlot::after(&svid));
+        self.identities.put(service, svid);
+        true
+    }
+
     /// Removes certificates that have been unused for the grace period, which keeps a rewritten
     /// host file from costing a service its certificate. Those of `forbidden` services are removed
-    /// immediately, so that nothing on this host can act as them.
+    /// immediately, so that nothing on this host can act as them. Those `of_containers` stay until they
+    /// expire, so that a job can run again while the servers are down.
     fn remove_unused(
         &self, slots: &mut BTreeMap<CertOwner, RenewalSlot>, forbidden: &BTreeSet<ServiceName>,
-        now: UnixMillis,
+        of_containers: &BTreeSet<ServiceName>, now: UnixMillis,
     ) {
         slots.retain(|owner, slot| {
             let CertOwner::Service(service) = owner else { return true };
             let is_recent =
                 slot.unused_since.is_none_or(|since| now.since(since) < UNUSED_GRACE_MS);
-            let keep = is_recent && !forbidden.contains(service);
+            let is_valid =
+                || self.identities.service(service).is_some_and(|it| it.current().not_after > now);
+            let is_wanted = is_recent || of_containers.contains(service) && is_valid();
+            let keep = is_wanted && !forbidden.contains(service);
             if !keep {
                 self.identities.remove(service);
                 self.store.remove_svid(service);

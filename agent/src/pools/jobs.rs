@@ -1,11 +1,13 @@
 //! The work of each phase of a slot. A job can be dropped and run again from its start.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::catalog::{Health, OutOfServiceReason};
 use mesh_core::hostfile::{InstanceDefinition, Pool};
+use mesh_core::name::ServiceName;
 use mesh_core::wording::words;
 use mesh_proxy::state::pools::{GateTargets, PoolGate};
 use tokio::net::TcpStream;
@@ -29,7 +31,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const IN_FLIGHT_POLL: Duration = Duration::from_millis(50);
 /// How long a request that arrived just as draining ended may take.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
-const STOP_RETRY: Duration = Duration::from_secs(10);
+pub(super) const STOP_RETRY: Duration = Duration::from_secs(10);
 
 pub(super) struct SlotJob {
     pub(super) deps: ManagerDeps,
@@ -184,14 +186,7 @@ impl SlotJob {
     }
 
     async fn wait_until_idle(&self) {
-        loop {
-            sleep(IN_FLIGHT_POLL).await;
-            if let Some(counts) = self.deps.pools.in_flight.get()
-                && counts.calls(&self.slot.file.service, self.slot.file.port).await == 0
-            {
-                return;
-            }
-        }
+        wait_until_idle(&self.deps, &self.slot.file.service, self.slot.file.port).await;
     }
 
     async fn request(&self, action: Action) -> Result<(), StarterError> {
@@ -204,9 +199,23 @@ impl SlotJob {
         .await
     }
 
-    /// A listener with a full backlog lets the attempt time out.
     async fn is_listening(&self) -> bool {
-        let connecting = TcpStream::connect((self.slot.file.address, self.slot.file.port));
-        !matches!(timeout(CONNECT_TIMEOUT, connecting).await, Ok(Err(_)))
+        is_listening((self.slot.file.address, self.slot.file.port).into()).await
     }
+}
+
+pub(super) async fn wait_until_idle(deps: &ManagerDeps, service: &ServiceName, port: u16) {
+    loop {
+        sleep(IN_FLIGHT_POLL).await;
+        if let Some(counts) = deps.pools.in_flight.get()
+            && counts.calls(service, port).await == 0
+        {
+            return;
+        }
+    }
+}
+
+/// A listener with a full backlog lets the attempt time out.
+pub(super) async fn is_listening(address: SocketAddr) -> bool {
+    !matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Err(_)))
 }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::jobs::SlotJob;
+use super::removal::stop_slot;
 use super::slots::SlotHealth;
 use super::store::{self, SlotPhase, StoredPool, StoredPools};
 use super::{ManagedPool, Pools};
@@ -40,7 +41,8 @@ pub(crate) struct ManagerDeps {
 struct PoolManager {
     deps: ManagerDeps,
     jobs: JoinSet<Result<(), String>>,
-    handles: BTreeMap<(InstanceId, u16, SlotPhase), AbortHandle>,
+    /// By pool, port and phase. A slot that is no longer declared has no phase here.
+    handles: BTreeMap<(InstanceId, u16, Option<SlotPhase>), AbortHandle>,
     stored: watch::Sender<StoredPools>,
 }
 
@@ -96,6 +98,9 @@ impl PoolManager {
         let Some(key) = found.map(|(key, _)| key.clone()) else { return };
         self.handles.remove(&key);
         if let Some(pool) = self.deps.pools.lock().get_mut(&key.0) {
+            if key.2.is_none() {
+                pool.slots.stored.phases.insert(key.1, SlotPhase::Stopping);
+            }
             pool.slots.finish(key.1, result, Instant::now());
         }
     }
@@ -139,8 +144,8 @@ impl PoolManager {
             .min()
     }
 
-    /// The starter cannot stop a slot that is no longer declared. A removed pool's slots are
-    /// remembered, so that it resumes if its file returns.
+    /// A removed pool's slots keep their phases until they have stopped, so that it resumes if its file
+    /// returns in time.
     fn update_declarations(&mut self, table: &mut PoolTable) {
         let options = self.deps.options.borrow_and_update().clone();
         for spec in options.values().filter_map(|options| options.pool.as_ref()) {
@@ -151,14 +156,12 @@ impl PoolManager {
         table.retain(|name, pool| {
             let spec = options.get(name).and_then(|options| options.pool.clone());
             let phases = &mut pool.slots.stored.phases;
-            let is_declared = |port: &u16| spec.as_ref().is_some_and(|spec| spec.ports.contains(port));
-            if spec != pool.spec && !phases.keys().all(is_declared) {
-                let ports: Vec<_> = phases.keys().filter(|port| !is_declared(port)).collect();
-                tracing::warn!(pool = %name, ?ports, "running slots are no longer declared: stop their units by hand");
-            }
-            match spec {
-                Some(_) => phases.retain(|port, _| is_declared(port)),
-                None => pool.gate.stop_holding(),
+            if let Some(spec) = &spec {
+                let undeclared = phases.iter_mut().filter(|(port, _)| !spec.ports.contains(port));
+                undeclared.for_each(|(_, phase)| *phase = SlotPhase::Stopping);
+                pool.last_spec = Some(spec.clone());
+            } else {
+                pool.gate.stop_holding();
             }
             pool.spec = spec;
             pool.spec.is_some() || !phases.is_empty()
@@ -169,9 +172,16 @@ impl PoolManager {
         let mut previous = std::mem::take(&mut self.handles);
         for (name, pool) in table {
             for (port, phase) in &pool.slots.stored.phases {
-                let key = (name.clone(), *port, *phase);
-                let handle = pool.spec.as_ref().and_then(|spec| {
-                    previous.remove(&key).or_else(|| self.spawn(spec, *port, *phase))
+                let spec = pool.spec.as_ref().filter(|spec| spec.ports.contains(port));
+                let key = (name.clone(), *port, spec.map(|_| *phase));
+                let handle = previous.remove(&key).or_else(|| match spec {
+                    Some(spec) => self.spawn(spec, *port, *phase),
+                    None => Some(self.jobs.spawn(stop_slot(
+                        self.deps.clone(),
+                        name.clone(),
+                        *port,
+                        pool.last_spec.clone(),
+                    ))),
                 });
                 self.handles.extend(handle.map(|handle| (key, handle)));
             }
@@ -267,7 +277,7 @@ fn occupied(pool: &ManagedPool) -> Vec<SocketAddr> {
         .stored
         .phases
         .keys()
-        .filter_map(|port| Some(address(pool.spec.as_ref()?, *port)))
+        .filter_map(|port| Some(address(pool.last_spec.as_ref()?, *port)))
         .collect()
 }
 

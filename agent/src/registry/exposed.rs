@@ -7,6 +7,7 @@ use std::time::Duration;
 use mesh_core::intercept::Plaintext;
 use mesh_core::stream::ExposedPort;
 use mesh_net::local_app::probe_port_with;
+use mesh_proxy::container_sockets::probe_as_neighbor;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -40,23 +41,29 @@ pub fn plan(host: &HostState, advertised: IpAddr) -> ExposurePlan {
 }
 
 /// Like `plan`, with the further ports in `options`, and without the instances that are public or
-/// listen on a Unix socket.
+/// listen on a Unix socket or in a container.
 fn plan_with_options(host: &HostState, options: &HostOptions, advertised: IpAddr) -> ExposurePlan {
     let mut plan = ExposurePlan::default();
     let listening = host.instances.iter().filter(|(id, declared)| {
         !declared.file.is_client_only()
-            && options.get(*id).is_none_or(|of| !of.public && of.socket.is_none())
+            && options
+                .get(*id)
+                .is_none_or(|of| !of.public && of.socket.is_none() && of.network().is_none())
     });
     let ports = listening.flat_map(|(id, declared)| {
         let further = options.get(id).into_iter().flat_map(|of| of.attributes.further_ports());
         [declared.file.port].into_iter().chain(further).map(move |port| (id, declared, port))
     });
+    let ports = Vec::from_iter(ports);
+    // The rules close a port for all instances that have it.
+    let strict = ports.iter().filter(|(_, one, _)| one.file.plaintext == Some(Plaintext::Strict));
+    let strict = Vec::from_iter(strict.map(|(_, _, port)| *port));
     for (id, declared, port) in ports {
         let address = SocketAddr::new(declared.file.address, port);
         let port = |address| ExposedPort { instance: id.clone(), address };
         if !address.ip().is_loopback() {
-            let strict = declared.file.plaintext == Some(Plaintext::Strict);
-            let list = if strict { &mut plan.to_try } else { &mut plan.exposed };
+            let list =
+                if strict.contains(&address.port()) { &mut plan.to_try } else { &mut plan.exposed };
             list.push(port(address));
             continue;
         }
@@ -97,7 +104,9 @@ pub(crate) async fn run_with_options(
             &declared,
             address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         );
-        let Some(found) = shutdown.run_until_cancelled(probe_ports(plan)).await else { return };
+        let probing =
+            async { [probe_ports(plan).await, probe_containers(&state, &declared).await].concat() };
+        let Some(found) = shutdown.run_until_cancelled(probing).await else { return };
         exposed.send_if_modified(|current| {
             let changed = *current != found;
             for port in found.iter().filter(|port| !current.contains(port)) {
@@ -135,6 +144,23 @@ async fn probe_ports(plan: ExposurePlan) -> Vec<ExposedPort> {
         }
     }
     found.sort();
+    found
+}
+
+/// Returns the ports that the neighbors of containers reach.
+async fn probe_containers(host: &HostState, options: &HostOptions) -> Vec<ExposedPort> {
+    let mut found = Vec::new();
+    for (id, of) in options {
+        let declared = host.instances.get(id).filter(|one| !one.file.is_client_only());
+        let (Some(key), Some(declared)) = (of.network(), declared) else { continue };
+        for port in [declared.file.port].into_iter().chain(of.attributes.further_ports()) {
+            // The helper's failure is reported by itself, and its rules outlast it.
+            let probed = timeout(EXPOSURE_PROBE_TIMEOUT, probe_as_neighbor(key, port)).await;
+            if let Ok(Ok(Some(address))) = probed {
+                found.push(ExposedPort { instance: id.clone(), address });
+            }
+        }
+    }
     found
 }
 

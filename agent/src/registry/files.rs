@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mesh_core::catalog::CONTAINER_STOPPING;
 use mesh_core::consul::labels;
 use mesh_core::hostfile::{self, CheckKind, InstanceDefinition, InstanceFile};
 use mesh_core::limits::{INSTANCES_PER_NODE_MAX, POLICY_FILE_BYTES_MAX};
@@ -20,7 +21,7 @@ use super::check_names::rename_labels;
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
 use super::ports::PortClaims;
-use super::registered::{owner, predates, resolve, takes_over, with_labels};
+use super::registered::{in_container, owner, predates, resolve, takes_over, with_labels};
 use super::slots::SlotView;
 use super::{DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
 use crate::registry::Exec;
@@ -34,6 +35,11 @@ pub(super) const ORPHAN_KEPT: Duration = Duration::from_secs(300);
 
 /// The agent connects to a socket with its own privileges, which also open its helpers' sockets.
 const SOCKET_REFUSED: &str = "socket is allowed only in a file that only root can write, in a directory that only root can write";
+
+const CONTAINER_REFUSED: &str = "only the agent sets container: give the container a label instead";
+
+/// Stands for the file of the instances that containers have claimed.
+const CONTAINERS: &str = "the labels of a container";
 
 /// Reads the host's files and remembers the last valid contents of each.
 #[derive(Debug)]
@@ -53,6 +59,8 @@ pub struct Loader {
     resolved: BTreeMap<(PathBuf, InstanceId), Option<InstanceDefinition>>,
     /// Decides which slots of the pools are instances.
     pub(crate) slots: watch::Receiver<SlotView>,
+    /// The instances that containers have claimed.
+    pub(crate) containers: watch::Receiver<Arc<Vec<InstanceDefinition>>>,
 }
 
 #[derive(Clone, Debug)]
@@ -99,6 +107,7 @@ impl Loader {
             orphans: BTreeMap::new(),
             resolved: BTreeMap::new(),
             slots: watch::channel(SlotView::default()).1,
+            containers: watch::channel(Arc::default()).1,
         }
     }
 
@@ -107,6 +116,11 @@ impl Loader {
     pub fn with_cgroups(mut self, root: Option<&Path>) -> Self {
         self.out_of_service.cgroup_root = root.map(Path::to_owned);
         self
+    }
+
+    /// Stops storing copies of the files, because another process has the data directory.
+    pub(crate) fn stop_storing_copies(&mut self) {
+        self.last_good.is_read_only = true;
     }
 
     /// Returns the directories to watch.
@@ -139,7 +153,8 @@ impl Loader {
         }
         problems.extend(find_unread_files(&self.services_dir, &self.socket_dir));
         // The administrator's files win over those added over the socket.
-        let rank = |path: &Path| path.starts_with(&self.socket_dir);
+        let socket_dir = self.socket_dir.clone();
+        let rank = |path: &Path| path.starts_with(&socket_dir);
         paths.sort_by(|a, b| (rank(a), precedence(a)).cmp(&(rank(b), precedence(b))));
         self.loaded.retain(|path, _| paths.contains(path));
         for path in paths.iter().take(FILES_MAX) {
@@ -149,6 +164,11 @@ impl Loader {
             let message = format!("{} files, expected at most {FILES_MAX}", paths.len());
             problems.push(problem(&self.services_dir, message));
         }
+        let instances = Vec::clone(&self.containers.borrow());
+        let claimed =
+            LoadedFile { stamp: None, instances, exec: Exec::Refused, problems: Vec::new() };
+        self.loaded.insert(CONTAINERS.into(), claimed);
+        paths.insert(paths.partition_point(|path| !rank(path)), CONTAINERS.into());
         self.update_orphans(Instant::now());
         paths.retain(|path| !self.orphans.contains_key(path));
         self.resolved = self.resolve_registrations(&paths);
@@ -156,6 +176,7 @@ impl Loader {
         let conflicts =
             state.identity_problems(&self.options(&state), &crate::accounts::user_ids());
         state.problems.extend(conflicts);
+        state.problems.extend(super::bridges::judge(&state, &self.options(&state)).1);
         let overlaps =
             hostfile::pool_overlaps(self.loaded.values().flat_map(|file| &file.instances));
         state.problems.extend(
@@ -210,11 +231,22 @@ impl Loader {
                     resolved.insert(key(other_path, other), Some(resolve(own, Some(other))));
                     None
                 }
-                None => (!is_ended).then(|| resolve(own, None)),
+                None => {
+                    (!is_ended).then(|| in_container(resolve(own, None), self.container_of(own)))
+                }
             };
             resolved.insert(key(path, own), alone);
         }
         resolved
+    }
+
+    /// Returns the instance of the container that has made `registration`, while that runs.
+    fn container_of(&self, registration: &InstanceDefinition) -> Option<&InstanceDefinition> {
+        let key = registration.options.network()?;
+        let mut all = self.loaded.get(Path::new(CONTAINERS))?.instances.iter();
+        all.find(|one| {
+            one.options.network() == Some(key) && one.file.service == *owner(registration)
+        })
     }
 
     /// Returns the files that were in `dir` when it was last listed successfully. Right after
@@ -277,7 +309,9 @@ impl Loader {
         for (path, loaded) in &self.loaded {
             for one in &loaded.instances {
                 if path.starts_with(&self.socket_dir) && is_registration(one) {
-                    registered.push((path, owner(one)));
+                    let has_ended =
+                        one.options.network().is_some() && self.container_of(one).is_none();
+                    registered.push((path, owner(one), has_ended));
                 } else {
                     declared.insert(&one.file.service);
                 }
@@ -286,8 +320,8 @@ impl Loader {
         // A file that cannot be read may declare any service.
         let is_certain = self.loaded.values().all(|loaded| loaded.problems.is_empty());
         let before = std::mem::take(&mut self.orphans);
-        for (path, service) in registered {
-            if declared.contains(service) {
+        for (path, service, has_ended) in registered {
+            if declared.contains(service) && !has_ended {
                 continue;
             }
             let since = before.get(path).copied().unwrap_or(now);
@@ -317,6 +351,11 @@ impl Loader {
                         .push(problem(path, format!("instance.{}: {SOCKET_REFUSED}", file.id)));
                     continue;
                 }
+                if options.network().is_some() && options.attributes.container.is_none() {
+                    let message = format!("instance.{}: {CONTAINER_REFUSED}", file.id);
+                    state.problems.push(problem(path, message));
+                    continue;
+                }
                 let port_conflict = || Some(problem(path, ports.claim(definition).err()?));
                 if let Some(conflict) = find_conflict(&state, path, file).or_else(port_conflict) {
                     state.problems.push(conflict);
@@ -336,6 +375,9 @@ impl Loader {
                 let (source, mut out_of_service) = (path.clone(), self.out_of_service.of(&file));
                 if options.attributes.consul.as_ref().is_some_and(|consul| consul.deregistered) {
                     out_of_service.drained = Some("deregistered through Consul's API".to_owned());
+                }
+                if options.container.as_ref().is_some_and(|container| container.is_stopping) {
+                    out_of_service.drained = Some(CONTAINER_STOPPING.to_owned());
                 }
                 let mut declared =
                     DeclaredInstance { source, exec: loaded.exec, out: out_of_service, file };
@@ -373,6 +415,11 @@ impl Loader {
         }
         if let Some(one) = files.iter().find(|one| one.options.socket.is_some()) {
             return Err(format!("instance.{}: {SOCKET_REFUSED}", one.file.id));
+        }
+        if let Some(one) =
+            files.iter().find(|one| one.options.network().is_some() && !is_registration(one))
+        {
+            return Err(format!("instance.{}: {CONTAINER_REFUSED}", one.file.id));
         }
         if files.is_empty() {
             return Err("request declares no instance, expected [instance.NAME]".to_owned());

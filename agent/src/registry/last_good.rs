@@ -18,6 +18,8 @@ pub(super) struct LastGoodFiles {
     /// A second copy of each file whose commands were allowed. It vouches only for identical
     /// contents, so neither a crash nor a release that ignores it can extend it to others.
     exec_allowed: CopyDir,
+    /// Whether another process writes them.
+    pub(super) is_read_only: bool,
 }
 
 impl LastGoodFiles {
@@ -25,12 +27,16 @@ impl LastGoodFiles {
         Self {
             copies: CopyDir(data_dir.join("good-services")),
             exec_allowed: CopyDir(data_dir.join("good-services-exec")),
+            is_read_only: false,
         }
     }
 
     /// Stores `bytes` as the last valid contents of `path`. `runs_commands` is whether they have
     /// commands that are allowed to run.
     pub(super) fn put(&self, path: &Path, bytes: &[u8], runs_commands: bool) {
+        if self.is_read_only {
+            return;
+        }
         if runs_commands {
             self.exec_allowed.put(path, bytes);
         } else if let Some(copy) = self.exec_allowed.copy_of(path).filter(|copy| copy.exists()) {
@@ -68,8 +74,10 @@ impl LastGoodFiles {
 
     /// Deletes the copies of files that are not in `paths`, so that removed files stay removed.
     pub(super) fn retain(&self, paths: &[PathBuf]) {
-        self.exec_allowed.retain(paths);
-        self.copies.retain(paths);
+        if !self.is_read_only {
+            self.exec_allowed.retain(paths);
+            self.copies.retain(paths);
+        }
     }
 }
 

@@ -17,6 +17,9 @@ pub(super) struct PortClaims<'a>(BTreeMap<u16, Vec<(SocketAddr, &'a InstanceDefi
 impl<'a> PortClaims<'a> {
     /// Claims all addresses of `instance`, or none and returns the conflict.
     pub(super) fn claim(&mut self, instance: &'a InstanceDefinition) -> Result<(), String> {
+        if instance.options.network().is_some() {
+            return Ok(());
+        }
         for address in addresses(instance) {
             for (taken, owner) in self.0.get(&address.port()).into_iter().flatten() {
                 let has_gateway =
@@ -56,7 +59,7 @@ fn addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> 
         options.gateway.iter().flat_map(|of| of.https.iter().chain(&of.http).chain(&of.tcp));
     let upstreams = file.upstreams.iter().filter_map(|upstream| upstream.listen);
     let port = (!file.is_client_only() && options.socket.is_none()).then_some(file.port);
-    let ports = port.into_iter().chain(options.attributes.further_ports());
+    let ports = port.into_iter().chain(options.attributes.all_ports());
     let application = ports.map(|port| SocketAddr::new(file.address, port));
     public.copied().chain(upstreams).chain(application)
 }

@@ -30,6 +30,7 @@ pub(crate) fn owner(registration: &InstanceDefinition) -> &ServiceName {
 pub(super) fn takes_over(registration: &InstanceDefinition, imported: &InstanceDefinition) -> bool {
     let id = consul(imported).and_then(|consul| consul.id.as_ref());
     registration.file.service == imported.file.service
+        && registration.options.network().is_none()
         && id.is_some_and(|id| registered_id(&registration.file).as_ref() == Some(id))
 }
 
@@ -96,6 +97,22 @@ pub(crate) fn resolve(
         None => with_labels(registration),
     };
     instance.options.registration = Some(Arc::new(registration.clone()));
+    instance
+}
+
+/// Returns `instance` inside the container that has registered it, if there is one.
+pub(super) fn in_container(
+    mut instance: InstanceDefinition, container: Option<&InstanceDefinition>,
+) -> InstanceDefinition {
+    if let Some(InstanceDefinition { options: own, .. }) = container {
+        let options = &mut instance.options;
+        (options.container, options.attributes.container) =
+            (own.container.clone(), own.attributes.container);
+        options
+            .checks
+            .values_mut()
+            .for_each(|check| check.network = own.network().map(str::to_owned));
+    }
     instance
 }
 

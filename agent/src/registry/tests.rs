@@ -340,6 +340,7 @@ fn start(host: &Host) -> Running {
         health_updates: words,
         drains,
         proxy,
+        links: None,
         in_flight: carried,
         handover,
         plaintext_flows: plain,

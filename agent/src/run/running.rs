@@ -26,15 +26,18 @@ use super::tasks::{self, AdminState, AuxListeners, HostFileHandles, TaskGroup};
 use super::{AgentParts, TaskChannels};
 use crate::admin::Admin;
 use crate::app_metrics::AppMetrics;
+use crate::containers::{ContainerFollower, FollowerDeps};
 use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
 use crate::control::recording::RecordingUploader;
 use crate::error::RunError;
 use crate::firewall;
 use crate::health::{self, HealthStore};
+use crate::hot_restart::is_binary_replaced;
 use crate::hot_restart::{Handover, HandoverError, InFlightCounts, Predecessor, Successor};
 use crate::metrics::ControlMetrics;
 use crate::reconcile::AttestationState;
+use crate::registry::bridges;
 use crate::run::sd_notify::SETTLED_WITHIN;
 use crate::status::{ListenerLine, NameLine, StatusRegistry};
 
@@ -92,7 +95,8 @@ impl From<TaskError<Infallible>> for StopReason {
 impl RunningAgent {
     /// Starts serving from the state on disk, and begins to sync with the servers.
     pub(super) async fn start(
-        parts: AgentParts, address: Option<IpAddr>, mut registry: Registry, listeners: &Listeners,
+        parts: AgentParts, address: Option<IpAddr>, mut registry: Registry,
+        follower: ContainerFollower, listeners: &Listeners,
     ) -> Result<Self, RunError> {
         mesh_net::metrics::register_build(&mut registry, env!("CARGO_PKG_VERSION"));
         let metrics = ControlMetrics::register(&mut registry);
@@ -143,7 +147,14 @@ impl RunningAgent {
             .with_servers(&parts.enrolled.servers);
         advertise.warn_if_unusable();
         let files = HostFileHandles::new(loader);
-        let consul = super::consul::open(&parts, &channels, &files, &mut proxy, listeners)?;
+        let consul = super::consul::open(&parts, &channels, &files, &mut proxy, listeners).await?;
+        let containers = follower.serve(FollowerDeps {
+            listeners: proxy.containers(),
+            servers: super::consul::agent_servers(&parts, &channels, consul.as_ref()),
+            sources: parts.extended.sources.clone(),
+            status: parts.status_registry.clone(),
+        });
+        let containers = containers.await;
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
         let query_context = QueryContext {
@@ -164,6 +175,8 @@ impl RunningAgent {
             query_context,
             (writers, spans),
         );
+        proxy_tasks.spawn_until_stopped("containers", containers);
+        proxy.use_helper(firewall::connector(firewall::socket_path()));
         if let Some(requests) = proxy.take_firewall_requests() {
             proxy_tasks
                 .spawn_until_stopped("firewall", firewall::run(firewall::socket_path(), requests));
@@ -210,12 +223,18 @@ impl RunningAgent {
         if let Some(predecessor) = predecessor {
             self.parts.status_registry.wait_until_settled(SETTLED_WITHIN).await;
             self.parts.status_registry.status().ready().map_err(RunError::NotReady)?;
+            // A released process still serves these.
+            let refused =
+                bridges::judge(&self.channels.host.borrow(), &self.channels.options.borrow()).1;
+            refused.into_iter().try_for_each(|problem| Err(RunError::NotReady(problem.message)))?;
             predecessor.serving(&self.parts.old_processes).await?;
             handover.listeners.lead();
         }
         handover.settle().await;
         if predecessor.is_some() {
             self.parts.take_names().await;
+        } else {
+            self.proxy.allow_fin_filters(true);
         }
         if let Some(admin_state) = self.admin_state.take() {
             let in_flight = self.in_flight_counts();
@@ -241,6 +260,8 @@ impl RunningAgent {
                 failure = self.admin_tasks.tasks.failure() => return failure.into(),
                 () = sleep(STATUS_EVERY) => {
                     publish_listeners(&self.parts.status_registry, &self.proxy);
+                    // By now the other process of a hot restart has stopped accepting.
+                    self.proxy.allow_fin_filters(true);
                     if started_at.elapsed() >= UNCLAIMED {
                         handover.listeners.close_unclaimed();
                     }
@@ -268,6 +289,7 @@ impl RunningAgent {
         // Count only the old processes that still run.
         let viewer = self.proxy.viewer();
         self.parts.old_processes.poll(false).await.iter().for_each(|cuts| viewer.add_cuts(cuts));
+        self.prepare_listeners_for_next_process();
         // If this is dropped, the new process has not written anything yet, and exits.
         let starting = shutdown
             .run_until_cancelled(Successor::start(handover, self.parts.old_processes.count()));
@@ -319,6 +341,13 @@ impl RunningAgent {
         tasks::shut_down_all([self.proxy_tasks, self.writer_tasks]).await
     }
 
+    /// Removes the listeners' filters if the next process may be of an earlier release.
+    fn prepare_listeners_for_next_process(&self) {
+        if is_binary_replaced() {
+            self.proxy.allow_fin_filters(false);
+        }
+    }
+
     /// Returns the counters of requests in flight to this host's services, including those in old
     /// processes.
     fn in_flight_counts(&self) -> InFlightCounts {
@@ -337,6 +366,7 @@ impl RunningAgent {
         }
         // Keep the listeners open for the next process.
         handover.listeners.leave();
+        self.prepare_listeners_for_next_process();
         if is_main && self.parts.status_registry.status().server.is_some() {
             self.channels.leaving.announce_shutdown(handover.listeners.outlive()).await;
         }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mesh_core::resource::ServiceEndpoints;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
 use mesh_net::tasks::{TaskError, Tasks};
@@ -118,7 +119,7 @@ pub(super) struct AdminState {
     pub(super) aux_listeners: AuxListeners,
     pub(super) viewer: Viewer,
     pub(super) dns_server: Dns,
-    pub(super) consul: Option<(Listening<StdTcp>, crate::consul::ConsulDeps)>,
+    pub(super) consul: Option<(crate::consul::ConsulListeners, crate::consul::ConsulDeps)>,
     pub(super) admin: Arc<Admin>,
     pub(super) apps: Arc<AppMetrics>,
 }
@@ -215,6 +216,10 @@ impl AgentParts {
             query_context: Arc::new(query_context),
         };
         let mut group = TaskGroup::default();
+        let exchanges = crate::control::exchanges::report(self.clients.clone(), viewer.clone());
+        group.spawn_until_stopped("exchanges", exchanges);
+        let outcomes = crate::control::outcomes::report(self.clients.clone(), viewer.clone());
+        group.spawn_until_stopped("outcomes", outcomes);
         let (counts, outbox, clock) = (viewer, self.outbox.clone(), self.clock.clone());
         let plaintext_flows = self.plaintext_flows.clone();
         let collect = move || {
@@ -228,7 +233,8 @@ impl AgentParts {
         group.spawn("access log", |stop| access_log::run(writers, stop));
         if let Some(spans) = spans {
             let node = self.config.node.clone();
-            group.spawn("spans", |stop| spans.run(node, stop));
+            let datacenter = self.config_store.load().host.datacenter.clone();
+            group.spawn("spans", |stop| spans.run_in(Some(datacenter), node, stop));
         }
         group.spawn("local", |stop| reconcile::run(local, attestation, stop));
         group.spawn("monitor", |stop| monitor::run(monitor, stop));
@@ -261,6 +267,7 @@ impl AgentParts {
             enrolled: enrolled.unwrap_or_else(|| self.enrolled.clone()),
             clients: self.clients.clone(),
             host: host.clone(),
+            options: channels.options.subscribe(),
             registered: channels.registered.subscribe(),
             config_changes: self.config_store.changed(),
             status_registry: self.status_registry.clone(),
@@ -281,6 +288,16 @@ impl AgentParts {
         group.spawn("health", |stop| {
             health::run_with_options(sources, options, report, store, stop)
         });
+        let bypass = registry::bypass::BypassWatch {
+            host: host.clone(),
+            options: channels.options.subscribe(),
+            callers: self.callers.clone(),
+            config: self.config_store.clone(),
+            intercept_file: self.config.services_dir.with_file_name("intercept.toml"),
+        };
+        let status = self.status_registry.clone();
+        group
+            .spawn_until_stopped("bypass", bypass.run(move |all| status.report_all("bypass", all)));
         let public = channels.options.subscribe();
         group.spawn("exposed", |stop| {
             exposed::run_with_options(host, public, address, exposed_tx, stop)
@@ -342,7 +359,12 @@ impl AgentParts {
         for service in self.names.looked_up().iter().filter(|_| self.config.dns.is_some()) {
             self.config_store.want(service);
         }
+        self.container_names.looked_up().iter().for_each(|it| _ = self.config_store.want(it));
         Dns {
+            container_names: self.container_names.clone(),
+            aliases: (!self.extended.has_loopback_names).then(Arc::default),
+            container_sockets: self.containers.dns_sockets.subscribe(),
+            consul_api: self.extended.consul_http,
             config_store: self.config_store.clone(),
             names: self.names.clone(),
             states: proxy.names(),
@@ -358,11 +380,11 @@ impl AgentParts {
 
     /// Takes over the DNS names that the previous process resolved while this one was starting.
     pub(super) async fn take_names(&self) {
-        let names = self.names.clone();
-        let taken = tokio::task::spawn_blocking(move || names.take_over()).await;
-        // A panic in that task has already been logged.
-        for service in taken.iter().flatten().filter(|_| self.config.dns.is_some()) {
-            self.config_store.want(service);
+        let of_host = self.config.dns.map(|_| self.names.clone());
+        for names in of_host.into_iter().chain([self.container_names.clone()]) {
+            let taken = tokio::task::spawn_blocking(move || names.take_over()).await;
+            // A panic in that task has already been logged.
+            taken.iter().flatten().for_each(|service| _ = self.config_store.want(service));
         }
     }
 
@@ -370,6 +392,7 @@ impl AgentParts {
     pub(super) fn loader(&self) -> Loader {
         let mut loader = Loader::new(&self.config.services_dir, &self.config.data_dir);
         loader.slots = self.pools.view.subscribe();
+        loader.containers = self.containers.instances.subscribe();
         loader.with_cgroups(self.callers.cgroup_root())
     }
 
@@ -377,6 +400,7 @@ impl AgentParts {
     pub(super) fn spawn_followers(
         &self, channels: &TaskChannels, files: &HostFileHandles,
     ) -> TaskGroup {
+        lock(&files.loader).get_or_insert_with(|| self.loader()).stop_storing_copies();
         let mut group = self.spawn_file_watcher(channels, files);
         let (store, host) = (self.store.clone(), self.enrolled.host.clone());
         let follower =
@@ -390,16 +414,32 @@ impl AgentParts {
         let (old, proxy) = (self.old_processes.clone(), viewer.clone());
         let (status, names) = (self.status_registry.clone(), self.names.clone());
         let resolver = crate::status::resolver::ResolverWatch::default();
+        let aliases = (!self.extended.has_loopback_names).then(dns::Aliases::default);
+        let is_resolver = self.config.dns.is_some_and(|address| address.port() == 53);
         let collect = move || {
             let looked_up = names.looked_up();
             let mut all = status.conditions(&looked_up);
             all.extend(resolver.check(!looked_up.is_empty()));
+            let lacks_aliases =
+                || !looked_up.is_empty() && aliases.as_ref().is_some_and(dns::Aliases::are_missing);
+            all.extend(crate::status::resolver::loopback_in_containers(is_resolver, lacks_aliases));
             let logged = mesh_net::logged_errors::conditions("mesh-agent");
             [all, old.conditions(), proxy.conditions(), logged].concat()
         };
-        let outcomes =
-            crate::control::outcomes::report(self.clients.clone(), self.config_store.clone());
-        group.spawn_until_stopped("outcomes", outcomes);
+        let (status, data_dir) = (self.status_registry.clone(), self.config.data_dir.clone());
+        let report = move |all| status.report_all("disks", all);
+        group.spawn_until_stopped("disks", crate::status::disks::watch(data_dir, report));
+        let (names, config) = (self.names.clone(), self.config_store.clone());
+        let (status, zone) = (self.status_registry.clone(), self.config.dns_zone.clone());
+        let name_in_use = move || {
+            let (snapshot, mut names) = (config.load(), names.looked_up().into_iter());
+            let has_endpoint =
+                |all: &Arc<ServiceEndpoints>| all.endpoints.iter().any(|it| it.state.usable());
+            let service = names.find(|name| snapshot.endpoints.get(name).is_some_and(has_endpoint));
+            service.map(|service| format!("{service}.{zone}."))
+        };
+        let report = move |condition| status.report("resolver", condition);
+        group.spawn_until_stopped("resolver", crate::status::resolver::watch(name_in_use, report));
         group.spawn_until_stopped("conditions", conditions::report(self.clients.clone(), collect));
         let (old, proxy, status) =
             (self.old_processes.clone(), viewer.clone(), self.status_registry.changed());
@@ -462,6 +502,7 @@ impl AgentParts {
                 status_registry: self.status_registry.clone(),
                 health_updates: files.health_updates.clone(),
                 drains: channels.drains.clone(),
+                links: Some(viewer.clone()),
                 proxy: Box::new(move || viewer.view()),
                 in_flight,
                 plaintext_flows: self.plaintext_flows.clone(),
@@ -488,13 +529,10 @@ impl AgentParts {
                 drop(listening);
             });
         }
-        if let Some((listening, deps)) = consul {
-            let listener = listening.try_clone().and_then(TcpListener::from_std);
-            let listener = listener.map_err(RunError::Accept)?;
-            group.spawn("consul", |stop| async move {
-                crate::consul::serve(listener, deps, stop).await;
-                drop(listening);
-            });
+        if let Some((listeners, deps)) = consul {
+            let serving = crate::consul::serve(listeners, deps, group.stop.clone());
+            let serving = serving.map_err(RunError::Accept)?;
+            group.spawn("consul", |_| serving);
         }
         group.spawn("dns", |stop| dns::run(dns_server, stop));
         group.spawn("apps", |stop| {

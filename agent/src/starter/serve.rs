@@ -58,8 +58,16 @@ fn serve(dir: &Path) -> Result<(), String> {
         .as_ref()
         .and_then(|path| fs::read_to_string(path).ok())
         .filter(|unit| !unit.is_empty());
-    let unit = find_pool(dir, &name)?.unit_name(port);
-    let unit = unit.ok_or_else(|| format!("port {port} is not in the range of pool {name}"))?;
+    let declared = find_pool(dir, &name).and_then(|pool| {
+        pool.unit_name(port)
+            .ok_or_else(|| format!("port {port} is not in the range of pool {name}"))
+    });
+    if let (Err(_), Action::Stop, Some(unit), Some(path)) = (&declared, action, &started, &record) {
+        systemctl(action, unit)?;
+        return fs::remove_file(path)
+            .map_err(|error| format!("cannot remove {}: {error}", path.display()));
+    }
+    let unit = declared?;
     if let Some(earlier) = started.filter(|earlier| *earlier != unit) {
         // This fails for a unit that is stopped and has been removed.
         let _ = systemctl(Action::Stop, &earlier);

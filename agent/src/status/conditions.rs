@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use mesh_core::api::{Condition, NameStatus};
 use mesh_core::diagnosis::REGISTRATION_FAILED;
 use mesh_core::name::ServiceName;
+use mesh_core::remedy;
 
 use super::Status;
 
@@ -37,7 +38,7 @@ pub(super) fn of_status(status: &Status, looked_up: &BTreeSet<ServiceName>) -> V
                 "name_conflict",
                 Some(service.clone()),
                 message,
-                NAME_CONFLICT_FIX.to_owned(),
+                remedy::redirect_names().into(),
             ));
         }
     }
@@ -46,6 +47,10 @@ pub(super) fn of_status(status: &Status, looked_up: &BTreeSet<ServiceName>) -> V
         let Some(error) = &line.error else { continue };
         let message =
             format!("{} cannot call {} at {}: {error}", line.instance, line.service, line.address);
+        if line.awaits_bridge() {
+            found.push(Condition::notice("listener_failed", Some(line.service.clone()), message));
+            continue;
+        }
         let fix = "stop the program that has that port, or change `listen` in the service file"
             .to_owned();
         found.push(Condition::outage("listener_failed", Some(line.service.clone()), message, fix));
@@ -69,23 +74,25 @@ pub(super) fn of_status(status: &Status, looked_up: &BTreeSet<ServiceName>) -> V
             "no_certificate",
             service.parse().ok(),
             message,
-            SEE_DOCTOR.to_owned(),
+            remedy::run_doctor().into(),
         ));
     }
     if let Some(error) = register_error {
         let message = format!("changes to its instances are not registered: {error}");
-        found.push(Condition::warning(REGISTRATION_FAILED, None, message, SEE_DOCTOR.to_owned()));
+        found.push(Condition::warning(
+            REGISTRATION_FAILED,
+            None,
+            message,
+            remedy::run_doctor().into(),
+        ));
     }
     if let Some(error) = reload_error {
         let message = format!("its last reload failed, so its next start may fail too: {error}");
-        let fix = "correct the cause there, and run `systemctl reload mesh-agent`".to_owned();
+        let fix = remedy::reload_agent().into();
         found.push(Condition::warning("reload_failed", None, message, fix));
     }
     found
 }
-
-const SEE_DOCTOR: &str = "run `mesh doctor` there";
-const NAME_CONFLICT_FIX: &str = "run `systemctl enable mesh-virtual-ips && systemctl restart mesh-virtual-ips` there, or list the port in dns_left_ports in agent.toml if no caller uses it";
 
 #[cfg(test)]
 mod tests {

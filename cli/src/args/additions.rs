@@ -11,6 +11,7 @@ use crate::commands::adopt::args::DurationArgs;
 use crate::commands::auth::{self, AuthArgs};
 use crate::commands::ca;
 use crate::commands::ca::args::{RenewArgs, SelfSignedArgs};
+use crate::commands::containers::{self, ContainersArgs};
 use crate::commands::kek::{self, KekArgs};
 use crate::commands::kv::{self, KvArgs};
 use crate::commands::login::sso::SsoArgs;
@@ -24,6 +25,7 @@ use crate::commands::scale::restart::{self, RestartArgs};
 use crate::commands::service::args::{AdoptMetaArgs, LastInstanceArgs};
 use crate::commands::site::{RotateKeysArgs, rotate_keys};
 use crate::commands::status::args::OutageArgs;
+use crate::commands::token::lasting::LastingArgs;
 use crate::commands::usage::{self, PurgeArgs};
 use crate::context::Context;
 use crate::error::CliError;
@@ -49,12 +51,22 @@ pub(crate) const ADDITIONS: &[Addition] = &[
     },
     Addition {
         path: &["token", "create"],
-        args: |command| ForceArgs::add(command, "MESH_TOKEN_CREATE_FORCE"),
+        args: |command| {
+            ForceArgs::add(
+                LastingArgs::add(command, "MESH_TOKEN_CREATE_LASTING"),
+                "MESH_TOKEN_CREATE_FORCE",
+            )
+        },
         run: None,
     },
     Addition {
         path: &["token", "renew"],
-        args: |command| ForceArgs::add(command, "MESH_TOKEN_RENEW_FORCE"),
+        args: |command| {
+            ForceArgs::add(
+                LastingArgs::add(command, "MESH_TOKEN_RENEW_LASTING"),
+                "MESH_TOKEN_RENEW_FORCE",
+            )
+        },
         run: None,
     },
     Addition {
@@ -64,12 +76,22 @@ pub(crate) const ADDITIONS: &[Addition] = &[
     },
     Addition {
         path: &["server", "add"],
-        args: |command| ForceArgs::add(command, "MESH_SERVER_ADD_FORCE"),
+        args: |command| {
+            ForceArgs::add(
+                LastingArgs::add(command, "MESH_SERVER_ADD_LASTING"),
+                "MESH_SERVER_ADD_FORCE",
+            )
+        },
         run: None,
     },
     Addition {
         path: &["group", "token"],
-        args: |command| ForceArgs::add(command, "MESH_GROUP_TOKEN_FORCE"),
+        args: |command| {
+            ForceArgs::add(
+                LastingArgs::add(command, "MESH_GROUP_TOKEN_LASTING"),
+                "MESH_GROUP_TOKEN_FORCE",
+            )
+        },
         run: None,
     },
     Addition {
@@ -91,7 +113,26 @@ pub(crate) const ADDITIONS: &[Addition] = &[
         args: RestartArgs::augment_args,
         run: Some(|context| Box::pin(restart::run(context))),
     },
-    Addition { path: &["login"], args: SsoArgs::augment_args, run: None },
+    Addition {
+        path: &["login"],
+        args: |command| ForceArgs::add(SsoArgs::augment_args(command), "MESH_LOGIN_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["logout"],
+        args: |command| ForceArgs::add(command, "MESH_LOGOUT_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["agent", "certificate"],
+        args: |command| ForceArgs::add(command, "MESH_AGENT_CERTIFICATE_FORCE"),
+        run: None,
+    },
+    Addition {
+        path: &["agent", "containers"],
+        args: ContainersArgs::augment_args,
+        run: Some(|context| Box::pin(containers::run(context))),
+    },
     Addition { path: &["ca", "rotate"], args: SelfSignedArgs::augment_args, run: None },
     Addition {
         path: &["ca", "renew"],

@@ -274,6 +274,28 @@ fn every_command_has_an_example_and_every_example_parses() {
 }
 
 #[test]
+fn every_command_in_a_remedy_is_complete() {
+    let value = |field: &str| match field {
+        "tap" => "web --to orders --path /cart --status 5xx",
+        "request" => " GET /cart/1",
+        "amount" => "100",
+        "keys" => " --key user=VALUE",
+        _ => "orders",
+    };
+    for (name, text) in mesh_core::remedy::ALL {
+        for command in text.split('`').skip(1).step_by(2).filter(|it| it.starts_with("mesh ")) {
+            let parts = command.split(['{', '}']).enumerate();
+            let line = String::from_iter(
+                parts.map(|(at, part)| if at % 2 == 1 { value(part) } else { part }),
+            );
+            let line = line.replace("HOST:PORT", "ctl:7400").replace("PORT", "8080");
+            let got = Invocation::parse_with(ADDITIONS, line.split(' ').map(OsString::from));
+            assert!(got.is_ok(), "{name}: {line}: {}", got.unwrap_err());
+        }
+    }
+}
+
+#[test]
 fn root_help_lists_every_command_once_on_one_screen() {
     let root = visible_commands();
     let screen = help_screen(&["mesh".to_owned()], "--help");

@@ -6,4 +6,4 @@ mod observations;
 mod propose;
 mod run;
 
-pub(crate) use run::run;
+pub(crate) use run::{cluster_member, run};

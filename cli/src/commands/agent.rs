@@ -1,16 +1,17 @@
 //! `mesh agent`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mesh_core::name::ServiceName;
 use mesh_net::clock::now;
-use mesh_net::files;
 use mesh_net::telemetry::Chain;
+use mesh_net::{files, tls};
 use tokio::time::{Instant, sleep};
 
 use crate::agent_socket::{AgentProcess, AgentRequest, ExportedIdentity, SocketArgs, query_agent};
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::util::time::{parse_duration, relative};
@@ -78,6 +79,17 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
     let AgentCertificateArgs { service, out, socket } = args;
     let request = AgentRequest::Certificate { service: service.to_string() };
     let identity: ExportedIdentity = query_agent(&socket.socket, &request).await?;
+    // Certificates of other origins begin alike, so only a mesh's identity shows whose directory it is.
+    if !is_mesh_identity(&out.join("identity.pem")) {
+        let roots = OutputKind {
+            name: "the mesh's roots",
+            start: identity.roots_pem.get(..200).unwrap_or("-"),
+            is_renamed: true,
+        };
+        roots.check(context, &out.join("ca.pem"))?;
+        OutputKind { name: "a certificate of the mesh", start: "\0", ..roots }
+            .check(context, &out.join("identity.pem"))?;
+    }
     for (name, text) in [("ca.pem", &identity.roots_pem), ("identity.pem", &identity.identity_pem)]
     {
         let path = out.join(name);
@@ -89,6 +101,14 @@ async fn certificate(context: &Context, args: AgentCertificateArgs) -> Result<()
         let expires = relative(identity.expires_at, now());
         format!("wrote the certificate of {service} to {}; it expires {expires}", out.display())
     })
+}
+
+fn is_mesh_identity(path: &Path) -> bool {
+    let text =
+        files::read_bounded(path, 1 << 20).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let chain = text.and_then(|text| tls::roots_from_pem(&text).ok()).unwrap_or_default();
+    let chain = Vec::from_iter(chain.into_iter().map(|certificate| certificate.0.into()));
+    matches!(tls::peer_identity(Some(&chain)), Ok(Some(_)))
 }
 
 /// Requests a hot restart and waits for the new process, which takes over the same socket.

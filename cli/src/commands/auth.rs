@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
-use mesh_core::api::{AuthMethodInfo, RevokeSessionsRequest, SetAuthMethodRequest, SsoSessionInfo};
+use mesh_core::api::{
+    AuthMethodInfo, OwnedCredential, RevokeSessionsRequest, SetAuthMethodRequest, SsoSessionInfo,
+};
 use mesh_core::api_routes::route;
 use mesh_core::name::AuthMethodName;
-use mesh_core::sso::AuthSettings;
+use mesh_core::sso::{AuthSettings, Credential};
+use mesh_net::client::ClientError;
 use mesh_net::clock::now;
 
 use super::token::render::role;
@@ -55,14 +58,14 @@ enum AuthCommand {
     /// List who is signed in
     #[command(after_help = "Examples:\n  mesh auth sessions")]
     Sessions,
-    /// End the sessions of a person or job
+    /// End the sessions of a person or job, and the tokens that came from them
     #[command(after_help = "\
 They can sign in again for as long as the provider lets them.
 
 Examples:
   mesh auth revoke alice@example.com")]
     Revoke {
-        /// Name, subject or token ID, as `mesh auth sessions` lists it
+        /// Name, email address, subject or token ID, as `mesh auth sessions` lists it
         name: String,
     },
 }
@@ -110,19 +113,52 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
             let sessions = context.client()?.route::<route::SsoSessions>().send(&()).await?.value;
             output.show(&sessions, || render_sessions(&sessions))
         }
-        AuthCommand::Revoke { name } => {
-            let mut request = RevokeSessionsRequest::default();
-            request.name = name;
-            let response =
-                context.client()?.route::<route::RevokeSessions>().send(&request).await?;
-            output.show(&response.value, || {
-                format!(
-                    "ended the sessions of {}; disable the account at the provider too\ntokens that they created stay valid: see `mesh auth audit list` and `mesh token delete`",
-                    sanitize(&request.name)
-                )
-            })
-        }
+        AuthCommand::Revoke { name } => revoke(context, name).await,
     }
+}
+
+async fn revoke(context: &Context, name: String) -> Result<(), CliError> {
+    let (client, mut request) = (context.client()?, RevokeSessionsRequest::default());
+    let shown = sanitize(&name);
+    request.name = name;
+    let response = match client.route::<route::RevokeSessions>().send_extended(&request).await {
+        Err(ClientError::Api { status: 404, .. }) => {
+            return Err(CliError::Refused(format!(
+                "no session or token belongs to {shown}, so nothing was ended\n  hint: the provider may know them by another name; see `mesh auth sessions`"
+            )));
+        }
+        response => response?.value,
+    };
+    context.output.show(&response, || {
+        let mut lines =
+            vec![format!("ended the sessions of {shown}; disable the account at the provider too")];
+        match &response.companion.credentials {
+            Some(credentials) => lines.extend(credentials.iter().map(describe_outcome)),
+            None => lines.push(
+                "tokens that they created stay valid until all servers are upgraded: see `mesh auth audit list` and `mesh token delete`".to_owned(),
+            ),
+        }
+        lines.join("\n")
+    })
+}
+
+fn describe_outcome(owned: &OwnedCredential) -> String {
+    let OwnedCredential { credential, expires_at, .. } = owned;
+    if !owned.is_lasting {
+        return format!("ended {credential}");
+    }
+    let command = match credential {
+        Credential::Token(id) => format!("mesh token delete {id}"),
+        Credential::PeerToken(peer) => format!("mesh peer remove {peer}"),
+        _ => "mesh auth audit list".to_owned(),
+    };
+    format!("kept {credential}, which lasts until {expires_at}; to end it, run `{command}`")
+}
+
+/// Returns the name of whoever has `session`, with an email address that is not the name.
+pub(super) fn person(session: &SsoSessionInfo) -> String {
+    let email = session.email.as_ref().map(|email| format!(" <{email}>")).unwrap_or_default();
+    sanitize(&format!("{}{email}", session.name))
 }
 
 async fn set(context: &Context, args: SetArgs) -> Result<(), CliError> {
@@ -173,7 +209,7 @@ fn render_sessions(sessions: &[SsoSessionInfo]) -> String {
     }
     let rows = sessions.iter().map(|one| {
         let ends = relative(one.expires_at, now());
-        vec![sanitize(&one.name), one.method.to_string(), role(&one.role), ends, one.id.to_string()]
+        vec![person(one), one.method.to_string(), role(&one.role), ends, one.id.to_string()]
     });
     table(&["NAME", "METHOD", "ROLE", "ENDS", "TOKEN"], rows)
 }

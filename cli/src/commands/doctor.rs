@@ -5,6 +5,7 @@
 pub(crate) mod args;
 mod checks;
 mod collect;
+mod containers;
 mod databases;
 mod dns;
 mod facts;

@@ -11,6 +11,7 @@ use super::hints::warn_if_unknown;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::table;
+use crate::util::exchanges::WithExchanges;
 use crate::util::numbers::{percent, percentile, rate, wires};
 use crate::util::parse::parse_since_6h;
 use crate::util::traffic::{notes, span};
@@ -33,7 +34,8 @@ pub(crate) async fn run(context: &Context, args: EdgesArgs) -> Result<(), CliErr
     let client = context.client()?;
     let response = client.edges(args.since, args.service.as_ref(), false).await?.value;
     warn_if_unknown(&client, args.service.as_ref()).await;
-    context.output.show(&response, || render(&response))
+    let both = WithExchanges::fetch(response, &client, args.since, args.service.as_ref()).await?;
+    context.output.show(&both, || render(&both.response) + &both.tables())
 }
 
 /// Formats the service graph's edges, busiest first.

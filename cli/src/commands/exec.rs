@@ -6,7 +6,9 @@
 mod cgroup;
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
@@ -16,6 +18,7 @@ use clap::Args;
 use mesh_core::name::ServiceName;
 use mesh_core::unit::UnitPath;
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde::Deserialize;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
@@ -31,7 +34,7 @@ const NOGROUP: u32 = 65_534;
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Only root may do this, and the agent logs it. The command runs in the service's unit and as its \
-user, as far as the service declares them. Exits with the command's exit code.
+user, as far as the service declares them, or else in its container's network. Exits with the command's exit code.
 
 Examples:
   mesh service exec web -- curl -i http://127.0.0.1:9001/v2/x
@@ -53,6 +56,7 @@ struct ExecTarget {
     unit: Option<UnitPath>,
     uid: Option<u32>,
     gid: Option<u32>,
+    container: Option<String>,
 }
 
 /// Runs a command as a service of this host.
@@ -71,7 +75,14 @@ pub(crate) async fn run(args: ExecArgs) -> Result<(), CliError> {
         sudo_user: std::env::var("SUDO_USER").ok(),
     };
     let target: ExecTarget = query_agent(&socket.socket, &request).await?;
-    if target.unit.is_none() && target.uid.is_none() {
+    if let Some(key) = &target.container {
+        let entered = container_network(key).await.and_then(|file| {
+            Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?)
+        });
+        entered.map_err(|error| {
+            CliError::Refused(format!("cannot enter the network of {service}: {error}"))
+        })?;
+    } else if target.unit.is_none() && target.uid.is_none() {
         note(&format!(
             "warning: {service} declares no unit or user, so only calls to its upstream ports have its identity"
         ));
@@ -93,6 +104,13 @@ pub(crate) async fn run(args: ExecArgs) -> Result<(), CliError> {
             Err(CliError::Exited(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }))
         }
     }
+}
+
+/// Opens a container's network namespace. Its path comes from root's helper, and not from the agent.
+async fn container_network(key: &str) -> io::Result<File> {
+    let (all, _) = mesh_agent::containers::list().await?;
+    let path = all.iter().find_map(|listed| listed.network(key));
+    File::open(path.ok_or_else(|| io::Error::other("its container has ended"))?)
 }
 
 /// Starts `command` and waits for it. This process outlives it, so that it can remove the cgroup.

@@ -13,6 +13,7 @@ use mesh_net::client::Client;
 use mesh_net::clock::now;
 use mesh_net::csr;
 
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::context::login::Login;
 use crate::error::CliError;
@@ -49,6 +50,7 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
         return sso::run(context, method, &added).await;
     }
     let path = context.login_path()?;
+    OutputKind::LOGIN.check(context, &path)?;
     let operator = args.name.map_or_else(default_operator_name, Ok)?;
     let ttl_seconds = whole_seconds("ttl", args.ttl);
     if !LOGIN_SECONDS.contains(&ttl_seconds) {

@@ -6,6 +6,7 @@ use mesh_core::api_routes::route;
 use mesh_net::clock::now;
 use mesh_net::token::Secret;
 
+use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::context::login::Login;
 use crate::error::CliError;
@@ -15,6 +16,7 @@ use crate::output::note;
 /// valid until it expires, so a leaked one must be revoked.
 pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let path = context.login_path()?;
+    OutputKind::LOGIN.check(context, &path)?;
     let login = Login::read(&path, now()).ok().flatten();
     if let Some(token) = login.and_then(|login| login.token)
         && let Err(error) = sign_out(context, &Secret::new(token)).await

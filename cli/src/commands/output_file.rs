@@ -27,6 +27,8 @@ pub(crate) struct OutputKind<'a> {
 impl OutputKind<'_> {
     pub(crate) const BACKUP: Self = Self { name: "a backup", start: "MESHSNAP", is_renamed: true };
     pub(crate) const TOKEN: Self = Self { name: "a token", start: "mesh1.", is_renamed: true };
+    pub(crate) const LOGIN: Self =
+        Self { name: "a login", start: "{\n  \"id\": ", is_renamed: true };
 
     /// Fails if `path` holds something else, unless the command has the flag of [`ForceArgs`].
     pub(crate) fn check(self, context: &Context, path: &Path) -> Result<(), CliError> {

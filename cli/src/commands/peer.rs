@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
-use mesh_core::api::{AddPeerRequest, AddPeerResponse, PeerInfo};
+use mesh_core::api::{AddPeerRequest, AddPeerResponse, MovePeerRequest, PeerInfo};
 use mesh_core::api_routes::{JsonRoute, route};
 use mesh_core::name::Datacenter;
 use mesh_net::clock::now;
 
 use crate::commands::output_file::OutputKind;
+use crate::commands::token::lasting::{LastingArgs, note_if_shortened};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{comma_list, note, sanitize, table};
@@ -51,6 +52,9 @@ enum PeerCommand {
         /// Replace the output file even if it holds something else
         #[arg(long, env = "MESH_PEER_TOKEN_FORCE", value_parser = FalseyValueParser::new())]
         force: bool,
+        /// Let the token outlast your single sign-on session and its revocation; this is audited
+        #[arg(long, env = "MESH_PEER_TOKEN_LASTING", value_parser = FalseyValueParser::new())]
+        lasting: bool,
     },
     /// Become a peer of the mesh that created a token
     #[command(after_help = "Examples:\n  mesh peer join east --file peer.token")]
@@ -64,6 +68,26 @@ enum PeerCommand {
     /// List the peers with their exports and imports
     #[command(after_help = "Examples:\n  mesh peer list")]
     List,
+    /// Follow a peer whose servers were rebuilt at other addresses
+    #[command(after_help = "\
+The servers there must prove the peer's identity. A restored copy can do that too, so check the \
+addresses with the peer's admins.
+
+Examples:
+  mesh peer move west --api-address 10.2.0.9:7300")]
+    Move {
+        /// Name of the peer
+        name: Datacenter,
+        /// Where this mesh reaches a server of the peer; repeatable
+        #[arg(
+            long = "api-address",
+            env = "MESH_PEER_MOVE_API_ADDRESS",
+            value_name = "HOST:PORT",
+            value_delimiter = ',',
+            required = true
+        )]
+        address: Vec<String>,
+    },
     /// Remove a peer or its token, and close its connections
     #[command(after_help = "Examples:\n  mesh peer remove west")]
     Remove {
@@ -97,12 +121,15 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     let Some(PeerArgs { command }) = context.added_args()? else { return Ok(()) };
     let (output, mut request) = (&context.output, AddPeerRequest::default());
     match command {
-        PeerCommand::Token { peer, ttl, out, force } => {
+        PeerCommand::Token { peer, ttl, out, force, lasting } => {
             let kind =
                 OutputKind { name: "a peering token", start: "meshpeer1:", is_renamed: true };
             out.iter().try_for_each(|path| kind.check_unless(force, path))?;
-            request.ttl_seconds = Some(whole_seconds("--ttl", ttl));
-            let mut response = add::<route::CreatePeerToken>(context, &peer, request).await?;
+            let (seconds, lasting) = (whole_seconds("--ttl", ttl), LastingArgs { lasting });
+            request.ttl_seconds = Some(seconds);
+            let mut response =
+                add::<route::CreatePeerToken>(context, &peer, request, lasting.query()).await?;
+            note_if_shortened(now().plus(seconds * 1000), response.expires_at.unwrap_or_default());
             if let Some(path) = &out {
                 let text = response.token.take().unwrap_or_default() + "\n";
                 mesh_net::files::write_atomic(path, text.as_bytes())
@@ -119,7 +146,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
         }
         PeerCommand::Join { peer, file } => {
             request.token = Some(read_text(&file)?.trim_start_matches('\u{feff}').to_owned());
-            let response = add::<route::JoinPeer>(context, &peer, request).await?;
+            let response = add::<route::JoinPeer>(context, &peer, request, None).await?;
             output.show(&response, || {
                 format!(
                     "peered with {}; `mesh peer list` shows what policy exports and imports",
@@ -130,6 +157,18 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
         PeerCommand::List => {
             let peers = context.client()?.route::<route::Peers>().send(&()).await?.value;
             output.show(&peers, || render(&peers))
+        }
+        PeerCommand::Move { name, address } => {
+            let (client, mut request) = (context.client()?, MovePeerRequest::default());
+            request.addresses = address;
+            let response =
+                client.route::<route::MovePeer>().name(name.as_str()).send(&request).await?;
+            output.show(&response.value, || {
+                let addresses = sanitize(&request.addresses.join(", "));
+                format!(
+                    "this mesh now looks for {name} at {addresses}; check with `mesh peer list`"
+                )
+            })
         }
         PeerCommand::Remove { name, yes } => {
             let client = context.client()?;
@@ -156,6 +195,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
 /// Sends `request`, and again once the admin has confirmed the rules that would admit the peer.
 async fn add<R>(
     context: &Context, peer: &NewPeer, mut request: AddPeerRequest,
+    query: Option<(&'static str, String)>,
 ) -> Result<AddPeerResponse, CliError>
 where
     R: JsonRoute<Request = AddPeerRequest, Response = AddPeerResponse>,
@@ -163,8 +203,8 @@ where
     let (client, name) = (context.client()?, &peer.name);
     request.addresses.clone_from(&peer.address);
     loop {
-        let call = client.route::<R>().name(name.as_str()).extra_time(PEER_WAIT);
-        let response = call.send(&request).await?.value;
+        let call = client.route::<R>().name(name.as_str()).query(query.clone());
+        let response = call.extra_time(PEER_WAIT).send(&request).await?.value;
         if response.unconfirmed.is_empty() {
             return Ok(response);
         }

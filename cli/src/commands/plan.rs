@@ -9,7 +9,8 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::FalseyValueParser;
 use mesh_core::api::{
-    ApplyRequest, PlanRequest, PlanVerdict, PlannedChange, PolicyWatchRequest, ScopedApplyRequest,
+    AccessGain, ApplyRequest, PlanRequest, PlanVerdict, PlannedChange, PolicyWatchRequest,
+    ScopedApplyRequest,
 };
 use mesh_core::api_routes::route;
 use mesh_core::recording::{PolicyWatch, RETENTION_MS};
@@ -20,7 +21,7 @@ pub(super) use render::{coverage_lines, quantity};
 use super::apply::apply_error;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::note;
+use crate::output::{note, sanitize};
 use crate::util::files::{check_policy, collect};
 use crate::util::time::{coarse, parse_duration, whole_seconds};
 
@@ -64,11 +65,14 @@ pub struct PlanArgs {
 }
 
 /// Further arguments of `mesh plan`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct FindingArgs {
     /// Do not fail for the finding with this ID; repeat for others
     #[arg(long, env = "MESH_PLAN_ACCEPT_FINDING", value_name = "ID", value_delimiter = ',')]
     accept_finding: Vec<String>,
+    /// Also exit with 1 if the change gives anyone more access
+    #[arg(long, env = "MESH_PLAN_FAIL_ON_WIDENING", value_parser = FalseyValueParser::new())]
+    fail_on_widening: bool,
 }
 
 /// How much longer than other requests a plan may take.
@@ -102,13 +106,20 @@ pub(crate) async fn run(context: &Context, args: PlanArgs) -> Result<(), CliErro
         PlanRequest { change: PlannedChange::Apply(apply.clone()), since_seconds, watched_since };
     let call = client.route::<route::PlanPolicy>().idempotent().extra_time(REPLAY_WAIT);
     let response = call.send_extended(&request).await.map_err(explain)?.value;
-    let accepted =
-        context.added_args::<FindingArgs>()?.map(|args| args.accept_finding).unwrap_or_default();
+    let FindingArgs { accept_finding: accepted, fail_on_widening } =
+        context.added_args()?.unwrap_or_default();
     context
         .output
         .show(&response, || render::plan(&response.body, &response.companion, &accepted))?;
     let (plan, findings) = (response.body, response.companion.findings);
-    for id in accepted.iter().filter(|id| findings.iter().all(|finding| finding.id != **id)) {
+    let gains = response.companion.gains;
+    let ids = || {
+        findings
+            .iter()
+            .map(|finding| &finding.id)
+            .chain(gains.iter().flatten().map(|gain| &gain.id))
+    };
+    for id in accepted.iter().filter(|id| ids().all(|known| known != *id)) {
         note(&format!("warning: the plan has no finding {id:?}"));
     }
     let open = findings.iter().find(|finding| !accepted.contains(&finding.id));
@@ -118,10 +129,28 @@ pub(crate) async fn run(context: &Context, args: PlanArgs) -> Result<(), CliErro
         note(&render::hint(&plan, open, args.watch.is_some(), args.out.is_some()));
         return Err(CliError::No);
     }
+    if fail_on_widening {
+        refuse_gains(gains, &accepted)?;
+    }
     match &args.out {
         Some(path) => saved::write(&client, path, apply, plan.dry_run).await,
         None => Ok(()),
     }
+}
+
+fn refuse_gains(gains: Option<Vec<AccessGain>>, accepted: &[String]) -> Result<(), CliError> {
+    let too_old =
+        || CliError::Refused("this server does not say who gains access: upgrade it".to_owned());
+    let mut open = Vec::from_iter(gains.ok_or_else(too_old)?.into_iter().map(|gain| gain.id));
+    open.retain(|id| !accepted.contains(id));
+    open.dedup();
+    if open.is_empty() {
+        return Ok(());
+    }
+    let ids = sanitize(&open.join(",")).replace('\'', r"'\''");
+    Err(CliError::Refused(format!(
+        "the change widens access: if that is intended, add --accept-finding '{ids}'"
+    )))
 }
 
 /// Has the agents evaluate `apply` until `duration` has passed or the user interrupts. Returns when

@@ -10,8 +10,8 @@ pub(crate) use capacity::CapacityArgs;
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 use mesh_core::api::{
-    ApplyResponse, PolicyGatesRequest, PrepareRolloutRequest, RolloutList, RolloutRequest,
-    RolloutStatus,
+    ApplyResponse, Extended, PolicyGatesRequest, PrepareRolloutRequest, RolloutDetail,
+    RolloutRequest, RolloutStatus,
 };
 use mesh_core::api_routes::route;
 use mesh_core::name::ServiceName;
@@ -40,7 +40,7 @@ pub enum RolloutCommand {
         /// Service to show in detail
         service: Option<ServiceName>,
     },
-    /// Follow a rollout; exit 0 once it is promoted, or 1 if it is rolled back
+    /// Follow a rollout; exit 0 once it is promoted, 1 if it is rolled back, or 4 if it fails to start
     #[command(after_help = "Examples:\n  mesh rollout watch orders --max-wait 1h")]
     #[non_exhaustive]
     Watch {
@@ -103,7 +103,8 @@ pub(crate) struct HistoryArgs {
 /// `mesh rollout history`.
 pub(crate) async fn history(context: &Context) -> Result<(), CliError> {
     let Some(HistoryArgs { service }) = context.added_args()? else { return Ok(()) };
-    let mut releases = context.client()?.route::<route::Releases>().send(&()).await?.value;
+    let mut releases =
+        context.client()?.route::<route::Releases>().with_level().send(&()).await?.value;
     releases.retain(|release| service.as_ref().is_none_or(|only| *only == release.service));
     context.output.show(&releases, || render::history(&releases, mesh_net::clock::now()))
 }
@@ -113,11 +114,13 @@ pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<()
     let client = context.client()?;
     let (RolloutTarget { service, message }, action) = match command {
         RolloutCommand::Status { service: None } => {
-            let list = client.rollouts().await?;
-            return context.output.show(&list, || render::list(&list.rollouts));
+            let list = client.route::<route::Rollouts>().send_extended(&()).await?.value;
+            return context
+                .output
+                .show(&list, || render::list(&list.body.rollouts, &list.companion));
         }
         RolloutCommand::Status { service: Some(service) } => {
-            let status = find(client.rollouts().await?, &service)?;
+            let status = fetch(&client, &service).await?;
             return context.output.show(&status, || render::detail(&status));
         }
         RolloutCommand::Watch { service, limit } => {
@@ -130,7 +133,7 @@ pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<()
         RolloutCommand::Abort(target) => (target, RolloutAction::Abort),
         RolloutCommand::Retry(target) => (target, RolloutAction::Retry),
     };
-    let before = find(client.rollouts().await?, &service)?;
+    let before = fetch(&client, &service).await?.body;
     if context.added_args::<CapacityArgs>()?.is_some_and(|args| !args.now) {
         capacity::wait(&client, &PrepareRolloutRequest::new(service.clone(), action)).await?;
     }
@@ -138,7 +141,7 @@ pub(crate) async fn run(context: &Context, command: RolloutCommand) -> Result<()
     let expected = (action == RolloutAction::Promote).then_some(before.modified);
     let request = RolloutRequest { service, action, expected, message };
     let written = client.change_rollout(&request).await?;
-    let after = client.rollouts().await.ok().and_then(|list| find(list, &request.service).ok());
+    let after = fetch(&client, &request.service).await.ok();
     context.output.show(&written, || {
         after.map_or_else(
             || format!("rollout.{} is changed", request.service),
@@ -180,8 +183,14 @@ pub(super) async fn set_gates(
     Ok(())
 }
 
-fn find(list: RolloutList, service: &ServiceName) -> Result<RolloutStatus, CliError> {
-    list.rollouts.into_iter().find(|one| one.service == *service).ok_or_else(|| {
+/// The state of one rollout.
+type FullStatus = Extended<RolloutStatus, RolloutDetail>;
+
+async fn fetch(client: &Client, service: &ServiceName) -> Result<FullStatus, CliError> {
+    let mut list = client.route::<route::Rollouts>().send_extended(&()).await?.value;
+    let status = list.body.rollouts.into_iter().find(|status| status.service == *service);
+    let status = status.ok_or_else(|| {
         CliError::Refused(format!("{service} has no rollout: apply a [rollout.{service}] table"))
-    })
+    })?;
+    Ok(Extended::new(status, list.companion.details.remove(service).unwrap_or_default()))
 }

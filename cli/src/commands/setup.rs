@@ -12,6 +12,7 @@ use mesh_core::catalog::ServiceGlob;
 use mesh_core::name::NodeName;
 use tokio::process::Command;
 
+use super::containers::{self, PlatformState};
 use crate::context::{Context, configured_addresses};
 use crate::error::CliError;
 use crate::interception::names;
@@ -69,6 +70,13 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<(), CliErr
     }
     run_step("systemctl", &["enable", "--now", "mesh-agent", "mesh-names"], None).await?;
     names::note_missing_resolver();
+    for (platform, state) in containers::detect(Path::new("/etc/mesh/services.d")) {
+        if matches!(state, PlatformState::Offered) {
+            note(&format!(
+                "this host has {platform}: `mesh agent containers install {platform}` lets its containers join by a label"
+            ));
+        }
+    }
     let value = serde_json::json!({ "node": node, "token_file": ADMIN_TOKEN });
     context.output.show(&value, || {
         format!(

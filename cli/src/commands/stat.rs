@@ -12,6 +12,7 @@ use super::hints::warn_if_unknown;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::table;
+use crate::util::exchanges::WithExchanges;
 use crate::util::numbers::{bytes, per_second, percent, percentile, rate, sparkline};
 use crate::util::parse::parse_since_6h;
 use crate::util::traffic::{notes, series_notes, series_totals, span};
@@ -39,7 +40,8 @@ pub(crate) async fn run(context: &Context, args: StatArgs) -> Result<(), CliErro
     let client = context.client()?;
     let response = client.edges(args.since, Some(&args.service), true).await?.value;
     warn_if_unknown(&client, Some(&args.service)).await;
-    context.output.show(&response, || render(&args.service, &response))
+    let both = WithExchanges::fetch(response, &client, args.since, Some(&args.service)).await?;
+    context.output.show(&both, || render(&args.service, &both.response) + &both.tables())
 }
 
 /// Parses the value of `--by`.

@@ -99,7 +99,7 @@ fn exists() -> bool {
     Path::new("/sys/class/net").join(INTERFACE).exists()
 }
 
-async fn ip(args: &[&str]) -> Result<(), CliError> {
+pub(crate) async fn ip(args: &[&str]) -> Result<(), CliError> {
     run_checked("ip", args).await
 }
 

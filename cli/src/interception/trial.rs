@@ -3,19 +3,22 @@
 //!
 //! The state is two nftables scripts. `rules.nft` holds the confirmed rules and is the only one
 //! used after a reboot. `trial.nft` holds the rules that are temporarily active, and its first line
-//! holds the ID of that trial.
+//! holds the ID of that trial. The confirmed rules have a copy in `/etc/mesh`, because they load
+//! before network file systems are mounted.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use mesh_core::intercept::{Table, with_forwarding_rules};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
 
+use super::args::Places;
 use super::{nft, units};
 use crate::error::CliError;
+use crate::output::note;
 use crate::util::subprocess;
 
 /// Timeout for the rollback watchdog to start.
@@ -120,8 +123,8 @@ impl RulesStore {
     /// # Errors
     /// Returns a `CliError` if they cannot be read or applied.
     pub(crate) async fn reload(&self) -> Result<String, CliError> {
-        let script =
-            read(&self.trial_path())?.or(confirmed(&self.dir)?).unwrap_or_else(Table::removal);
+        let pending = read(&self.trial_path())?.filter(|_| is_from_this_boot(&self.trial_path()));
+        let script = pending.or(confirmed(&self.dir)?).unwrap_or_else(Table::removal);
         nft::load(&script).await.map(|()| script)
     }
 
@@ -227,6 +230,48 @@ pub(crate) const CONFIRMED_DIR: &str = "/var/lib/mesh-net";
 /// Returns a `CliError` if they cannot be read.
 pub(crate) fn confirmed(dir: &Path) -> Result<Option<String>, CliError> {
     Ok(read(&dir.join(RULES))?.as_deref().map(with_forwarding_rules))
+}
+
+/// Returns the confirmed rules, from their copy if the state directory is not mounted yet.
+///
+/// # Errors
+/// Returns a `CliError` if they cannot be read.
+pub(crate) fn confirmed_at_boot(
+    Places { etc, state }: &Places,
+) -> Result<Option<String>, CliError> {
+    // A mount point can hide files from before the mount.
+    let is_newer = |dir: &&PathBuf| modified(&dir.join(RULES)) > modified(&state.join(RULES));
+    confirmed(Some(etc).filter(is_newer).unwrap_or(state))
+}
+
+/// Makes the copy of the confirmed rules agree with them.
+pub(crate) fn copy_for_boot(Places { etc, state }: &Places) {
+    let copy = || match read(&state.join(RULES))? {
+        Some(script) => write(&etc.join(RULES), &script),
+        None => remove(&etc.join(RULES)),
+    };
+    if let Err(error) = copy() {
+        note(&format!(
+            "the rules load at boot only if {} is on a local disk: {error}",
+            state.display()
+        ));
+    }
+}
+
+/// Returns whether rules are pending confirmation in `dir`.
+pub(crate) fn is_pending(dir: &Path) -> bool {
+    dir.join(TRIAL).exists()
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().and_then(|file| file.modified()).ok()
+}
+
+/// A trial from before the boot is left over if its directory was mounted after the rules had loaded.
+fn is_from_this_boot(path: &Path) -> bool {
+    let uptime = rustix::time::clock_gettime(rustix::time::ClockId::Boottime).tv_sec.unsigned_abs();
+    let age = modified(path).and_then(|at| at.elapsed().ok()).unwrap_or_default();
+    age.as_secs() <= uptime
 }
 
 /// Returns whether systemd manages this host and this process is in its network namespace, rather

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mesh_core::api::{ApplyResponse, ProxyView};
+use mesh_core::api_routes::route;
+use mesh_core::diagnosis::ProblemKind;
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
 use mesh_core::policy::{PolicyObject, text};
 use mesh_core::resource::Endpoint;
@@ -72,13 +74,26 @@ pub(crate) async fn confirm_apply(
 async fn find_node_outages(
     client: &Client, node: &NodeName, services: BTreeSet<ServiceName>,
 ) -> Result<Vec<String>, ClientError> {
+    let problems = &client.route::<route::Problems>().send(&()).await.ok();
+    let peers = &client.route::<route::Peers>().send(&()).await.ok();
     let fetch = |service: ServiceName| async move {
         let response = client.service(&service, ReadOptions::default()).await?.value;
         let objects = text::parse("policy.toml", &response.policy)
             .map(|file| file.objects)
             .unwrap_or_default();
         let tables = objects.iter().filter_map(PolicyObject::service_options);
-        for standby in tables.flat_map(|table| table.options.standbys()) {
+        // A standby with endpoints may still refuse the callers, or be barred to them.
+        let mut problems = problems.iter().flat_map(|response| &response.value.problems);
+        let is_broken = problems.any(|one| {
+            one.kind == ProblemKind::StandbyBroken.as_str()
+                && one.service.as_ref() == Some(&service)
+        });
+        let mut imports =
+            peers.iter().flat_map(|response| &response.value).flat_map(|peer| &peer.imports);
+        if imports.any(|one| one.standby_for.contains(&service) && one.problem.is_none()) {
+            return Ok((service, Vec::new()));
+        }
+        for standby in tables.flat_map(|table| table.options.standbys()).filter(|_| !is_broken) {
             if client.service(standby, ReadOptions::default()).await?.value.summary.healthy > 0 {
                 return Ok((service, Vec::new()));
             }

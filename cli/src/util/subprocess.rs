@@ -111,6 +111,11 @@ async fn read_text(from: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> io::
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
+/// Returns where `program` is installed.
+pub(crate) fn find(program: &str) -> Option<std::path::PathBuf> {
+    std::env::split_paths(&path()).map(|dir| dir.join(program)).find(|file| file.is_file())
+}
+
 /// Returns the search path, extended because administrative tools are not on every user's `PATH`.
 fn path() -> OsString {
     let mut path = std::env::var_os("PATH").unwrap_or_default();

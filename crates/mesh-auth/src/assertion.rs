@@ -4,6 +4,7 @@ use aws_lc_rs::signature::Ed25519KeyPair;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
 use jsonwebtoken::DecodingKey;
 use mesh_core::name::SiteName;
+use mesh_core::peering::peer_login_prefix;
 use mesh_core::policy::Claims;
 use mesh_core::resource::ServiceEdge;
 use mesh_core::time::UnixMillis;
@@ -47,6 +48,16 @@ impl LoginRecord {
         }
         Self::deserialize(&token.payload).map_err(|_| AuthError::Malformed)
     }
+}
+
+/// Returns the keys that verify the assertions of `site`: this mesh's, then those of trusted peers.
+pub(crate) fn assertion_keys<'a>(
+    edge: &'a ServiceEdge, site: &SiteName,
+) -> impl Iterator<Item = &'a String> + use<'a> {
+    let prefix = peer_login_prefix(site);
+    let of_peers =
+        edge.assertion_keys.iter().filter(move |(name, _)| name.as_str().starts_with(&prefix));
+    edge.assertion_keys.get(site).into_iter().chain(of_peers.map(|(_, key)| key))
 }
 
 /// Returns whether an operator revoked the session that `subject` began at `start`.

@@ -15,6 +15,7 @@ pub(crate) struct Endpoints {
     pub(crate) device: Option<Url>,
     pub(crate) userinfo: Option<Url>,
     pub(crate) end_session: Option<Url>,
+    pub(crate) revocation: Option<Url>,
     /// Whether the client secret goes in the request body instead of Basic authentication.
     pub(crate) secret_in_body: bool,
 }
@@ -53,6 +54,7 @@ impl Endpoints {
             device: endpoint("device_authorization_endpoint").unwrap_or_default(),
             userinfo: endpoint("userinfo_endpoint")?,
             end_session: endpoint("end_session_endpoint")?,
+            revocation: endpoint("revocation_endpoint").unwrap_or_default(),
             secret_in_body: supports("client_secret_post") && !supports("client_secret_basic"),
         })
     }
@@ -66,6 +68,8 @@ impl Endpoints {
             userinfo: (set(&options.userinfo_url).or(self.userinfo))
                 .filter(|_| options.userinfo != Some(false)),
             end_session: set(&options.logout_url).or(self.end_session),
+            revocation: set(&options.revocation_url).or(self.revocation),
+            secret_in_body: options.secret_in_body.unwrap_or(self.secret_in_body),
             ..self
         }
     }

@@ -176,6 +176,11 @@ pub(crate) async fn send_for_json(request: RequestBuilder) -> Result<Value, Fetc
     parse_object(read_success(send(request).await?).await?)
 }
 
+/// Sends `request`, and ignores the body of a successful response.
+pub(crate) async fn send_for_success(request: RequestBuilder) -> Result<(), FetchError> {
+    read_success(send(request).await?).await.map(drop)
+}
+
 /// Like `send_for_json`, but the object may also be the payload of a signed JWT (OpenID Connect Core
 /// §5.3.2). TLS has authenticated the sender, as it does for plain JSON.
 pub(crate) async fn send_for_claims(request: RequestBuilder) -> Result<Value, FetchError> {

@@ -12,6 +12,7 @@ mod renewal;
 mod session;
 mod site;
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,12 +23,13 @@ use http::Method;
 pub use keys::LoginKeys;
 use mesh_core::policy::Site;
 use mesh_core::resource::ServiceEdge;
+use mesh_core::secret::Logout;
 use mesh_core::time::UnixMillis;
 use mesh_http::message::{Fields, Response, Target};
 use renewal::Renewals;
 pub use session::Session;
 use site::LoginSite;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore, mpsc};
 
 use crate::cache::CredentialCache;
 use crate::credential::{ASSERTION_HEADER, has_credential, remove_assertion};
@@ -46,6 +48,9 @@ const LOGIN_PATH: &str = "/.mesh/login";
 
 /// The most code exchanges that a host has in progress.
 const EXCHANGES_MAX: usize = 256;
+
+/// The most logouts that wait to be reported to the servers.
+const LOGOUTS_MAX: usize = 4096;
 
 /// Returns the target of a link that logs the user in and then leads to `path_and_query`. It needs
 /// no escaping in HTML.
@@ -84,19 +89,27 @@ pub(crate) struct RelyingParty {
     sessions: CredentialCache<Session>,
     exchanges: Semaphore,
     renewals: Renewals,
+    /// The logouts that the provider has not confirmed.
+    logouts: (mpsc::Sender<Logout>, AssertUnwindSafe<Mutex<mpsc::Receiver<Logout>>>),
     pub(crate) failures: Arc<LoginFailures>,
 }
 
 impl RelyingParty {
     pub(crate) fn new(providers: Arc<Providers>) -> Self {
         let failures = Arc::<LoginFailures>::default();
+        let (sender, receiver) = mpsc::channel(LOGOUTS_MAX);
         Self {
+            logouts: (sender, AssertUnwindSafe(Mutex::new(receiver))),
             renewals: Renewals::new(Arc::clone(&providers), Arc::clone(&failures)),
             providers,
             sessions: CredentialCache::new(),
             exchanges: Semaphore::new(EXCHANGES_MAX),
             failures,
         }
+    }
+
+    pub(crate) async fn next_logout(&self) -> Option<Logout> {
+        self.logouts.1.lock().await.recv().await
     }
 
     pub(crate) async fn step(

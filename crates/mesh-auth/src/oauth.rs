@@ -4,13 +4,13 @@ use mesh_core::access::WITHHELD_PREFIX;
 use mesh_core::policy::{Claims, Issuer, IssuerOptions};
 use mesh_core::time::UnixMillis;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
-use reqwest::Url;
+use reqwest::{RequestBuilder, Url};
 use serde_json::Value;
 
 use crate::claims::flatten;
 use crate::discovery::Endpoints;
 use crate::error::AuthError;
-use crate::fetch::{FetchError, LazyClient, send_for_claims, send_for_json};
+use crate::fetch::{FetchError, LazyClient, send_for_claims, send_for_json, send_for_success};
 use crate::jwt::Jwt;
 
 /// A client that is registered with a provider.
@@ -28,8 +28,20 @@ impl OAuthClient<'_> {
         self.post(url, form).await
     }
 
+    /// Revokes a refresh token, and with it the user's grant (RFC 7009).
+    pub(crate) async fn revoke(&self, token: &str) -> Result<(), FetchError> {
+        let url = self.endpoints.revocation.as_ref();
+        let url = url.ok_or(FetchError::Endpoint("revocation_endpoint"))?;
+        let form = [("token", token), ("token_type_hint", "refresh_token")];
+        send_for_success(self.request(url, &form)?).await
+    }
+
     /// Sends `form` with the client's credentials.
     pub(crate) async fn post(&self, url: &Url, form: &[(&str, &str)]) -> Result<Value, FetchError> {
+        send_for_json(self.request(url, form)?).await
+    }
+
+    fn request(&self, url: &Url, form: &[(&str, &str)]) -> Result<RequestBuilder, FetchError> {
         let mut request = self.http.for_url(url)?.post(url.clone());
         let pair = |(name, value): &(&str, &str)| format!("{name}={}", percent_encode(value));
         let mut pairs: Vec<String> = form.iter().map(pair).collect();
@@ -43,7 +55,7 @@ impl OAuthClient<'_> {
             None => pairs.push(format!("client_id={id}")),
         }
         let request = request.header("content-type", "application/x-www-form-urlencoded");
-        send_for_json(request.body(pairs.join("&"))).await
+        Ok(request.body(pairs.join("&")))
     }
 }
 

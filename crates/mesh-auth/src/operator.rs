@@ -93,7 +93,7 @@ impl<'a> OperatorSignIn<'a> {
             .append_pair("scope", &self.settings.scopes.join(" "))
             .append_pair("state", state)
             .append_pair("nonce", &nonce_of(verifier))
-            .append_pair("code_challenge", &URL_SAFE_NO_PAD.encode(sha256(verifier.as_bytes())))
+            .append_pair("code_challenge", &challenge_of(verifier))
             .append_pair("code_challenge_method", "S256");
         let mut prompt = SignInPrompt::default();
         prompt.url = url.into();
@@ -105,15 +105,35 @@ impl<'a> OperatorSignIn<'a> {
     /// # Errors
     /// `SignInError` if it issues none.
     pub async fn begin_device(&self) -> Result<SignInPrompt, SignInError> {
+        self.begin_device_with_pkce("").await
+    }
+
+    /// Like [`Self::begin_device`], with the challenge of `verifier` unless that is empty.
+    ///
+    /// # Errors
+    /// `SignInError` if the provider issues no code.
+    pub async fn begin_device_with_pkce(
+        &self, verifier: &str,
+    ) -> Result<SignInPrompt, SignInError> {
         let (id, endpoints) = (self.client_id()?, self.endpoints().await?);
-        let unsupported = || invalid("the provider issues no device codes to this client");
-        let url = endpoints.device.as_ref().ok_or_else(unsupported)?;
-        let scope = self.settings.scopes.join(" ");
-        let response = match self.client(id, &endpoints).post(url, &[("scope", &scope)]).await {
+        let unsupported = |cause: &str| {
+            invalid(&format!("the provider issues no device codes to this client ({cause})"))
+        };
+        let url = endpoints.device.as_ref();
+        let url = url.ok_or_else(|| unsupported("it has no device_authorization_endpoint"))?;
+        let (scope, challenge) = (self.settings.scopes.join(" "), challenge_of(verifier));
+        let mut form = vec![("scope", scope.as_str())];
+        if !verifier.is_empty() {
+            form.extend([
+                ("code_challenge", challenge.as_str()),
+                ("code_challenge_method", "S256"),
+            ]);
+        }
+        let response = match self.client(id, &endpoints).post(url, &form).await {
             Err(FetchError::Status { code, .. })
                 if matches!(code.as_str(), "unauthorized_client" | "invalid_request") =>
             {
-                return Err(unsupported());
+                return Err(unsupported(&code));
             }
             response => response.map_err(|error| failure(&error))?,
         };
@@ -150,7 +170,19 @@ impl<'a> OperatorSignIn<'a> {
     /// # Errors
     /// Returns `SignInError`.
     pub async fn with_device_code(&self, code: &str) -> Result<Person, SignInError> {
-        self.redeem(&[("grant_type", DEVICE_GRANT), ("device_code", code)], None).await
+        self.with_device_code_and_pkce(code, "").await
+    }
+
+    /// Like [`Self::with_device_code`], for a code that was requested with `verifier`.
+    ///
+    /// # Errors
+    /// Returns `SignInError`.
+    pub async fn with_device_code_and_pkce(
+        &self, code: &str, verifier: &str,
+    ) -> Result<Person, SignInError> {
+        let mut form = vec![("grant_type", DEVICE_GRANT), ("device_code", code)];
+        form.extend(Some(("code_verifier", verifier)).filter(|_| !verifier.is_empty()));
+        self.redeem(&form, None).await
     }
 
     /// Returns the job that `jwt` was issued to.
@@ -236,6 +268,10 @@ impl<'a> OperatorSignIn<'a> {
     fn location(&self) -> Location {
         Location::of(&self.settings.issuer, &self.settings.options, self.settings.client.is_some())
     }
+}
+
+fn challenge_of(verifier: &str) -> String {
+    URL_SAFE_NO_PAD.encode(sha256(verifier.as_bytes()))
 }
 
 /// Binds the ID token to the holder of the verifier, also at a provider that ignores PKCE.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mesh_core::api::Condition;
 use mesh_core::policy::{ProxyOptions, Site};
 use mesh_core::resource::ServiceEdge;
-use mesh_core::secret::ApiKeyIndex;
+use mesh_core::secret::{ApiKeyIndex, Logout};
 use mesh_core::time::UnixMillis;
 use mesh_http::message::Fields;
 
@@ -127,6 +127,11 @@ impl AuthRuntime {
     /// whose logins fail.
     pub fn conditions(&self, now: UnixMillis) -> Vec<Condition> {
         [self.providers.conditions(now), self.relying_party.failures.conditions(now)].concat()
+    }
+
+    /// Waits for a logout whose grant the provider did not revoke, which the servers must learn of.
+    pub async fn next_logout(&self) -> Option<Logout> {
+        self.relying_party.next_logout().await
     }
 
     /// Decides what a gateway does with a request to `site`, which must be a site of `edge`.

@@ -10,7 +10,7 @@ use mesh_core::resource::ServiceEdge;
 use mesh_core::secret::{ApiKey, ApiKeyIndex};
 use mesh_core::time::UnixMillis;
 
-use crate::assertion::{LoginRecord, is_revoked};
+use crate::assertion::{LoginRecord, assertion_keys, is_revoked};
 use crate::claims::flatten;
 use crate::credential::{Credential, CredentialKind};
 use crate::error::AuthError;
@@ -105,7 +105,7 @@ impl Proof {
             }
             (Self::Assertion { site, public_key, start, .. }, UserSource::Site(listed)) => {
                 site == listed
-                    && edge.assertion_keys.get(site) == Some(public_key)
+                    && assertion_keys(edge, site).any(|key| key == public_key)
                     && !is_revoked(edge, site, &user.subject, *start)
             }
             (Self::ApiKey { set, .. }, UserSource::Keys(listed)) => set == listed,
@@ -193,10 +193,11 @@ fn verify_assertion(
         UserSource::Jwt(_) | UserSource::Keys(_) => None,
     });
     let site = site.ok_or(AuthError::Audience)?;
-    let Some(public_key) = edge.assertion_keys.get(&site).cloned() else {
-        return Err(AuthError::SiteUnavailable(site));
-    };
-    let login = LoginRecord::verify(&token, &public_key)?;
+    let mut verified = Err(AuthError::SiteUnavailable(site.clone()));
+    for key in assertion_keys(edge, &site) {
+        verified = verified.or_else(|_| Ok((LoginRecord::verify(&token, key)?, key.clone())));
+    }
+    let (login, public_key) = verified?;
     if is_revoked(edge, &site, &login.sub, login.session_start) {
         return Err(AuthError::Revoked);
     }

@@ -8,11 +8,16 @@
 
 mod conditions;
 mod path_variants;
+mod replay;
+mod summary;
 
 pub(crate) use conditions::ClaimPatterns;
 pub use conditions::{RequestContext, WITHHELD_PREFIX, is_withheld};
 pub(crate) use path_variants::PathCover;
+pub(crate) use replay::Replayed;
 use serde::{Deserialize, Serialize};
+pub use summary::AccessSummary;
+pub(crate) use summary::{AuthorizeSummary, Weakness};
 
 use crate::identity::{SpiffeId, TrustDomain};
 use crate::name::Datacenter;

@@ -9,6 +9,7 @@ mod events;
 mod extended;
 mod flows;
 mod groups;
+mod incidents;
 mod kek;
 mod keys;
 mod kv;
@@ -42,6 +43,7 @@ pub use events::*;
 pub use extended::*;
 pub use flows::*;
 pub use groups::*;
+pub use incidents::*;
 pub use kek::*;
 pub use keys::*;
 pub use kv::*;
@@ -49,8 +51,8 @@ pub use live::*;
 pub use node_catalog::*;
 pub use nodes::*;
 pub use peers::{
-    AcceptPeerRequest, AddPeerRequest, AddPeerResponse, ImportInfo, PeerFetchRequest,
-    PeerFetchResponse, PeerInfo,
+    AcceptPeerRequest, AddPeerRequest, AddPeerResponse, ImportInfo, MovePeerRequest,
+    PeerFetchRequest, PeerFetchResponse, PeerInfo, PeerReport,
 };
 pub use plan::*;
 pub use policy::*;

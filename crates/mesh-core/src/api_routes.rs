@@ -14,12 +14,14 @@ pub use spec::{ApiRouteSpec, Body, ExtendedRoute, JsonRoute, RouteSpec};
 
 use crate::api::*;
 use crate::catalog::{Instance, Node, NodePolicy};
+use crate::evidence::ExchangeReport;
 use crate::group::GroupSettings;
 use crate::kv::KvReply;
 use crate::name::AuthMethodName;
 use crate::peering::PeerMesh;
 use crate::recording::RecordingReport;
 use crate::rollout::OutcomeReport;
+use crate::secret::Logout;
 use crate::trust::Permission;
 use crate::usage::UsagePurge;
 use crate::why::{ExplainQuery, ExplainResponse, WhyHostQuery, WhyQuery, WhyResponse};
@@ -102,7 +104,7 @@ routes! {
         LintPolicy "POST" "/v1/policy/lint" Read false Json(LintRequest), Json(LintResponse), "Check policy files against the active policy without applying them, and list errors and warnings with their positions";
         SetMaintenance "PUT" "/v1/nodes/{node}/maintenance" Admin false Json(MaintenanceRequest), Json(WriteResponse), "Start or end the maintenance of an instance through its node's agent";
         WhoAmI "GET" "/v1/whoami" Read false Empty, Json(Identity), "Get the caller's name, role and permissions";
-        Rollouts "GET" "/v1/rollouts" Read false Empty, Json(RolloutList), "List rollouts with their step and the counts of stable and canary";
+        Rollouts "GET" "/v1/rollouts" Read false Empty, Json(RolloutList) + RolloutExtras, "List rollouts with their step and the counts of stable and canary";
         ChangeRollout "POST" "/v1/rollouts" WritePolicy false Json(RolloutRequest), Json(WriteResponse), "Pause, resume, promote, abort or retry a rollout";
         SetPolicyGates "POST" "/v1/policy/gates" WritePolicy false Json(PolicyGatesRequest), Json(WriteResponse), "Roll back the unconfirmed policy version early if it fails these gates";
         Secrets "GET" "/v1/secrets" Read false Empty, Json(Vec<SecretInfo>), "List secrets, without their values; filter by `service`";
@@ -153,6 +155,9 @@ routes! {
         Kek "GET" "/v1/kek" Read false Empty, Json(KekStatus), "List the key-encryption keys that the servers hold, and what each one encrypts";
         RotateKek "POST" "/v1/kek/rotate" Admin false Json(RotateKekRequest), Json(KekStatus), "Encrypt the CA's keys and all secrets with another key-encryption key";
         Releases "GET" "/v1/releases" Read false Empty, Json(Vec<ReleaseInfo>), "List the serving, retired and rejected releases of each service";
+        ReportExchanges "POST" "/v1/node/exchanges" Node false Json(ExchangeReport), Json(WriteResponse), "Add what the calling node's callers have observed of whole exchanges";
+        Exchanges "GET" "/v1/exchanges" Read false Empty, Json(ExchangesResponse), "Get what callers have observed of whole exchanges in the period `since` (up to six hours); filter by `service`";
+        Incidents "GET" "/v1/incidents" Read false Empty, Json(IncidentList), "List the problems with their severity, their context and the services that they affect";
         ReportOutcomes "POST" "/v1/node/outcomes" Node false Json(OutcomeReport), Json(WriteResponse), "Add the outcomes of the calling node's requests to stable and canary subsets";
         ReplaceSlot "POST" "/v1/scale/{service}/replace" WritePolicy false Json(ReplaceSlotRequest), Json(SlotReplacement), "Replace one instance of a pool without a failed request, or get the progress of that";
         PollPools "POST" "/v1/node/pools" Node false Json(PoolPoll), Json(Vec<SlotOrder>), "Get the instances that the calling node is to replace, and report its progress";
@@ -173,7 +178,9 @@ routes! {
         SetAuthMethod "PUT" "/v1/auth/methods/{method}" Admin false Json(SetAuthMethodRequest), Json(SetAuthMethodResponse), "Create or replace an auth method; a change ends its sessions";
         DeleteAuthMethod "DELETE" "/v1/auth/methods/{method}" Admin false Empty, Json(WriteResponse), "Delete an auth method, and end its sessions";
         SsoSessions "GET" "/v1/auth/sessions" Admin false Empty, Json(Vec<SsoSessionInfo>), "List the sessions of auth methods";
-        RevokeSessions "POST" "/v1/auth/revoke" Admin false Json(RevokeSessionsRequest), Json(WriteResponse), "End the sessions of a person or job";
+        RevokeSessions "POST" "/v1/auth/revoke" Admin false Json(RevokeSessionsRequest), Json(WriteResponse) + RevokeSessionsExtras, "End the sessions of a person or job, and the credentials that descend from them";
+        OwnedCredentials "GET" "/v1/auth/credentials" Admin false Empty, Json(Vec<OwnedCredential>), "List the credentials that descend from a session, with their owners";
+        ReportLogout "POST" "/v1/node/logouts" Node false Json(Logout), Json(WriteResponse), "End a user's session at a site of a gateway that the calling node hosts";
         SignInMethods "GET" "/v1/auth/sign-in" Public false Empty, Json(Vec<AuthMethodName>), "List the auth methods through which people sign in";
         BeginSignIn "POST" "/v1/auth/methods/{method}/begin" Public false Json(BeginSignInRequest), Json(SignInPrompt), "Get the provider's page on which a person signs in";
         SignIn "POST" "/v1/auth/methods/{method}/sign-in" Public false Json(SignInRequest), Json(SignInResponse), "Exchange a provider's code or a job's JWT for an API token";
@@ -181,6 +188,7 @@ routes! {
         Peers "GET" "/v1/peers" Read false Empty, Json(Vec<PeerInfo>), "List the peers with their state, exports and imports";
         CreatePeerToken "POST" "/v1/peers/{peer}/token" Admin false Json(AddPeerRequest), Json(AddPeerResponse), "Create the token with which another mesh becomes this peer";
         JoinPeer "POST" "/v1/peers/{peer}/join" Admin false Json(AddPeerRequest), Json(AddPeerResponse), "Become a peer of the mesh that created a token";
+        MovePeer "POST" "/v1/peers/{peer}/move" Admin false Json(MovePeerRequest), Json(WriteResponse), "Follow a peer's servers to new addresses";
         RemovePeer "DELETE" "/v1/peers/{peer}" Admin false Empty, Json(WriteResponse), "Remove a peer or its token, and close its connections";
         AcceptPeer "POST" "/v1/peering/accept" Public false Json(AcceptPeerRequest), Json(PeerMesh), "Add the calling mesh as a peer, using its token";
         PeerFetch "POST" "/v1/peering/fetch" Public false Json(PeerFetchRequest), Json(PeerFetchResponse), "Wait for changes to what this mesh exports to the peer whose server has signed the request";

@@ -13,11 +13,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-pub use attributes::InstanceAttributes;
+pub use attributes::{ContainerPlatform, InstanceAttributes};
 pub use consul::ConsulService;
 pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};
 pub(crate) use pool::pool_name;
-pub use pool::{POOL_KEY, SCALING_DOWN, WAKE_KEY};
+pub use pool::{CONTAINER_STOPPING, POOL_KEY, SCALING_DOWN, WAKE_KEY};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]

@@ -19,9 +19,11 @@ mod idle_pools;
 mod lower;
 mod mandatory;
 mod parts;
+mod peer_users;
 mod peering;
 mod released;
 mod rollout;
+mod standby;
 
 use std::net::SocketAddr;
 
@@ -105,6 +107,9 @@ pub fn routes(state: &MeshState, service: &ServiceName) -> Option<ServiceRoutes>
 }
 
 fn routes_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceRoutes> {
+    if let Some(import) = view.implicit_import(service) {
+        return implicit_routes(view, service, &import);
+    }
     let state = view.state;
     let entry = state.policy.services.get(service);
     let effective = view.effective_policy(service);
@@ -156,6 +161,24 @@ fn routes_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceRoute
         version: entry.map_or(0, |entry| entry.service_version),
         routes: compiled,
         outside: external.and_then(compile_external),
+    })
+}
+
+/// An implicit import has the settings of its service, whose routes have already been followed.
+fn implicit_routes(
+    view: PolicyView<'_>, name: &ServiceName, PeerService { peer, service }: &PeerService,
+) -> Option<ServiceRoutes> {
+    let mut own = routes_of(view, service)?;
+    own.balance.locality = None;
+    Some(ServiceRoutes {
+        service: name.clone(),
+        id: SpiffeId::service(&view.mesh.as_ref()?.trust_domain, peer, service),
+        revision: modified_of(view, &ResourceKey::Routes(name.clone())),
+        connect_timeout_ms: own.connect_timeout_ms.max(CONNECT_TIMEOUT_MS_DEFAULT),
+        fault: None,
+        routes: Vec::new(),
+        outside: None,
+        ..own
     })
 }
 
@@ -270,6 +293,10 @@ fn access_of(view: PolicyView<'_>, service: &ServiceName) -> Option<ServiceAcces
         limits: entry.map_or_else(Vec::new, |entry| compile_limits(entry)),
         path_allows: policy.map(|p| p.path_allows).unwrap_or_default(),
     };
+    if let Some(group) = view.group_sharing(service) {
+        let grants = access.rules.iter_mut().filter(|rule| rule.id.kind == RuleKind::Allow);
+        grants.for_each(|rule| group.widen(&mut rule.from));
+    }
     if access.mode == AccessMode::Audit {
         mandatory::enforce(&mut access, &view.pattern_rules(service), || view.exported_to(service));
     }

@@ -1,11 +1,16 @@
-//! Decides whether traffic works, from the catalog, the agents' reports and recent flows.
+//! Decides whether traffic works and what the cause is, from the catalog, the agents' reports, recent
+//! flows and the symptoms in whole exchanges.
 //!
 //! This module is the only place that does so. `mesh status`, `mesh doctor` and the
 //! `meshd_traffic_problems` metric all report its result, so they cannot disagree.
 
+mod causes;
+mod chains;
 mod conditions;
+mod context;
 mod egress;
 mod endpoints;
+mod headline;
 mod hosts;
 mod kv;
 mod old_agents;
@@ -16,6 +21,7 @@ mod rollouts;
 mod secrets;
 mod sites;
 mod sources;
+mod standbys;
 mod usage;
 mod warning;
 
@@ -23,21 +29,25 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 
+pub use causes::{Observed, find_causes};
 pub use conditions::{
-    FREQUENT_ELECTIONS, ISSUER_KEYS, REGISTRATION_FAILED, SITE_LOGIN, SITE_NOT_LISTENING,
-    STILL_SERVING, diagnose_hosts, diagnose_login, with_serving_hosts,
+    DISK_FULL, EGRESS_BYPASS, FREQUENT_ELECTIONS, IMPORT_UNREACHABLE, ISSUER_KEYS,
+    PEER_UNREACHABLE, PLAINTEXT_BYPASS, PLAINTEXT_UNVERIFIED, REGISTRATION_FAILED, SITE_LOGIN,
+    SITE_NOT_LISTENING, STILL_SERVING, diagnose_hosts, diagnose_login, with_serving_hosts,
 };
-pub use peers::describe_peers;
+pub use peers::{describe_observed_peers, describe_peers};
 pub use pools::diagnose_pools;
 pub use secrets::secret_users;
 pub use sites::describe_sites;
 pub use sources::source_state;
+pub use standbys::PeerEvidence;
 pub use warning::AgentWarning;
 
 use crate::api::{AgentStatus, Severity, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::flow::Flows;
 use crate::name::ServiceName;
+use crate::remedy::Remedy;
 use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 
@@ -93,7 +103,7 @@ pub enum ProblemKind {
     MissingUserSource,
     /// A stored rule has a matcher as the name of a claim.
     MisreadClaim,
-    /// A member of a clustered service is down, so connections to its address are refused.
+    /// At least half of the members of a clustered service are down.
     MemberDown,
     /// A release was rolled back, and is still deployed.
     RolloutRolledBack,
@@ -117,6 +127,16 @@ pub enum ProblemKind {
     FailedOver,
     /// Policy about a peer does not do what it seems to.
     PeerPolicy,
+    /// A clustered service has lost a member, and most of its members remain.
+    MemberLost,
+    /// A service, one of its routes or one of its instances fails some of its calls.
+    ElevatedErrors,
+    /// It takes much longer than usual.
+    SlowResponses,
+    /// A service makes far more calls than ever before.
+    TrafficSurge,
+    /// A service has stopped making the calls that it made steadily.
+    TrafficStopped,
 }
 
 impl ProblemKind {
@@ -154,6 +174,11 @@ impl ProblemKind {
         Self::StandbyBroken,
         Self::FailedOver,
         Self::PeerPolicy,
+        Self::MemberLost,
+        Self::ElevatedErrors,
+        Self::SlowResponses,
+        Self::TrafficSurge,
+        Self::TrafficStopped,
     ];
 
     /// Returns the stable name used in the API and in metrics.
@@ -171,6 +196,11 @@ impl ProblemKind {
             Self::MissingUserSource => "missing_user_source",
             Self::MisreadClaim => "misread_claim",
             Self::MemberDown => "member_down",
+            Self::MemberLost => "member_lost",
+            Self::ElevatedErrors => "elevated_errors",
+            Self::SlowResponses => "slow_responses",
+            Self::TrafficSurge => "traffic_surge",
+            Self::TrafficStopped => "traffic_stopped",
             Self::RolloutRolledBack => "rollout_rolled_back",
             Self::RolloutStalled => "rollout_stalled",
             Self::PoolAtMax => "pool_at_max",
@@ -233,13 +263,18 @@ impl ProblemKind {
             | Self::StandbyBroken
             | Self::FailedOver
             | Self::PeerPolicy
+            | Self::MemberLost
+            | Self::ElevatedErrors
+            | Self::SlowResponses
+            | Self::TrafficSurge
+            | Self::TrafficStopped
             | Self::MisreadClaim
             | Self::HostWarning => Severity::Warning,
         }
     }
 
-    fn problem(self, message: String, fix: String) -> TrafficProblem {
-        let kind = self.as_str().to_owned();
+    fn problem(self, message: String, fix: Remedy) -> TrafficProblem {
+        let (kind, fix) = (self.as_str().to_owned(), fix.into());
         TrafficProblem { kind, service: None, node: None, message, fix, since: None }
     }
 }
@@ -266,7 +301,8 @@ pub fn diagnose(
     called.extend(traffic.called.iter().filter(|name| has_endpoints(state, name)));
     let mut problems = hosts::problems(state, agents);
     let unavailable = endpoints::problems(state, &called);
-    let failing = requests::problems(state, &traffic.slots, &unavailable, is_visible);
+    let flows = requests::judge(state, &traffic.slots, UnixMillis(0), is_visible);
+    let failing = flows.unexplained_by(&unavailable);
     problems.extend(unavailable.into_iter().chain(failing));
     problems.sort_by_key(|one| ProblemKind::ALL.iter().position(|kind| kind.as_str() == one.kind));
     problems
@@ -275,11 +311,18 @@ pub fn diagnose(
 /// Returns the problems of sites, secrets, egress, peers, cluster members, rollouts, registry sources, metering and
 /// the KV store.
 pub fn diagnose_edge(state: &ClusterState, now: UnixMillis) -> Vec<TrafficProblem> {
+    diagnose_observed_edge(state, &PeerEvidence::default(), now)
+}
+
+/// Like [`diagnose_edge`], and judges imports and standbys by `evidence` too.
+pub fn diagnose_observed_edge(
+    state: &ClusterState, evidence: &PeerEvidence<'_>, now: UnixMillis,
+) -> Vec<TrafficProblem> {
     let of_sites = state.sites().flat_map(|site| sites::problems(state, site, now));
     of_sites
         .chain(secrets::problems(state))
         .chain(egress::problems(state))
-        .chain(peers::problems(state))
+        .chain(peers::problems(state, evidence))
         .chain(sites::missing_user_sources(state))
         .chain(sites::misread_claims(state))
         .chain(endpoints::down_members(state))
@@ -321,5 +364,7 @@ fn list<T: Display>(items: impl IntoIterator<Item = T>, separator: &str) -> Stri
     }
 }
 
+#[cfg(test)]
+mod causes_tests;
 #[cfg(test)]
 mod tests;

@@ -129,6 +129,20 @@ features! {
     Peers = (5, Ignores, "peers, imports and failover"),
 
     RevisionHash = (6, Ignores, "a reported state hash that changes only with the revision"),
+    CredentialOwners = (6, Ignores, "owners of credentials, and lasting tokens"),
+    ReportedLogouts = (6, Ignores, "logouts that reach all hosts of a gateway"),
+    ClientAuthentication = (6, Ignores, "client_auth and revocation_url of issuers"),
+    StandbyRules = (6, Denies, "comparing the rules of a service with those of its standbys"),
+    PeerMoves = (6, Ignores, "an admin's move of a peer's servers"),
+    SocketWatch = (6, Ignores, "reports of sockets that bypass the mesh"),
+    PortRanges = (6, Ignores, "ranges in ports and member_ports"),
+    HostConnectionLimit = (6, Ignores, "host_connection_limit"),
+    AccessGains = (6, Ignores, "the list of who gains access in a plan"),
+    CanaryStarts = (6, Ignores, "warmup and start_timeout of rollouts"),
+    Containers = (6, Ignores, "instances in containers"),
+    SamenessGroups = (6, Ignores, "[sameness_group], failover = false and an empty export"),
+    PeerUsers = (6, Ignores, "the logins, API keys and quotas of peers"),
+    ExportDetails = (6, Ignores, "the subsets, rollouts and cluster members of imports"),
     #[cfg(test)]
     SampleRestriction = (6, Denies, "a restriction that only tests have"),
     #[cfg(test)]

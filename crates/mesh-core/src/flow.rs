@@ -254,10 +254,14 @@ pub fn fold(flows: &mut Flows, max: usize) {
         }
         let excess = flows.len() - (max - max / 4);
         let rare = flows.iter().filter(|(key, _)| !is_folded(key));
-        let mut rare: Vec<(u64, Arc<FlowKey>)> =
-            rare.map(|(key, sums)| (sums.calls, Arc::clone(key))).collect();
+        let mut by_pair = BTreeMap::<_, usize>::new();
+        rare.clone().for_each(|(key, _)| *by_pair.entry((&key.src, &key.dst)).or_default() += 1);
+        // Pairs of services that have few flows come last, because the others have filled the table.
+        let has_few = |key: &FlowKey| by_pair.get(&(&key.src, &key.dst)) <= Some(&(max / 32));
+        let mut rare: Vec<(bool, u64, Arc<FlowKey>)> =
+            rare.map(|(key, sums)| (has_few(key), sums.calls, Arc::clone(key))).collect();
         rare.sort_unstable();
-        for (_, key) in rare.into_iter().take(excess) {
+        for (_, _, key) in rare.into_iter().take(excess) {
             if let Some(sums) = flows.remove(&key) {
                 flows.entry(Arc::new(fold_key(&key))).or_default().add(&sums);
             }

@@ -20,7 +20,9 @@ use std::sync::Arc;
 
 pub use gateway::{GatewayListeners, GatewayOptions};
 pub use identity::{IdentityConflict, identity_conflicts};
-pub use options::{Bridge, CheckLabel, CheckOptions, InstanceDefinition, InstanceOptions};
+pub use options::{
+    Bridge, CheckLabel, CheckOptions, ContainerOptions, InstanceDefinition, InstanceOptions,
+};
 pub use pool::{Pool, pool_overlaps};
 pub use print::{print, print_definitions};
 use serde::{Deserialize, Serialize};

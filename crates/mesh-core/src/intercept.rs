@@ -6,25 +6,53 @@
 
 mod cidr;
 mod forwarding;
+mod helper;
 mod members;
 mod nftables;
 mod rules;
+mod stale_entries;
 mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 pub(crate) use cidr::read_client_networks;
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
 pub use forwarding::with_forwarding_rules;
+pub use helper::{
+    HOLD_QUEUE, HOLD_SECONDS, HOLD_TTL, Handshake, HelperEvent, HelperRequest, hold_script,
+    stamp_script, stamped_user,
+};
 pub use members::{MEMBER_TABLE, MemberRules};
-pub use nftables::{TABLE, register_unit_script, unit_set, units_of, virtual_ip_script};
+pub use nftables::{
+    TABLE, bridge_port, register_unit_script, unit_set, units_of, virtual_ip_script,
+};
 pub use rules::{Caller, Verdict};
+pub use stale_entries::with_stale_entry_rules;
 pub use text::parse;
+pub(crate) use text::ports as read_ports;
 
 #[doc(hidden)]
 pub use crate::compat::intercept_aliases::*;
 use crate::name::ServiceName;
 use crate::unit::UnitPath;
+
+/// Returns the alias of a virtual IP, in [`Net::ALIASES`].
+pub fn alias_of(virtual_ip: Ipv4Addr) -> Ipv4Addr {
+    let [_, second, third, fourth] = virtual_ip.octets();
+    Ipv4Addr::new(240, second, third, fourth)
+}
+
+/// Returns the virtual IP of which `address` is the alias, or else `address`.
+pub fn without_alias(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(alias) if Net::ALIASES.contains(address) => {
+            let [_, second, third, fourth] = alias.octets();
+            Ipv4Addr::new(127, second, third, fourth).into()
+        }
+        other => other,
+    }
+}
 
 /// The user that `mesh-agent.service` runs as.
 pub const AGENT_USER: &str = "mesh-agent";

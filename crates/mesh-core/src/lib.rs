@@ -67,6 +67,7 @@ mod replicated;
 
 pub mod state;
 
+pub mod rollout_analysis;
 pub mod rotation_plan;
 
 pub mod resource;
@@ -84,6 +85,8 @@ pub mod inspect;
 pub mod quota;
 
 pub mod flow;
+
+pub mod evidence;
 
 pub mod recording;
 
@@ -110,6 +113,10 @@ pub mod api;
 pub mod api_routes;
 
 pub mod diagnosis;
+
+#[doc(hidden)]
+pub mod remedy;
+
 pub mod scale;
 
 pub mod query;

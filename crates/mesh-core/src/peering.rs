@@ -3,13 +3,22 @@
 //! State kind: *replicated*. Each side fetches what it imports from the other, so a peer never
 //! writes here, and everything that it sends is bounded.
 
-use std::collections::BTreeMap;
+mod details;
+mod users;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use details::ExportDetails;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
+pub use users::{
+    SealedUserUpdate, UserPart, UserPartId, UserUpdate, peer_login_name, peer_login_prefix,
+};
 
+use crate::access::AccessSummary;
 use crate::catalog::{KeyHash, ServiceGlob};
+use crate::feature::Feature;
 use crate::limits::REVOCATIONS_MAX;
 use crate::name::{Datacenter, ServiceName};
 use crate::peer_trust::PeerTrust;
@@ -24,11 +33,30 @@ pub struct PeerStore {
     pub(crate) peers: OrdMap<Datacenter, Arc<Peering>>,
     pub(crate) services: OrdMap<PeerService, Arc<ExportedService>>,
     pub(crate) invitations: OrdMap<Datacenter, Arc<Invitation>>,
+    /// What `[sameness_group]` calls this mesh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) own_name: Option<Datacenter>,
+    /// The end users of the peers that may vouch for any.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) users: OrdMap<(Datacenter, UserPartId), Arc<UserPart>>,
+    /// The API keys of peers that were revoked here, with the time.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) revoked_keys: OrdMap<(ServiceName, KeyHash), UnixMillis>,
 }
 
 impl PeerStore {
     pub(crate) fn is_empty(&self) -> bool {
-        self.peers.is_empty() && self.invitations.is_empty()
+        *self == Self::default()
+    }
+
+    /// Returns the newest feature that a release needs in order to read the store.
+    pub(crate) fn feature(&self) -> Feature {
+        let has_users = !(self.users.is_empty() && self.revoked_keys.is_empty());
+        let features = (self.peers.values().map(|peer| peer.mesh.feature()))
+            .chain([feature_of(self.services.values().map(Arc::as_ref))])
+            .chain(self.own_name.as_ref().map(|_| Feature::SamenessGroups))
+            .chain(has_users.then_some(Feature::PeerUsers));
+        Feature::newest(features).unwrap_or(Feature::Peers)
     }
 
     /// Returns the peer `name`.
@@ -44,6 +72,11 @@ impl PeerStore {
     /// Returns what its peer last said of the imported service `name`.
     pub fn service(&self, name: &PeerService) -> Option<&ExportedService> {
         self.services.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns the services of which anything is stored.
+    pub fn imported(&self) -> impl Iterator<Item = &PeerService> {
+        self.services.keys()
     }
 
     /// Returns the latest token for each name, which may be used or expired.
@@ -84,6 +117,9 @@ impl PeerHealth {
     /// The answer of a mesh to one that is not its peer.
     pub const REMOVED: &str = "it does not have this mesh as a peer";
 
+    /// Its answer to a request that was signed at another time than its own.
+    pub const CLOCKS_DIFFER: &str = "the clocks of the two meshes differ by more than 10 minutes";
+
     pub(crate) fn is_removed(&self) -> bool {
         self.fault.as_ref().is_some_and(|(_, error)| error == Self::REMOVED)
     }
@@ -106,6 +142,9 @@ pub struct PeerMesh {
     pub exports: Vec<ServiceName>,
     /// Whether its own fetching from the peer fails.
     pub is_stale: bool,
+    /// Its feature level. Omitted if either mesh is below level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub level: Option<u32>,
 }
 
 impl PeerMesh {
@@ -123,7 +162,17 @@ impl PeerMesh {
             servers,
             exports: Vec::new(),
             is_stale: false,
+            level: None,
         }
+    }
+
+    /// Returns whether it has `feature`, which is newer than level 5.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.level.is_some_and(|level| feature.is_supported_at(level))
+    }
+
+    fn feature(&self) -> Feature {
+        self.level.map_or(Feature::Peers, |_| Feature::ExportDetails)
     }
 
     /// Returns each size with its name and its limit.
@@ -164,11 +213,21 @@ pub struct ExportedService {
     pub denied: Vec<ServiceGlob>,
     /// Whether it has users from API keys or a site, whose credentials work only in one mesh.
     pub has_local_users: bool,
+    /// What its rules admit of the peer's services. Omitted below feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    pub access: Option<Arc<AccessSummary>>,
+    /// Its subsets, rollout and further ports. Omitted below feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    pub details: Option<Arc<ExportDetails>>,
 }
 
 impl ExportedService {
     /// The maximum number of endpoints. Usable ones come first.
     pub const ENDPOINTS_MAX: usize = 2048;
+    /// The most ports that the name of a service gets from one standby.
+    const PORTS_MAX: usize = 16;
     /// The maximum length of `allowed` and of `denied`.
     pub(crate) const CALLERS_MAX: usize = 1024;
 
@@ -180,7 +239,16 @@ impl ExportedService {
 
     /// Returns the number of its endpoints and callers, which is a measure of its size.
     pub fn items(&self) -> usize {
-        self.endpoints.len() + self.allowed.len() + self.denied.len()
+        let clauses = self.access.as_ref().map_or(0, |access| access.clauses());
+        let details = self.details.as_ref().map_or(0, |details| details.items());
+        self.endpoints.len() + self.allowed.len() + self.denied.len() + clauses + details
+    }
+
+    /// Returns the lowest of the ports that its instances listen on.
+    pub(crate) fn ports(&self) -> Vec<u16> {
+        let listening = self.endpoints.iter().filter(|one| !one.is_idle_pool());
+        let ports = BTreeSet::from_iter(listening.map(|one| one.port));
+        ports.into_iter().take(Self::PORTS_MAX).collect()
     }
 
     /// Returns the number of endpoints that can take traffic.
@@ -230,13 +298,35 @@ pub enum PeerChange {
     SetServices(UnixMillis, BTreeMap<ServiceName, Option<ExportedService>>),
     /// Records how fetching goes.
     SetHealth(PeerHealth),
-    /// Replaces the addresses of a peer that cannot be reached at its old ones.
+    /// Replaces the addresses of a peer, in the name of a server.
     Move(Vec<String>),
+    /// The same, in the name of an admin.
+    MoveByAdmin(Vec<String>),
+    /// Replaces parts of the end users of the peering that began at this time.
+    SetUsers(UnixMillis, Vec<SealedUserUpdate>),
 }
 
 impl PeerChange {
     /// Returns whether an admin makes this change, rather than a server.
     pub(crate) fn is_by_admin(&self) -> bool {
-        matches!(self, Self::Invite(_) | Self::Join(..) | Self::Remove)
+        matches!(self, Self::Invite(_) | Self::Join(..) | Self::Remove | Self::MoveByAdmin(_))
     }
+
+    pub(crate) fn feature(&self) -> Feature {
+        match self {
+            Self::MoveByAdmin(_) => Feature::PeerMoves,
+            Self::SetServices(_, services) => feature_of(services.values().flatten()),
+            Self::SetUsers(..) => Feature::PeerUsers,
+            Self::Accept(_, mesh) | Self::Join(mesh, _) | Self::SetMesh(mesh) => mesh.feature(),
+            Self::Invite(_) | Self::Remove | Self::SetHealth(_) | Self::Move(_) => Feature::Peers,
+        }
+    }
+}
+
+fn feature_of<'a>(services: impl Iterator<Item = &'a ExportedService>) -> Feature {
+    let features = services.flat_map(|service| {
+        let details = service.details.as_ref().map(|_| Feature::ExportDetails);
+        details.or(service.access.as_ref().map(|_| Feature::StandbyRules))
+    });
+    Feature::newest(features).unwrap_or(Feature::Peers)
 }

@@ -27,6 +27,7 @@ mod resilience;
 mod rollout;
 mod route_action;
 mod rule;
+mod sameness;
 mod scale;
 mod service;
 mod shared;
@@ -41,8 +42,8 @@ pub mod text;
 pub use assertion::PolicyTest;
 pub use balance::{Balance, Balancer, HashKey, Locality};
 pub use companions::{
-    AccountBinding, AcmeOptions, ClientCertificates, IssuerOptions, OptionsByRoute, RouteOptions,
-    RuleOptions, SiteOptions,
+    AccountBinding, AcmeOptions, ClientCertificates, IssuerOptions, OptionsByRoute, RolloutOptions,
+    RouteOptions, RuleOptions, SiteOptions,
 };
 pub use consul::{ConsulPolicy, KvPrefix, RegistrarGrant};
 pub(crate) use cors::origin;
@@ -65,7 +66,8 @@ pub use options::{
     EdgeChange, OnUnhealthy, ProxyOptions, ServiceOptions, is_http_upgrade, is_upgrade_protocol,
 };
 pub use pattern::Pattern;
-pub use peer::{Failover, PeerPolicy, PeerService};
+pub(crate) use peer::Callers;
+pub use peer::{Failover, FailoverBar, PeerPolicy, PeerService};
 pub use rate_limit::{InvalidLimit, Limit, LimitId, LimitKey, LimitScope, OnLoss, Rate};
 pub use resilience::{Circuit, Fallback, Hedge, Outlier, Resilience, Retry, RetryOn};
 pub use rollout::{CanarySplit, Gate, GateSet, InvalidGate, Rollout};
@@ -73,6 +75,7 @@ pub use route_action::{
     DirectResponse, HeaderChanges, Mirror, Redirect, Respond, Rewrite, RouteActions, Scheme,
 };
 pub use rule::{Mode, Rule, RuleId, RuleKind, Source};
+pub use sameness::{SamenessGroup, may_be_implicit_import, name_at};
 pub use scale::{ScalePolicy, ScaleTarget};
 use serde::{Deserialize, Serialize};
 pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
@@ -117,6 +120,8 @@ extension::added_tables! {
     Registrar(RegistrarGrant) = ConsulRegistrations,
     /// `[peer.NAME]`.
     Peer(PeerPolicy) = Peers,
+    /// `[sameness_group]`.
+    Sameness(SamenessGroup) = SamenessGroups,
 }
 
 /// A policy object.

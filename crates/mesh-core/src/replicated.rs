@@ -63,6 +63,8 @@ pub struct StateExtensions {
     pub(crate) sso: crate::sso::SsoStore,
     #[serde(skip_serializing_if = "crate::peering::PeerStore::is_empty")]
     pub(crate) peers: crate::peering::PeerStore,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) peer_usage: crate::state::PeerBalances,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }
@@ -79,14 +81,16 @@ impl StateExtensions {
         let withdrawals = (!self.withdrawn_keys.is_empty()).then_some(Feature::LastingWithdrawals);
         let is_itemized = self.secrets.iter().any(|(_, entry)| entry.items.is_some());
         let large = is_itemized.then_some(Feature::LargeEdges);
-        let releases = (!self.releases.is_empty()).then_some(Feature::ReleaseHistory);
+        let releases = Feature::newest(self.releases.values().map(|history| history.feature()));
         let shares = (!self.usage.days_kept_from.is_empty()).then_some(Feature::LedgerShares);
         let kv = (!self.kv.is_empty()).then_some(Feature::KvStore);
         let chains = (!self.upstream_chains.is_empty()).then_some(Feature::UpstreamCa);
-        let sso = (!self.sso.is_empty()).then_some(Feature::SingleSignOn);
-        let peers = (!self.peers.is_empty()).then_some(Feature::Peers);
-        let others =
-            [withdrawals, large, releases, shares, kv, chains, sso, peers].into_iter().flatten();
+        let sso = (!self.sso.is_empty()).then(|| self.sso.feature());
+        let peers = (!self.peers.is_empty()).then(|| self.peers.feature());
+        let usage = (!self.peer_usage.is_empty()).then_some(Feature::PeerUsers);
+        let others = [withdrawals, large, releases, shares, kv, chains, sso, peers, usage]
+            .into_iter()
+            .flatten();
         Feature::newest(features.chain(others)).unwrap_or(Feature::StateExtensions)
     }
 }

@@ -5,24 +5,28 @@
 
 mod counts;
 pub(crate) mod history;
-mod judge;
+pub(crate) mod judge;
 mod outcomes;
 mod progress;
 mod record;
+mod slice_report;
+pub(crate) mod slice_verdict;
+pub(crate) mod slices;
 
 pub use counts::{Breach, Comparison, Counts, GateReport, RolloutReport};
 pub use history::{Release, ReleaseHistory, ReleaseState};
 pub use judge::{BRAKE_EVIDENCE, GateVerdict, ROLLBACK_EVIDENCE, Tally};
 pub use outcomes::{
-    AttemptOutcome, ClientShares, OutcomeCount, OutcomeReport, OutcomeTally, OutcomeVerdict,
-    RunOutcomes, SubsetOutcomes,
+    ClientShares, OutcomeReport, OutcomeTally, OutcomeVerdict, RunOutcomes, SubsetOutcomes,
 };
 pub use progress::{Capacity, NextMove, Progress, WaitReason};
 pub use record::{
     RolloutAction, RolloutChange1, RolloutPhase, RolloutRecord, RolloutShares, TrialGates,
     WEIGHT_MAX,
 };
+pub use slice_report::SliceRow;
 
+pub use crate::evidence::{AttemptOutcome, OutcomeCount};
 pub use crate::policy::{CanarySplit, Gate, GateSet, Percent};
 
 #[cfg(test)]

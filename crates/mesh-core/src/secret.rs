@@ -13,7 +13,7 @@ pub use store::{SecretStore, ServiceSecrets, StoredSecret};
 
 use crate::catalog::KeyHash;
 pub use crate::name::secret_id::{InvalidSecretId, SecretId};
-use crate::name::{KeyName, KeySetName, ServiceName};
+use crate::name::{KeyName, KeySetName, ServiceName, SiteName};
 use crate::policy::Claims;
 use crate::time::UnixMillis;
 
@@ -128,4 +128,25 @@ pub struct ApiKey {
     pub created_at: UnixMillis,
     /// When it expires.
     pub expires_at: Option<UnixMillis>,
+}
+
+/// A logout that the identity provider did not confirm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Logout {
+    /// The site.
+    pub site: SiteName,
+    /// The user's `sub` claim.
+    pub subject: String,
+    /// When the session began. The user's sessions that began no later end.
+    pub session_start: UnixMillis,
+}
+
+impl Logout {
+    /// Creates the logout of one session.
+    pub fn new(site: SiteName, subject: String, session_start: UnixMillis) -> Self {
+        Self { site, subject, session_start }
+    }
 }

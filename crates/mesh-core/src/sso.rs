@@ -2,15 +2,18 @@
 //!
 //! A method is not policy: an operator must not write it, and a rollback must not bring it back.
 
+mod owner;
 mod settings;
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
+pub use owner::{Credential, CredentialOwner};
 use serde::{Deserialize, Serialize};
 pub use settings::{AuthSettings, Person};
 
 use crate::catalog::KeyHash;
+use crate::feature::Feature;
 use crate::name::{AuthMethodName, TokenId};
 use crate::revision::Revision;
 use crate::time::UnixMillis;
@@ -22,6 +25,8 @@ use crate::trust::{Role, SealedKey};
 pub struct SsoStore {
     pub(crate) methods: OrdMap<AuthMethodName, Arc<AuthMethod>>,
     pub(crate) sessions: OrdMap<TokenId, Arc<SsoSession>>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) owners: OrdMap<Credential, Arc<CredentialOwner>>,
 }
 
 impl SsoStore {
@@ -45,8 +50,21 @@ impl SsoStore {
         self.sessions.get(id).map(Arc::as_ref)
     }
 
+    /// Returns the credentials that descend from a session. Some may be gone or expired.
+    pub fn owners(&self) -> impl Iterator<Item = (&Credential, &CredentialOwner)> {
+        self.owners.iter().map(|(credential, owner)| (credential, owner.as_ref()))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.methods.is_empty() && self.sessions.is_empty()
+        self.methods.is_empty() && self.sessions.is_empty() && self.owners.is_empty()
+    }
+
+    /// Returns the newest feature that a release needs in order to read the store.
+    pub(crate) fn feature(&self) -> Feature {
+        match self.owners.is_empty() && self.sessions().all(|session| session.email.is_none()) {
+            true => Feature::SingleSignOn,
+            false => Feature::CredentialOwners,
+        }
     }
 }
 
@@ -78,6 +96,9 @@ pub struct SsoSession {
     pub name: String,
     /// Its `sub` claim.
     pub subject: String,
+    /// Its `email` claim, if that is not its name. It may be unverified, and grants nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub email: Option<String>,
     /// What it may do.
     pub role: Role,
     /// When it ends.
@@ -90,13 +111,13 @@ impl SsoSession {
         (id, secret): (TokenId, KeyHash), method: AuthMethodName, person: Person,
         expires_at: UnixMillis,
     ) -> Self {
-        let Person { name, subject, role } = person;
-        Self { id, secret, method, name, subject, role, expires_at }
+        let Person { name, subject, email, role } = person;
+        Self { id, secret, method, name, subject, email, role, expires_at }
     }
 
     /// Returns how the audit log and policy versions name it.
     pub fn author(&self) -> String {
-        format!("{}:{} (token:{})", self.method, self.name, self.id)
+        format!("{} (token:{})", CredentialOwner::of(self), self.id)
     }
 }
 
@@ -111,8 +132,24 @@ pub enum SsoChange {
     DeleteMethod(AuthMethodName),
     /// Starts a session, unless its method has changed since this revision.
     StartSession(Box<SsoSession>, Revision),
-    /// Ends the sessions with this name, subject or token ID.
+    /// Ends the sessions with this name, email, subject or token ID, and what descends from them.
     Revoke(String),
-    /// Ends the proposer's own session.
+    /// Ends the proposer's own session, and what descends from it.
     SignOut,
+    /// Lets a credential outlast the session that it descends from, and its owner's revocation.
+    MakeLasting(Credential),
+}
+
+impl SsoChange {
+    pub(crate) fn feature(&self) -> Feature {
+        match self {
+            Self::MakeLasting(_) => Feature::CredentialOwners,
+            Self::StartSession(session, _) if session.email.is_some() => Feature::CredentialOwners,
+            Self::SetMethod(..)
+            | Self::DeleteMethod(_)
+            | Self::StartSession(..)
+            | Self::Revoke(_)
+            | Self::SignOut => Feature::SingleSignOn,
+        }
+    }
 }

@@ -518,15 +518,14 @@ fn backend(
 ) -> Option<WhyBackend> {
     let mut rules = state.access(&service)?;
     state.deny_local_ids(&mut rules);
-    let is_import = state.import(&service).is_some();
+    let is_import = state.import_of(&service).is_some();
     rules.rules.retain(|_| !is_import);
     let routes = state.routes(&service)?;
     let has_gateway = routes.gateway().is_some();
     let (outside, tls) = routes.outside.map_or_else(Default::default, |outside| {
         (if has_gateway { Vec::new() } else { ExternalHost::expand(&outside.hosts) }, outside.tls)
     });
-    let is_trusted =
-        Inspector::new(Some(&rules), None, options(state, &service)).trusts_proxy(sent.caller);
+    let is_trusted = state.trusts_proxy(&rules, sent.caller);
     let mut headers = sent.http.map(|http| http.headers.to_vec()).unwrap_or_default();
     headers.retain(|(name, _)| is_trusted || !is_forwarding_header(name.as_bytes()));
     let http = sent.http.map(|http| HttpRequest { headers: &headers, ..http });
@@ -546,9 +545,7 @@ fn backend(
     }
     let endpoints = match has_gateway {
         true => state.egress_endpoints(&service),
-        false if is_import => {
-            state.imported(&service).map(|it| it.endpoints.clone()).unwrap_or_default()
-        }
+        false if is_import => state.imported_endpoints(&service).to_vec(),
         false => compile::endpoints(state, &service).endpoints,
     };
     let endpoints =
@@ -658,7 +655,10 @@ fn notes(
     let external =
         |name: &ServiceName| state.policy.services.get(name).is_some_and(|p| p.external.is_some());
     let absent = |name: &ServiceName| {
-        state.instances(name).next().is_none() && !external(name) && state.import(name).is_none()
+        state.instances(name).next().is_none()
+            && !external(name)
+            && state.import_of(name).is_none()
+            && state.counterparts(name).is_empty()
     };
     let is_local = peers::of_caller(state, caller).is_none();
     if let Some(discovery) = state.discovery(to) {

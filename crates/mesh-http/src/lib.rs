@@ -11,6 +11,7 @@ pub mod message;
 
 mod body;
 mod detect;
+mod dial;
 mod half_close;
 mod limits;
 #[cfg(any(test, feature = "testing"))]
@@ -25,6 +26,7 @@ use std::task::{Context, Poll};
 
 pub use body::{BodyError, BodyOutcome, RecvBody, Uploading};
 pub use detect::{DetectedProtocol, detect_protocol};
+pub use dial::{dial, dial_with};
 pub use framing::declared_length;
 use http::StatusCode;
 pub use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};
@@ -136,6 +138,20 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
     /// last data.
     fn cork(&self) {}
 
+    /// Starts or stops ignoring the peer, as a host that has been cut off would. The peer's own
+    /// keepalives and timeouts then apply.
+    fn set_silent(&self, _is_silent: bool) {}
+
+    /// Returns the socket, if the bytes travel on it as they are.
+    fn plain_socket(&self) -> Option<&tokio::net::TcpStream> {
+        None
+    }
+
+    /// Returns whether the peer's host has stopped responding. The first call starts keepalive probes.
+    fn probe_silence(&self) -> bool {
+        false
+    }
+
     /// After EOF, returns whether the peer only shut down its sending side and is still reading.
     /// Returns `None` if that cannot be determined.
     fn is_half_closed(&self) -> Option<bool> {
@@ -162,6 +178,18 @@ impl Transport for tokio::io::DuplexStream {}
 impl<T: Transport> Transport for Box<T> {
     fn abort(&self) {
         T::abort(self);
+    }
+
+    fn set_silent(&self, is_silent: bool) {
+        T::set_silent(self, is_silent);
+    }
+
+    fn plain_socket(&self) -> Option<&tokio::net::TcpStream> {
+        T::plain_socket(self)
+    }
+
+    fn probe_silence(&self) -> bool {
+        T::probe_silence(self)
     }
 
     fn cancel_abort(&self) {

@@ -211,6 +211,10 @@ impl BodySink {
         shared.with(|connection| connection.send_data(*id, data, end))
     }
 
+    pub(crate) fn poll_stalled(&self, cx: &Context<'_>) -> bool {
+        self.half.shared.poll_stalled(self.half.id, cx)
+    }
+
     pub(crate) fn batch_max(&self) -> usize {
         self.half.shared.with(|connection| connection.batch_max())
     }

@@ -241,6 +241,33 @@ impl Connection {
         self.last_opened_id
     }
 
+    /// Returns whether a stream above `id` is open and has no response yet.
+    pub(crate) fn awaits_response_above(&self, id: u32) -> bool {
+        self.role == Role::Client
+            && self.last_opened_id > id
+            && self.streams.iter().any(|(own, s)| *own > id && s.active && !s.recv.head_received)
+    }
+
+    /// Wakes the tasks of all byte streams.
+    pub(crate) fn wake_raw_streams(&mut self) {
+        self.streams.values_mut().filter(|stream| stream.raw).for_each(|stream| stream.wake());
+    }
+
+    /// Returns the bytes that have arrived and have not been read.
+    pub(crate) fn unread(&self) -> u32 {
+        self.unread
+    }
+
+    /// Changes to the windows for a long round trip.
+    pub(crate) fn widen(&mut self) {
+        let Limits { stream_window_max, connection_window, unread_max, .. } =
+            Limits::long_distance();
+        self.limits = Limits { stream_window_max, connection_window, unread_max, ..self.limits };
+        self.local_settings.connection_window = connection_window;
+        self.has_early_credit = true;
+        self.acknowledge();
+    }
+
     /// Makes a client open no more streams, and fails those above `established_id` that have no
     /// response yet with `cause`. A server does nothing, because only the client can retry.
     pub(crate) fn abandon_new_streams(&mut self, established_id: u32, cause: &LinkError) {

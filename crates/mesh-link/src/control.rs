@@ -42,6 +42,11 @@ impl LinkControl {
         self.0.with(|connection| connection.end(LinkError::Ended(code)));
     }
 
+    /// Returns the bytes that have arrived on all streams, and wait for their readers.
+    pub fn unread(&self) -> usize {
+        self.0.with(|connection| connection.unread()) as usize
+    }
+
     /// Returns the number of HTTP exchanges that were open when the link ended, without upgraded
     /// ones.
     pub fn interrupted_exchanges(&self) -> u32 {

@@ -6,6 +6,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -20,8 +21,12 @@ use crate::limits::{
     WRITES_PER_TURN,
 };
 use crate::output::Slices;
+use crate::round_trip::RoundTripTimer;
 use crate::settings::Limits;
 use crate::stall::{SendProgress, StallDetector};
+
+/// The longest silence before a PING on a link that has streams and survives outages.
+const BUSY_KEEPALIVE: Duration = Duration::from_secs(5);
 
 /// The configuration of a link.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +60,7 @@ impl Default for Config {
 pub(crate) fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>, Driver<IO>) {
     let connection = Connection::new(role, config.limits);
     let state = Mutex::new(LockedState { connection, driver_waker: None });
-    let shared = Arc::new(SharedLink { state });
+    let shared = Arc::new(SharedLink { state, is_stalled: AtomicBool::new(false) });
     let driver = Driver {
         io,
         shared: Arc::clone(&shared),
@@ -70,6 +75,7 @@ pub(crate) fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>,
         outcome: Ok(()),
         timers: None,
         stall: None,
+        round_trip: None,
     };
     (shared, driver)
 }
@@ -78,6 +84,7 @@ pub(crate) fn start<IO>(io: IO, role: Role, config: Config) -> (Arc<SharedLink>,
 #[derive(Debug)]
 pub(crate) struct SharedLink {
     state: Mutex<LockedState>,
+    is_stalled: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -96,6 +103,19 @@ impl SharedLink {
             driver.wake();
         }
         result
+    }
+
+    /// Returns whether the link is stalled. While it is, the end of that wakes the task of stream `id`.
+    pub(crate) fn poll_stalled(&self, id: u32, cx: &Context<'_>) -> bool {
+        let is_stalled = || self.is_stalled.load(Ordering::Relaxed);
+        is_stalled() && self.with(|link| link.poll_failed(id, cx).is_pending() && is_stalled())
+    }
+
+    fn set_stalled(&self, is_stalled: bool, connection: &mut Connection) {
+        if self.is_stalled.load(Ordering::Relaxed) != is_stalled {
+            self.is_stalled.store(is_stalled, Ordering::Relaxed);
+            connection.wake_raw_streams();
+        }
     }
 
     /// Ignores poisoning, because the state is plain data and each step of the connection is
@@ -128,6 +148,7 @@ pub struct Driver<IO> {
     outcome: Result<(), LinkError>,
     timers: Option<LinkTimers>,
     stall: Option<StallDetector<IO>>,
+    round_trip: Option<RoundTripTimer>,
 }
 
 impl<IO> Driver<IO> {
@@ -145,6 +166,12 @@ impl<IO> Driver<IO> {
     /// grow. It takes effect once the peer has announced minor version 2.
     pub fn grant_early_credit(&mut self) {
         self.shared.lock().connection.grant_early_credit();
+    }
+
+    /// Times the first round trips to the peer. If they are long, the link changes to
+    /// [`Limits::long_distance`] and grants early credit.
+    pub fn adapt_to_round_trip(&mut self) {
+        self.round_trip = Some(RoundTripTimer::default());
     }
 
     /// Returns the transport.
@@ -224,6 +251,10 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
                     let connection = &mut self.shared.lock().connection;
                     let (len, result) = (bytes.len(), connection.input(now.into_std(), bytes));
                     bytes_read += len;
+                    if let Some(stall) = &mut self.stall {
+                        stall.note_read(now, connection);
+                    }
+                    self.round_trip.take_if(|timer| timer.step(now, connection));
                     result.map(|()| len)
                 }
                 Poll::Ready(Err(error)) => return self.fail(LinkError::Io(error.kind())),
@@ -369,10 +400,17 @@ impl<IO: AsyncBufRead + AsyncWrite + Unpin> Driver<IO> {
             let now = Instant::now();
             let next = {
                 let connection = &mut shared.lock().connection;
-                let next = timers.check(now, config, connection, closing);
+                let mut config = *config;
+                if self.stall.is_some() && connection.active() > 0 {
+                    config.keepalive = config.keepalive.map(|idle| idle.min(BUSY_KEEPALIVE));
+                }
+                let next = timers.check(now, &config, connection, closing);
                 match &mut self.stall {
                     Some(stall) if !closing && connection.greeted() => {
-                        stall.check(now, next, &self.io, connection)
+                        let next = stall.check(now, next, &self.io, connection);
+                        shared.set_stalled(stall.is_stalled(), connection);
+                        timers.ping_queued |= std::mem::take(&mut stall.has_queued);
+                        next
                     }
                     Some(_) | None => next,
                 }
@@ -472,6 +510,8 @@ impl<IO> Driver<IO> {
 
 impl<IO> Drop for Driver<IO> {
     fn drop(&mut self) {
-        self.shared.lock().connection.end(LinkError::Dropped);
+        let connection = &mut self.shared.lock().connection;
+        connection.end(LinkError::Dropped);
+        self.shared.set_stalled(false, connection);
     }
 }

@@ -18,6 +18,7 @@ mod head;
 mod limits;
 mod output;
 mod read_buffer;
+mod round_trip;
 mod settings;
 mod stall;
 mod stream;

@@ -3,6 +3,9 @@
 //! A stalled link takes no new streams, and fails those that were opened around the time it
 //! stalled, so that they are retried elsewhere. Established streams wait for the peer timeout, as a
 //! direct TCP connection would wait for the network to return.
+//!
+//! TCP's acknowledgments reveal an outage soonest, but a relay on the path may send them. Only what
+//! the peer itself sends counts as progress.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,6 +22,12 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// `PROBE_INTERVAL` later.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(4);
 
+/// How long a link may receive without sending anything. The peer's PING may be queued behind data.
+const UNANSWERED_MAX: Duration = Duration::from_secs(2);
+
+/// A transport that delivers this much in one `PROBE_INTERVAL`, and has more, is working off a backlog.
+const BACKLOG_BYTES_MIN: u64 = 4 << 10;
+
 /// Returns the bytes that the peer's transport has acknowledged so far, and whether more are
 /// outstanding. `None` if that is unknown.
 pub type SendProgress<IO> = fn(&IO) -> Option<(u64, bool)>;
@@ -34,8 +43,16 @@ pub(crate) struct StallDetector<IO> {
     stalled_since: Option<Instant>,
     /// The highest stream ID at the last probe.
     probed_id: u32,
-    /// The highest stream ID that was opened well before the transport last made progress.
+    /// The highest stream ID that was opened well before the link last made progress.
     established_id: u32,
+    /// Whether anything has arrived since the last probe.
+    has_heard: bool,
+    /// When the first input after the last output arrived.
+    unanswered_since: Option<Instant>,
+    /// Until when a missing PONG is put down to a backlog. Older peers are silent while they receive.
+    backlog_until: Option<Instant>,
+    /// Whether a check has queued a frame that the driver has not seen.
+    pub(crate) has_queued: bool,
 }
 
 impl<IO> StallDetector<IO> {
@@ -51,12 +68,29 @@ impl<IO> StallDetector<IO> {
             stalled_since: None,
             probed_id: 0,
             established_id: 0,
+            has_heard: false,
+            unanswered_since: None,
+            backlog_until: None,
+            has_queued: false,
         }
     }
 
     /// Records that the transport was given data.
     pub(crate) fn note_write(&mut self) {
         self.next_probe_at.get_or_insert_with(|| Instant::now() + PROBE_INTERVAL);
+        self.unanswered_since = None;
+    }
+
+    /// Records that input has arrived.
+    pub(crate) fn note_read(&mut self, now: Instant, connection: &mut Connection) {
+        self.has_heard = true;
+        if now >= *self.unanswered_since.get_or_insert(now) + UNANSWERED_MAX {
+            connection.acknowledge();
+        }
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled_since.is_some()
     }
 
     /// Takes the result of the link's other `deadlines`, and returns the time of the next check.
@@ -68,8 +102,13 @@ impl<IO> StallDetector<IO> {
         connection: &mut Connection,
     ) -> Result<Instant, LinkError> {
         if self.next_probe_at.is_some_and(|at| now >= at) {
-            self.probe(now, io, connection.last_opened_id());
+            self.probe(now, io, connection);
         }
+        let has_backlog = self.backlog_until.is_some_and(|until| now < until);
+        let deadlines = deadlines.or_else(|cause| match has_backlog {
+            true => Ok(now + PROBE_INTERVAL),
+            false => Err(cause),
+        });
         let is_stuck = self.unacknowledged_since.is_some_and(|at| now >= at + UNACKNOWLEDGED_MAX);
         let cause = match deadlines {
             Ok(next) if !is_stuck => {
@@ -90,16 +129,28 @@ impl<IO> StallDetector<IO> {
         Ok(self.next_probe_at.unwrap_or(now + PROBE_INTERVAL))
     }
 
-    fn probe(&mut self, now: Instant, io: &IO, last_id: u32) {
+    fn probe(&mut self, now: Instant, io: &IO, connection: &mut Connection) {
         let (acknowledged, is_outstanding) = (self.send_progress)(io).unwrap_or_default();
-        if is_outstanding && acknowledged == self.acknowledged_bytes {
+        let delivered = acknowledged.saturating_sub(self.acknowledged_bytes);
+        let has_heard = std::mem::take(&mut self.has_heard);
+        if is_outstanding && delivered == 0 {
             self.unacknowledged_since.get_or_insert(now - PROBE_INTERVAL);
         } else {
             self.unacknowledged_since = None;
-            self.established_id = if is_outstanding { self.probed_id } else { last_id };
+            if has_heard {
+                self.established_id = self.probed_id;
+            }
         }
-        (self.acknowledged_bytes, self.probed_id) = (acknowledged, last_id);
-        self.next_probe_at = is_outstanding.then(|| now + PROBE_INTERVAL);
+        if is_outstanding && delivered >= BACKLOG_BYTES_MIN {
+            self.backlog_until = Some(now + UNACKNOWLEDGED_MAX);
+        }
+        (self.acknowledged_bytes, self.probed_id) = (acknowledged, connection.last_opened_id());
+        let is_in_doubt = connection.awaits_response_above(self.established_id);
+        if is_in_doubt && !has_heard && !connection.awaits_pong() {
+            connection.ping();
+            self.has_queued = true;
+        }
+        self.next_probe_at = (is_outstanding || is_in_doubt).then(|| now + PROBE_INTERVAL);
     }
 }
 

@@ -87,6 +87,12 @@ impl LinkStream {
         Poll::Ready(Ok(len))
     }
 
+    /// Returns whether the other agent has stopped responding. A task that waits for this stream is
+    /// woken when that changes.
+    pub fn poll_stalled(&self, cx: &Context<'_>) -> bool {
+        self.sink.poll_stalled(cx)
+    }
+
     /// Returns the number of bytes that the stream would accept at once if its queue were empty.
     pub fn appetite(&self) -> usize {
         self.sink.queue_max()

@@ -51,9 +51,18 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
 
     /// Like `admit`, and calls `on_evict` if the new slot is evicted later.
     pub fn admit_with(&self, owner: K, on_evict: impl FnOnce() + Send + 'static) -> Slot<K> {
+        self.admit_sparing(owner, 0, on_evict)
+    }
+
+    /// Like `admit_with`, but evicts from no owner that holds at most `spared` slots. The pool then
+    /// grows beyond its size, so the caller must make room in another way.
+    pub fn admit_sparing(
+        &self, owner: K, spared: usize, on_evict: impl FnOnce() + Send + 'static,
+    ) -> Slot<K> {
         let (held, receiver) = watch::channel(());
         let mut table = lock(&self.table);
-        let evicted = if table.entries.len() >= self.max { table.evict_above(0) } else { None };
+        let is_full = table.entries.len() >= self.max;
+        let evicted = if is_full { table.evict_above(spared) } else { None };
         table.clock += 1;
         let id = table.clock;
         let on_evict = Box::new(on_evict);
@@ -83,6 +92,11 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
         let Some(entry) = evicted else { return false };
         self.close(entry);
         true
+    }
+
+    /// Returns how many slots must be freed before another one fits.
+    pub fn shortage(&self) -> usize {
+        (lock(&self.table).entries.len() + 1).saturating_sub(self.max)
     }
 
     /// Returns the number of slots that `owner` holds.

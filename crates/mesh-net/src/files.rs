@@ -83,6 +83,15 @@ pub fn write_for_group(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     write_parts(path, 0o640, &[bytes])
 }
 
+/// Like [`write_atomic`], for the file of another program. It keeps its mode, and a new one gets 0644.
+///
+/// # Errors
+/// As [`write_atomic`].
+pub fn write_like(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    let mode = fs::metadata(path).map_or(0o644, |found| found.permissions().mode() & 0o777);
+    write_parts(&fs::canonicalize(path).unwrap_or_else(|_| path.to_owned()), mode, &[bytes])
+}
+
 /// Like `write_atomic`, but adds a checksum for `read_checked`.
 ///
 /// # Errors

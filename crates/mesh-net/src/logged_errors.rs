@@ -10,6 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mesh_core::api::Condition;
 use mesh_core::redact::redact;
+use mesh_core::remedy;
 use mesh_core::time::UnixMillis;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
@@ -73,12 +74,7 @@ impl LoggedError {
             Some(fix) => Condition::warning(KIND, None, format!("{unit}: {text}"), fix.clone()),
             None if age < ended_after && self.last.since(since) >= RECURRING_MS => {
                 let message = format!("{unit} has kept logging an error since {since}: {text}");
-                Condition::warning(
-                    KIND,
-                    None,
-                    message,
-                    format!("`journalctl -u {unit} -p err` there has the details"),
-                )
+                Condition::warning(KIND, None, message, remedy::read_errors(unit).into())
             }
             None => {
                 Condition::notice(KIND, None, format!("{unit} logged an error at {since}: {text}"))

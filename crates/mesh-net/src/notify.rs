@@ -72,11 +72,25 @@ pub fn status(text: &str) {
     send(&[NotifyState::Status(&line)], REPEATED_TIMEOUT);
 }
 
-/// Pings the systemd watchdog at a third of its timeout, whenever `healthy` returns true.
+/// The watchdog's timeout after [`hasten_watchdog`].
+const HASTENED_WATCHDOG: Duration = Duration::from_secs(12);
+
+/// Has systemd end this service within 12 seconds if it freezes, for as long as the service runs.
+pub fn hasten_watchdog() {
+    static HASTENED: std::sync::Once = std::sync::Once::new();
+    if sd_notify::watchdog_enabled().is_some_and(|limit| limit > HASTENED_WATCHDOG) {
+        let limit = NotifyState::WatchdogUsec(HASTENED_WATCHDOG.as_micros() as u32);
+        HASTENED.call_once(|| send(&[limit], ONE_SHOT_TIMEOUT));
+    }
+}
+
+/// Pings the systemd watchdog often enough for either timeout, whenever `healthy` returns true.
 ///
 /// Returns immediately if no watchdog is configured, and otherwise runs until dropped.
 pub async fn watchdog<F: Future<Output = bool>>(healthy: impl Fn() -> F) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return };
+    // An earlier process of the service may have hastened it.
+    let limit = limit.min(HASTENED_WATCHDOG / 2);
     let mut ticks = tokio::time::interval((limit / 3).max(Duration::from_millis(1)));
     loop {
         ticks.tick().await;

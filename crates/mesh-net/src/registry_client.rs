@@ -93,13 +93,23 @@ pub enum RegistryError {
 #[derive(Debug)]
 pub struct RegistryClient {
     access: RegistryAccess,
+    socket: Option<PathBuf>,
     client: Mutex<Option<Client>>,
 }
 
 impl RegistryClient {
     /// Creates a client without reading any file.
     pub fn new(access: RegistryAccess) -> Self {
-        Self { access, client: Mutex::default() }
+        Self { access, socket: None, client: Mutex::default() }
+    }
+
+    /// Creates a client of a server on a Unix socket, such as a container engine. Its requests have no
+    /// time limit, because a stream of events lasts.
+    pub fn on_socket(path: &Path) -> Option<Self> {
+        let url = Url::parse("http://localhost").ok()?;
+        let (token_file, token, identity) = (None, None, None);
+        let access = RegistryAccess { url, token_file, token, ca: PathBuf::new(), identity };
+        Some(Self { socket: Some(path.to_owned()), ..Self::new(access) })
     }
 
     /// Requests the base URL with further path `segments` and `query` parameters.
@@ -124,7 +134,8 @@ impl RegistryClient {
         if !sent.as_ref().is_ok_and(|response| response.status() != StatusCode::UNAUTHORIZED) {
             *self.lock() = None;
         }
-        let server = self.access.server();
+        let server =
+            self.socket.as_ref().map_or(self.access.server(), |it| it.display().to_string());
         let inner = sent.map_err(|error| request_error(&server, error))?;
         RegistryResponse { server, inner, buffer: Vec::new() }.check(token.as_deref()).await
     }
@@ -144,15 +155,17 @@ impl RegistryClient {
         if let Some(client) = &*cached {
             return Ok(client.clone());
         }
-        let client = Client::builder()
+        let builder = Client::builder()
             .tls_backend_preconfigured(tls_config(&self.access)?)
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("mesh/", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT)
-            .build()
-            .map_err(|error| request_error(&self.access.server(), error))?;
+            .connect_timeout(CONNECT_TIMEOUT);
+        let client = match &self.socket {
+            Some(path) => builder.unix_socket(path.as_path()),
+            None => builder.timeout(REQUEST_TIMEOUT),
+        };
+        let client = client.build().map_err(|error| request_error(&self.access.server(), error))?;
         Ok(cached.insert(client).clone())
     }
 

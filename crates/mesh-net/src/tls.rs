@@ -8,6 +8,7 @@
 
 mod config;
 mod error;
+mod files;
 mod profile;
 mod svid;
 mod trust;
@@ -20,6 +21,7 @@ pub use config::{
 };
 pub(crate) use error::find_rustls_error;
 pub use error::{TlsError, WrongPeer, describe};
+pub use files::{CertificateFiles, LoadedCertificate};
 pub use profile::{PeerIdentity, peer_identity};
 use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, SupportedCipherSuite};

@@ -1,14 +1,16 @@
 //! Workload attestation: asks the kernel who owns a local connection and maps the owner to a
 //! service.
 //!
-//! The kernel is queried at accept time, before any byte is read. Once a client has closed its
-//! socket, the owner can no longer be determined, although the data that it sent is still readable.
+//! The kernel is queried at accept time, before any byte is read. `closed` keeps that possible for a
+//! client that has already closed its socket.
 
 mod cgroups;
+mod closed;
 mod kernel;
 mod matching;
 mod refusals;
 mod sockets;
+mod starts;
 mod users;
 
 use std::io;
@@ -20,9 +22,12 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use cgroups::{CgroupIndex, CgroupLookup};
+pub use closed::hold_back_fins;
+pub(crate) use closed::{kernel_keeps_users, release_fin};
 use kernel::SockDiagPool;
 pub use matching::{AttestedCaller, Caller, CallerCgroup, CallerRule, Uid, UnknownReason, resolve};
 use mesh_core::api::Condition;
+use mesh_sys::sock_diag::TcpState;
 use refusals::Refusals;
 pub use sockets::{SocketLister, SocketsError};
 pub use users::{GETENT_TIMEOUT, UserError, uid_of};
@@ -44,7 +49,7 @@ pub struct Callers {
 struct RuleIndex {
     rules: Vec<CallerRule>,
     /// `None` if no cgroup v2 tree is mounted. Never locked across an await.
-    units: Option<Mutex<CgroupIndex>>,
+    units: Option<Arc<Mutex<CgroupIndex>>>,
 }
 
 /// An error while setting up workload attestation.
@@ -119,6 +124,21 @@ impl Callers {
         self.refusals.notices(Instant::now(), list_units)
     }
 
+    /// Returns who owns the socket that `info` describes.
+    pub fn owner_of(&self, info: &mesh_sys::sock_diag::SocketInfo) -> Caller {
+        self.caller_at(Some(info.uid), info.cgroup_id, false)
+    }
+
+    /// Returns whether a local socket at `client` is still trying to connect to `server`.
+    pub(crate) fn is_connecting(&self, client: SocketAddr, server: SocketAddr) -> bool {
+        self.sock_diag.state(client, server) == Some(TcpState::SYN_SENT)
+    }
+
+    /// Returns whether a socket of this host listens on `address`.
+    pub(crate) fn has_listener(&self, address: SocketAddr) -> bool {
+        self.sock_diag.state(address, (address.ip(), 0).into()) == Some(TcpState::LISTEN)
+    }
+
     /// Records that a request or connection was refused because of who made it.
     pub(crate) fn record_refusal(&self, uid: Option<u32>, reason: String) {
         self.refusals.record(uid, reason, Instant::now());
@@ -147,19 +167,32 @@ impl Callers {
             Ok(owner) => owner,
             Err(reason) => return Caller::Unknown { reason },
         };
+        let is_closed = owner.inode == 0;
+        let uid = match is_closed && !kernel_keeps_users() {
+            true => closed::stamped_user(accepted),
+            false => Some(owner.uid),
+        };
+        let caller = self.caller_at(uid, owner.cgroup_id, is_closed);
+        if let (Caller::Other { uid }, Some(id)) = (&caller, owner.cgroup_id) {
+            self.refusals.note_cgroup(*uid, id);
+        }
+        caller
+    }
+
+    /// Returns the owner of a socket. The cgroup of one that `is_closed` may be gone.
+    fn caller_at(&self, uid: Option<u32>, cgroup_id: Option<u64>, is_closed: bool) -> Caller {
         let rule_index = self.rule_index.load();
-        let found = rule_index.find(owner.cgroup_id);
+        let found = rule_index.find(cgroup_id, is_closed);
         let cgroup = match &found {
             Some(CgroupLookup::At(path)) => CallerCgroup::At(path),
             Some(CgroupLookup::Elsewhere) => CallerCgroup::Elsewhere,
             Some(CgroupLookup::Unresolved) => CallerCgroup::Unresolved,
             None => CallerCgroup::Unavailable,
         };
-        let caller = resolve(AttestedCaller { uid: owner.uid, place: cgroup }, &rule_index.rules);
-        if let (Caller::Other { uid }, Some(id)) = (&caller, owner.cgroup_id) {
-            self.refusals.note_cgroup(*uid, id);
+        match uid {
+            Some(uid) => resolve(AttestedCaller { uid, place: cgroup }, &rule_index.rules),
+            None => matching::resolve_any_user(cgroup, &rule_index.rules),
         }
-        caller
     }
 }
 
@@ -167,16 +200,19 @@ impl RuleIndex {
     fn new(cgroup_root: Option<&PathBuf>, rules: Vec<CallerRule>) -> Self {
         let units = rules.iter().filter_map(|rule| rule.unit.clone()).collect();
         let index = cgroup_root.map(|root| CgroupIndex::new(root.clone(), units, Instant::now()));
-        Self { rules, units: index.map(Mutex::new) }
+        Self { rules, units: index.map(CgroupIndex::into_shared) }
     }
 
     /// Looks up a cgroup. Returns `None` if units cannot be identified.
-    fn find(&self, cgroup: Option<u64>) -> Option<CgroupLookup> {
+    fn find(&self, cgroup: Option<u64>, may_be_gone: bool) -> Option<CgroupLookup> {
         let index = self.units.as_ref()?;
         let id = cgroup?;
         // A panic in the index leaves at worst a half-filled map, which the next walk replaces.
         let mut index = index.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(index.find(id, Instant::now()))
+        Some(match may_be_gone {
+            true => index.find_if_seen(id, Instant::now()),
+            false => index.find(id, Instant::now()),
+        })
     }
 }
 

@@ -25,6 +25,7 @@ use replay::ReplayReader;
 use tee::MirrorTee;
 
 use crate::connection::tracker::Registration;
+use crate::exchanges::TurnTimer;
 use crate::http::headers;
 use crate::state::meters::MeteredRequest;
 use crate::tcp::throttle::BandwidthThrottle;
@@ -170,10 +171,10 @@ impl ProxyBody {
 
     /// For a 101 response, returns the upgraded connection and the guard that counts it as in
     /// flight.
-    pub(crate) fn into_switched(self) -> Option<(Box<UpgradedStream>, Option<InFlight>)> {
+    pub(crate) fn into_switched(self) -> Option<(Box<UpgradedStream>, Option<Box<InFlight>>)> {
         let BodyState { source, in_flight, .. } = *self.0?;
         match source {
-            BodySource::Upgraded(upgraded) => Some((upgraded, in_flight)),
+            BodySource::Upgraded(upgraded) => Some((upgraded, in_flight.map(Box::new))),
             BodySource::Caller(_)
             | BodySource::App(_)
             | BodySource::Link(_)
@@ -183,7 +184,10 @@ impl ProxyBody {
     }
 
     /// Keeps the request counted as in flight until this body is dropped.
-    pub(crate) fn with_in_flight(mut self, in_flight: InFlight) -> Self {
+    pub(crate) fn with_in_flight(mut self, mut in_flight: InFlight) -> Self {
+        if self.is_end() {
+            in_flight.record_end();
+        }
         self.state_mut().in_flight = Some(in_flight);
         self
     }
@@ -239,6 +243,13 @@ impl ProxyBody {
                 remaining.or_else(|| self.is_end().then_some(0))
             }
             Some(_) | None => self.length(),
+        }
+    }
+
+    /// For a 101 response, makes `turns` follow the upgraded connection.
+    pub(crate) fn time_turns(&mut self, turns: Option<Box<TurnTimer>>) {
+        if let BodySource::Upgraded(upgraded) = &mut self.state_mut().source {
+            upgraded.turns = turns;
         }
     }
 
@@ -374,8 +385,10 @@ impl BodyState {
         let is_consequence =
             matches!(&part, Poll::Ready(Some(Err(error))) if self.report_failure(error));
         match (&part, &mut self.in_flight) {
-            _ if is_consequence => {}
-            (Poll::Ready(Some(Ok(part))), Some(in_flight)) => in_flight.observe_part(part),
+            (_, Some(in_flight)) if is_consequence => in_flight.record_end(),
+            (Poll::Ready(Some(Ok(part))), Some(in_flight)) => {
+                in_flight.observe_part(part, self.source.is_end());
+            }
             (
                 Poll::Ready(Some(Err(BodyError::IdleTimeout | BodyError::MaxDuration))),
                 Some(in_flight),
@@ -385,6 +398,7 @@ impl BodyState {
             (Poll::Ready(Some(Err(error))), Some(in_flight)) if !ProxyBody::is_withdrawn(error) => {
                 in_flight.record_aborted();
             }
+            (Poll::Ready(_), Some(in_flight)) => in_flight.record_end(),
             _ => {}
         }
         if let (Some(byte_counter), Poll::Ready(Some(part))) = (&self.byte_counter, &part) {

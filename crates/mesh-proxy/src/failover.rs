@@ -12,7 +12,9 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use mesh_core::api::Condition;
+use mesh_core::diagnosis::{IMPORT_UNREACHABLE, PEER_UNREACHABLE};
 use mesh_core::name::ServiceName;
+use mesh_core::remedy;
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_http::message::Fields;
 use mesh_link::{Code, LinkError, Target, TcpOpen};
@@ -43,7 +45,7 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
     let (mut changed, mut probes) = (shared.config.changed(), FuturesUnordered::new());
     let (mut sites, mut called) = (BTreeMap::<ServiceName, Site>::new(), BTreeSet::new());
     loop {
-        let (config, doubts) = (shared.config.load_active(), shared.failover.take_doubts());
+        let (config, doubts) = (shared.config.load_active(), shared.config.failover.take_doubts());
         let now = u64::try_from(origin.elapsed().as_millis()).unwrap_or(u64::MAX);
         called.extend(doubts.iter().cloned());
         called.retain(|name| config.snapshot.routes.contains_key(name));
@@ -94,7 +96,7 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
             .iter_mut()
             .filter(|(name, _)| !served.contains(name))
             .for_each(|(_, one)| one.down.clear());
-        shared.failover.publish(verdicts, conditions);
+        shared.config.failover.publish(verdicts, conditions);
         drop((config, declared));
 
         // This thread also carries requests.
@@ -104,7 +106,7 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
         // Cancel safe: no branch consumes anything that it does not return.
         tokio::select! {
             Some(result) = probes.next() => finished.push(result),
-            () = shared.failover.has_doubts.notified() => {}
+            () = shared.config.failover.has_doubts.notified() => {}
             _ = changed.changed() => {}
             () = sleep(TICK), if !sites.is_empty() => {}
             // An old process keeps its last verdicts, and opens no more links.
@@ -118,7 +120,7 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
 }
 
 /// Returns each service that this host calls and that fails over, with its standbys, and each import
-/// that it has called.
+/// that it has called or that has members of a cluster.
 fn chains<'a>(
     config: &'a ActiveConfig, was_called: impl Fn(&ServiceName) -> bool,
     declared: &BTreeMap<ServiceName, ServiceName>,
@@ -127,7 +129,9 @@ fn chains<'a>(
         Some(_) => was_called(name) || declared.contains_key(*name),
         None => options.import.is_some() && was_called(name),
     });
-    used.map(|(name, options)| [name].into_iter().chain(options.standbys()).collect()).collect()
+    let members = config.options.all().flat_map(|options| &options.remote_members);
+    let chains = used.map(|(name, options)| [name].into_iter().chain(options.standbys()).collect());
+    chains.chain(members.map(|name| vec![name])).collect()
 }
 
 fn conditions(
@@ -139,29 +143,53 @@ fn conditions(
     for (&name, standbys) in chains.iter().filter_map(|chain| chain.split_first()) {
         let Some(to) = standbys.iter().find(|to| share(to) > 0.0) else { continue };
         let Some(site) = sites.get(name).filter(|_| share(name) < 1.0) else { continue };
+        // A service of a group need not run in every member.
+        if config.options.of(to).is_counterpart && !site.has_run_lately() {
+            continue;
+        }
         let cause = site.failure().map_or_else(
             || "it has too few usable endpoints, or has only just recovered".to_owned(),
             |failure| failure.example,
         );
+        let bars = &config.options.of(name).failover_bars;
+        let is_barred = bars.iter().any(|bar| bar.takes_away(to));
+        let except =
+            if is_barred { ", except those that the rules there would weaken" } else { "" };
         let message = format!(
-            "it sends {:.0}% of its calls for {name} to {to}: {cause}",
+            "it sends {:.0}% of its calls for {name} to {to}{except}: {cause}",
             (1.0 - share(name)) * 100.0
         );
-        let fix = format!("see `mesh service show {name}`; traffic returns by itself");
+        let fix = remedy::await_return(name).into();
         found.push(Condition::warning("failover_active", Some(name.clone()), message, fix));
     }
     let standbys: BTreeSet<_> = chains.iter().flat_map(|chain| &chain[1..]).collect();
+    let peer_of = |name| config.options.of(name).import.as_ref().map(|import| &import.peer);
+    // One report for a whole peer leaves room for this host's other conditions.
+    let mut lost = BTreeMap::new();
     for (name, site) in sites {
-        let is_standby = standbys.contains(&name);
-        if let Some(UnlistedFailure { count, example }) =
-            site.failure().filter(|_| is_standby || config.snapshot.is_import(name))
-        {
-            let message = format!("it cannot use {count} of the endpoints of {name}: {example}");
-            let fix =
-                "check that instance, and that this host can connect to the agent's port there"
-                    .to_owned();
-            found.push(Condition::warning("standby_unreachable", Some(name.clone()), message, fix));
-        }
+        let failure = site.failure().filter(|failure| failure.is_host_lost);
+        lost.extend(peer_of(name).zip(failure));
+    }
+    lost.retain(|peer, _| {
+        !sites.iter().any(|(name, site)| peer_of(name) == Some(*peer) && site.is_up())
+    });
+    for (name, site) in sites {
+        let is_import = config.snapshot.is_import(name);
+        let is_reported = peer_of(name).is_some_and(|peer| lost.contains_key(peer));
+        let failure =
+            site.failure().filter(|_| (is_import || standbys.contains(&name)) && !is_reported);
+        let Some(UnlistedFailure { count, example, .. }) = failure else { continue };
+        let message = format!("it cannot use {count} of the endpoints of {name}: {example}");
+        let fix = "check that instance, and that this host can connect to the agent's port there";
+        let kind =
+            if is_import && !site.is_up() { IMPORT_UNREACHABLE } else { "standby_unreachable" };
+        found.insert(0, Condition::warning(kind, Some(name.clone()), message, fix.to_owned()));
+    }
+    for (peer, UnlistedFailure { example, .. }) in lost {
+        let fix = remedy::reach_peer_hosts(peer).into();
+        let mut condition = Condition::warning(PEER_UNREACHABLE, None, example, fix);
+        condition.subject = Some(peer.to_string());
+        found.insert(0, condition);
     }
     found
 }

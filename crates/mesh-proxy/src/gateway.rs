@@ -29,14 +29,16 @@ pub(crate) use unserved::unserved_sites;
 
 use arc_swap::ArcSwap;
 use mesh_core::hostfile::{GatewayListeners, GatewayOptions};
-use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::name::{NodeName, ServiceName, SiteName};
 use tokio_rustls::rustls;
 
 use self::client_limits::ClientLimits;
 use self::sites::SiteTable;
 use self::tls::TlsSettings;
+use crate::connection::close_signal::CloseSignal;
 use crate::state::config_store::ConfigStore;
-use crate::worker::Shared;
+use crate::state::shares::Shares;
+use crate::worker::{Shared, Worker};
 
 /// One gateway instance, shared by its listeners and all workers. State kind: *ephemeral*.
 struct Gateway {
@@ -48,6 +50,8 @@ struct Gateway {
     /// Whether the instance is drained or in maintenance.
     is_out: AtomicBool,
     limits: ClientLimits,
+    /// The connections of each site. They run out before those of `limits`.
+    shares: Shares,
     tls: TlsSettings,
     sites: ArcSwap<SiteTable>,
     /// Held while `sites` is rebuilt, so that an older table never replaces a newer one.
@@ -64,6 +68,7 @@ impl Gateway {
             options: ArcSwap::default(),
             is_out: AtomicBool::new(false),
             limits: ClientLimits::new(shared.limits.connections_max),
+            shares: Shares::new(shared.limits.connections_max / 16 * 13, 0),
             tls: TlsSettings::new()?,
             sites: ArcSwap::default(),
             rebuilding: Mutex::default(),
@@ -81,6 +86,13 @@ impl Gateway {
         }
         self.is_out.store(is_out, Ordering::Relaxed);
         self.sites();
+    }
+
+    /// Counts a connection for `site`. A client that floods a full gateway loses one of its own first.
+    fn seat(&self, worker: &Worker, site: &SiteName, close: &CloseSignal) {
+        let is_shared =
+            self.sites().len() > 1 && !(self.shares.is_full() && self.limits.evict_flood());
+        worker.seat_site(site.as_str(), is_shared.then_some(&self.shares), close);
     }
 
     /// Returns whether `peer` is in `forwarded_from`.

@@ -62,6 +62,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use upgrade::normalize_upgrade_for_policy;
 
 use crate::body::ProxyBody;
+use crate::connection::cut::Cut;
 use crate::connection::peer::Peer;
 use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
 use crate::error::{AuthFailure, RequestError};
@@ -70,6 +71,7 @@ use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
 use crate::http::{grpc, headers};
 use crate::state::config_store::ActiveConfig;
 use crate::state::meters::MeteredRequest;
+use crate::state::shares::Role;
 use crate::tcp::tunnel::AppStream;
 use crate::telemetry::flow::ByteCounter;
 use crate::upstream::external::AppConnection;
@@ -149,6 +151,10 @@ impl Worker {
         canonical: Canonical,
     ) -> Result<InboundResponse, RequestError> {
         let (started_at, service) = (Instant::now(), context.service);
+        let account = self.shared.shares.host.account(Role::Callee, service.as_str());
+        if let Some(turn) = account.turn(self.links.worker) {
+            turn.await;
+        }
         let annotations = self.prepare_headers(context, &mut request.fields);
         let trace = InboundTrace::start(self, service, &mut request.fields, annotations.trace);
 
@@ -166,7 +172,9 @@ impl Worker {
         let (registration, config) = self.register_request(context, &policy_view);
         let checks = AdmissionChecks::new(self, context, &config, &policy_view);
         let authz_result = checks.authorize(authentication, &mut request);
-        let mut admission = checks.charge_rate_limits(&authz_result, &annotations);
+        let seated = self.seat_callee(account, &context.peer.name, checks.options, &registration);
+        let mut admission =
+            seated.and_then(|()| checks.charge_rate_limits(&authz_result, &annotations));
         let mut recorder =
             checks.recorder((&authz_result, &admission), &annotations, size, (started_at, trace));
         let mut cookies = None;
@@ -292,13 +300,11 @@ impl Worker {
                     None => instance.address,
                     Some(gate) => Box::pin(pool_gate::pass(gate, instance, registration)).await?,
                 };
-                registration.close.set_port(address.port());
                 let InboundContext { peer, target, .. } = *params.context;
-                self.app_dialer(
-                    DialTarget { instance, address, port: target.port },
-                    Some(peer),
-                    params.options,
-                )?
+                let dialed = DialTarget { instance, address, port: target.port };
+                let dialer = self.app_dialer(dialed, Some(peer), params.options)?;
+                registration.close.set_port(dialer.counted_port);
+                dialer
             }
             LocalTarget::External(external, address_name) => {
                 // Boxed, so that other requests do not carry this future's state.
@@ -396,7 +402,7 @@ impl Worker {
 
     /// Returns whether `target` is one of the `member_ports` of its instance.
     fn is_member_port(&self, target: &Target) -> bool {
-        let is_listed = |of: &InstanceOptions| of.attributes.member_ports.contains(&target.port);
+        let is_listed = |of: &InstanceOptions| of.attributes.has_member_port(target.port);
         target.port != 0 && {
             // Without an instance, any may be picked.
             let is_requested =
@@ -427,7 +433,10 @@ async fn while_allowed<T>(
 ) -> Result<T, RequestError> {
     let result = tokio::select! {
         biased;
-        () = registration.close.closed() => return Err(RequestError::Withdrawn(service.to_string())),
+        () = registration.close.closed() => return Err(match registration.close.cut() {
+            Cut::Evicted => RequestError::Shed,
+            _ => RequestError::Withdrawn(service.to_string()),
+        }),
         result = timeout(INBOUND_IDLE_TIMEOUT, future) => result,
     };
     let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::api::{Condition, EndpointStatus, NameStatus, ProxyView, RetryBudgetStatus};
+use mesh_core::evidence::ExchangeReport;
 use mesh_core::flow::{EndpointCounts1, Flows, Traffic};
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
@@ -13,12 +14,14 @@ use mesh_core::name::{Datacenter, NodeName};
 use mesh_core::query::{SlowCall, SlowFilter, slowest};
 use mesh_core::recording::PolicyWatch;
 use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
+use mesh_core::rollout::{OutcomeReport, SliceRow};
 use mesh_telemetry::kind_table::KindTable;
 use mesh_traffic::retry_budget::SAVED_RETRIES_MAX;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::connection::cut_log::CutCount;
+use crate::exchanges;
 use crate::listener::transparent::addresses::AddressIndex;
 use crate::listener::virtual_ip::{VirtualIpStates, current_ports};
 use crate::runtime::ProxyHandle;
@@ -59,6 +62,12 @@ impl Viewer {
         self.0[0].links.probe_suspects(&snapshot).await
     }
 
+    /// Sends full-size packets over a link to each agent that this host calls, up to a few dozen.
+    /// Returns the error for each that does not respond. Takes up to six seconds.
+    pub async fn test_links(&self) -> BTreeMap<NodeName, String> {
+        self.0[0].links.test_agents(&self.0[0].load()).await
+    }
+
     /// Returns what this host cannot do for clustered services, the ports that its callers dial and
     /// names lack, and the recently cut connections.
     pub fn conditions(&self) -> Vec<Condition> {
@@ -70,7 +79,8 @@ impl Viewer {
         let issuers = worker.shared.auth.conditions(mesh_net::clock::now());
         [
             worker.shared.members.conditions(),
-            worker.shared.failover.conditions(),
+            worker.shared.shares.conditions(),
+            worker.shared.config.failover.conditions(),
             ports,
             sites,
             issuers,
@@ -172,6 +182,27 @@ impl Viewer {
     /// Returns the flows that each worker has counted since the last call.
     pub fn take_flows(&self) -> Vec<Flows> {
         self.0.iter().map(|worker| worker.recorder.cache.take_flows()).collect()
+    }
+
+    /// Returns the exchanges since the last call, and adds them to the metrics.
+    pub fn take_exchanges(&self) -> Vec<ExchangeReport> {
+        let taken = self.0.iter().flat_map(|worker| worker.recorder.exchanges.take());
+        let reports = exchanges::report(&Vec::from_iter(taken), &self.0[0].load());
+        self.0[0].recorder.metrics.exchanges.add(&reports);
+        reports
+    }
+
+    /// Returns what rollouts compare of the exchanges since the last call, if there were any.
+    pub fn take_outcomes(&self) -> Option<OutcomeReport> {
+        let canaries = self.0[0].shared.config.canaries();
+        let (rollouts, snapshot) = (canaries.judged(), self.0[0].load());
+        let rows = self
+            .0
+            .iter()
+            .flat_map(|worker| worker.recorder.exchanges.take_judged(&rollouts, &snapshot));
+        let mut report = canaries.take_outcomes().unwrap_or_default();
+        report.slices = SliceRow::merge(rows.collect());
+        (report != OutcomeReport::default()).then_some(report)
     }
 
     /// Returns the attempts on each instance in the mesh since the last call.

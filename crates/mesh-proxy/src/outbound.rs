@@ -34,10 +34,13 @@ mod upload_timeout;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use mesh_core::api::Condition;
 use mesh_core::hostfile::Bridge;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::remedy;
 use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
@@ -46,10 +49,11 @@ use mesh_http::{
 };
 use mesh_net::tls::SvidSource;
 use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::instance::Destination;
 use self::site::SiteRequest;
-use crate::attest::{Caller, UnknownReason};
+use crate::attest::{Caller, UnknownReason, release_fin};
 use crate::body::ProxyBody;
 use crate::config::LocalCallers;
 use crate::connection::close_signal::CloseSignal;
@@ -57,6 +61,8 @@ use crate::connection::cut::Cut;
 use crate::connection::peer::short_name;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
+use crate::shares::LocalCaller;
+use crate::state::shares::Account;
 use crate::tcp;
 use crate::telemetry::metrics::Side;
 use crate::upstream::binding::Binding;
@@ -101,44 +107,44 @@ pub(crate) async fn set_up_and_serve(setup: Pin<Box<impl Future<Output = ServeFu
 }
 
 pub(crate) fn serve_by_host(
-    worker: Arc<Worker>, stream: TcpStream, registration: Registration,
+    worker: Arc<Worker>, stream: TcpStream, caller: LocalCaller,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = worker.identify(&stream, None, &registration);
+        let source = worker.identify(&stream, None, &caller);
         ServeFuture(Box::pin(serve_http(
             worker,
             stream,
             source,
             (TargetMode::ByHost, 0),
-            registration,
+            caller.registration,
         )))
     }))
 }
 
 /// Serves one connection on an explicit port.
 pub(crate) fn serve_explicit(
-    worker: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>,
-    registration: Registration,
+    worker: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>, caller: LocalCaller,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = worker.identify(&stream, Some(&upstream), &registration);
+        let source = worker.identify(&stream, Some(&upstream), &caller);
         // Nothing else would notice that the container of an idle connection has gone.
         if upstream.bridge.is_some()
             && let Err(error) = configure_client_socket(&stream)
         {
             tracing::debug!(%error, "local connection ended at once");
         }
-        serve_target(worker, stream, source, upstream.target.clone().into(), registration).await
+        serve_target(worker, stream, source, upstream.target.clone().into(), caller.registration)
+            .await
     }))
 }
 
 /// Serves one connection to the port `dialed` of the virtual IP of `service`.
 pub(crate) fn serve_virtual_ip(
     worker: Arc<Worker>, stream: TcpStream, (service, dialed): (ServiceName, u16),
-    registration: Registration,
+    caller: LocalCaller,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
-        let source = worker.identify(&stream, None, &registration);
+        let source = worker.identify(&stream, None, &caller);
         let config = worker.shared.config.load_active();
         let port = config.further_port(&service, dialed);
         drop(config);
@@ -149,8 +155,8 @@ pub(crate) fn serve_virtual_ip(
             worker,
             stream,
             source,
-            Destination { service, instance: None, port },
-            registration,
+            Destination { port, ..service.into() },
+            caller.registration,
         )
         .await
     }))
@@ -159,7 +165,7 @@ pub(crate) fn serve_virtual_ip(
 /// Serves one connection for `destination`, using the protocol of its service.
 pub(crate) async fn serve_target(
     worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
-    destination: Destination, registration: Registration,
+    mut destination: Destination, registration: Registration,
 ) -> ServeFuture {
     let routes = worker.wait_for_routes(&destination.service).await;
     let is_member_port = || {
@@ -171,7 +177,7 @@ pub(crate) async fn serve_target(
     let is_http =
         routes.as_ref().is_ok_and(|(_, routes)| routes.protocol.is_some_and(|p| p.is_http()));
     if is_http && !is_member_port() {
-        let Destination { service, instance, port } = destination;
+        let Destination { service, instance, port, .. } = destination;
         let target_mode = instance.map_or(TargetMode::Fixed(service), TargetMode::Instance);
         return ServeFuture(Box::pin(serve_http(
             worker,
@@ -182,11 +188,17 @@ pub(crate) async fn serve_target(
         )));
     }
     registration.set_check(local_caller_check(&source));
+    if let Err(error) = &source {
+        worker.report_lost_data(error, &stream);
+    }
+    let config = &worker.shared.config;
+    destination.is_privileged = config
+        .read_options(|all| all.of(&destination.service).preserves_source_address())
+        && stream.peer_addr().is_ok_and(|peer| peer.port() < 1024);
     ServeFuture(Box::pin(async move {
         let close = &registration.close;
         // Boxed, because an `async fn` stores its arguments twice.
-        Box::pin(stream::serve(&worker, stream, source, (destination, None, false), routes, close))
-            .await;
+        Box::pin(stream::serve(&worker, stream, source, (destination, false), routes, close)).await;
     }))
 }
 
@@ -208,8 +220,8 @@ pub(crate) fn serve_http(
         tracing::debug!(%error, "local connection ended at once");
     }
     let (stream, activity) = tcp::counted(stream);
-    let service =
-        LocalConnection { worker, source, target_mode, port, binding: Binding::default() };
+    let (binding, account) = (Binding::default(), registration.close.host_account().cloned());
+    let service = LocalConnection { worker, source, target_mode, port, binding, account };
     async move {
         let is_http2 = AtomicBool::new(false);
         let stalled = async {
@@ -236,13 +248,10 @@ pub(crate) fn serve_http(
                 DetectedProtocol::Http2 => {
                     // Streams may be idle for any time, and the server closes a connection without any.
                     is_http2.store(true, Ordering::Relaxed);
-                    let served = Box::pin(http2::serve(
-                        stream,
-                        &service,
-                        &config,
-                        &service.worker.shared.closing,
-                    ));
-                    http1::Outcome::Ended(served.await)
+                    let closing = service.closing();
+                    http1::Outcome::Ended(
+                        Box::pin(http2::serve(stream, &service, &config, &closing)).await,
+                    )
                 }
             })
         };
@@ -300,6 +309,8 @@ pub(crate) struct LocalConnection {
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
     binding: Binding,
+    /// The share of a local caller.
+    account: Option<Arc<Account>>,
 }
 
 impl LocalConnection {
@@ -310,7 +321,7 @@ impl LocalConnection {
 
     fn acting_as(worker: Arc<Worker>, service: &ServiceName, target_mode: TargetMode) -> Self {
         let source = worker.identity_of_service(service);
-        Self { worker, source, target_mode, port: 0, binding: Binding::default() }
+        Self { worker, source, target_mode, port: 0, binding: Binding::default(), account: None }
     }
 
     /// Serves a request whose destination `site` chooses.
@@ -329,7 +340,7 @@ impl LocalConnection {
             &self.worker,
             caller,
             self.source.clone(),
-            (target.into(), None, true),
+            (target.into(), true),
             routes,
             close,
         )
@@ -345,6 +356,17 @@ impl LocalConnection {
         };
         let src = caller_name(&self.source).to_owned();
         stream::relay_upgraded(&self.worker, caller, upgraded, src, close).await;
+    }
+
+    /// Returns what makes an HTTP/2 connection send GOAWAY. A caller is identified once per connection,
+    /// so one without an identity is told at once to open another.
+    fn closing(&self) -> CancellationToken {
+        if self.source.is_ok() {
+            return self.worker.shared.closing.clone();
+        }
+        let closing = CancellationToken::new();
+        closing.cancel();
+        closing
     }
 
     fn record_cut(&self, cut: Cut) {
@@ -434,10 +456,12 @@ impl Worker {
 
     /// Identifies the caller on `stream` by asking the kernel, before any data is read.
     fn identify(
-        &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>, registration: &Registration,
+        &self, stream: &TcpStream, upstream: Option<&ExplicitUpstream>, local: &LocalCaller,
     ) -> Result<CallerIdentity, RequestError> {
+        let registration = &local.registration;
         let identified = match upstream {
             Some(ExplicitUpstream { source, bridge: Some(network), .. }) => {
+                release_fin(stream);
                 if bridge::is_from_container(stream, network) {
                     self.identity_of_service(source)
                 } else {
@@ -449,14 +473,36 @@ impl Worker {
             }
             // The port alone identifies the caller, because the service specifies neither a unit
             // nor a user.
-            Some(upstream) if !upstream.exclusive => self.identity_of_service(&upstream.source),
+            Some(upstream) if !upstream.exclusive => {
+                release_fin(stream);
+                self.identity_of_service(&upstream.source)
+            }
             _ => {
                 let caller = self.shared.callers.identify_inline(stream);
                 self.shared.non_service_limit.count(&caller, registration);
                 self.identity_of_caller(caller, upstream.map(|upstream| &upstream.source))
             }
         };
-        self.count_if_rejected(identified)
+        let service = identified.as_ref().ok().and_then(|source| source.id.as_service());
+        let seated = self.seat_caller(local, service.map(|(_, service)| service));
+        self.count_if_rejected(seated.and(identified))
+    }
+
+    /// Tells `mesh status` if the caller on `stream` has sent data, and closed too soon to be identified.
+    #[cold]
+    fn report_lost_data(&self, error: &RequestError, stream: &TcpStream) {
+        let is_for = |reason: UnknownReason| *error == RequestError::CallerUnknown(reason.as_str());
+        let fix = match is_for(UnknownReason::Gone) {
+            true => Some(remedy::start_helper()),
+            false => is_for(UnknownReason::Busy).then(remedy::name_users),
+        };
+        if let Some(fix) = fix
+            && rustix::io::ioctl_fionread(stream).is_ok_and(|bytes| bytes > 0)
+        {
+            let message = "a local process sent data and closed before the agent could identify it, so the data was dropped";
+            let lost = Condition::warning("closed_caller", None, message.to_owned(), fix.into());
+            self.shared.members.report("closed caller", Duration::from_secs(900), lost);
+        }
     }
 
     /// Counts `identified` if it is an error, and returns it. The caller's requests are logged
@@ -519,7 +565,7 @@ impl Worker {
 
     /// Returns the current snapshot and its routes for `service`. On first use, subscribes to the
     /// service and waits for them.
-    async fn wait_for_routes(
+    pub(crate) async fn wait_for_routes(
         &self, service: &ServiceName,
     ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError> {
         let unknown = || RequestError::NoRoutes(service.to_string());

@@ -21,15 +21,17 @@ use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
 use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
+use crate::listener::container::ContainerListeners;
 use crate::listener::explicit::{self, ListenerState};
 use crate::listener::virtual_ip::{self, VirtualIpSettings, VirtualIpStates};
-use crate::listener::{by_host, mtls, transparent};
+use crate::listener::{by_host, closing_callers, mtls, transparent};
 use crate::non_service_limit::NonServiceLimit;
 use crate::state::config_store::ConfigStore;
-use crate::state::firewall::FirewallRequest;
+use crate::state::firewall::{FirewallRequest, HelperConnector};
 use crate::state::identities::Identities;
 use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
+use crate::state::shares::HostShares;
 use crate::telemetry::Recorder;
 use crate::telemetry::exposition::MetricsRenderer;
 use crate::telemetry::metrics::{MetricCache, ProxyMetrics};
@@ -94,6 +96,7 @@ pub struct ProxyDeps {
 pub struct ProxyHandle {
     pub workers: Arc<[Arc<Worker>]>,
     threads: Vec<WorkerThread>,
+    containers: Arc<ContainerListeners>,
     pub listener_states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     gateway_states: tokio::sync::watch::Receiver<Vec<ListenerState>>,
     /// The listeners whose addresses come from the settings.
@@ -142,13 +145,18 @@ pub async fn start_with_auth(
     if let Some(http) = &http {
         by_host::serve_http_listener(&workers, http).map_err(ProxyError::Worker)?;
     }
+    let redirected = Arc::new(transparent::TransparentShared::new(deps.redirected));
     let mut fixed_listeners: Vec<_> = [inbound].into_iter().chain(http).collect();
     if let Some(open_transparent) = transparent_listener {
-        fixed_listeners.extend(open_transparent.serve(&workers).map_err(ProxyError::Worker)?);
+        fixed_listeners
+            .extend(open_transparent.serve(&workers, &redirected).map_err(ProxyError::Worker)?);
     }
     let (sender, listener_states) = tokio::sync::watch::channel(Vec::new());
     let first = &workers[0];
-    let ports = explicit::reconcile_listeners(Arc::clone(&workers), deps.listeners.clone(), sender);
+    let port = deps.redirected.and_then(|it| mesh_core::intercept::bridge_port(it.address.port()));
+    let names = port.filter(|_| deps.named.is_some()).map(|port| (port, Arc::clone(&redirected)));
+    let ports =
+        explicit::reconcile_listeners(Arc::clone(&workers), deps.listeners.clone(), names, sender);
     first.spawn_accepting(ports);
     let gateway_states = gateway::listeners::start(&workers, deps.listeners.clone());
     let (sender, virtual_ip_states) = tokio::sync::watch::channel(VirtualIpStates::default());
@@ -165,12 +173,12 @@ pub async fn start_with_auth(
     let pools = workers.iter().map(|worker| Arc::clone(&worker.links)).collect();
     first.spawn(prewarm::run_prewarmer(pools, Arc::clone(&deps.live)));
     first.spawn(resilience::run_evaluator(Arc::clone(&first.shared.resilience), deps.live));
-    first.spawn(members::refuse_down_members(Arc::clone(first)));
     first.spawn(crate::failover::watch_sites(Arc::clone(first)));
     first.spawn(members::check_own_members(Arc::clone(first)));
     first.spawn(overload::monitor_overload(Arc::clone(&workers)));
     let (inbound, http) = (inbound_address, http_address);
     Ok(ProxyHandle {
+        containers: Arc::new(ContainerListeners::new(Arc::clone(&workers), redirected)),
         workers,
         threads,
         listener_states,
@@ -193,6 +201,11 @@ impl ProxyHandle {
         self.http
     }
 
+    /// Returns what serves the listeners inside containers.
+    pub fn containers(&self) -> Arc<ContainerListeners> {
+        Arc::clone(&self.containers)
+    }
+
     /// Returns the state of each explicit or gateway port: bound, or the reason it is not.
     pub fn listeners(&self) -> Vec<ListenerState> {
         [&self.listener_states, &self.gateway_states].map(|states| states.borrow().clone()).concat()
@@ -204,19 +217,37 @@ impl ProxyHandle {
         self.workers[0].shared.members.firewall.take_requests()
     }
 
+    /// Starts what needs the firewall helper: holding the handshakes with members of clusters, and
+    /// identifying callers that close at once.
+    pub fn use_helper(&self, helper: HelperConnector) {
+        let first = &self.workers[0];
+        let tasks = futures_util::future::join3(
+            members::hold_handshakes(Arc::clone(first), Arc::clone(&helper)),
+            closing_callers::filter_listeners(Arc::clone(first), Arc::clone(&helper)),
+            closing_callers::stamp_users(Arc::clone(first), helper),
+        );
+        let stopped = first.shared.closing.clone().run_until_cancelled_owned(tasks);
+        first.spawn(async move { _ = stopped.await });
+    }
+
+    /// Says whether the listeners may hold back FINs. A process of an earlier release must not accept
+    /// on one that does.
+    pub fn allow_fin_filters(&self, is_allowed: bool) {
+        self.workers[0].shared.caller_listeners.set_may_filter(is_allowed);
+    }
+
     /// Returns a receiver for the state of the virtual IP listeners.
     pub fn names(&self) -> tokio::sync::watch::Receiver<VirtualIpStates> {
         self.names.clone()
     }
 }
 
-fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>) -> Shared {
+fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>, count: usize) -> Shared {
     let resolver = Arc::<ExternalResolver>::default();
     Shared {
         config: Arc::clone(&deps.live),
         identities: Arc::clone(&deps.identities),
         callers: Arc::clone(&deps.callers),
-        failover: Default::default(),
         limiter: Arc::clone(&deps.limiter),
         auth,
         external_roots: ExternalTrust::new(deps.ca_bundle.clone()),
@@ -225,6 +256,9 @@ fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>) -> Shared {
         members: Arc::default(),
         name_ports: Default::default(),
         overload: OverloadState::default(),
+        shares: HostShares::new(count),
+        caller_listeners: Default::default(),
+        trackers: (0..count).map(|_| ConnectionTracker::new(deps.metrics.cuts.clone())).collect(),
         metrics_renderer: deps.page.clone(),
         local_callers: deps.local_callers,
         non_service_limit: NonServiceLimit::new(deps.local_callers, deps.limits.connections_max),
@@ -244,7 +278,7 @@ fn start_workers(
     deps: &ProxyDeps, auth: Arc<AuthRuntime>,
 ) -> std::io::Result<(Workers, Vec<WorkerThread>)> {
     let count = deps.workers.max(1);
-    let shared = Arc::new(shared_state(deps, auth));
+    let shared = Arc::new(shared_state(deps, auth, count));
     let host_links = LinkPool::new(count, deps.limits.links.max, deps.metrics.links());
     let (taps, tables, slow_history) =
         (Arc::default(), Arc::default(), Arc::<SlowHistory>::default());
@@ -252,7 +286,7 @@ fn start_workers(
     for index in 0..count {
         let (thread, runtime) = thread::start(index)?;
         threads.push(thread);
-        let connections = ConnectionTracker::new(deps.metrics.cuts.clone());
+        let connections = Arc::clone(&shared.trackers[index]);
         let recorder = Recorder {
             config: Arc::clone(&deps.live),
             metrics: deps.metrics.clone(),
@@ -260,6 +294,7 @@ fn start_workers(
             tracer: Arc::clone(&deps.tracer),
             taps: Arc::clone(&taps),
             cache: MetricCache::default(),
+            exchanges: Default::default(),
             kinds: Default::default(),
             slow_requests: SlowRequests::new(&slow_history),
         };

@@ -1,5 +1,6 @@
 //! Host-wide state that the agent updates and all workers read.
 
+pub(crate) mod caller_listeners;
 pub mod canaries;
 pub mod config_store;
 pub mod drain_fences;
@@ -12,4 +13,5 @@ pub(crate) mod name_ports;
 pub(crate) mod overload;
 pub mod pools;
 pub mod rate_limiter;
+pub(crate) mod shares;
 mod source_nat;

@@ -2,8 +2,12 @@
 //! connection must close.
 
 mod half;
+pub(crate) mod hints;
+mod outside;
+pub(crate) mod patience;
 pub(crate) mod throttle;
 pub(crate) mod tunnel;
+mod urgent;
 
 use std::future::poll_fn;
 use std::io;
@@ -20,12 +24,14 @@ use mesh_http::Transport;
 use mesh_link::LinkError;
 use mesh_telemetry::access_log::ByteCounts;
 use mesh_telemetry::flow_table::FlowCounters;
+use outside::OutsideWatch;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
+use crate::exchanges::{Closer, TurnTimer};
 use crate::state::meters::MeteredRequest;
 
 /// How long data that arrived on a connection before its peer aborted may take to be delivered.
@@ -59,6 +65,8 @@ pub(crate) struct StreamTimeouts {
     /// Whether the idle timeout applies only once one side has closed its direction. The other
     /// side may otherwise hold such a connection forever.
     is_idle_unlimited: bool,
+    /// Whether the callee is a host outside the mesh, whose silence the caller must notice.
+    is_outside: bool,
 }
 
 impl StreamTimeouts {
@@ -66,7 +74,7 @@ impl StreamTimeouts {
     pub(crate) fn from_policy(policy: &Resilience, default_idle: Duration) -> Self {
         let idle = policy.idle_timeout_ms.map_or(default_idle, Duration::from_millis);
         let max_duration = policy.stream_timeout_ms.map(Duration::from_millis);
-        Self { idle, max_duration, is_idle_unlimited: false }
+        Self { idle, max_duration, is_idle_unlimited: false, is_outside: false }
     }
 
     /// Like `from_policy`, for a byte stream. Unless it `is_from_gateway`, it may be idle for any
@@ -79,14 +87,14 @@ impl StreamTimeouts {
     }
 
     /// Returns timeouts that end only a half-closed connection, after it has been `idle`.
-    pub(crate) fn half_closed(idle: Duration) -> Self {
-        Self { idle, max_duration: None, is_idle_unlimited: true }
+    pub(crate) fn half_closed(idle: Duration, is_outside: bool) -> Self {
+        Self { idle, max_duration: None, is_idle_unlimited: true, is_outside }
     }
 }
 
 impl From<Duration> for StreamTimeouts {
     fn from(idle: Duration) -> Self {
-        Self { idle, max_duration: None, is_idle_unlimited: false }
+        Self { idle, max_duration: None, is_idle_unlimited: false, is_outside: false }
     }
 }
 
@@ -152,7 +160,9 @@ where
     // twice.
     let (sent, received) = (ByteCount::default(), ByteCount::default());
     let (mut forward, mut backward) = (RelayHalf::new(), RelayHalf::new());
-    let (mut forward_first, mut reported) = (false, (0, 0));
+    let (mut forward_first, mut is_silent, mut reported) = (false, false, (0, 0));
+    let mut urgent = urgent::UrgentWatch::default();
+    let mut outside = timeouts.is_outside.then(OutsideWatch::new);
     async move {
         let is_half_closed = AtomicBool::new(false);
         let mut report_bytes = || {
@@ -184,9 +194,29 @@ where
                     }
                 }
                 report_bytes();
-                if done { Poll::Ready(Ok(())) } else { Poll::Pending }
+                // An application must not hear from a host that has been cut off.
+                let is_cut_off = outside.as_mut().is_some_and(|watch| watch.poll(cx, &callee));
+                if is_silent != (is_cut_off || caller.poll_stalled(cx) || callee.poll_stalled(cx)) {
+                    is_silent = !is_silent;
+                    caller.silence(is_silent);
+                    callee.silence(is_silent);
+                }
+                if done {
+                    return Poll::Ready(Ok(()));
+                }
+                urgent.poll(
+                    cx,
+                    sent.get().wrapping_add(received.get()),
+                    [caller.socket(), callee.socket()],
+                );
+                Poll::Pending
             });
-            let Err((is_forward, error)) = copying.await else { return Ok(()) };
+            let copied = copying.await;
+            if is_silent {
+                caller.silence(false);
+                callee.silence(false);
+            }
+            let Err((is_forward, error)) = copied else { return Ok(()) };
             // Data that has already arrived in the other direction may explain the failure. Yield
             // first, because reads rely on the event loop's last readiness report, which may
             // predate that data.
@@ -198,6 +228,7 @@ where
             // Boxed, because most connections never need this timer. It is needed because a peer
             // that does not read may itself be waiting to be read.
             let _result = Box::pin(timeout(ABORT_FLUSH_TIMEOUT, drain)).await;
+            Box::pin(patience::wait_until_delivered([caller.socket(), callee.socket()])).await;
             Err(error)
         };
         let ended = tokio::select! {
@@ -213,7 +244,7 @@ where
 /// Wraps a transport to count its bytes, and returns it with the counter.
 pub(crate) fn counted<T>(io: T) -> (CountedIo<T>, ActivityCounter) {
     let activity = ActivityCounter::default();
-    (CountedIo { io, activity: activity.clone() }, activity)
+    (CountedIo { io, activity: activity.clone(), turns: None }, activity)
 }
 
 /// A transport that counts the bytes passing through it.
@@ -221,6 +252,25 @@ pub(crate) fn counted<T>(io: T) -> (CountedIo<T>, ActivityCounter) {
 pub(crate) struct CountedIo<T> {
     io: T,
     activity: ActivityCounter,
+    /// Set if the transport is the caller of a TCP service.
+    pub(crate) turns: Option<Box<TurnTimer>>,
+}
+
+impl<T> CountedIo<T> {
+    pub(crate) fn note_close(&mut self, closer: Closer) {
+        self.turns.iter_mut().for_each(|turns| turns.close(closer));
+    }
+
+    fn note_write(&mut self, wrote: &Poll<io::Result<usize>>) {
+        match wrote {
+            Poll::Ready(Ok(len)) => {
+                self.activity.add(*len);
+                self.turns.iter_mut().for_each(|turns| turns.received(*len));
+            }
+            Poll::Ready(Err(_)) => self.note_close(Closer::Caller),
+            Poll::Pending => {}
+        }
+    }
 }
 
 /// Counts activity in either direction, as bytes or message parts.
@@ -284,6 +334,14 @@ impl<T: Transport> Transport for CountedIo<T> {
         self.io.abort();
     }
 
+    fn plain_socket(&self) -> Option<&tokio::net::TcpStream> {
+        self.io.plain_socket()
+    }
+
+    fn set_silent(&self, is_silent: bool) {
+        self.io.set_silent(is_silent);
+    }
+
     fn cancel_abort(&self) {
         self.io.cancel_abort();
     }
@@ -304,7 +362,13 @@ impl<T: AsyncRead + Unpin> AsyncRead for CountedIo<T> {
         let this = self.get_mut();
         let before = buf.filled().len();
         let read = Pin::new(&mut this.io).poll_read(cx, buf);
-        this.activity.add(buf.filled().len() - before);
+        let len = buf.filled().len() - before;
+        this.activity.add(len);
+        match &mut this.turns {
+            Some(turns) if len > 0 => turns.sent(len),
+            Some(turns) if read.is_ready() => turns.close(Closer::Caller),
+            Some(_) | None => {}
+        }
         read
     }
 }
@@ -315,9 +379,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let wrote = Pin::new(&mut this.io).poll_write(cx, buf);
-        if let Poll::Ready(Ok(len)) = &wrote {
-            this.activity.add(*len);
-        }
+        this.note_write(&wrote);
         wrote
     }
 
@@ -326,7 +388,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().io).poll_shutdown(cx)
+        let this = self.get_mut();
+        this.note_close(Closer::Callee);
+        Pin::new(&mut this.io).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -334,9 +398,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let wrote = Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
-        if let Poll::Ready(Ok(len)) = &wrote {
-            this.activity.add(*len);
-        }
+        this.note_write(&wrote);
         wrote
     }
 

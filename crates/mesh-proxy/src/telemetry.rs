@@ -21,6 +21,7 @@ use mesh_telemetry::trace::{SlowRequests, Tracer};
 
 use self::metrics::{MetricCache, ProxyMetrics};
 use self::tap::Taps;
+use crate::exchanges::ExchangeTable;
 use crate::state::config_store::ConfigStore;
 
 /// Records the requests and connections of one worker.
@@ -35,6 +36,7 @@ pub(crate) struct Recorder {
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) taps: Arc<Taps>,
     pub(crate) cache: MetricCache,
+    pub(crate) exchanges: ExchangeTable,
     /// Uncontended, except briefly when the table is collected.
     pub(crate) kinds: Mutex<KindTable>,
     pub(crate) slow_requests: SlowRequests,

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use mesh_auth::AuthRuntime;
-use mesh_core::name::ServiceName;
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{http1, http2};
@@ -28,13 +27,14 @@ use crate::config::{LocalCallers, ProxyLimits};
 use crate::connection::peer::VerifiedPeer;
 use crate::connection::tracker::{AuthzCheck, ConnectionTracker, Registration};
 use crate::non_service_limit::NonServiceLimit;
+use crate::state::caller_listeners::CallerListeners;
 use crate::state::config_store::{ActiveConfig, ConfigStore};
-use crate::state::failover::FailoverState;
 use crate::state::identities::Identities;
-use crate::state::members::{InstanceTarget, MemberState};
+use crate::state::members::MemberState;
 use crate::state::name_ports::NamePorts;
 use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
+use crate::state::shares::HostShares;
 use crate::telemetry::Recorder;
 use crate::telemetry::exposition::MetricsRenderer;
 use crate::upstream::endpoints::{InFlight, IsEjected, LoadBalancer, PickParams};
@@ -63,9 +63,10 @@ pub(crate) struct Shared {
     pub(crate) resolver: Arc<ExternalResolver>,
     pub(crate) resilience: Arc<ResilienceRegistry>,
     pub(crate) members: Arc<MemberState>,
-    pub(crate) failover: FailoverState,
     pub(crate) name_ports: NamePorts,
     pub(crate) overload: OverloadState,
+    pub(crate) shares: HostShares,
+    pub(crate) caller_listeners: CallerListeners,
     pub(crate) metrics_renderer: MetricsRenderer,
     pub(crate) local_callers: LocalCallers,
     pub(crate) non_service_limit: NonServiceLimit,
@@ -74,6 +75,8 @@ pub(crate) struct Shared {
     /// Application connections that are bound to one client connection. They are shared because
     /// that client's requests can arrive at any worker.
     pub(crate) bound_apps: Arc<http1::Client>,
+    /// The connections of each worker.
+    pub(crate) trackers: Vec<Arc<ConnectionTracker>>,
     /// Tracks the accept loops, so that a drain knows when no more connections can arrive.
     pub(crate) accepting: TaskTracker,
     /// Cancelled when the proxy stops accepting connections.
@@ -144,7 +147,7 @@ impl Worker {
     fn pick_recovered<'a>(
         &self, params: &PickParams<'a>, tried: &[&Endpoint],
     ) -> Option<&'a Endpoint> {
-        let mut all = self.shared.failover.recovered_endpoints(params.endpoints);
+        let mut all = self.shared.config.failover.recovered_endpoints(params.endpoints);
         all.retain(|one| {
             !tried.contains(one) && params.subset.is_none_or(|name| one.subsets.contains(name))
         });
@@ -171,22 +174,13 @@ impl Worker {
         }
     }
 
-    /// Has `port` of `endpoint` probed after a failed connection, if `service` is clustered.
-    pub(crate) fn suspect_member(&self, service: &ServiceName, endpoint: &Endpoint, port: u16) {
-        if self.shared.config.read_options(|options| options.of(service).clustered) {
-            let (service, node, instance) =
-                (service.clone(), endpoint.node.clone(), endpoint.instance.clone());
-            self.shared.members.suspect(&InstanceTarget { service, node, instance }, port);
-        }
-    }
-
     /// Returns the endpoints in `params` that lack the further port `port`. If that is 0, returns those
     /// that probes have found to be down.
     pub(crate) fn excluded_endpoints<'a>(
         &self, params: &PickParams<'a>, port: u16,
     ) -> Vec<&'a Endpoint> {
         if port == 0 {
-            return self.shared.failover.down_endpoints(params.endpoints);
+            return self.shared.config.failover.down_endpoints(params.endpoints);
         }
         self.shared.config.read_options(|options| {
             let options = options.of(&params.endpoints.service);

@@ -35,6 +35,10 @@ pub struct TcpState(pub u8);
 impl TcpState {
     /// Connected both ways: neither end has closed.
     pub const ESTABLISHED: Self = Self(1);
+    /// Connecting.
+    pub const SYN_SENT: Self = Self(2);
+    /// It has sent its FIN, which is not acknowledged yet.
+    pub const FIN_WAIT1: Self = Self(4);
     /// Waiting for connections.
     pub const LISTEN: Self = Self(10);
 }
@@ -115,27 +119,33 @@ impl Diag {
     /// Returns `None` if there is none. IPv4-mapped addresses are treated as IPv4 and match sockets
     /// of both families. Blocks the thread for microseconds, or twice `ANSWER_TIMEOUT` in the worst
     /// case. To find a socket that is bound to an interface, give its index as the scope ID of
-    /// `local`.
+    /// `local`. If the port of `remote` is 0, finds the listener that takes connections to `local`.
     ///
     /// # Errors
     /// Returns a `DiagError` if the kernel does not respond or the response is malformed.
     pub fn lookup(
         &mut self, local: SocketAddr, remote: SocketAddr,
     ) -> Result<Option<SocketInfo>, DiagError> {
+        Ok(self.lookup_unacknowledged(local, remote)?.map(|(info, _)| info))
+    }
+
+    /// Like `lookup`, with the number of bytes that the peer has not acknowledged. A FIN is one.
+    ///
+    /// # Errors
+    /// The same as `lookup`.
+    pub fn lookup_unacknowledged(
+        &mut self, local: SocketAddr, remote: SocketAddr,
+    ) -> Result<Option<(SocketInfo, u32)>, DiagError> {
         let query =
             wire::SocketQuery::new(local, remote).ok_or(DiagError::Families { local, remote })?;
         self.sequence = self.sequence.wrapping_add(1);
         self.send_request(&request(&query, self.sequence))?;
-        self.read_response(&query)
-    }
-
-    fn read_response(&self, query: &wire::SocketQuery) -> Result<Option<SocketInfo>, DiagError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
         let mut buffer = [MaybeUninit::uninit(); RESPONSE_LEN_MAX];
         for _ in 0..DATAGRAMS_MAX {
             let datagram = self.receive(&mut buffer)?;
-            match datagram.map(|bytes| parse(bytes, self.sequence, query)).transpose()? {
-                Some(Reply::Found(info)) => return Ok(Some(info)),
+            match datagram.map(|bytes| parse(bytes, self.sequence, &query)).transpose()? {
+                Some(Reply::Found(info, bytes)) => return Ok(Some((info, bytes))),
                 Some(Reply::Missing) => return Ok(None),
                 Some(Reply::NotOurs) | None if Instant::now() < deadline => {}
                 Some(Reply::NotOurs) | None => break,

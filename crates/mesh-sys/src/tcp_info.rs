@@ -1,4 +1,4 @@
-//! How far the kernel has come with sending on a TCP socket (`TCP_INFO` in tcp(7)).
+//! The options of TCP sockets that rustix lacks, such as `TCP_INFO` (tcp(7)).
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
 // SAFETY: these match the signatures in <sys/socket.h> on Linux.
-#[allow(unsafe_code, reason = "rustix has neither TCP_INFO nor TCP_RTO_MAX_MS")]
+#[allow(unsafe_code, reason = "rustix lacks these options")]
 unsafe extern "C" {
     fn getsockopt(fd: c_int, level: c_int, name: c_int, value: *mut c_void, len: *mut u32)
     -> c_int;
@@ -15,20 +15,11 @@ unsafe extern "C" {
 
 const IPPROTO_TCP: c_int = 6;
 const TCP_INFO: c_int = 11;
+const TCP_SAVE_SYN: c_int = 27;
+const TCP_SAVED_SYN: c_int = 28;
 const TCP_RTO_MAX_MS: c_int = 44;
-
-/// The beginning of `struct tcp_info`, as of Linux 4.6.
-#[repr(C)]
-#[derive(Default)]
-struct TcpInfo {
-    _before_unacked: [u32; 6],
-    unacked: u32,
-    _before_bytes_acked: [u32; 23],
-    bytes_acked: u64,
-    _before_notsent_bytes: [u32; 4],
-    notsent_bytes: u32,
-    min_rtt: u32,
-}
+/// The levels and names of `IP_MINTTL` and `IPV6_MINHOPCOUNT`.
+const MIN_TTL: [(c_int, c_int); 2] = [(0, 21), (41, 73)];
 
 /// Returns the bytes that the peer has acknowledged so far, and whether more are waiting to be sent
 /// or acknowledged.
@@ -36,8 +27,19 @@ struct TcpInfo {
 /// # Errors
 /// Fails if `socket` is not a TCP socket.
 pub fn send_progress(socket: impl AsFd) -> io::Result<(u64, bool)> {
-    let info = read(socket)?;
-    Ok((info.bytes_acked, info.unacked > 0 || info.notsent_bytes > 0))
+    let (info, _) = get(socket, TCP_INFO)?;
+    let [unacked, notsent_bytes] = [24, 144].map(|at| u32::from_ne_bytes(field(&info, at)));
+    Ok((u64::from_ne_bytes(field(&info, 120)), unacked > 0 || notsent_bytes > 0))
+}
+
+/// Returns for how long the peer has been silent, if it has ignored two retransmissions or probes.
+///
+/// # Errors
+/// Fails if `socket` is not a TCP socket.
+pub fn silence(socket: impl AsFd) -> io::Result<Option<Duration>> {
+    let info @ [_, _, retransmits, probes, ..] = get::<152>(socket, TCP_INFO)?.0;
+    let last_ack_recv = u32::from_ne_bytes(field(&info, 56));
+    Ok((retransmits.max(probes) >= 2).then(|| Duration::from_millis(last_ack_recv.into())))
 }
 
 /// Returns the shortest round trip that the kernel has measured, or `None` before the first.
@@ -45,20 +47,23 @@ pub fn send_progress(socket: impl AsFd) -> io::Result<(u64, bool)> {
 /// # Errors
 /// Fails if `socket` is not a TCP socket.
 pub fn round_trip(socket: impl AsFd) -> io::Result<Option<Duration>> {
-    let micros = read(socket)?.min_rtt;
-    Ok((micros != u32::MAX).then(|| Duration::from_micros(micros.into())))
+    let min_rtt = u32::from_ne_bytes(field(&get(socket, TCP_INFO)?.0, 148));
+    Ok((min_rtt != u32::MAX).then(|| Duration::from_micros(min_rtt.into())))
 }
 
-fn read(socket: impl AsFd) -> io::Result<TcpInfo> {
-    let (mut info, mut len) = (TcpInfo::default(), size_of::<TcpInfo>() as u32);
-    let (fd, value) = (socket.as_fd().as_raw_fd(), (&raw mut info).cast());
-    // SAFETY: the kernel writes at most `len` bytes to `info`, for which any bytes are valid.
-    #[allow(unsafe_code, reason = "rustix has no TCP_INFO")]
-    let status = unsafe { getsockopt(fd, IPPROTO_TCP, TCP_INFO, value, &raw mut len) };
-    if status != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(info)
+/// Returns a field from the beginning of `struct tcp_info`, as of Linux 4.6.
+fn field<const N: usize>(info: &[u8; 152], at: usize) -> [u8; N] {
+    std::array::from_fn(|byte| info[at + byte])
+}
+
+/// Returns the value of a TCP option, and its length.
+fn get<const N: usize>(socket: impl AsFd, name: c_int) -> io::Result<([u8; N], usize)> {
+    let (mut bytes, mut len, fd) = ([0_u8; N], N as u32, socket.as_fd().as_raw_fd());
+    // SAFETY: the kernel writes at most `len` bytes to `bytes`, which has that size.
+    #[allow(unsafe_code, reason = "rustix lacks these options")]
+    let status =
+        unsafe { getsockopt(fd, IPPROTO_TCP, name, (&raw mut bytes).cast(), &raw mut len) };
+    if status == 0 { Ok((bytes, len as usize)) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Limits the time between retransmissions to `max`, which must be from 1 to 120 seconds.
@@ -66,11 +71,44 @@ fn read(socket: impl AsFd) -> io::Result<TcpInfo> {
 /// # Errors
 /// Fails before Linux 6.15.
 pub fn limit_retransmission_interval(socket: impl AsFd, max: Duration) -> io::Result<()> {
-    let ms = c_int::try_from(max.as_millis()).unwrap_or(c_int::MAX);
-    let (fd, value, len) = (socket.as_fd().as_raw_fd(), (&raw const ms).cast(), size_of::<c_int>());
-    // SAFETY: the kernel reads `len` bytes from `ms`, which has that size.
-    #[allow(unsafe_code, reason = "rustix has no TCP_RTO_MAX_MS")]
-    let status = unsafe { setsockopt(fd, IPPROTO_TCP, TCP_RTO_MAX_MS, value, len as u32) };
+    let millis = c_int::try_from(max.as_millis()).unwrap_or(c_int::MAX);
+    set(socket, (IPPROTO_TCP, TCP_RTO_MAX_MS), millis)
+}
+
+/// Makes the kernel drop all that arrives for `socket`, or stop that. It demands the highest TTL,
+/// which needs no privilege.
+///
+/// # Errors
+/// Fails if `socket` is not an IP socket.
+pub fn drop_incoming(socket: impl AsFd, drops: bool) -> io::Result<()> {
+    let [ipv4, ipv6] = MIN_TTL.map(|option| set(&socket, option, if drops { 255 } else { 0 }));
+    ipv4.or(ipv6)
+}
+
+/// Makes epoll report `socket` again if it has unread data, which setting `SO_RCVLOWAT` does.
+pub fn report_unread(socket: impl AsFd) {
+    let _not_a_socket = set(socket, (1, 18), 1);
+}
+
+/// Makes `listener` keep the SYN of each connection for `take_syn`.
+///
+/// # Errors
+/// Fails if it is not a TCP socket.
+pub fn save_syns(listener: impl AsFd) -> io::Result<()> {
+    set(listener, (IPPROTO_TCP, TCP_SAVE_SYN), 1)
+}
+
+/// Returns the IP and TCP headers of the SYN of the accepted `socket`, once, if they were kept.
+pub fn take_syn(socket: impl AsFd) -> Option<Vec<u8>> {
+    let (syn, len) = get::<512>(socket, TCP_SAVED_SYN).ok()?;
+    syn.get(..len).filter(|syn| !syn.is_empty()).map(<[u8]>::to_vec)
+}
+
+fn set(socket: impl AsFd, (level, name): (c_int, c_int), value: c_int) -> io::Result<()> {
+    let (fd, len) = (socket.as_fd().as_raw_fd(), size_of::<c_int>() as u32);
+    // SAFETY: the kernel reads `len` bytes from `value`, which has that size.
+    #[allow(unsafe_code, reason = "rustix lacks these options")]
+    let status = unsafe { setsockopt(fd, level, name, (&raw const value).cast(), len) };
     if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

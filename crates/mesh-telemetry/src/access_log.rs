@@ -13,6 +13,7 @@ mod metrics;
 mod otlp;
 mod output;
 mod queue;
+mod reserve;
 mod settings;
 mod writer;
 
@@ -31,6 +32,7 @@ use queue::SinkQueue;
 pub use settings::{KEYS, SinkConfig, SinkTarget, read};
 pub use writer::{SinkWriter, run};
 
+use self::reserve::Reserve;
 use crate::per_second_limit::PerSecondLimit;
 
 /// Distributes completed requests to the configured sinks without blocking.
@@ -46,6 +48,7 @@ struct SinkHandle {
     /// The sink's filter. `None` matches every request.
     filter: Option<Filter>,
     rate: Option<PerSecondLimit>,
+    reserve: Reserve,
     queue: Arc<SinkQueue>,
     counters: SinkCounters,
 }
@@ -59,7 +62,16 @@ impl AccessLog {
             let counters = metrics.for_sink(&sink.name);
             let writer = SinkWriter::new(sink, node, counters.clone());
             let (filter, rate) = (sink.when.clone(), sink.rate.map(PerSecondLimit::new));
-            (SinkHandle { filter, rate, queue: writer.queue(), counters }, writer)
+            (
+                SinkHandle {
+                    filter,
+                    rate,
+                    reserve: Reserve::new(sink.rate),
+                    queue: writer.queue(),
+                    counters,
+                },
+                writer,
+            )
         };
         let (handles, writers) = sinks.iter().map(open).unzip();
         (Arc::new(Self { node: node.clone(), sinks: handles }), writers)
@@ -104,9 +116,12 @@ impl SinkHandle {
     /// full.
     fn enqueue(&self, record: &AccessRecord<'_>, client: Option<&ClientRecord<'_>>) {
         let at = record.at.map_or_else(clock::now, |at| clock::of(at.into_std()));
-        if self.rate.as_ref().is_some_and(|rate| !rate.try_acquire(at.0 / 1000)) {
+        let second = at.0 / 1000;
+        let is_quiet = self.reserve.count(record, second);
+        let is_over_rate = self.rate.as_ref().is_some_and(|rate| !rate.try_acquire(second));
+        if is_over_rate && !(is_quiet && self.reserve.try_take(second)) {
             self.counters.over_rate.inc();
-        } else if !self.queue.put(at, record, client) {
+        } else if !self.queue.put(at, (record, client), is_quiet) {
             self.counters.queue_full.inc();
         }
     }

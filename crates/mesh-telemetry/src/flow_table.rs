@@ -16,6 +16,9 @@ use mesh_core::limits::{FLOW_PATH_BYTES_MAX, FLOWS_PER_REPORT_MAX};
 /// Maximum number of flows in a worker's table. Beyond it, the rarest are merged.
 const KNOWN_MAX: usize = 2_048;
 
+/// A pair of services with at most this many flows is not why the table is full.
+const FEW_FLOWS: usize = KNOWN_MAX / 32;
+
 /// Maximum length of a method. Longer ones are counted together.
 const METHOD_BYTES_MAX: usize = 32;
 
@@ -168,16 +171,21 @@ impl FlowTable {
 
     /// Moves all counts to `drained` and removes unreferenced entries. If `keep_active` is set, entries that
     /// had requests are retained. Otherwise the table is full, and the paths of the rarer half are
-    /// merged.
+    /// merged, except for pairs of services that have few.
     fn drain(&mut self, keep_active: bool) {
         let rare = if keep_active { 0 } else { self.median() };
+        let mut by_pair = hashbrown::HashMap::<String, usize>::new();
+        for entry in self.entries.iter().filter(|_| !keep_active) {
+            *by_pair.entry_ref(pair_of(&entry.key)).or_default() += 1;
+        }
         let drained = &mut self.drained;
         self.entries.retain(|entry| {
             let sums = entry.take();
             let had_calls = sums.calls > 0;
             if had_calls || sums.failed > 0 || sums.sent > 0 || sums.received > 0 {
                 let flow = flow_of(&entry.key);
-                let flow = if sums.calls > rare || keep_active { flow } else { flow.any_path() };
+                let has_many = by_pair.get(pair_of(&entry.key)).is_some_and(|n| *n > FEW_FLOWS);
+                let flow = if sums.calls <= rare && has_many { flow.any_path() } else { flow };
                 drained.entry(Arc::new(flow)).or_default().add(&sums);
             }
             keep_active && had_calls || Arc::strong_count(&entry.counters) > 1
@@ -212,6 +220,12 @@ impl FlowEntry {
         self.latency_buckets = [0; Latency::BUCKETS];
         sums
     }
+}
+
+/// Returns the part of `key` that names the caller and the destination.
+fn pair_of(key: &str) -> &str {
+    let end = key.match_indices(SEPARATOR).nth(1).map_or(0, |(at, _)| at);
+    key.get(3..end).unwrap_or_default()
 }
 
 /// Parses a key back into its flow.

@@ -4,6 +4,7 @@ pub mod balance;
 pub mod breaker;
 pub mod concurrency;
 pub mod failover;
+pub mod fair_share;
 pub mod idle_trim;
 pub mod low_discrepancy;
 pub mod outlier;

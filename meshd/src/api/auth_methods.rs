@@ -2,8 +2,8 @@
 
 use mesh_auth::OperatorSignIn;
 use mesh_core::api::{
-    AuthMethodInfo, RevokeSessionsRequest, SetAuthMethodRequest, SetAuthMethodResponse,
-    SsoSessionInfo,
+    AuthMethodInfo, Extended, RevokeSessionsExtras, RevokeSessionsRequest, SetAuthMethodRequest,
+    SetAuthMethodResponse, SsoSessionInfo, WriteResponse,
 };
 use mesh_core::command::TableChange;
 use mesh_core::feature::Feature;
@@ -17,6 +17,7 @@ use super::error::{Failure, FailureKind};
 use super::kek::require_active;
 use super::node_lifecycle::NODES_FRESH_MAX;
 use super::nodes::{check_text, write_table};
+use super::owners;
 use super::request::ApiRequest;
 use crate::auth::providers::settings_of;
 use crate::ca::seal::{decrypt, encrypt};
@@ -46,6 +47,7 @@ pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure
     let (name, server): (AuthMethodName, _) = (request.name()?, &request.server);
     Feature::SingleSignOn.require(server.node.state().feature_level)?;
     let settings = settings_of(&name, &text).map_err(|error| Failure::field("text", error))?;
+    settings.feature().require(server.node.state().feature_level)?;
     check_secret(secret.as_deref(), &settings)?;
     if !skip_check {
         let sign_in =
@@ -86,7 +88,17 @@ pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Fail
 pub(super) async fn revoke(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let RevokeSessionsRequest { name, .. } = request.json()?;
     check_text("name", &name, 1024)?;
-    write_table(request, TableChange::Sso(SsoChange::Revoke(name))).await
+    let node = &request.server.node;
+    Feature::SingleSignOn.require(node.state().feature_level)?;
+    node.linearizable(NODES_FRESH_MAX).await?;
+    let (state, mut extras) = (node.cluster_state(), RevokeSessionsExtras::default());
+    let owned = || owners::credentials(&state, |owner| owner.is_called(&name));
+    extras.credentials = state.supports(Feature::CredentialOwners).then(owned);
+    let entry = TableChange::Sso(SsoChange::Revoke(name))
+        .proposed_by(request.principal.clone(), request.id());
+    let revision = node.propose_entry(entry).await?.revision()?;
+    let response = Extended::for_level(request.client_level, WriteResponse { revision }, || extras);
+    HandlerResponse::json(&response, revision)
 }
 
 /// Returns the client secret of `method`.

@@ -33,9 +33,16 @@ pub(super) async fn status(request: &ApiRequest) -> Result<HandlerResponse, Fail
         true => request.server.liveness.agents.all(),
         false => known_agents(request).await?,
     };
-    let state = request.server.node.state();
+    let state = request.server.node.cluster_state();
     let leaf_ttl = request.server.leaf_ttl;
-    let status = status::status(&state, read::mesh(&state)?, &agents, leaf_ttl, clock::now());
+    let mut status = status::status(&state, read::mesh(&state)?, &agents, leaf_ttl, clock::now());
+    if let Ok(status) = &mut status {
+        status.warnings.extend(status::awaited_peers(&state).map(|peer| {
+            format!(
+                "the rotation waits for peer {peer}, which may not have the new root: see `mesh peer list`. After --advance, connections with {peer} fail until its servers fetch again"
+            )
+        }));
+    }
     let malformed = |reason| {
         tracing::error!(why = reason, "a certificate of the CA cannot be read");
         Failure::new(FailureKind::Internal, "internal", "a certificate of the CA cannot be read")

@@ -10,8 +10,8 @@ use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
 use super::{
     BINARY, HandlerResponse, JSON, access, authors, backup, ca, diagnostics, enrol, flows, keys,
-    live, logins, node_commands, node_lifecycle, nodes, openapi, policy, problems, read, rules,
-    scrape, secrets, series, servers, sites, sources, tokens, usage,
+    live, logins, node_commands, node_lifecycle, nodes, openapi, owners, policy, problems, read,
+    rules, scrape, secrets, series, servers, sites, sources, tokens, usage,
 };
 use super::{auth_methods, group_join, groups, sign_in};
 use crate::distribution::{self, Caller};
@@ -66,6 +66,9 @@ pub(super) async fn dispatch(
         ApiRoute::Stream => open_stream(request, stream),
         ApiRoute::SyncInstances => nodes::sync(&request).await,
         ApiRoute::SyncAttributes => nodes::sync_with_attributes(&request).await,
+        ApiRoute::ReportExchanges => super::exchanges::report(&request),
+        ApiRoute::Exchanges => super::exchanges::list(&request),
+        ApiRoute::Incidents => problems::incidents(&request).await,
         ApiRoute::ReportConditions => problems::report_conditions(&request).await,
         ApiRoute::Conditions => problems::conditions(&request).await,
         ApiRoute::SetAddress => nodes::set_address(&request).await,
@@ -89,14 +92,17 @@ pub(super) async fn dispatch(
         ApiRoute::SetAuthMethod => auth_methods::set(&request).await,
         ApiRoute::DeleteAuthMethod => auth_methods::delete(&request).await,
         ApiRoute::SsoSessions => auth_methods::sessions(&request),
+        ApiRoute::OwnedCredentials => owners::list(&request),
+        ApiRoute::ReportLogout => sites::report_logout(&request).await,
         ApiRoute::RevokeSessions => auth_methods::revoke(&request).await,
         ApiRoute::SignInMethods => sign_in::methods(&request),
         ApiRoute::BeginSignIn => sign_in::begin(&request).await,
         ApiRoute::SignIn => sign_in::finish(&request).await,
         ApiRoute::SignOut => sign_in::sign_out(&request).await,
-        ApiRoute::Peers => super::peers::list(&request),
+        ApiRoute::Peers => super::peers::list(&request).await,
         ApiRoute::CreatePeerToken => super::peers::create_token(&request).await,
         ApiRoute::JoinPeer => super::peers::join(&request).await,
+        ApiRoute::MovePeer => super::peers::relocate(&request).await,
         ApiRoute::RemovePeer => super::peers::remove(&request).await,
         ApiRoute::AcceptPeer => super::peers::accept(&request).await,
         ApiRoute::PeerFetch => super::peers::fetch(&request).await,

@@ -1,7 +1,6 @@
 //! Handlers that manage host groups.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mesh_core::api::{
     CreateTokenResponse, GroupDrainRequest, GroupHost, GroupHostState, GroupInfo, GroupTokenInfo,
@@ -12,6 +11,7 @@ use mesh_core::command::{CommandKind, DrainNode1, GroupChange1};
 use mesh_core::group::{GROUP_TOKEN_PREFIX, GroupSettings, GroupToken, HostGroup, SCALE_IN_REASON};
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::name::{GroupName, TokenId};
+use mesh_core::sso::Credential;
 use mesh_core::state::ClusterState;
 use mesh_core::trust::{Permission, Role, TokenGrant, permits};
 use mesh_net::token::TokenKind;
@@ -21,6 +21,7 @@ use super::HandlerResponse;
 use super::error::Failure;
 use super::node_lifecycle::NODES_FRESH_MAX;
 use super::nodes::write;
+use super::owners::{self, Excess};
 use super::read::mesh;
 use super::request::ApiRequest;
 use crate::auth::tokens::{self, NewToken};
@@ -78,7 +79,7 @@ pub(super) async fn create_token(request: &ApiRequest) -> Result<HandlerResponse
         return Err(Failure::field("uses", "uses must be at least 1, and is only for join tokens"));
     }
     let state = request.server.node.state();
-    let validity = (clock::now(), Duration::from_secs(ttl_seconds));
+    let validity = owners::validity(request, ttl_seconds, Excess::Refuse)?;
     let (grant, note) = (TokenGrant::Api { role: Role::Viewer }, format!("scaler of group {name}"));
     let created = tokens::create(grant, validity, note, &mesh(&state)?.ca.root);
     let NewToken { record, mut bearer } = created.map_err(|error| Failure::internal(&error))?;
@@ -93,6 +94,7 @@ pub(super) async fn create_token(request: &ApiRequest) -> Result<HandlerResponse
         GroupChange1::CreateToken(bearer.id.clone(), token)
     };
     let revision = request.propose(change.of(name)).await?.revision()?;
+    owners::confirm(request, Credential::Token(bearer.id.clone())).await?;
     let (id, token) = (bearer.id.clone(), bearer.to_text().to_string());
     HandlerResponse::json(&CreateTokenResponse { id, token, expires_at, revision }, revision)
 }

@@ -23,15 +23,16 @@ const TTL_SECONDS_MAX: u64 = 100 * 365 * 86_400;
 
 pub(super) fn list(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = request.server.node.cluster_state();
-    let mut keys = Vec::new();
-    for (service, entry) in
-        state.secrets().iter().filter(|(service, _)| is_listed(request, service))
-    {
-        keys.extend(entry.all_api_keys().cloned().map(|key| {
-            let ApiKey { set, name, hash: _, claims, created_at, expires_at } = key;
-            ApiKeyInfo { service: service.clone(), set, name, claims, created_at, expires_at }
-        }));
-    }
+    let stored = state.secrets().iter();
+    let own = stored.flat_map(|(name, entry)| entry.all_api_keys().map(move |key| (name, key)));
+    let of_peers = state
+        .services_with_keys()
+        .flat_map(|service| state.peer_keys(service).into_iter().map(move |key| (service, key)));
+    let listed = own.chain(of_peers).filter(|(service, _)| is_listed(request, service));
+    let keys = Vec::from_iter(listed.map(|(service, key)| {
+        let ApiKey { set, name, hash: _, claims, created_at, expires_at } = key.clone();
+        ApiKeyInfo { service: service.clone(), set, name, claims, created_at, expires_at }
+    }));
     HandlerResponse::json(&keys, state.revision)
 }
 
@@ -80,10 +81,14 @@ pub(super) async fn revoke(request: &ApiRequest) -> Result<HandlerResponse, Fail
     let state = state_for_write(request).await?;
     let id = (set.clone(), name.clone());
     let holders = || {
-        state
-            .secrets()
-            .iter()
-            .filter_map(|(service, entry)| Some((service, entry.api_key(&id)?.hash)))
+        let stored = state.secrets().iter();
+        let own = stored.filter_map(|(service, entry)| Some((service, entry.api_key(&id)?.hash)));
+        let of_peers = state.services_with_keys().flat_map(|service| {
+            let keys = state.peer_keys(service).into_iter();
+            let named = keys.filter(|key| (&key.set, &key.name) == (&id.0, &id.1));
+            named.map(move |key| (service, key.hash))
+        });
+        BTreeSet::from_iter(own.chain(of_peers)).into_iter()
     };
     let services = select(&request.principal, services, holders().map(|(service, _)| service))?;
     if services.is_empty() {
@@ -106,7 +111,8 @@ fn select<'a>(
     default: impl Iterator<Item = &'a ServiceName>,
 ) -> Result<Vec<ServiceName>, Failure> {
     if requested.is_empty() {
-        return Ok(default.filter(|service| may_write(principal, service)).cloned().collect());
+        let writable = default.filter(|service| may_write(principal, service));
+        return Ok(BTreeSet::from_iter(writable).into_iter().cloned().collect());
     }
     requested.iter().try_for_each(|service| check_scope(principal, service))?;
     Ok(BTreeSet::from_iter(requested).into_iter().collect())

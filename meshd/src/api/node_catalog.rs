@@ -8,12 +8,13 @@ use mesh_core::api::{
     CatalogSummary, CatalogSummaryExtras, Companion, Extended, ExternalListing, RegistrarScope,
 };
 use mesh_core::catalog::{Health, InstanceSpec, KeyHash, Liveness, Node};
+use mesh_core::consul::labels;
 use mesh_core::hash::sha256;
 use mesh_core::name::{NodeName, ServiceName};
-use mesh_core::policy::{ConsulPolicy, RegistrarGrant};
+use mesh_core::policy::{ConsulPolicy, RegistrarGrant, name_at};
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_core::revision::Revision;
-use mesh_core::state::{ClusterState, MeshState};
+use mesh_core::state::ClusterState;
 
 use super::HandlerResponse;
 use super::error::Failure;
@@ -41,6 +42,12 @@ impl CatalogAccess {
             let InstanceSpec { service, upstreams, .. } = &instance.spec;
             declared.entry(service).or_default().extend(upstreams.iter().chain([service]).cloned());
         }
+        for visible in declared.values_mut() {
+            let others =
+                visible.iter().flat_map(|name| [state.counterparts(name), state.standbys_of(name)]);
+            let imports = others.flatten().filter(|name| state.import_of(name).is_some());
+            visible.extend(Vec::from_iter(imports));
+        }
         let hosted: Vec<_> = declared.keys().copied().collect();
         for grant in state.tables::<RegistrarGrant>() {
             let Some(visible) = declared.get_mut(&grant.by) else { continue };
@@ -63,7 +70,7 @@ impl CatalogAccess {
     }
 
     /// Returns the revision of the last change to this access or to what it shows.
-    pub(super) fn modified(&self, state: &MeshState) -> Revision {
+    pub(super) fn modified(&self, state: &ClusterState) -> Revision {
         let policy = state.policy.versions.get_max().map(|(_, version)| version.revision);
         let node = state.nodes.get(&self.node).map(|node| node.modified);
         let services = self.services(state).into_iter().map(|(_, modified, _)| modified);
@@ -71,28 +78,40 @@ impl CatalogAccess {
     }
 
     /// Returns the visible services with their revisions, and whether they have anything to list.
-    fn services<'a>(&self, state: &'a MeshState) -> Vec<(&'a ServiceName, Revision, bool)> {
-        let (registered, configured): (Vec<_>, Vec<_>) = match &self.scope {
+    fn services(&self, state: &ClusterState) -> Vec<(ServiceName, Revision, bool)> {
+        let names = match &self.scope {
             CatalogScope::All => {
-                let configured =
-                    state.discoveries().map(|it| it.0).chain(state.imports().map(|it| it.0));
-                (state.services.iter().collect(), configured.collect())
+                let known = state.services.keys().chain(state.discoveries().map(|(name, _)| name));
+                let imports = state.all_imports().into_iter().map(|(name, _)| name);
+                known
+                    .cloned()
+                    .chain(imports)
+                    .chain(
+                        state.sameness_group().into_iter().flat_map(|_| state.reachable_services()),
+                    )
+                    .collect()
             }
-            CatalogScope::Only(names) => (
-                names.iter().filter_map(|name| state.services.get_key_value(name)).collect(),
-                names.iter().collect(),
-            ),
+            CatalogScope::Only(names) => names.clone(),
         };
-        let external = configured.into_iter().filter(|_| self.is_extended).filter_map(|name| {
-            let (name, entry) = state.policy.services.get_key_value(name)?;
-            let endpoints = state.services.get(name).filter(|_| state.import(name).is_some());
-            let modified = endpoints.map_or(entry.modified, |of| of.modified.max(entry.modified));
-            (state.discovery(name).is_some() || state.import(name).is_some())
-                .then_some((name, modified, true))
-        });
-        let registered =
-            registered.into_iter().map(|(name, of)| (name, of.modified, !of.instances.is_empty()));
-        registered.chain(external).collect()
+        let registered = |name: &ServiceName| state.services.get(name).map(|of| of.modified);
+        let configured = |name: &ServiceName| state.policy.services.get(name).map(|of| of.modified);
+        let describe = |name: ServiceName| {
+            let has_instances = state.instances(&name).next().is_some();
+            let standbys = if self.is_extended { state.standbys_of(&name) } else { Vec::new() };
+            let (modified, is_listed) = if self.is_extended && state.discovery(&name).is_some() {
+                (configured(&name), true)
+            } else if self.is_extended && state.import_of(&name).is_some() {
+                (configured(&name).max(registered(&name)), true)
+            } else if standbys.is_empty() {
+                (registered(&name), has_instances)
+            } else {
+                let all = standbys.iter().chain([&name]);
+                let modified = all.filter_map(|one| configured(one).max(registered(one))).max();
+                (modified, true)
+            };
+            Some((name, modified?, is_listed))
+        };
+        names.into_iter().filter_map(describe).collect()
     }
 }
 
@@ -102,12 +121,11 @@ pub(super) fn summary(
     let access = CatalogAccess::of(request, state)?;
     let node = state.nodes.get(&access.node);
     let node = node.ok_or_else(|| Failure::not_found("node", &access.node))?;
-    // An external service comes last, and hides the instances of its name as it does from callers.
     let services = access.services(state).into_iter().filter(|(_, _, is_listed)| *is_listed);
     let leader = request.server.node.leader().and_then(|name| state.servers.get(&name));
     let summary = CatalogSummary {
         node: describe(node),
-        services: services.map(|(name, modified, _)| (name.clone(), modified)).collect(),
+        services: services.map(|(name, modified, _)| (name, modified)).collect(),
         readers: access.readers,
         leader: leader.map(|server| server.raft_address.clone()),
         servers: state.servers.values().map(|server| server.raft_address.clone()).collect(),
@@ -119,10 +137,9 @@ pub(super) fn summary(
         let servers = state.servers.values();
         extras.members = servers.map(|one| (one.name.clone(), one.raft_address.clone())).collect();
         extras.peers = state.peers().iter().map(|(name, _)| name.clone()).collect();
-        let imports = summary.services.keys().filter_map(|name| Some((name, state.import(name)?)));
-        extras.imports = imports
-            .map(|(name, of)| (name.clone(), (of.peer.clone(), of.service.clone())))
-            .collect();
+        let imports =
+            summary.services.keys().filter_map(|name| Some((name, state.import_of(name)?)));
+        extras.imports = imports.map(|(name, of)| (name.clone(), (of.peer, of.service))).collect();
         for grant in state.tables::<RegistrarGrant>() {
             let mut scope = RegistrarScope::default();
             (scope.services, scope.networks) = (grant.services.clone(), grant.networks.clone());
@@ -156,14 +173,21 @@ pub(super) fn page(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
                 count += listing.endpoints.len();
                 extras.external.insert(service.clone(), listing);
             }
-            None if access.is_extended && state.import(&service).is_some() => {
-                let endpoints = state.imported(&service).into_iter().flat_map(|of| &of.endpoints);
-                found = endpoints
-                    .filter(|one| !one.is_idle_pool())
-                    .map(|one| imported(&service, one))
-                    .collect();
+            None if access.is_extended && state.import_of(&service).is_some() => {
+                found = imported(&state, &service, &service, &mut extras);
             }
-            None => found = instances(&state, &service, access.is_extended, &mut extras),
+            None => {
+                found = instances(&state, &service, access.is_extended, &mut extras);
+                if let Some(standby) =
+                    state.serving_standby(&service).filter(|_| access.is_extended)
+                {
+                    found = match state.import_of(&standby) {
+                        Some(_) => imported(&state, &standby, &service, &mut extras),
+                        None => instances(&state, &standby, true, &mut extras),
+                    };
+                    found.iter_mut().for_each(|one| one.spec.service = service.clone());
+                }
+            }
         }
         count += found.len();
         page.services.insert(service, found);
@@ -186,9 +210,14 @@ fn instances(
         let (consul, has_port) = (state.consul_service(instance), !instance.spec.is_client_only());
         let is_listed = consul.map_or(has_port, |it| it.is_listed() && (has_port || is_extended));
         let Some(node) = state.nodes.get(&instance.node).filter(|_| is_listed) else { continue };
+        let mut consul = consul.cloned();
+        // Another program may have the container's port on the node.
+        if has_port && state.attributes(instance).is_some_and(|of| of.container.is_some()) {
+            consul.get_or_insert_default().address = Some(format!("{service}.mesh"));
+        }
         if let Some(consul) = consul {
             let of_node = extras.consul.entry(node.name.clone()).or_default();
-            of_node.insert(instance.spec.id.clone(), consul.clone());
+            of_node.insert(instance.spec.id.clone(), consul);
         }
         let spec = InstanceSpec { upstreams: Vec::new(), ..instance.spec.clone() };
         found.push(CatalogInstance { node: describe(node), spec });
@@ -196,8 +225,40 @@ fn instances(
     found
 }
 
-/// Returns an endpoint of the import `service` as an instance. Peers share no tags, meta or checks.
-fn imported(service: &ServiceName, endpoint: &Endpoint) -> CatalogInstance {
+/// Returns the endpoints of `import` as instances of `service`. Peers share no meta or checks, and only
+/// the members of a group share tags.
+fn imported(
+    state: &ClusterState, import: &ServiceName, service: &ServiceName,
+    extras: &mut CatalogPageExtras,
+) -> Vec<CatalogInstance> {
+    let endpoints = state.imported_endpoints(import).iter().filter(|one| !one.is_idle_pool());
+    let mut found = Vec::new();
+    for endpoint in endpoints {
+        let mut instance = as_instance(service, endpoint);
+        let attributes = state.imported_attributes(import, endpoint);
+        let mut consul = attributes.and_then(|of| of.consul.as_deref()).cloned();
+        if attributes.is_some_and(|of| of.unix_socket) {
+            consul.get_or_insert_default().address = Some(format!("{service}.mesh"));
+        }
+        // A page has these by node and ID, which an instance of this mesh may have too.
+        let peer = state.import_of(import).map(|import| import.peer);
+        if let Some((mut consul, id)) =
+            consul.zip(peer.and_then(|peer| name_at(&endpoint.instance, &peer)))
+        {
+            labels::put(
+                &mut instance.spec.meta,
+                labels::TAGS,
+                &std::mem::take(&mut consul.dns_tags),
+            );
+            extras.consul.entry(endpoint.node.clone()).or_default().insert(id.clone(), consul);
+            instance.spec.id = id;
+        }
+        found.push(instance);
+    }
+    found
+}
+
+fn as_instance(service: &ServiceName, endpoint: &Endpoint) -> CatalogInstance {
     let (liveness, health) = match endpoint.state {
         EndpointState::Healthy => (Liveness::Alive, Health::Passing),
         EndpointState::Suspect => (Liveness::Suspect, Health::Passing),

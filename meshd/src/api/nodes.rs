@@ -92,7 +92,11 @@ async fn sync_instances(
     let AttributeSyncRequest { instances: SyncRequest { upsert, remove }, attributes, .. } = body;
     for (id, one) in &attributes {
         let max = InstanceAttributes::PORTS_MAX;
-        if one.further_ports().count() > max || one.has_port(0) {
+        let in_ranges: usize = one.ranges().map(|range| range.len()).sum();
+        if one.further_ports().count() + one.ranges().count() > max
+            || in_ranges > InstanceAttributes::RANGE_PORTS_MAX
+            || one.has_port(0)
+        {
             let text = format!(
                 "instance {id} has invalid further ports, expected at most {max} from 1 to 65535"
             );

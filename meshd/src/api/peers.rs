@@ -3,16 +3,19 @@
 use std::time::Duration;
 
 use mesh_core::api::{
-    AcceptPeerRequest, AddPeerRequest, AddPeerResponse, PeerFetchRequest, PeerFetchResponse,
+    AcceptPeerRequest, AddPeerRequest, AddPeerResponse, MovePeerRequest, PeerFetchRequest,
+    PeerFetchResponse, WriteResponse,
 };
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::TableChange;
-use mesh_core::diagnosis::describe_peers;
+use mesh_core::diagnosis::{PeerEvidence, describe_observed_peers};
 use mesh_core::feature::Feature;
-use mesh_core::name::Datacenter;
+use mesh_core::name::{Datacenter, ServiceName};
 use mesh_core::peering::{Invitation, PeerChange, Peering};
+use mesh_core::secret::SecretId;
+use mesh_core::sso::Credential;
 use mesh_core::state::ClusterState;
-use mesh_core::trust::Principal;
+use mesh_core::trust::{Principal, Role, SealedKey};
 use mesh_net::{clock, hash};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -22,24 +25,30 @@ use super::error::{Failure, FailureKind};
 use super::flows::run_blocking;
 use super::node_lifecycle::NODES_FRESH_MAX;
 use super::nodes::write_table;
+use super::owners::{self, Excess};
 use super::read::mesh;
 use super::request::ApiRequest;
 use crate::auth::tokens::{NoRandomness, secret_hash};
 use crate::peering::token::PeerToken;
-use crate::peering::{offer, proof, remote};
+use crate::peering::{offer, proof, remote, report};
 
 const TOKEN_SECONDS_DEFAULT: u64 = 3600;
 const TOKEN_SECONDS_MAX: u64 = 30 * 86_400;
 
-/// The least time between two moves of a peer's servers, in milliseconds.
-const MOVE_EVERY_MS: u64 = 10_000;
-
 /// The least pause between two comparisons for one waiting request.
 const COMPARE_PAUSE: Duration = Duration::from_millis(50);
 
-pub(super) fn list(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let state = request.server.node.cluster_state();
-    HandlerResponse::json(&run_blocking(|| describe_peers(&state, clock::now())), state.revision)
+pub(super) async fn list(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (server, now) = (&request.server, clock::now());
+    let (conditions, recorded) =
+        (server.liveness.all_conditions().await, server.recording.snapshot());
+    let (state, mut evidence) = (server.node.cluster_state(), PeerEvidence::default());
+    evidence.conditions = &conditions;
+    // Recorded paths are not for the operators of other services.
+    let sees_all = !matches!(request.principal.role(), Some(Role::Operator { .. }));
+    evidence.requests = sees_all.then_some((&recorded.history, now));
+    let peers = run_blocking(|| describe_observed_peers(&state, &evidence, now));
+    HandlerResponse::json(&peers, state.revision)
 }
 
 pub(super) async fn create_token(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -62,9 +71,12 @@ pub(super) async fn create_token(request: &ApiRequest) -> Result<HandlerResponse
             trust_domain: mesh.trust_domain.clone(),
             addresses: offer::addresses(&state, &body.addresses),
         };
-        let expires_at = clock::now().plus(seconds * 1000);
+        let (now, ttl) = owners::validity(request, seconds, Excess::Shorten)?;
+        let expires_at = now.plus(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         let invitation = Invitation::new(hash::key_hash(&secret), expires_at, body.addresses);
-        write_table(request, TableChange::Peer(name, PeerChange::Invite(invitation))).await?;
+        write_table(request, TableChange::Peer(name.clone(), PeerChange::Invite(invitation)))
+            .await?;
+        owners::confirm(request, Credential::PeerToken(name)).await?;
         (response.token, response.expires_at) = (Some(token.to_text()), Some(expires_at));
     }
     HandlerResponse::json(&response, request.server.node.state().revision)
@@ -98,6 +110,19 @@ pub(super) async fn join(request: &ApiRequest) -> Result<HandlerResponse, Failur
 
 pub(super) async fn remove(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     write_table(request, TableChange::Peer(request.name()?, PeerChange::Remove)).await
+}
+
+pub(super) async fn relocate(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let (name, MovePeerRequest { addresses, .. }) = (request.name()?, request.json()?);
+    remote::check_addresses(&addresses).map_err(|error| Failure::field("addresses", error))?;
+    let node = &request.server.node;
+    if node.state().supports(Feature::PeerMoves) {
+        return write_table(request, TableChange::Peer(name, PeerChange::MoveByAdmin(addresses)))
+            .await;
+    }
+    propose(request, &name, PeerChange::Move(addresses)).await?;
+    let revision = node.state().revision;
+    HandlerResponse::json(&WriteResponse { revision }, revision)
 }
 
 async fn read_addition(
@@ -155,20 +180,29 @@ pub(super) async fn accept(request: &ApiRequest) -> Result<HandlerResponse, Fail
 }
 
 pub(super) async fn fetch(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
-    let (body, server) = (request.json::<PeerFetchRequest>()?, &request.server);
+    let (mut body, server) = (request.json::<PeerFetchRequest>()?, &request.server);
+    let report = body.report.take();
     let rejected = |text: String| Failure::new(FailureKind::Forbidden, "peer_rejected", text);
     let verify =
         || proof::verify(&server.node.cluster_state(), &body, clock::now()).map_err(rejected);
     let (name, key) = verify()?;
     // A server that lags must not take the peer back in time.
     server.node.linearizable(NODES_FRESH_MAX).await?;
-    check_caller(request, &name, (&key, &body.addresses)).await?;
+    check_caller(&server.node.cluster_state(), &name, (&key, &body.addresses))?;
+    if let Some(report) = report {
+        let received = report::receive(server, &name, report).await;
+        received.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+        return HandlerResponse::json(&PeerFetchResponse::default(), server.node.state().revision);
+    }
+    let open = |service: &ServiceName, id: &SecretId, sealed: &SealedKey| {
+        crate::secrets::open(&server.credentials.kek, service, id, sealed).ok()
+    };
     let (deadline, mut changed) = (Instant::now() + remote::WAIT_MAX, server.node.changed());
     loop {
         changed.borrow_and_update();
         let older = server.older_agents.list(&server.liveness).await;
         let (state, started_at) = (server.node.cluster_state(), Instant::now());
-        let changes = run_blocking(|| offer::changes(&state, &name, &body, &older));
+        let changes = run_blocking(|| offer::changes(&state, &name, &body, &older, &open));
         let mut response =
             changes.ok_or_else(|| rejected("it has removed this peer".to_owned()))?;
         let pause = COMPARE_PAUSE.max(started_at.elapsed() * 2);
@@ -184,24 +218,27 @@ pub(super) async fn fetch(request: &ApiRequest) -> Result<HandlerResponse, Failu
     }
 }
 
-/// Tells a peer whose servers were replaced from a clone of it, which calls while the peer still works.
-async fn check_caller(
-    request: &ApiRequest, name: &Datacenter, (key, addresses): (&KeyHash, &[String]),
+/// Refuses servers that this mesh does not follow. A copy of a peer can sign whatever the original
+/// can, so only an admin can tell that the peer has really moved.
+fn check_caller(
+    state: &ClusterState, name: &Datacenter, (key, addresses): (&KeyHash, &[String]),
 ) -> Result<(), Failure> {
-    let state = request.server.node.cluster_state();
     let Some(peer) = state.peers().get(name) else { return Ok(()) };
-    if peer.health.fault.is_none() && !peer.mesh.servers.contains(key) {
-        let text = "it is a peer of other servers with this mesh's identity, so this mesh is a clone: run `mesh peer remove` here";
-        return Err(Failure::new(FailureKind::Conflict, "peer_clone", text));
-    }
-    if peer.health.fault.is_some()
-        && peer.mesh.addresses != addresses
-        && clock::now().since(peer.moved_at) >= MOVE_EVERY_MS
-    {
-        remote::check_addresses(addresses).map_err(|error| Failure::field("addresses", error))?;
-        propose(request, name, PeerChange::Move(addresses.to_vec())).await?;
-    }
-    Ok(())
+    let is_at_known_address = addresses.iter().any(|one| peer.mesh.addresses.contains(one));
+    let text = match &peer.health.fault {
+        None if !peer.mesh.servers.contains(key) => {
+            "it is a peer of other servers with this mesh's identity, so this mesh is a clone: run `mesh peer remove` here".to_owned()
+        }
+        Some(_) if !is_at_known_address => {
+            remote::check_addresses(addresses).map_err(|error| Failure::field("addresses", error))?;
+            format!(
+                "it knows this mesh at other addresses; unless this is a copy, run `mesh peer move {name} --api-address {}` there",
+                addresses.join(",")
+            )
+        }
+        None | Some(_) => return Ok(()),
+    };
+    Err(Failure::new(FailureKind::Conflict, "peer_clone", text))
 }
 
 async fn propose(

@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{
-    AgentStatus, NodeCondition, ProblemsResponse, ScaleStatus, ServerTime, TrafficProblem,
-    WriteResponse,
+    AgentStatus, Incident, IncidentList, NodeCondition, ProblemsResponse, ScaleStatus, ServerTime,
+    TrafficProblem, WriteResponse,
 };
 use mesh_core::diagnosis::{
-    REGISTRATION_FAILED, diagnose, diagnose_edge, diagnose_hosts, diagnose_pools,
-    with_serving_hosts,
+    Observed, PeerEvidence, REGISTRATION_FAILED, RecentTraffic, diagnose, diagnose_hosts,
+    diagnose_observed_edge, diagnose_pools, find_causes, with_serving_hosts,
 };
+use mesh_core::evidence::Symptoms;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Principal, Role};
@@ -24,12 +25,16 @@ use tokio::time::{sleep, timeout};
 use super::error::{Failure, FailureKind};
 use super::flows::{may_see, run_blocking};
 use super::request::ApiRequest;
+use super::visibility::is_event_visible;
 use super::{HandlerResponse, Server, secrets};
-use crate::liveness;
+use crate::events::incidents::{self, OpenIncidents};
 use crate::liveness::conditions::Reporter;
+use crate::{exchanges, leader, liveness};
 
 /// The maximum number of problems in one response.
 const PROBLEMS_MAX: usize = 500;
+/// The number of recent events among which the last change before an incident is sought.
+const EVENTS_SEARCHED: usize = 1_000;
 /// How often the mesh is diagnosed while a live stream is open, and otherwise.
 const WATCHED_EVERY: Duration = Duration::from_secs(1);
 const IDLE_EVERY: Duration = Duration::from_secs(15);
@@ -62,7 +67,7 @@ pub(crate) struct ProblemTracker {
 pub(super) struct Diagnosis {
     /// Increases when a problem begins or ends.
     pub(super) generation: u64,
-    problems: Vec<TrafficProblem>,
+    incidents: Vec<Incident>,
     agents: AgentReports,
 }
 
@@ -72,6 +77,7 @@ struct AgentReports {
     statuses: Vec<AgentStatus>,
     conditions: Vec<NodeCondition>,
     pools: Vec<ScaleStatus>,
+    symptoms: Arc<Symptoms>,
 }
 
 impl ProblemTracker {
@@ -82,13 +88,14 @@ impl ProblemTracker {
         receiver
     }
 
-    /// Sets the `since` of each problem, which is `now` for a new one.
-    fn stamp(&self, problems: &mut [TrafficProblem], now: UnixMillis) {
+    /// Sets the `since` of each problem to the earliest that it has had, which is `now` at the latest.
+    fn stamp(&self, incidents: &mut [Incident], now: UnixMillis) {
         let mut since = self.lock();
-        for problem in problems {
-            let seen = since.entry(key_of(problem)).or_insert(Occurrence { first: now, last: now });
-            seen.last = now;
-            problem.since = Some(seen.first);
+        for incident in incidents {
+            let seen =
+                since.entry(key_of(incident)).or_insert(Occurrence { first: now, last: now });
+            (seen.first, seen.last) = (seen.first.min(incident.problem.since.unwrap_or(now)), now);
+            incident.problem.since = Some(seen.first);
         }
     }
 
@@ -97,7 +104,7 @@ impl ProblemTracker {
     }
 }
 
-fn key_of(problem: &TrafficProblem) -> ProblemKey {
+fn key_of(Incident { problem, .. }: &Incident) -> ProblemKey {
     (problem.kind.clone(), problem.service.clone(), problem.node.clone())
 }
 
@@ -113,63 +120,92 @@ pub(crate) async fn track_problems(server: Arc<Server>, mut stop: Stop) -> Resul
 async fn diagnose_forever(server: &Server) -> Infallible {
     let tracker = &server.problems;
     let (mut generation, mut previous) = (0, BTreeSet::<ProblemKey>::new());
+    let mut open = OpenIncidents::default();
     loop {
         if tracker.latest.receiver_count() == 0 {
             let _ = timeout(IDLE_EVERY, tracker.subscribed.notified()).await;
         }
         let started_at = Instant::now();
         let agents = agents(server).await;
-        let problems = evaluate(server, None, &agents);
-        let current: BTreeSet<ProblemKey> = problems.iter().map(key_of).collect();
+        let incidents = evaluate(server, None, &agents);
+        let current: BTreeSet<ProblemKey> = incidents.iter().map(key_of).collect();
         let now = clock::now();
         tracker
             .lock()
             .retain(|key, seen| current.contains(key) || now.since(seen.last) <= RECURRENCE_MS);
         generation += u64::from(current != previous);
         previous = current;
+        let events = open.update(&incidents, server.node.name(), now);
         // This fails if no stream is open, and then nothing needs to be kept.
-        let _ = tracker.latest.send(Arc::new(Diagnosis { generation, problems, agents }));
-        sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(WATCHED_EVERY, IDLE_EVERY)).await;
+        let _ = tracker.latest.send(Arc::new(Diagnosis { generation, incidents, agents }));
+        let pause = (started_at.elapsed() * PAUSE_FACTOR).clamp(WATCHED_EVERY, IDLE_EVERY);
+        if server.node.is_leader() && !events.is_empty() {
+            server.events.record_incidents(events.clone());
+            exchanges::broadcast(&server.node, incidents::CALL, &events).await;
+        }
+        sleep(pause).await;
     }
 }
 
 pub(super) async fn problems(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let server = &request.server;
     let agents = agents(server).await;
-    let problems = evaluate(server, Some(&request.principal), &agents);
-    HandlerResponse::json(&truncate(problems), server.node.state().revision)
+    let incidents = evaluate(server, Some(&request.principal), &agents);
+    HandlerResponse::json(&as_problems(incidents), server.node.state().revision)
+}
+
+pub(super) async fn incidents(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let server = &request.server;
+    let agents = agents(server).await;
+    let incidents = evaluate(server, Some(&request.principal), &agents);
+    HandlerResponse::json(&truncate(incidents), server.node.state().revision)
 }
 
 /// Returns the problems of `diagnosis` that the caller may see.
 pub(super) fn visible(request: &ApiRequest, diagnosis: &Diagnosis) -> ProblemsResponse {
     let principal = &request.principal;
-    truncate(match principal.role() {
+    as_problems(match principal.role() {
         Some(Role::Operator { .. }) => {
             evaluate(&request.server, Some(principal), &diagnosis.agents)
         }
-        _ => diagnosis.problems.clone(),
+        _ => diagnosis.incidents.clone(),
     })
 }
 
-fn truncate(mut problems: Vec<TrafficProblem>) -> ProblemsResponse {
-    let omitted = problems.len().saturating_sub(PROBLEMS_MAX) as u64;
-    problems.truncate(PROBLEMS_MAX);
-    ProblemsResponse { problems, omitted }
+fn truncate(mut incidents: Vec<Incident>) -> IncidentList {
+    let mut list = IncidentList::default();
+    list.omitted = incidents.len().saturating_sub(PROBLEMS_MAX) as u64;
+    incidents.truncate(PROBLEMS_MAX);
+    list.incidents = incidents;
+    list
+}
+
+/// Returns the form that has no fields for details, so they are part of the message.
+fn as_problems(incidents: Vec<Incident>) -> ProblemsResponse {
+    let IncidentList { incidents, omitted, .. } = truncate(incidents);
+    let problem = |incident: Incident| {
+        let message =
+            [vec![incident.problem.message.clone()], incident.details()].concat().join("; ");
+        TrafficProblem { message, ..incident.problem }
+    };
+    ProblemsResponse { problems: incidents.into_iter().map(problem).collect(), omitted }
 }
 
 /// Updates `meshd_traffic_problems`. Only the leader knows all agents, so the others report 0.
 pub(super) fn update_metric(request: &ApiRequest) {
     let server = &request.server;
-    let problems = match server.node.is_leader() {
+    let incidents = match server.node.is_leader() {
         true => evaluate(server, Some(&request.principal), &known_here(server)),
         false => Vec::new(),
     };
-    server.metrics.set_traffic_problems(&problems);
+    server.metrics.set_traffic_problems(&incidents);
 }
 
 async fn agents(server: &Server) -> AgentReports {
     // Without a leader, this server still knows its own agents.
-    let (statuses, mut conditions, pools) = tokio::join!(
+    let own_symptoms = || server.exchanges.symptoms();
+    let (symptoms, statuses, mut conditions, pools) = tokio::join!(
+        leader::ask(&server.node, exchanges::SYMPTOMS, &(), own_symptoms),
         liveness::all_agents(&server.liveness),
         server.liveness.all_conditions(),
         super::scale::decisions(server)
@@ -179,12 +215,22 @@ async fn agents(server: &Server) -> AgentReports {
         conditions.retain(|report| report.condition.kind != REGISTRATION_FAILED);
     }
     let statuses = statuses.unwrap_or_else(|_| server.liveness.agents.all());
-    AgentReports { statuses, conditions, pools }
+    AgentReports {
+        statuses,
+        conditions,
+        pools,
+        symptoms: symptoms.unwrap_or_else(|_| own_symptoms()),
+    }
 }
 
 fn known_here(server: &Server) -> AgentReports {
     let (liveness, pools) = (&server.liveness, server.autoscaler.list().services);
-    AgentReports { statuses: liveness.agents.all(), conditions: liveness.conditions.list(), pools }
+    AgentReports {
+        statuses: liveness.agents.all(),
+        conditions: liveness.conditions.list(),
+        pools,
+        symptoms: server.exchanges.symptoms(),
+    }
 }
 
 pub(super) async fn report_conditions(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -214,22 +260,38 @@ fn no_leader(reason: String) -> Failure {
 /// Diagnoses the mesh. An operator sees only its own services' failing requests and sites.
 fn evaluate(
     server: &Server, principal: Option<&Principal>, agents: &AgentReports,
-) -> Vec<TrafficProblem> {
+) -> Vec<Incident> {
     run_blocking(|| {
         let now = clock::now();
         let traffic = server.flows.recent(now);
         let state = with_serving_hosts(&server.node.cluster_state(), &agents.conditions);
-        let mut problems = diagnose(&state, &agents.statuses, &traffic, |ends| {
-            principal.is_none_or(|principal| may_see(principal, ends))
-        });
+        // Failing requests are symptoms, which `find_causes` reads.
+        let called = RecentTraffic { slots: Vec::new(), called: traffic.called.clone() };
+        let mut problems = diagnose(&state, &agents.statuses, &called, |_| true);
         let of_hosts = diagnose_hosts(&state, &agents.statuses, &agents.conditions);
-        let others = diagnose_edge(&state, now).into_iter().chain(diagnose_pools(&agents.pools));
+        let (recorded, mut evidence) = (server.recording.snapshot(), PeerEvidence::default());
+        (evidence.conditions, evidence.called) = (&agents.conditions, Some(&traffic.called));
+        evidence.requests = Some((&recorded.history, now));
+        let others = diagnose_observed_edge(&state, &evidence, now)
+            .into_iter()
+            .chain(diagnose_pools(&agents.pools));
         problems.extend(others.chain(of_hosts).filter(|problem| {
             let scope = principal.zip(problem.service.as_ref());
             scope.is_none_or(|(principal, service)| secrets::is_visible(principal, service))
         }));
-        server.problems.stamp(&mut problems, now);
-        problems
+        let mut events = server.events.after(0, EVENTS_SEARCHED).events;
+        events.retain(|event| principal.is_none_or(|it| is_event_visible(it, event)));
+        let observed = Observed::new(
+            &state,
+            (&agents.statuses, &agents.conditions),
+            (&traffic, &agents.symptoms),
+            &events,
+            now,
+        );
+        let is_visible = |ends: [&String; 2]| principal.is_none_or(|it| may_see(it, ends));
+        let mut incidents = find_causes(observed, &problems, is_visible);
+        server.problems.stamp(&mut incidents, now);
+        incidents
     })
 }
 

@@ -118,8 +118,9 @@ async fn block(request: &ApiRequest, index: Revision) {
         changed.borrow_and_update();
         let state = node.state();
         let other_epoch = state.revision.epoch != index.epoch;
-        let last_change =
-            catalog.as_ref().map_or_else(|| modified(request, &state), |it| it.modified(&state));
+        let last_change = catalog
+            .as_ref()
+            .map_or_else(|| modified(request, &state), |it| it.modified(&node.cluster_state()));
         if other_epoch || last_change > index {
             return;
         }
@@ -415,7 +416,7 @@ fn summary(state: &ClusterState, name: &ServiceName) -> ServiceSummary {
     let effective = state.effective_policy(name);
     let service_policy = effective.as_deref();
     let mut endpoints = endpoints(state, name);
-    let leaving = state.instances(name).filter(|one| one.spec.is_scaling_down()).count();
+    let leaving = state.instances(name).filter(|one| one.spec.is_leaving()).count();
     endpoints.retain(|endpoint| !endpoint.is_idle_pool());
     let mesh_access = state.mesh.as_ref().map_or(AccessMode::Enforce, |mesh| mesh.access);
     let routes = compile::modified(state, &ResourceKey::Routes(name.clone()));
@@ -435,9 +436,10 @@ fn summary(state: &ClusterState, name: &ServiceName) -> ServiceSummary {
 
 /// Returns the endpoints of the service `name`, or those of the peer if it is an import.
 fn endpoints(state: &ClusterState, name: &ServiceName) -> Vec<Endpoint> {
-    state
-        .imported(name)
-        .map_or_else(|| compile::endpoints(state, name).endpoints, |of| of.endpoints.clone())
+    match state.import_of(name) {
+        Some(_) => state.imported_endpoints(name).to_vec(),
+        None => compile::endpoints(state, name).endpoints,
+    }
 }
 
 fn out_of_service(state: &MeshState, name: &ServiceName) -> Vec<OutOfService> {
@@ -446,7 +448,7 @@ fn out_of_service(state: &MeshState, name: &ServiceName) -> Vec<OutOfService> {
         let (node, instance) = (instance.node.clone(), instance.spec.id.clone());
         Some(OutOfService { node, instance, reason })
     };
-    state.instances(name).filter(|one| !one.spec.is_scaling_down()).filter_map(out).collect()
+    state.instances(name).filter(|one| !one.spec.is_leaving()).filter_map(out).collect()
 }
 
 fn service(state: &ClusterState, name: &ServiceName) -> Result<ServiceResponse, Failure> {

@@ -92,6 +92,8 @@ pub(super) struct Query {
     pub(super) by: Option<GroupBy>,
     /// Return only traffic that a rule or a rate limit rejected.
     pub(super) denied: bool,
+    /// Let a new credential outlast the caller's session.
+    pub(super) lasting: bool,
 }
 
 impl ApiRequest {
@@ -267,6 +269,7 @@ impl Query {
                         "stale" => query.stale = on,
                         "consistent" => query.consistent = on,
                         "series" => query.series = on,
+                        "lasting" => query.lasting = on,
                         "denied" => query.denied = on,
                         _ => query.passing = on,
                     }
@@ -296,6 +299,11 @@ pub(super) fn allowed_parameters(spec: &ApiRouteSpec) -> Vec<&'static str> {
     };
     allowed.extend(matches!(spec.id, ApiRoute::Agents | ApiRoute::Ca).then_some("stale"));
     allowed.extend((spec.id == ApiRoute::Health).then_some("passing"));
+    let creates_token = matches!(
+        spec.id,
+        ApiRoute::CreateToken | ApiRoute::CreateGroupToken | ApiRoute::CreatePeerToken
+    );
+    allowed.extend(creates_token.then_some("lasting"));
     let audit: &[&str] = &["after", "limit", "of"];
     allowed.extend(if spec.id == ApiRoute::Audit { audit } else { &[] });
     let events: &[&str] = &["after", "limit"];
@@ -305,7 +313,12 @@ pub(super) fn allowed_parameters(spec: &ApiRouteSpec) -> Vec<&'static str> {
     allowed.extend((spec.id == ApiRoute::PolicyObject).then_some("id"));
     let flows = matches!(
         spec.id,
-        ApiRoute::Flows | ApiRoute::Edges | ApiRoute::Slow | ApiRoute::Series | ApiRoute::Topology
+        ApiRoute::Flows
+            | ApiRoute::Edges
+            | ApiRoute::Slow
+            | ApiRoute::Series
+            | ApiRoute::Topology
+            | ApiRoute::Exchanges
     );
     let flows = flows.then_some(["since", "service"]);
     allowed.extend(flows.into_iter().flatten());

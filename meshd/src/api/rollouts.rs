@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::api::{PolicyGatesRequest, RolloutRequest, WriteResponse};
+use mesh_core::api::{Extended, PolicyGatesRequest, RolloutRequest, WriteResponse};
 use mesh_core::command::{CommandKind, Rejected};
 use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::{Gate, GateSet};
-use mesh_core::rollout::{RolloutAction, RolloutChange1, RolloutPhase};
+use mesh_core::rollout::{ReleaseState, RolloutAction, RolloutChange1, RolloutPhase};
 use mesh_core::state::ClusterState;
 use mesh_core::trust::may_write;
 use mesh_core::why::WhyResponse;
@@ -16,7 +16,7 @@ use super::HandlerResponse;
 use super::error::{Failure, FailureKind};
 use super::nodes::{calling_node, check_text, write};
 use super::request::ApiRequest;
-use crate::controllers::rollouts::{COUNTS, OUTCOMES, STATUS};
+use crate::controllers::rollouts::{COUNTS, DETAILS, OUTCOMES, STATUS};
 use crate::leader;
 
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -26,13 +26,21 @@ pub(super) async fn list(request: &ApiRequest) -> Result<HandlerResponse, Failur
     check_level(request)?;
     let list = leader::ask(&server.node, STATUS, &(), || server.rollouts.status()).await;
     let list = list.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
+    // A leader of an earlier release has none.
+    let details = leader::ask(&server.node, DETAILS, &(), || server.rollouts.details()).await;
+    let list = Extended::for_level(request.client_level, list, || details.unwrap_or_default());
     HandlerResponse::json(&list, server.node.state().revision)
 }
 
 pub(super) fn releases(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let state = request.server.node.cluster_state();
     Feature::ReleaseHistory.require(state.feature_level)?;
-    HandlerResponse::json(&state.describe_releases(), state.revision)
+    let mut releases = state.describe_releases();
+    if !Feature::CanaryStarts.is_supported_at(request.client_level) {
+        let failed = releases.iter_mut().filter(|release| release.state == ReleaseState::Failed);
+        failed.for_each(|release| release.state = ReleaseState::Rejected);
+    }
+    HandlerResponse::json(&releases, state.revision)
 }
 
 pub(super) async fn report_outcomes(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
@@ -56,7 +64,8 @@ pub(super) async fn act(request: &ApiRequest) -> Result<HandlerResponse, Failure
     // The counts only inform, so an abort does not depend on them.
     let counts = leader::ask(&server.node, COUNTS, &service, || server.rollouts.counts(&service));
     let counts = counts.await.unwrap_or_default();
-    let reason = message.map_or_else(|| format!("by {by}"), |text| format!("by {by}: {text}"));
+    let reason =
+        format!("requested by {by}") + &message.map(|text| format!(": {text}")).unwrap_or_default();
     let change = RolloutChange1::Act { service, action: Some(action), expected, reason, counts };
     write(request, CommandKind::ChangeRollout1(Box::new(change))).await
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mesh_auth::{OperatorSignIn, SignInError};
 use mesh_core::api::{BeginSignInRequest, SignInRequest, SignInResponse, WriteResponse};
 use mesh_core::command::TableChange;
+use mesh_core::feature::Feature;
 use mesh_core::name::AuthMethodName;
 use mesh_core::secret::SecretValue;
 use mesh_core::sso::{AuthMethod, AuthSettings, Person, SsoChange, SsoSession};
@@ -47,8 +48,11 @@ pub(super) async fn begin(request: &ApiRequest) -> Result<HandlerResponse, Failu
                 "expected a state, and a verifier of 43 to 128 bytes",
             ));
         }
+        None if !verifier.is_empty() && !VERIFIER_BYTES.contains(&verifier.len()) => {
+            return Err(Failure::field("verifier", "expected a verifier of 43 to 128 bytes"));
+        }
         Some(uri) => attempt.steps().begin_code(&uri, &state, &verifier).await,
-        None => attempt.steps().begin_device().await,
+        None => attempt.steps().begin_device_with_pkce(&verifier).await,
     };
     let prompt = prompt.map_err(|error| attempt.failure(&error))?;
     HandlerResponse::json(&prompt, request.server.node.state().revision)
@@ -63,7 +67,7 @@ pub(super) async fn finish(request: &ApiRequest) -> Result<HandlerResponse, Fail
     let person = match (jwt, code, device_code) {
         (Some(jwt), None, None) => steps.with_jwt(&jwt).await,
         (None, Some(code), None) => steps.with_code(&code, &redirect_uri, &verifier).await,
-        (None, None, Some(code)) => steps.with_device_code(&code).await,
+        (None, None, Some(code)) => steps.with_device_code_and_pkce(&code, &verifier).await,
         _ => return Err(Failure::field("", "expected exactly one of jwt, code and device_code")),
     };
     if call.is_some() && matches!(person, Ok(_) | Err(SignInError::NoGrant(_))) {
@@ -129,10 +133,11 @@ impl<'a> Attempt<'a> {
         )
     }
 
-    async fn start_session(&self, person: Person) -> Result<SignInResponse, Failure> {
+    async fn start_session(&self, mut person: Person) -> Result<SignInResponse, Failure> {
         let Self { request, name, .. } = self;
         let (node, state) = (&request.server.node, request.server.node.state());
         request.server.attempt_limits.take_sign_in(format!("{name} {}", person.subject))?;
+        person.email.take_if(|_| !state.supports(Feature::CredentialOwners));
         let validity = (clock::now(), Duration::from_millis(self.settings.ttl_ms));
         let grant = TokenGrant::Api { role: person.role.clone() };
         let created = tokens::create(grant, validity, String::new(), &mesh(&state)?.ca.root);

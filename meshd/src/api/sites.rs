@@ -64,6 +64,10 @@ pub(super) async fn revoke_user(request: &ApiRequest) -> Result<HandlerResponse,
     write(request, SecretChange1::RevokeUser { site, subject }.into()).await
 }
 
+pub(super) async fn report_logout(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    super::nodes::write_table(request, TableChange::LogOut(request.json()?)).await
+}
+
 pub(super) async fn rotate_login_keys(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let site = writable_site(request).await?.name;
     super::nodes::write_table(request, TableChange::RotateLoginKeys(site)).await

@@ -38,6 +38,8 @@ pub(crate) struct Server {
     pub(crate) distributor: Arc<Distributor>,
     /// Recent events. Ephemeral.
     pub(crate) events: Arc<Events>,
+    /// What callers observe of whole exchanges. Ephemeral.
+    pub(crate) exchanges: Arc<crate::exchanges::Exchanges>,
     /// Traffic counts reported by agents. Ephemeral.
     pub(crate) flows: Arc<Flows>,
     /// The request kinds reported by agents. Ephemeral.
@@ -60,6 +62,9 @@ pub(crate) struct Server {
     pub(crate) providers: Arc<crate::auth::providers::Providers>,
     pub(crate) upstream_ca: Arc<crate::controllers::upstream_ca::UpstreamCa>,
     pub(crate) older_agents: crate::peering::offer::OlderAgents,
+    /// Held while a peer's report is stored.
+    pub(crate) peer_writes: tokio::sync::Mutex<()>,
+    pub(crate) quotas: Arc<crate::usage::quotas::QuotaBalancer>,
     /// When each current problem began. Ephemeral.
     pub(crate) problems: ProblemTracker,
     /// The lifetime of agent and service certificates.

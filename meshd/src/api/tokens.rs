@@ -1,17 +1,16 @@
 //! Handlers that create, list and delete tokens. Listings never include secrets.
 
-use std::time::Duration;
-
 use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenInfo, TokenPurpose};
 use mesh_core::command::CommandKind;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
+use mesh_core::sso::Credential;
 use mesh_core::state::MeshState;
 use mesh_core::trust::TokenGrant;
-use mesh_net::clock;
 
 use super::HandlerResponse;
-use super::error::{Failure, FailureKind};
+use super::error::Failure;
 use super::nodes::{check_text, write};
+use super::owners::{self, Excess};
 use super::read::mesh;
 use super::request::ApiRequest;
 use crate::auth::tokens::{self, NewToken};
@@ -25,34 +24,19 @@ pub(super) async fn create(request: &ApiRequest) -> Result<HandlerResponse, Fail
         let text = format!("ttl_seconds is {ttl_seconds}, expected 1 to {TOKEN_SECONDS_MAX}");
         return Err(Failure::field("ttl_seconds", text));
     }
-    if !matches!(purpose, TokenPurpose::Node { .. }) {
-        check_within_session(request, ttl_seconds)?;
-    }
+    let is_node = matches!(purpose, TokenPurpose::Node { .. });
+    let excess = if is_node { Excess::Shorten } else { Excess::Refuse };
+    let validity = owners::validity(request, ttl_seconds, excess)?;
     let state = request.server.node.state();
     let root = &mesh(&state)?.ca.root;
-    let validity = (clock::now(), Duration::from_secs(ttl_seconds));
     let created = tokens::create(grant(purpose), validity, note, root);
     let NewToken { record, bearer } = created.map_err(|error| Failure::internal(&error))?;
     let (id, expires_at) = (record.id.clone(), record.expires_at);
     let kind = CommandKind::CreateToken1(record);
     let revision = request.propose(kind).await?.revision()?;
+    owners::confirm(request, Credential::Token(id.clone())).await?;
     let token = bearer.to_text().to_string();
     HandlerResponse::json(&CreateTokenResponse { id, token, expires_at, revision }, revision)
-}
-
-/// Rejects an API or server token that would outlive the session that asks for it. Access would
-/// otherwise go on after the provider has disabled the account.
-fn check_within_session(request: &ApiRequest, ttl_seconds: u64) -> Result<(), Failure> {
-    let state = request.server.node.cluster_state();
-    let Some(session) = state.session_of(&request.principal) else { return Ok(()) };
-    if clock::now().plus(ttl_seconds * 1000) <= session.expires_at {
-        return Ok(());
-    }
-    let text = format!(
-        "this token cannot outlive your session, which ends at {}: shorten --ttl, or use an admin's token, such as one from `mesh token rescue`",
-        session.expires_at
-    );
-    Err(Failure::new(FailureKind::Forbidden, "forbidden", text))
 }
 
 pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

@@ -59,8 +59,10 @@ pub(super) async fn export(request: &ApiRequest) -> Result<HandlerResponse, Fail
     });
     let render =
         move |state: &ClusterState, query: &UsageQuery, (report, prices): &PricedReport| {
-            let trust_domain =
-                &state.mesh.as_ref().ok_or_else(Failure::not_initialised)?.trust_domain.to_string();
+            let mesh = state.mesh.as_ref().ok_or_else(Failure::not_initialised)?;
+            let (trust_domain, peers) = (&mesh.trust_domain.to_string(), state.peers().iter());
+            let peers = peers.filter(|(_, peer)| peer.mesh.trust.trust_domain == mesh.trust_domain);
+            let since = peers.map(|(_, peer)| peer.since).min();
             let ledger = query.by.is_none().then(|| state.ledger());
             let exporter = Exporter {
                 report,
@@ -68,6 +70,7 @@ pub(super) async fn export(request: &ApiRequest) -> Result<HandlerResponse, Fail
                 filter: &query.filter,
                 ledger,
                 trust_domain,
+                shared_since: since.map(|since| (mesh.datacenter.as_str(), since)),
                 now: clock::now(),
             };
             HandlerResponse::json(&exporter.export(format)?, state.revision)
@@ -210,7 +213,7 @@ pub(super) async fn list_quotas(request: &ApiRequest) -> Result<HandlerResponse,
     );
     let list = move || {
         let _permit = permit;
-        let all = listed.iter().map(|quota| quotas::status(state.ledger(), quota, clock::now()));
+        let all = listed.iter().map(|quota| quotas::status(&state, quota, clock::now()));
         HandlerResponse::json(&Vec::from_iter(all), state.revision)
     };
     spawn_blocking(list).await?

@@ -5,6 +5,7 @@ use mesh_core::audit::AuditEntry;
 use mesh_core::trust::{Principal, Role};
 
 use super::secrets::is_visible;
+use crate::events::incidents;
 
 /// Returns whether `principal` may see `event`.
 pub(super) fn is_event_visible(principal: &Principal, event: &Event) -> bool {
@@ -27,6 +28,9 @@ fn may_see(principal: &Principal, action: &str, target: &str, by: &str) -> bool 
     match action {
         _ if !matches!(principal.role(), Some(Role::Operator { .. })) => true,
         "set_secret" | "delete_secret" => is_own(target),
+        incidents::BEGAN | incidents::ENDED => {
+            target.parse().ok().is_none_or(|service| is_visible(principal, &service))
+        }
         // These targets do not name a service.
         "create_key" | "revoke_key" | "revoke_user" => by == principal.to_string(),
         _ if action.contains("quota") => target.strip_prefix("quota.").is_none_or(is_own),

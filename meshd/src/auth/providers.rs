@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use mesh_auth::{MachineVerifier, OperatorSignIn};
 use mesh_core::api::Condition;
 use mesh_core::name::AuthMethodName;
+use mesh_core::remedy;
 use mesh_core::revision::Revision;
 use mesh_core::sso::{AuthMethod, AuthSettings};
 use mesh_net::clock;
@@ -64,9 +65,7 @@ impl Providers {
                 "the provider of the auth method {name} fails; sessions and API tokens still work: {}",
                 one_line(error)
             );
-            let fix = format!(
-                "repair the provider, or correct the method with `mesh auth set {name} --file FILE`; `ca_bundle` and `outbound_proxy` in meshd.toml say how it is reached"
-            );
+            let fix = remedy::repair_provider(name).into();
             Some(Condition::warning("auth_provider", None, message, fix))
         };
         self.lock().iter().filter_map(condition).collect()

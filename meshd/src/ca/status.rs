@@ -8,10 +8,10 @@ use mesh_core::api::{
 };
 use mesh_core::catalog::Liveness;
 use mesh_core::limits::{CA_MISSING_MAX, LEAF_LATE_PART};
-use mesh_core::name::NodeName;
-use mesh_core::rotation::{MissingNodes, Phase, Rotation};
+use mesh_core::name::{Datacenter, NodeName};
+use mesh_core::rotation::{MissingNodes, Phase, Rotation, Scope};
 use mesh_core::rotation_plan::{CaValidity, RotationTimings, WaitReason, waiting};
-use mesh_core::state::{Mesh, MeshState};
+use mesh_core::state::{ClusterState, Mesh, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::CertDer;
 use mesh_net::hash;
@@ -52,6 +52,14 @@ pub(crate) fn validity_periods(mesh: &Mesh) -> Result<Vec<(&'static str, CaValid
     let roles = mesh.ca.intermediates.keys().map(|role| role.as_str());
     let all = roles.zip(intermediates(mesh)?);
     Ok([("root", cert_validity(&mesh.ca.root, &root)?)].into_iter().chain(all).collect())
+}
+
+/// Returns the peers for which a rotation keeps the old root, because they may not have the new one.
+pub(crate) fn awaited_peers(state: &ClusterState) -> impl Iterator<Item = &Datacenter> {
+    let is_root = state.rotation().is_some_and(|rotation| matches!(rotation.scope, Scope::Root));
+    let stale =
+        state.peers().iter().filter(|(_, peer)| peer.health.fault.is_some() || peer.mesh.is_stale);
+    stale.filter(move |_| is_root).map(|(name, _)| name)
 }
 
 /// Returns warnings about certificates that expire soon, with the action to take.

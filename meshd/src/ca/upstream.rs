@@ -3,20 +3,25 @@
 //! The upstream CA certifies a new key each time. That key cross-signs the mesh's root and is then
 //! dropped, so the root, and every token that pins it, stay as they are.
 
+mod verify;
+
+use std::time::Duration;
+
 use mesh_core::api::UpstreamChainInfo;
+use mesh_core::identity::SpiffeId;
+use mesh_core::name::ServiceName;
 use mesh_core::state::Mesh;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{CertAuthority, CertDer};
 use mesh_core::upstream_ca::UpstreamChain;
 use rcgen::PublicKeyData;
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{GeneralName, GeneralSubtree};
 use x509_parser::time::ASN1Time;
 
 use super::authority::CaParams;
 use super::import::{self, ImportError, parse};
 use super::key::{CaKey, Curve};
-use super::{Kek, StageError, pem};
+use super::{CsrKey, Issuer, Kek, StageError, pem};
 
 /// The shortest remaining lifetime of a new certificate.
 const LIFETIME_MIN_MS: u64 = 20_000;
@@ -27,6 +32,23 @@ pub(crate) const CLOCK_AHEAD_MAX_MS: u64 = 30_000;
 pub(crate) struct UpstreamRequest {
     key: CaKey,
     pub(crate) csr_pem: String,
+}
+
+/// A new chain, and what its validation has found.
+pub(crate) struct CertifiedChain {
+    pub(crate) chain: UpstreamChain,
+    /// When it becomes valid.
+    pub(crate) starts_at: UnixMillis,
+    pub(crate) validation: Validation,
+}
+
+/// What the validation of a chain has found that the stored chain does not show.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Validation {
+    /// When the upstream root expires, if it is known.
+    pub(crate) root_end: Option<UnixMillis>,
+    /// Why the chain could not be validated.
+    pub(crate) unverified: Option<String>,
 }
 
 /// Builds chains for one CA of a mesh, which may not be signing yet.
@@ -48,18 +70,15 @@ impl<'a> ChainBuilder<'a> {
         Ok(UpstreamRequest { csr_pem: self.params.upstream_request(&key)?, key })
     }
 
-    /// Builds the chain from `pem`, the upstream CA's response to `request`. Also returns when it
-    /// becomes valid.
+    /// Builds the chain from `pem`, the upstream CA's response to `request`. It must lead to one of
+    /// `roots`, if there are any.
     pub(crate) fn certified(
-        &self, request: UpstreamRequest, pem: &str,
-    ) -> Result<(UpstreamChain, UnixMillis), StageError> {
+        &self, request: UpstreamRequest, pem: &str, roots: &[CertDer],
+    ) -> Result<CertifiedChain, StageError> {
         let (signer, others) = import::select(pem, &request.key.subject_public_key_info())?;
         import::check_profile(&parse(&signer)?, signer.0.len())?;
         let cross =
             self.params.cross_sign(&self.ca.root, &self.root_key()?, &signer, request.key)?;
-        for cert in others.iter().chain([&signer]) {
-            check_restrictions(&parse(cert)?, self.params.trust_domain.as_str())?;
-        }
         let (mut chain, starts_at) = self.chain(with_issuers(vec![cross, signer], &others)?)?;
         let (now, ends_at) = (self.params.now, chain.expires_at);
         let expected = if starts_at > now.plus(CLOCK_AHEAD_MAX_MS) {
@@ -68,7 +87,9 @@ impl<'a> ChainBuilder<'a> {
             "it and its issuers to last for 20 seconds at least"
         } else {
             chain.is_renewed = true;
-            return Ok((chain, starts_at));
+            let validation = self.validate(&chain, (&others, roots), starts_at.max(now))?;
+            chain.expires_at = ends_at.min(validation.root_end.unwrap_or(ends_at));
+            return Ok(CertifiedChain { chain, starts_at, validation });
         };
         Err(ImportError::Life { not_before: starts_at, not_after: ends_at, expected }.into())
     }
@@ -77,7 +98,26 @@ impl<'a> ChainBuilder<'a> {
     pub(crate) fn imported(&self, pem: &str) -> Result<UpstreamChain, StageError> {
         let (root, key) = (&self.ca.root, self.root_key()?);
         let (_, others) = import::select(pem, &key.subject_public_key_info())?;
-        Ok(self.chain(with_issuers(vec![root.clone()], &others)?)?.0)
+        let (chain, starts_at) = self.chain(with_issuers(vec![root.clone()], &others)?)?;
+        self.validate(&chain, (&others, &[]), starts_at.max(self.params.now))?;
+        Ok(chain)
+    }
+
+    /// Verifies a sample certificate of a service with `chain`, as a program outside the mesh would.
+    fn validate(
+        &self, chain: &UpstreamChain, (printed, roots): (&[CertDer], &[CertDer]), at: UnixMillis,
+    ) -> Result<Validation, StageError> {
+        let CaParams { trust_domain, datacenter, kek, now } = self.params;
+        let failed = |error: String| ImportError::Pem(format!("no sample certificate: {error}"));
+        let csr = self.params.upstream_request(&CaKey::generate(Curve::P256)?)?;
+        let key = CsrKey::from_pem(&csr).map_err(|error| failed(error.to_string()))?;
+        let name = "sample".parse::<ServiceName>().map_err(|error| failed(error.to_string()))?;
+        let id = SpiffeId::service(trust_domain, datacenter, &name);
+        let issuer = Issuer::open(trust_domain, self.ca, kek)?;
+        let sample = issuer.issue(&id, &key, Duration::from_secs(600), now);
+        let mut path = sample.map_err(|error| failed(error.to_string()))?.chain;
+        path.extend(chain.certificates.iter().cloned());
+        Ok(verify::validate(&path, (printed, roots), trust_domain.as_str(), at)?)
     }
 
     fn chain(&self, certificates: Vec<CertDer>) -> Result<(UpstreamChain, UnixMillis), StageError> {
@@ -104,6 +144,13 @@ impl<'a> ChainBuilder<'a> {
 /// Returns whether another CA has signed `root`.
 pub(crate) fn is_imported(root: &CertDer) -> bool {
     parse(root).is_ok_and(|cert| !is_self_issued(&cert))
+}
+
+/// Returns when the first of the upstream CA's own certificates in `chain` expires. No renewal lasts
+/// beyond that.
+pub(crate) fn issuers_end(chain: &UpstreamChain) -> Option<UnixMillis> {
+    let issuers = chain.certificates.iter().skip(1 + usize::from(chain.is_renewed));
+    issuers.filter_map(|der| Some(millis(parse(der).ok()?.validity().not_after))).min()
 }
 
 pub(crate) fn describe(chain: &UpstreamChain, is_active: bool) -> UpstreamChainInfo {
@@ -133,11 +180,17 @@ fn with_issuers(mut chain: Vec<CertDer>, others: &[CertDer]) -> Result<Vec<CertD
             let (found, expected) = ("has too many issuers".to_owned(), "at most 3 below the root");
             return Err(ImportError::Profile { found, expected });
         }
-        let has_issued = |other: &&CertDer| parse(other).is_ok_and(|one| is_issuer(&one, &cert));
-        let Some(issuer) = others.iter().find(has_issued) else { break };
+        let Some(issuer) = find_issuer(others, &cert) else { break };
         chain.push(issuer.clone());
     }
     Ok(chain)
+}
+
+/// Returns the issuer of `cert`. If that has been renewed, returns the one that expires last.
+fn find_issuer<'a>(candidates: &'a [CertDer], cert: &X509Certificate<'_>) -> Option<&'a CertDer> {
+    let end = |der| Some(parse(der).ok().filter(|one| is_issuer(one, cert))?.validity().not_after);
+    let issuers = candidates.iter().rev().filter_map(|der| Some((end(der)?, der)));
+    issuers.max_by_key(|(end, _)| *end).map(|(_, der)| der)
 }
 
 fn is_issuer(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>) -> bool {
@@ -167,40 +220,6 @@ fn check_path_length(cert: &X509Certificate<'_>, below: usize) -> Result<(), Imp
         }),
         Some(_) | None => Ok(()),
     }
-}
-
-/// Checks that `cert` allows services' certificates below it: for clients, and with a URI in
-/// `trust_domain` (RFC 5280 §4.2.1.10).
-fn check_restrictions(cert: &X509Certificate<'_>, trust_domain: &str) -> Result<(), ImportError> {
-    let covering = |trees: &Option<Vec<GeneralSubtree<'_>>>| -> Vec<bool> {
-        let hosts = trees.iter().flatten().filter_map(|tree| match tree.base {
-            GeneralName::URI(host) => Some(host.to_ascii_lowercase()),
-            _ => None,
-        });
-        hosts
-            .map(|host| {
-                host == trust_domain || host.starts_with('.') && trust_domain.ends_with(&host)
-            })
-            .collect()
-    };
-    let excludes_names = cert.name_constraints().ok().flatten().is_some_and(|names| {
-        let permitted = covering(&names.value.permitted_subtrees);
-        covering(&names.value.excluded_subtrees).contains(&true)
-            || !permitted.is_empty() && !permitted.contains(&true)
-    });
-    let usage = cert.extended_key_usage().ok().flatten();
-    let (problem, expected) = if excludes_names {
-        (
-            format!("name constraints that exclude spiffe://{trust_domain}"),
-            "that URI to be permitted",
-        )
-    } else if usage.is_some_and(|usage| !usage.value.client_auth) {
-        ("an extended key usage without clientAuth".to_owned(), "clientAuth or no such extension")
-    } else {
-        return Ok(());
-    };
-    let found = format!("{:?} has {problem}", cert.subject().to_string());
-    Err(ImportError::Profile { found, expected })
 }
 
 fn is_self_issued(cert: &X509Certificate<'_>) -> bool {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use mesh_core::command::{CaStep, CommandKind};
 use mesh_core::feature::Feature;
-use mesh_core::rotation::Scope;
 use mesh_core::rotation_plan::{RotationAction, next, waiting};
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::trust::Principal;
@@ -114,8 +113,7 @@ async fn run_once(controller: &Arc<CaController>, throttle: &mut RotationThrottl
 /// Returns whether `kind` retires the old root while a peer may not have fetched the new one.
 fn strands_a_peer(state: &ClusterState, kind: &CommandKind) -> bool {
     matches!(kind, CommandKind::StepCa1(step) if matches!(step.step, CaStep::Retire))
-        && state.rotation().is_some_and(|rotation| matches!(rotation.scope, Scope::Root))
-        && state.peers().iter().any(|(_, peer)| peer.health.fault.is_some() || peer.mesh.is_stale)
+        && status::awaited_peers(state).next().is_some()
 }
 
 async fn propose(controller: &CaController, kind: CommandKind) {
@@ -172,6 +170,13 @@ fn update_metrics(controller: &CaController, state: &MeshState) {
             controller.metrics.set_certificate_expiry(what, validity.not_after)
         });
     }
+    let tables = controller.node.cluster_state();
+    let chain = tables.upstream_chain(&mesh.ca.root);
+    let seconds = chain.and_then(|chain| i64::try_from(chain.expires_at.0 / 1000).ok());
+    controller.metrics.upstream_chain_expiry.set(seconds.unwrap_or(0));
+    if let Some(end) = chain.and_then(crate::ca::upstream::issuers_end) {
+        controller.metrics.set_certificate_expiry("upstream_issuer", end);
+    }
     let rotation = state.rotation();
     let phase = rotation.map(|rotation| rotation.phase.as_str());
     let waiting_nodes = rotation
@@ -202,6 +207,7 @@ mod tests {
     use mesh_core::command::TableChange;
     use mesh_core::peer_trust::PeerTrust;
     use mesh_core::peering::{PeerChange, PeerHealth, PeerMesh};
+    use mesh_core::rotation::Scope;
     use mesh_core::testing::{START, World, admin, key, name, server, stage, step};
 
     use super::*;

@@ -3,21 +3,24 @@
 //! The counts are ephemeral and belong to one term. The decisions are in `mesh_core::rollout`.
 
 mod callers;
+mod peers;
 mod status;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use callers::CallerCache;
-use mesh_core::api::RolloutList;
+use mesh_core::api::{PeerReport, RolloutDetail, RolloutExtras, RolloutList};
 use mesh_core::command::CommandKind;
 use mesh_core::compile;
-use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::name::{Datacenter, NodeName, ServiceName};
+use mesh_core::policy::name_at;
 use mesh_core::rollout::{
-    Capacity, Comparison, GateVerdict, NextMove, OutcomeReport, OutcomeTally, OutcomeVerdict,
-    Progress, ROLLBACK_EVIDENCE, RolloutAction, RolloutChange1, RolloutRecord, Tally,
+    Capacity, Comparison, GateVerdict, OutcomeReport, ROLLBACK_EVIDENCE, RolloutChange1,
+    RolloutRecord, Tally,
 };
+use mesh_core::rollout_analysis::CanaryAnalysis;
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::trust::Principal;
@@ -29,10 +32,14 @@ use crate::liveness::Agents;
 
 /// The RPC that returns `RolloutController::status`.
 pub(crate) const STATUS: &str = "rollout-status";
+/// The RPC that returns `RolloutController::details`.
+pub(crate) const DETAILS: &str = "rollout-details";
 /// The RPC that returns `RolloutController::counts`.
 pub(crate) const COUNTS: &str = "rollout-counts";
 /// The RPC that calls `RolloutController::add_outcomes`.
 pub(crate) const OUTCOMES: &str = "rollout-outcomes";
+/// The RPC that calls `RolloutController::add_peer_counts`.
+pub(crate) const PEER_COUNTS: &str = "rollout-peer-counts";
 
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
@@ -48,10 +55,10 @@ pub(crate) struct RolloutController {
 #[derive(Default)]
 struct RolloutTable {
     term: u64,
-    rollouts: BTreeMap<ServiceName, Progress>,
-    outcomes: BTreeMap<ServiceName, OutcomeTally>,
+    rollouts: BTreeMap<ServiceName, CanaryAnalysis>,
     callers: CallerCache,
     trial: Option<TrialCounts>,
+    for_peers: peers::Outbox,
 }
 
 /// The counts for an unconfirmed policy version.
@@ -90,76 +97,108 @@ impl RolloutController {
         let ((mut table, state), now) = (self.lock(), self.agents.now().0);
         let rollouts = state.rollouts().values().map(|record| {
             let capacity = self.capacity(&state, record);
-            if record.phase.is_final() {
-                return status::describe(record, capacity, &record.counts, None);
-            }
-            let (next, doubt) = table.decide(record, capacity, now);
-            let mut status = status::describe(
-                record,
-                capacity,
-                table.progress(record, now).counts(),
-                Some(next),
-            );
-            if let Some(doubt) = doubt {
-                (status.message, status.needs_approval) = (doubt, false);
-            }
-            status
+            let analysis = table.analysis(record, now);
+            let next =
+                (!record.phase.is_final()).then(|| analysis.decide(&state, record, capacity, now));
+            let counts = if next.is_some() { analysis.counts() } else { &record.counts };
+            status::describe(record, capacity, counts, analysis.real_weight(&state, record), next)
         });
         RolloutList { rollouts: rollouts.collect() }
+    }
+
+    /// Returns more about every rollout.
+    pub(crate) fn details(&self) -> RolloutExtras {
+        let ((mut table, state), now) = (self.lock(), self.agents.now().0);
+        let mut extras = RolloutExtras::default();
+        for (service, record) in state.rollouts() {
+            let mut detail = if record.is_judged() {
+                table.analysis(record, now).detail()
+            } else {
+                RolloutDetail::default()
+            };
+            detail.failed_to_start = state.has_failed_to_start(record);
+            extras.details.insert(service.clone(), detail);
+        }
+        extras
     }
 
     /// Returns the counts of the rollout of `service`, if it is being judged.
     pub(crate) fn counts(&self, service: &ServiceName) -> Option<Box<Comparison>> {
         let (mut table, state) = self.lock();
         let record = state.rollouts().get(service).filter(|record| record.is_judged())?;
-        Some(Box::new(*table.progress(record, self.agents.now().0).counts()))
+        Some(Box::new(*table.analysis(record, self.agents.now().0).counts()))
     }
 
     /// Counts the outcomes that the agent of a node reports.
     pub(crate) fn add_outcomes(&self, (from, report): &(NodeName, OutcomeReport)) {
         let ((mut table, state), now) = (self.lock(), self.agents.now().0);
         let ids = callers::identities(&state, from);
-        for (service, counts) in &report.rollouts {
+        let services = report.slices.iter().map(|row| row.service.as_str());
+        for service in
+            BTreeSet::from_iter(services.chain(report.rollouts.keys().map(ServiceName::as_str)))
+        {
             if let Some(record) = state.rollouts().get(service)
-                && table.callers.may_call(&state, &ids, service)
+                && table.callers.may_call(&state, &ids, &record.spec.service)
             {
-                table.outcomes.entry(service.clone()).or_default().add(record, counts, now);
+                table.analysis(record, now).add_outcomes(record, from, report, now);
+            }
+        }
+        table.for_peers.add_outcomes(&state, from, report);
+    }
+
+    /// Returns what this mesh's callers have counted for the rollouts of `peer` since the last call.
+    pub(crate) fn take_counts_for(&self, peer: &Datacenter) -> PeerReport {
+        self.table_of_current_term().for_peers.take(peer)
+    }
+
+    /// Counts what the callers in a peer have seen of the services that admit any of them.
+    pub(crate) fn add_peer_counts(&self, (peer, report): &(Datacenter, PeerReport)) {
+        let ((mut table, state), now) = (self.lock(), self.agents.now().0);
+        let from = |node: &NodeName| name_at(node, peer).unwrap_or_else(|| node.clone());
+        let outcomes = report.outcomes.iter().cloned().map(|(node, mut outcomes)| {
+            outcomes
+                .slices
+                .iter_mut()
+                .for_each(|row| row.caller = format!("{}@{peer}", row.caller));
+            (from(&node), outcomes)
+        });
+        let outcomes = Vec::from_iter(outcomes);
+        for (service, record) in state.rollouts() {
+            if record.phase.is_final() || !state.admits_any_caller_in(peer, service) {
+                continue;
+            }
+            let analysis = table.analysis(record, now);
+            for (node, _, counts) in report.counts.iter().filter(|(_, name, _)| name == service) {
+                analysis.add_counts(record, &from(node), counts, now);
+            }
+            for (node, report) in &outcomes {
+                let has_slice = report.slices.iter().any(|row| row.service == service.as_str());
+                if has_slice || report.rollouts.contains_key(service) {
+                    analysis.add_outcomes(record, node, report, now);
+                }
             }
         }
     }
 
     fn due_changes(&self) -> Vec<RolloutChange1> {
         let ((mut table, state), now) = (self.lock(), self.agents.now().0);
-        table.rollouts.retain(|service, _| state.rollouts().contains_key(service));
-        table.outcomes.retain(|service, _| state.rollouts().contains_key(service));
+        table.rollouts.retain(|service, _| {
+            state.rollouts().get(service).is_some_and(|record| !record.phase.is_final())
+        });
         table.callers = CallerCache::default();
         let mut changes = Vec::from_iter(table.trial.as_ref().and_then(|of| of.failure(&state)));
         for record in state.rollouts().values().filter(|record| !record.phase.is_final()) {
-            let (next, doubt) = table.decide(record, self.capacity(&state, record), now);
-            let progress = table.progress(record, now);
-            let (action, reason) = match next {
-                NextMove::Advance | NextMove::Wait(_) if doubt.is_some() => {
-                    let Some(doubt) = doubt.filter(|_| progress.has_stalled(record, now)) else {
-                        continue;
-                    };
-                    (None, doubt)
-                }
-                NextMove::Advance if record.step == 0 => {
-                    (Some(RolloutAction::Promote), "the canary is healthy".to_owned())
-                }
-                NextMove::Advance => (Some(RolloutAction::Promote), "the gates passed".to_owned()),
-                NextMove::RollBack(reason) => (Some(RolloutAction::Abort), reason),
-                NextMove::Wait(wait) if progress.has_stalled(record, now) => {
-                    (None, wait.to_string())
-                }
-                NextMove::Wait(_) => continue,
-            };
+            let analysis = table.analysis(record, now);
+            let next = analysis.decide(&state, record, self.capacity(&state, record), now);
+            if next.action.is_none() && !analysis.has_stalled(record, now) {
+                continue;
+            }
             changes.push(RolloutChange1::Act {
                 service: record.spec.service.clone(),
-                action,
+                action: next.action,
                 expected: Some(record.modified),
-                reason,
-                counts: Some(Box::new(*progress.counts())),
+                reason: next.message,
+                counts: Some(Box::new(*analysis.counts())),
             });
         }
         changes
@@ -220,9 +259,10 @@ impl ReportSink for RolloutController {
             if let Some(record) = state.rollouts().get(service)
                 && table.callers.may_call(&state, &ids, service)
             {
-                table.progress(record, now).add(record, from, counts, now);
+                table.analysis(record, now).add_counts(record, from, counts, now);
             }
         }
+        table.for_peers.add_counts(&state, from, report);
         let RolloutTable { trial, callers, .. } = &mut *table;
         let (Some(trial), Some(gated)) = (trial, state.trial_gates()) else { return };
         for (service, counts) in &report.trial {
@@ -243,31 +283,9 @@ impl ReportSink for RolloutController {
 }
 
 impl RolloutTable {
-    /// Decides by the gates and by the outcomes. Also returns a doubt that holds back any next step.
-    fn decide(
-        &mut self, record: &RolloutRecord, capacity: Capacity, now: u64,
-    ) -> (NextMove, Option<String>) {
-        let next = self.progress(record, now).decide(record, capacity, now);
-        let verdict = self.outcomes.get(&record.spec.service).and_then(|tally| tally.judge(record));
-        match verdict.filter(|_| !matches!(next, NextMove::RollBack(_))) {
-            // A rollback to a subset without instances would fail every request.
-            Some(OutcomeVerdict::Failed(reason)) if capacity.stable > 0 => {
-                (NextMove::RollBack(reason), None)
-            }
-            Some(OutcomeVerdict::Failed(reason)) => (
-                next,
-                Some(format!("waiting for a healthy instance of {}: {reason}", record.spec.from)),
-            ),
-            Some(OutcomeVerdict::Doubtful(reason)) => {
-                (next, Some(format!("waiting for more evidence: {reason}")))
-            }
-            _ => (next, None),
-        }
-    }
-
-    fn progress(&mut self, record: &RolloutRecord, now: u64) -> &mut Progress {
+    fn analysis(&mut self, record: &RolloutRecord, now: u64) -> &mut CanaryAnalysis {
         let entry = self.rollouts.entry(record.spec.service.clone());
-        entry.or_insert_with(|| Progress::new(record, now))
+        entry.or_insert_with(|| CanaryAnalysis::new(record, now)).follow(record, now)
     }
 }
 

@@ -4,24 +4,29 @@
 //! server that cannot reach the CA does no harm. A failure changes nothing.
 
 mod command;
+mod health;
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use mesh_core::api::{CA_UPSTREAM, Condition};
+use mesh_core::api::Condition;
 use mesh_core::command::TableChange;
 use mesh_core::feature::Feature;
 use mesh_core::time::UnixMillis;
-use mesh_core::trust::{CertAuthority, Principal};
+use mesh_core::trust::{CertAuthority, CertDer, Principal};
 use mesh_core::upstream_ca::UpstreamChain;
+use mesh_net::files::read_bounded;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::describe;
 use mesh_net::{clock, pem};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
 use tokio::time::sleep;
 
-use crate::ca::upstream::{ChainBuilder, is_imported};
+use crate::ca::upstream::{CertifiedChain, ChainBuilder, Validation, is_imported};
 use crate::ca::{ImportError, StageError};
 use crate::credentials::Credentials;
 
@@ -35,11 +40,17 @@ const FOLLOWER_WAIT: Duration = Duration::from_secs(15);
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
+const ROOTS_BYTES_MAX: u64 = 1 << 20;
+
 /// This server's way to the upstream CA. State kind: *ephemeral*.
 pub(crate) struct UpstreamCa {
     credentials: Arc<Credentials>,
     /// The program and its arguments. Empty without `[ca.upstream]`.
     command: Vec<String>,
+    /// The file with the roots that a chain must lead to.
+    root: Option<PathBuf>,
+    /// When this server last obtained a chain, and what its validation found.
+    validation: Mutex<Option<(UnixMillis, Validation)>>,
     /// Why the last renewal failed, for as long as one is due.
     error: Mutex<Option<String>>,
     /// Whether the command has succeeded since this server started, or since `mesh ca renew` failed.
@@ -47,8 +58,11 @@ pub(crate) struct UpstreamCa {
 }
 
 impl UpstreamCa {
-    pub(crate) fn new(credentials: Arc<Credentials>, command: Vec<String>) -> Self {
-        Self { credentials, command, error: Mutex::default(), is_proven: AtomicBool::new(false) }
+    pub(crate) fn new(
+        credentials: Arc<Credentials>, command: Vec<String>, root: Option<PathBuf>,
+    ) -> Self {
+        let (error, validation) = Default::default();
+        Self { credentials, command, root, validation, error, is_proven: AtomicBool::new(false) }
     }
 
     pub(crate) fn has_command(&self) -> bool {
@@ -64,15 +78,25 @@ impl UpstreamCa {
         let mesh = state.mesh.as_deref().ok_or("the mesh is not initialised")?;
         let builder = || ChainBuilder::new(mesh, ca, &kek, clock::now());
         let request = builder().request().map_err(|error| describe(&error))?;
+        let roots = self.read_roots()?;
         let output = command::run(&self.command, &request.csr_pem).await?;
-        let (chain, starts_at) =
-            builder().certified(request, &output).map_err(|error| match error {
+        let CertifiedChain { chain, starts_at, validation } =
+            builder().certified(request, &output, &roots).map_err(|error| match error {
                 StageError::Import(ImportError::OtherKey { .. }) => {
                     "the command printed no certificate for the key of the request".to_owned()
                 }
                 StageError::Import(error) => format!("the command's output is unusable: {error}"),
                 error => describe(&error),
             })?;
+        let loses_issuers = |old: &UpstreamChain| {
+            old.certificates.len() > chain.certificates.len() && old.expires_at > clock::now()
+        };
+        if let Some(reason) = &validation.unverified
+            && self.with_chain(|old| old.is_some_and(loses_issuers))
+        {
+            return Err(format!("the new chain is shorter than the current one, and {reason}"));
+        }
+        *self.validation() = Some((chain.obtained_at, validation));
         // The old chain serves until the new one is valid.
         sleep(Duration::from_millis(starts_at.since(clock::now()))).await;
         Ok(chain)
@@ -84,31 +108,31 @@ impl UpstreamCa {
         *self.error() = error;
     }
 
+    fn read_roots(&self) -> Result<Vec<CertDer>, String> {
+        let Some(path) = &self.root else { return Ok(Vec::new()) };
+        let pem = read_bounded(path, ROOTS_BYTES_MAX).map_err(|error| describe(&error))?;
+        let certs = CertificateDer::pem_slice_iter(&pem).flatten();
+        let roots = Vec::from_iter(certs.map(|der| CertDer(der.to_vec())));
+        match roots.is_empty() {
+            true => Err(format!("{} has no certificate in PEM", path.display())),
+            false => Ok(roots),
+        }
+    }
+
     /// Returns what an operator should know about the chain.
-    pub(crate) fn conditions(&self) -> Option<Condition> {
-        let (state, now) = (self.credentials.node.cluster_state(), clock::now());
-        let chain = state.upstream_chain(&state.mesh.as_ref()?.ca.root);
-        let error = self.error().clone()?;
-        let fix = "repair the command of [ca.upstream] in meshd.toml there, or the CA; `mesh ca renew` tries again at once".to_owned();
-        let message = |effect: &str| {
-            format!(
-                "the upstream CA does not certify the mesh's root; {effect}, and mesh traffic is not affected: {error}"
-            )
-        };
-        Some(match chain.map(|chain| chain.expires_at) {
-            Some(end) if end <= now => {
-                let effect =
-                    format!("since {end}, exported certificates do not verify against its root");
-                Condition::outage(CA_UPSTREAM, None, message(&effect), fix)
-            }
-            Some(end) => {
-                let effect = format!("exported certificates verify against its root until {end}");
-                Condition::warning(CA_UPSTREAM, None, message(&effect), fix)
-            }
-            None => {
-                let effect = "exported certificates do not verify against its root yet";
-                Condition::warning(CA_UPSTREAM, None, message(effect), fix)
-            }
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        self.with_chain(|chain| {
+            let (error, validation) = (self.error().clone(), self.validation().clone());
+            let is_current = |at: &UnixMillis| chain.is_some_and(|one| one.obtained_at == *at);
+            let validation = validation.filter(|(at, _)| is_current(at)).map(|(_, found)| found);
+            let observed = health::Observed {
+                chain,
+                error,
+                validation,
+                has_command: self.has_command(),
+                is_leader: self.credentials.node.is_leader(),
+            };
+            observed.conditions(clock::now())
         })
     }
 
@@ -188,6 +212,10 @@ impl UpstreamCa {
     fn with_chain<T>(&self, read: impl FnOnce(Option<&UpstreamChain>) -> T) -> T {
         let state = self.credentials.node.cluster_state();
         read(state.mesh.as_ref().and_then(|mesh| state.upstream_chain(&mesh.ca.root)))
+    }
+
+    fn validation(&self) -> MutexGuard<'_, Option<(UnixMillis, Validation)>> {
+        self.validation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn error(&self) -> MutexGuard<'_, Option<String>> {

@@ -8,13 +8,15 @@ use axum::Router;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, header};
+use mesh_core::command::FEATURE_LEVEL;
+use mesh_core::stream::LEVEL_HEADER;
 use mesh_net::tasks::Stop;
+use mesh_net::tls::{CertificateFiles, LoadedCertificate};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tower::ServiceExt;
 
 use super::backend::{ApiBackend, ApiCall, DashboardCall};
-use super::certificate::{CertificateFiles, LoadedCertificate};
 use super::guard::AllowedHosts;
 use super::handler::Dashboard;
 use super::links::LinkCodes;
@@ -24,6 +26,7 @@ use super::session::Sessions;
 use crate::api::{self, Peer, Server};
 use crate::bind::{ListenError, bind};
 use crate::config::DashboardConfig;
+use crate::http_limits::{H2, HTTP1};
 
 /// The bound `[ui]` listener, ready to serve.
 pub(crate) struct SharedDashboard {
@@ -39,7 +42,8 @@ impl SharedDashboard {
     /// # Errors
     /// `ListenError` if either fails.
     pub(crate) async fn bind(config: DashboardConfig) -> Result<Self, ListenError> {
-        let files = CertificateFiles { chain: config.certificate.clone(), key: config.key.clone() };
+        let files =
+            CertificateFiles::new(config.certificate.clone(), config.key.clone(), &[H2, HTTP1]);
         let certificate = files.load().await.map_err(ListenError::DashboardCertificate)?;
         let listener = bind("ui", config.listen)?;
         Ok(Self { config, listener, files, certificate })
@@ -84,6 +88,7 @@ impl ApiBackend for InProcessApi {
         let mut request = Request::builder()
             .method(call.route.spec().method)
             .uri(call.target)
+            .header(LEVEL_HEADER, FEATURE_LEVEL)
             .extension(Peer { address: call.client, identity: None });
         if let Some(token) = &call.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));

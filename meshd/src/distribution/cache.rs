@@ -152,6 +152,9 @@ fn build_delta_frame(before: &MeshState, state: &MeshState, key: &ResourceKey) -
     let ResourceKey::Endpoints(service) = key else { return None };
     // These states lack the endpoints of an import.
     before.import(service).or(state.import(service)).is_none().then_some(())?;
+    // They also lack the address of a service that runs only in peers.
+    let has_address = [before, state].iter().all(|it| it.address_of(service).is_some());
+    (has_address || state.sameness_group().is_none()).then_some(())?;
     let (old, new) = (compile::endpoints(before, service), compile::endpoints(state, service));
     let delta = EndpointsDelta::between(&old, &new)?;
     Some(Frames { resource: stream::encode(&ToAgent::Delta(delta)).ok()?, ..Frames::default() })

@@ -26,7 +26,11 @@ impl Sightings {
     ) {
         let reached = report.endpoints.iter().filter(|counts| counts.calls > counts.failed);
         for counts in reached.filter(|counts| {
-            is_gone(state, &counts.node) && state.import(&counts.service).is_none()
+            is_gone(state, &counts.node)
+                && state.import(&counts.service).is_none()
+                && state
+                    .sameness_group()
+                    .is_none_or(|group| group.import(&counts.service).is_none())
         }) {
             self.note(&counts.node, now);
         }

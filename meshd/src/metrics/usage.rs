@@ -39,7 +39,7 @@ impl UsageMetrics {
         for quota in state.tables::<UsageQuota>() {
             let labels =
                 vec![("service", quota.service.to_string()), ("quota", quota.name.to_string())];
-            let parts = Vec::from_iter(state.ledger().used_parts(quota, now));
+            let parts = Vec::from_iter(state.used_parts(quota, now));
             quota_used.get_or_create(&labels).set(parts.iter().copied().fold(0.0, f64::max));
             exhausted_keys
                 .get_or_create(&labels)

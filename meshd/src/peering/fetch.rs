@@ -1,16 +1,16 @@
-//! The leader's loop that keeps the trust and the imported services of each peer current.
+//! The leader's loop that keeps the trust, the users and the imported services of each peer current.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use mesh_core::api::{PeerFetchRequest, PeerFetchResponse};
-use mesh_core::command::{FEATURE_LEVEL, TableChange};
+use mesh_core::command::TableChange;
 use mesh_core::limits::CLOCK_OFF_MS_MAX;
 use mesh_core::name::{Datacenter, ServiceName};
-use mesh_core::peering::{PeerChange, PeerMesh, Peering};
+use mesh_core::peering::{PeerChange, PeerMesh, Peering, SealedUserUpdate, UserPartId, UserUpdate};
+use mesh_core::secret::{SECRET_BYTES_MAX, SecretId, SecretValue};
 use mesh_core::state::ClusterState;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
@@ -19,9 +19,11 @@ use mesh_net::tasks::Stop;
 use mesh_net::tls::describe;
 use tokio::time::sleep;
 
-use super::remote::{self, Remote};
-use super::{offer, proof};
+use super::remote::CachedRemote;
+use super::{offer, report};
+use crate::api::Server;
 use crate::credentials::Credentials;
+use crate::secrets;
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
@@ -41,8 +43,8 @@ const RESTATE_EVERY: Duration = Duration::from_secs(20);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`.
-pub(crate) async fn run(credentials: Arc<Credentials>, mut stop: Stop) -> Result<(), Infallible> {
-    let node = &credentials.node;
+pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
+    let (node, credentials) = (&server.node, &server.credentials);
     let followed = || {
         let (state, is_leader) = (node.cluster_state(), node.is_leader());
         let peers = state.peers().iter().filter(|_| is_leader);
@@ -50,7 +52,9 @@ pub(crate) async fn run(credentials: Arc<Credentials>, mut stop: Stop) -> Result
     };
     loop {
         let peers = followed();
-        let loops = peers.iter().map(|(name, _)| Follower::new(&credentials, name).run());
+        let loops = peers.iter().map(|(name, _)| {
+            join(Follower::new(credentials, name).run(), report::send(&server, name))
+        });
         // An interrupted step is derived again from the state.
         tokio::select! {
             _ = join_all(loops), if !peers.is_empty() => {}
@@ -70,8 +74,7 @@ async fn until(is_done: impl Fn() -> bool) {
 struct Follower<'a> {
     credentials: &'a Credentials,
     name: &'a Datacenter,
-    /// The client, and the description that it was built from.
-    remote: Option<(Arc<PeerMesh>, Remote)>,
+    remote: CachedRemote,
     /// Whether the last fetch worked, so that the next one may wait for a change.
     is_current: bool,
     failing_since: Option<(Instant, UnixMillis)>,
@@ -83,7 +86,7 @@ impl<'a> Follower<'a> {
         Self {
             credentials,
             name,
-            remote: None,
+            remote: CachedRemote::default(),
             is_current: false,
             failing_since: None,
             health_stored_at: None,
@@ -104,7 +107,7 @@ impl<'a> Follower<'a> {
                 let has_moved = now.peers().get(self.name).is_none_or(|it| it.mesh != peer.mesh);
                 has_moved
                     || now.policy.version != state.policy.version
-                        && imports(&now, self.name) != imports(&state, self.name)
+                        && wanted(&now, self.name) != wanted(&state, self.name)
             };
             let is_outdated = until(is_outdated);
             let fetched = tokio::select! {
@@ -127,31 +130,39 @@ impl<'a> Follower<'a> {
     }
 
     async fn fetch(
-        credentials: &Credentials, cached: &mut Option<(Arc<PeerMesh>, Remote)>,
+        credentials: &Credentials, remote: &mut CachedRemote,
         (state, name, peer): (&ClusterState, &Datacenter, &Peering), waits: bool,
     ) -> Result<PeerFetchResponse, String> {
-        let mut request = PeerFetchRequest::default();
-        (request.at, request.addresses) = (clock::now(), offer::addresses(state, &peer.advertise));
-        (request.level, request.waits, request.mesh) = (FEATURE_LEVEL, waits, peer.mesh.digest);
-        request.services = imports(state, name);
+        let mut request = wanted(state, name);
+        (request.waits, request.mesh) = (waits, peer.mesh.digest);
         if request.services.len() > PeerMesh::SERVICES_MAX {
             return Err(format!(
                 "policy imports more than {} services from it",
                 PeerMesh::SERVICES_MAX
             ));
         }
-        proof::sign(&mut request, &credentials.svid.current(), &peer.mesh.trust)
-            .ok_or("this server's key cannot sign")?;
-        cached.take_if(|(old, _)| {
-            (&old.trust, &old.addresses) != (&peer.mesh.trust, &peer.mesh.addresses)
-        });
-        let (_, remote) = match cached {
-            Some(cached) => cached,
-            none => none.insert((Arc::clone(&peer.mesh), remote::client(&peer.mesh)?)),
-        };
-        let mut response = remote.fetch(&request).await?;
-        response.services.retain(|service, _| request.services.contains_key(service));
+        let (services, has_users) = (request.services.clone(), request.users.is_some());
+        let mut response = remote.call(credentials, state, peer, request).await?;
+        response.services.retain(|service, _| services.contains_key(service));
+        response.users.retain(|_| has_users);
         Ok(response)
+    }
+
+    /// Returns `update` with its secret sealed for the gateway that uses it.
+    fn sealed(&self, update: UserUpdate) -> Result<SealedUserUpdate, String> {
+        let (UserUpdate { id, part, secret }, state) =
+            (update, self.credentials.node.cluster_state());
+        let target = match &id {
+            UserPartId::Login(site) => state.peer_login_secret(self.name, site),
+            _ => None,
+        };
+        let seal = |(value, (gateway, id)): (SecretValue, (&ServiceName, SecretId))| {
+            let kek = self.credentials.sealing_kek().filter(|_| value.0.len() <= SECRET_BYTES_MAX);
+            let sealed = kek.and_then(|kek| secrets::seal(&kek, gateway, &id, &value.0).ok());
+            Ok((gateway.clone(), sealed.ok_or("this server cannot encrypt its login keys")?))
+        };
+        let secret = secret.zip(target).map(seal).transpose().map_err(str::to_owned)?;
+        Ok(UserUpdate { id, part, secret })
     }
 
     /// Stores `response`, and returns a measure of its size.
@@ -168,6 +179,13 @@ impl<'a> Follower<'a> {
         }
         if items > 8 * offer::ITEMS_MAX {
             return Err("it sends too many endpoints at once".to_owned());
+        }
+        if !response.users.is_empty() {
+            let parts = response.users.iter().filter_map(|update| update.part.as_ref());
+            items += parts.map(|part| part.items()).sum::<usize>() / 8;
+            let updates = response.users.into_iter().map(|update| self.sealed(update));
+            self.propose(PeerChange::SetUsers(peer.since, updates.collect::<Result<_, _>>()?))
+                .await?;
         }
         if !response.services.is_empty() {
             self.propose(PeerChange::SetServices(peer.since, response.services)).await?;
@@ -210,11 +228,15 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// Returns the services that are imported from `peer`, each with the digest of what is stored.
-fn imports(state: &ClusterState, peer: &Datacenter) -> BTreeMap<ServiceName, u64> {
-    let all = state.imports().map(|(_, import)| import).filter(|import| import.peer == *peer);
-    all.map(|import| {
-        (import.service.clone(), state.peers().service(import).map_or(0, |it| it.digest))
-    })
-    .collect()
+/// Returns a request for the imports and the users of `peer`, with the digests of what is stored.
+fn wanted(state: &ClusterState, peer: &Datacenter) -> PeerFetchRequest {
+    let mut request = PeerFetchRequest::default();
+    let imports = state.all_imports().into_iter().map(|(_, import)| import);
+    // A member that no longer lists a service must still be asked, in order to forget that.
+    for import in imports.chain(state.peers().imported().cloned()).filter(|it| it.peer == *peer) {
+        let digest = state.peers().service(&import).map_or(0, |known| known.digest);
+        request.services.insert(import.service, digest);
+    }
+    request.users = state.trusts_any_users_of(peer).then(|| state.user_digests(peer));
+    request
 }

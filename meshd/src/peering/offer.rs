@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{PeerFetchRequest, PeerFetchResponse};
+use mesh_core::compile::OpenSecret;
 use mesh_core::feature::Feature;
 use mesh_core::name::{Datacenter, NodeName};
 use mesh_core::peer_trust::PeerTrust;
@@ -69,18 +70,29 @@ pub(crate) fn identity(state: &MeshState, advertise: &[String]) -> Option<PeerMe
 
 /// Returns what differs from the digests in `request`, or `None` if `peer` is no peer.
 pub(crate) fn changes(
-    state: &ClusterState, peer: &Datacenter, request: &PeerFetchRequest, older: &BTreeSet<NodeName>,
+    state: &ClusterState, peer: &Datacenter, request: &PeerFetchRequest,
+    older: &BTreeSet<NodeName>, open: OpenSecret<'_>,
 ) -> Option<PeerFetchResponse> {
     let (record, exports) = (state.peers().get(peer)?, state.exports(peer));
     let mut mesh = identity(state, &record.advertise)?;
     mesh.exports = exports.iter().take(PeerMesh::SERVICES_MAX).cloned().collect();
     mesh.is_stale = record.health.fault.is_some();
+    let has_details =
+        Feature::ExportDetails.is_supported_at(request.level.min(state.feature_level));
+    mesh.level = has_details.then_some(state.feature_level);
     mesh.digest = digest(&mesh);
     let (mut response, mut items) = (PeerFetchResponse::default(), 0);
     response.mesh = Some(mesh).filter(|mesh| mesh.digest != request.mesh);
     for (name, known) in request.services.iter().take(PeerMesh::SERVICES_MAX) {
-        let mut service = exports.contains(name).then(|| state.export(peer, name, older)).flatten();
-        service.iter_mut().for_each(|service| service.digest = digest(service));
+        let mut service = match exports.contains(name) {
+            true if has_details => state.export_with_details(peer, name, older),
+            true => state.export(peer, name, older),
+            false => None,
+        };
+        if let Some(service) = &mut service {
+            service.access.take_if(|_| !Feature::StandbyRules.is_supported_at(request.level));
+            service.digest = digest(service);
+        }
         if service.as_ref().map_or(0, |service| service.digest) != *known {
             items += service.as_ref().map_or(0, |service| service.items());
             response.services.insert(name.clone(), service);
@@ -88,6 +100,9 @@ pub(crate) fn changes(
         if items >= ITEMS_MAX {
             break;
         }
+    }
+    if let Some(digests) = &request.users {
+        response.users = state.user_updates(peer, digests, open);
     }
     Some(response)
 }

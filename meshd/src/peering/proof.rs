@@ -64,7 +64,7 @@ pub(crate) fn verify(
         return Err("the request is not signed by a server".to_owned());
     }
     if request.at.0.abs_diff(now.0) > SIGNED_WITHIN_MS {
-        return Err("the clocks of the two meshes differ by more than 10 minutes".to_owned());
+        return Err(PeerHealth::CLOCKS_DIFFER.to_owned());
     }
     Ok((name.clone(), server.key))
 }

@@ -1,14 +1,19 @@
 //! The calls to a peer's servers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{AcceptPeerRequest, PeerFetchRequest, PeerFetchResponse};
 use mesh_core::api_routes::route;
-use mesh_core::peering::PeerMesh;
+use mesh_core::peering::{PeerMesh, Peering};
+use mesh_core::state::ClusterState;
 use mesh_net::client::{Client, ClientBuilder, ClientError, Trust};
+use mesh_net::clock;
 use mesh_net::tls::{TrustStore, describe};
 
 use super::token::PeerToken;
+use super::{offer, proof};
+use crate::credentials::Credentials;
 
 /// How long a server holds a request back while nothing changes.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -66,12 +71,32 @@ pub(crate) async fn join(token: &PeerToken, own: PeerMesh) -> Result<PeerMesh, S
     response.map(|response| response.value).map_err(|error| explain(&error))
 }
 
-impl Remote {
-    pub(super) async fn fetch(
-        &self, request: &PeerFetchRequest,
+/// The client for one peer, with the description that it was built from.
+#[derive(Default)]
+pub(super) struct CachedRemote(Option<(Arc<PeerMesh>, Remote)>);
+
+impl CachedRemote {
+    /// Completes, signs and sends `request`.
+    pub(super) async fn call(
+        &mut self, credentials: &Credentials, state: &ClusterState, peer: &Peering,
+        mut request: PeerFetchRequest,
     ) -> Result<PeerFetchResponse, String> {
-        let call = self.0.route::<route::PeerFetch>().idempotent().extra_time(WAIT_MAX);
-        let response = call.send(request).await.inspect_err(|_| self.0.prefer_next());
+        (request.at, request.level) = (clock::now(), state.feature_level);
+        request.addresses = offer::addresses(state, &peer.advertise);
+        proof::sign(&mut request, &credentials.svid.current(), &peer.mesh.trust)
+            .ok_or("this server's key cannot sign")?;
+        self.0.take_if(|(old, _)| {
+            (&old.trust, &old.addresses) != (&peer.mesh.trust, &peer.mesh.addresses)
+        });
+        let (_, Remote(client)) = match &mut self.0 {
+            Some(cached) => cached,
+            none => none.insert((Arc::clone(&peer.mesh), client(&peer.mesh)?)),
+        };
+        let call = client.route::<route::PeerFetch>();
+        // A repeated report would be counted twice.
+        let call =
+            if request.report.is_some() { call } else { call.idempotent().extra_time(WAIT_MAX) };
+        let response = call.send(&request).await.inspect_err(|_| client.prefer_next());
         response.map(|response| response.value).map_err(|error| explain(&error))
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct Exporter<'a> {
     /// The ledger of the report, unless its query chose the keys.
     pub(crate) ledger: Option<&'a Ledger>,
     pub(crate) trust_domain: &'a str,
+    /// This mesh's datacenter, and since when it has had a peer with the same trust domain.
+    pub(crate) shared_since: Option<(&'a str, UnixMillis)>,
     pub(crate) now: UnixMillis,
 }
 
@@ -91,8 +93,8 @@ impl Exporter<'_> {
             let mut own = row.clone();
             own.key.retain(|key, _| keys.as_ref().is_none_or(|keys| keys.contains(key)));
             let mut event = self.event(&own);
-            if own.key != row.key {
-                event["formerid"] = self.event_id(row).into();
+            if own.key != row.key || self.datacenter(row).is_some() {
+                event["formerid"] = self.event_id(row, None).into();
             }
             event.to_string()
         });
@@ -115,9 +117,14 @@ impl Exporter<'_> {
         self.now >= self.time_of(row).1.plus(FINAL_AFTER_MS)
     }
 
+    /// Returns what tells the event of `row` from that of a peer, which would otherwise have its ID.
+    fn datacenter(&self, row: &UsageRow) -> Option<&str> {
+        self.shared_since.filter(|(_, since)| *since < self.time_of(row).1).map(|(name, _)| name)
+    }
+
     /// Receivers drop an event whose ID they know. A final event's ID therefore depends only on
     /// what it is about, and a total that can still grow has another type.
-    fn event_id(&self, row: &UsageRow) -> String {
+    fn event_id(&self, row: &UsageRow, datacenter: Option<&str>) -> String {
         let ((start, end), provisional) = (self.time_of(row), (!self.is_final(row)).then_some(row));
         let about = json!([
             start,
@@ -129,7 +136,8 @@ impl Exporter<'_> {
             row.currency,
             provisional
         ]);
-        hex::encode(&hash::sha256(about.to_string().as_bytes())[..16])
+        let about = format!("{about}{}", datacenter.unwrap_or_default());
+        hex::encode(&hash::sha256(about.as_bytes())[..16])
     }
 
     fn event(&self, row: &UsageRow) -> Value {
@@ -138,7 +146,7 @@ impl Exporter<'_> {
         let subject = Vec::from_iter(values).join("/");
         json!({
             "specversion": "1.0",
-            "id": self.event_id(row),
+            "id": self.event_id(row, self.datacenter(row)),
             "source": format!("//{}/meter/{}/{}", self.trust_domain, row.service, row.meter),
             "type": if is_final { "mesh.usage" } else { "mesh.usage.provisional" },
             "subject": if subject.is_empty() { row.service.as_str() } else { subject.as_str() },

@@ -1,8 +1,9 @@
 //! The balances of quotas: for agents, for operators, and as events.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -12,8 +13,9 @@ use mesh_core::policy::{LimitKey, Mode, PolicyTable, UsageQuota};
 use mesh_core::state::ClusterState;
 use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::time::UnixMillis;
-use mesh_core::usage::{Account, Ledger, SEPARATOR, UnsealedUsage};
+use mesh_core::usage::{Account, Ledger, QuotaBalance, SEPARATOR, UnsealedUsage};
 use mesh_core::why::WhyResponse;
+use mesh_net::clock;
 use mesh_raft::Node;
 
 use crate::leader::ReportSink;
@@ -23,44 +25,109 @@ const THRESHOLDS: [(u128, &str); 2] = [(80, "quota_warning"), (100, "quota_exhau
 /// The maximum number of events for one quota and one change of the ledger.
 const EVENTS_AT_ONCE_MAX: usize = 100;
 
+/// The most rows that an agent is told of unasked in one reply.
+const UNASKED_ROWS_MAX: usize = 500;
+const USED_UP_FRESH_FOR: Duration = Duration::from_secs(1);
+
 /// Replies to agents' reports on the leader.
 pub(crate) struct QuotaBalancer {
     node: Node,
-    /// With the epoch that it belongs to.
-    unsealed: Mutex<(u64, UnsealedUsage)>,
+    table: Mutex<QuotaTable>,
+}
+
+/// State kind: *ephemeral*.
+#[derive(Default)]
+struct QuotaTable {
+    epoch: u64,
+    unsealed: UnsealedUsage,
+    /// The rows that are used up and that peers have used, and when they were listed.
+    used_up: Option<(Instant, Vec<(Account, String)>)>,
+    /// Counts how often they were listed, so that each time others come first.
+    turn: usize,
 }
 
 impl QuotaBalancer {
     pub(crate) fn new(node: Node) -> Self {
-        Self { node, unsealed: Mutex::default() }
+        Self { node, table: Mutex::default() }
+    }
+
+    /// Returns what this mesh has used and granted of `account`, by the rows that peers know.
+    pub(crate) fn own_balances(
+        &self, state: &ClusterState, account: &Account,
+    ) -> BTreeMap<String, QuotaBalance> {
+        let (rows, mut sums) =
+            (self.lock(state).unsealed.balances(state.ledger(), account), BTreeMap::new());
+        for (row, balance) in rows {
+            let sum: &mut QuotaBalance =
+                sums.entry(state.same_rows(account, &row).swap_remove(0)).or_default();
+            *sum = [*sum, balance].into_iter().sum();
+        }
+        sums
+    }
+
+    fn lock(&self, state: &ClusterState) -> MutexGuard<'_, QuotaTable> {
+        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        if table.epoch != state.revision.epoch {
+            *table = QuotaTable { epoch: state.revision.epoch, ..QuotaTable::default() };
+        }
+        table
+    }
+}
+
+impl QuotaTable {
+    /// After a failover, no host here has seen the keys that were refused in the peer.
+    fn used_up(&mut self, state: &ClusterState) -> &[(Account, String)] {
+        self.used_up.take_if(|(at, _)| at.elapsed() >= USED_UP_FRESH_FOR);
+        let list = || {
+            let mut found = Vec::new();
+            for quota in state.tables::<UsageQuota>() {
+                let account = Account::of_quota(quota, clock::now());
+                for row in state.rows_of_peers(&account) {
+                    let total = state.total_balance(&self.unsealed, &account, row);
+                    if total.used >= quota.limit.count.saturating_add(total.granted) {
+                        let rows = state.same_rows(&account, row).into_iter();
+                        found.extend(rows.map(|row| (account.clone(), row)));
+                    }
+                }
+            }
+            self.turn = self.turn.wrapping_add(UNASKED_ROWS_MAX);
+            let first = self.turn % found.len().max(1);
+            found.rotate_left(first);
+            (Instant::now(), found)
+        };
+        &self.used_up.get_or_insert_with(list).1
     }
 }
 
 impl ReportSink for QuotaBalancer {
     fn receive(&self, from: &NodeName, report: &LeaderReport1, reply: &mut LeaderReply1) {
         let Some(report) = &report.quotas else { return };
-        let mut unsealed = self.unsealed.lock().unwrap_or_else(PoisonError::into_inner);
         let state = self.node.cluster_state();
-        if unsealed.0 != state.revision.epoch {
-            *unsealed = (state.revision.epoch, UnsealedUsage::default());
-        }
+        let mut table = self.lock(&state);
         let may_report = |account: &Account, row: &str| state.may_report(from, account, row);
-        reply.quotas = Some(unsealed.1.receive(state.ledger(), from, report, may_report));
+        let mut balances = table.unsealed.receive(state.ledger(), from, report, may_report);
+        let hosted = BTreeSet::from_iter(state.instances_on(from).map(|one| &one.spec.service));
+        let unasked = table.used_up(&state).iter().filter(|(of, _)| hosted.contains(&of.service));
+        let unasked = Vec::from_iter(unasked.take(UNASKED_ROWS_MAX));
+        balances.extend(unasked.chunk_by(|a, b| a.0 == b.0).map(|rows| {
+            let account = rows[0].0.clone();
+            (account, rows.iter().map(|(_, row)| (row.clone(), QuotaBalance::default())).collect())
+        }));
+        for (account, rows) in &mut balances {
+            for (row, balance) in rows {
+                *balance = state.total_balance(&table.unsealed, account, row);
+            }
+        }
+        reply.quotas = Some(balances);
     }
 }
 
 /// Returns the state of `quota` in the period of `now`.
-pub(crate) fn status(ledger: &Ledger, quota: &UsageQuota, now: UnixMillis) -> QuotaStatus {
+pub(crate) fn status(state: &ClusterState, quota: &UsageQuota, now: UnixMillis) -> QuotaStatus {
     let (account, unit) = (Account::of_quota(quota, now), quota.limit.unit);
-    let mut rows = BTreeSet::from_iter(
-        ledger.totals.accounts().get(&account).into_iter().flat_map(OrdMap::keys),
-    );
-    let grants = ledger.grants.range((account.clone(), String::new())..).map(|(key, _)| key);
-    rows.extend(grants.take_while(|(of, _)| *of == account).map(|(_, row)| row));
-    let mut keys = Vec::from_iter(rows.into_iter().map(|row| QuotaKeyStatus {
-        key: account.labels(row).collect(),
-        used: ledger.totals.get(&account, row).unwrap_or_default().amount(unit),
-        granted: ledger.granted(&account, row),
+    let balances = state.sealed_balances(&account).into_iter();
+    let mut keys = Vec::from_iter(balances.map(|(row, QuotaBalance { used, granted })| {
+        QuotaKeyStatus { key: account.labels(&row).collect(), used, granted }
     }));
     keys.sort_by_key(|key| Reverse(key.used));
     QuotaStatus {
@@ -85,16 +152,15 @@ pub(crate) fn annotate(state: &ClusterState, response: &mut WhyResponse, now: Un
         }
     });
     for quota in services.into_iter().flat_map(|service| state.tables_of::<UsageQuota>(service)) {
-        let (ledger, account) = (state.ledger(), Account::of_quota(quota, now));
+        let account = Account::of_quota(quota, now);
         let row = match quota.key.as_slice() {
             [] => Some(String::new()),
             [LimitKey::Identity] => caller.as_ref().map(|name| format!("{name}{SEPARATOR}")),
             _ => None,
         };
         let is_used_up = |row: &String| {
-            let used =
-                ledger.totals.get(&account, row).unwrap_or_default().amount(quota.limit.unit);
-            used >= quota.limit.count.saturating_add(ledger.granted(&account, row))
+            let total = state.total_balance(&UnsealedUsage::default(), &account, row);
+            total.used >= quota.limit.count.saturating_add(total.granted)
         };
         let effect = match row.as_ref().map(is_used_up) {
             _ if quota.mode != Mode::Enforce => "only counts".to_owned(),

@@ -80,6 +80,7 @@ fn final_event_keeps_its_id_when_late_usage_arrives() {
             filter: &[].into(),
             ledger: None,
             trust_domain: "mesh",
+            shared_since: None,
             now,
         };
         let text = exporter.export(UsageFormat::CloudEvents).unwrap().text;
@@ -114,6 +115,7 @@ fn event_does_not_depend_on_other_meters() {
             filter: &[].into(),
             ledger: Some(&ledger),
             trust_domain: "mesh",
+            shared_since: None,
             now,
         };
         let text = exporter.export(UsageFormat::CloudEvents).unwrap().text;
@@ -136,6 +138,7 @@ fn focus_has_a_row_for_each_unit_and_price() {
         filter: &[].into(),
         ledger: None,
         trust_domain: "mesh",
+        shared_since: None,
         now: month().end(),
     };
     let text = exporter.export(UsageFormat::Focus).unwrap().text;

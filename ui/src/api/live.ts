@@ -3,6 +3,8 @@
 
 import { now, setServerTime } from '../lib/clock';
 import { Store } from '../lib/store';
+import { problemTone } from '../lib/health';
+import { get } from './client';
 import { jsonLines, request } from './http';
 import type { Schema } from './types';
 
@@ -23,7 +25,7 @@ export const live = {
   connection: new Store<Connection>({ status: 'connecting' }),
   state: new Store<LineOf<'state'> | null>(null),
   policyVersion: new Store<number | null>(null),
-  problems: new Store<LineOf<'problems'> | null>(null),
+  incidents: new Store<Schema['IncidentList'] | null>(null),
   traffic: new Store<LineOf<'traffic'> | null>(null),
   /** The newest events, oldest first. */
   events: new Store<Schema['Event'][] | null>(null),
@@ -43,7 +45,7 @@ export function startLive(): () => void {
     document.removeEventListener('visibilitychange', restart);
     current.abort();
     live.connection.set({ status: 'connecting' });
-    for (const store of [live.state, live.problems, live.traffic, live.events]) store.set(null);
+    for (const store of [live.state, live.incidents, live.traffic, live.events]) store.set(null);
   };
 }
 
@@ -92,7 +94,7 @@ function receive(line: Line, hasEvents: boolean): void {
       live.state.set(line);
       break;
     case 'problems':
-      live.problems.set(line);
+      void loadIncidents(line);
       break;
     case 'traffic':
       live.traffic.set(line);
@@ -105,4 +107,17 @@ function receive(line: Line, hasEvents: boolean): void {
     default:
       break;
   }
+}
+
+let latestProblems: LineOf<'problems'> | undefined;
+
+/** Fetches what a line of problems lacks. If that fails, as with an older server, the line must do. */
+async function loadIncidents(line: LineOf<'problems'>): Promise<void> {
+  latestProblems = line;
+  const list = line.problems.length ? await get('/v1/incidents', {}).catch(() => null) : null;
+  const incidents = line.problems.map((problem): Schema['Incident'] => {
+    const severity = problemTone(problem.kind) === 'bad' ? 'outage' : 'warning';
+    return { problem, severity, is_observed: false, instance: null, context: [], affected: [] };
+  });
+  if (latestProblems === line) live.incidents.set(list ?? { incidents, omitted: line.omitted });
 }

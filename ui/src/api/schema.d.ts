@@ -72,6 +72,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/auth/credentials": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the credentials that descend from a session, with their owners */
+        get: operations["OwnedCredentials"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/auth/methods": {
         parameters: {
             query?: never;
@@ -150,7 +167,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** End the sessions of a person or job */
+        /** End the sessions of a person or job, and the credentials that descend from them */
         post: operations["RevokeSessions"];
         delete?: never;
         options?: never;
@@ -447,6 +464,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/exchanges": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get what callers have observed of whole exchanges in the period `since` (up to six hours); filter by `service` */
+        get: operations["Exchanges"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/explain": {
         parameters: {
             query?: never;
@@ -594,6 +628,23 @@ export interface paths {
         };
         /** List a service's instances and their health; `passing` returns only healthy ones */
         get: operations["Health"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/incidents": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the problems with their severity, their context and the services that they affect */
+        get: operations["Incidents"];
         put?: never;
         post?: never;
         delete?: never;
@@ -861,6 +912,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/node/exchanges": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Add what the calling node's callers have observed of whole exchanges */
+        post: operations["ReportExchanges"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/node/instances": {
         parameters: {
             query?: never;
@@ -907,6 +975,23 @@ export interface paths {
         put?: never;
         /** Wait for changes to keys that the calling node's services watch */
         post: operations["KvChanges"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/node/logouts": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** End a user's session at a site of a gateway that the calling node hosts */
+        post: operations["ReportLogout"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1284,6 +1369,23 @@ export interface paths {
         put?: never;
         /** Become a peer of the mesh that created a token */
         post: operations["JoinPeer"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/peers/{peer}/move": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Follow a peer's servers to new addresses */
+        post: operations["MovePeer"];
         delete?: never;
         options?: never;
         head?: never;
@@ -2394,6 +2496,13 @@ export interface components {
             /** @description The secret of the token, in hex. */
             secret: string;
         };
+        /** @description One way in which a change widens access. */
+        AccessGain: {
+            /** @description Names the destination and the callers, such as `gain/orders/billing`. */
+            id: string;
+            /** @description Who gains what. */
+            message: string;
+        };
         /**
          * @description How to handle a request that no rule allows.
          *
@@ -2452,6 +2561,15 @@ export interface components {
              * @default null
              */
             zone?: components["schemas"]["Name"] | null;
+        };
+        /** @description A service or a site that suffers from an incident. */
+        Affected: {
+            /** @description What its own callers see, such as `35% errors`, or empty. */
+            effect: string;
+            /** @description Whether it is a site. */
+            is_site: boolean;
+            /** @description Its name. */
+            name: string;
         };
         /** @description An item of `GET /v1/agents`: an agent's latest report, as known to the leader. */
         AgentStatus: {
@@ -2565,21 +2683,30 @@ export interface components {
             source?: string | null;
         };
         /**
-         * @description A way for a request or a connection to end that a broken release makes more common.
+         * @description A way for a request or a connection to end that a fault makes more common.
          *
          *     - `redirect`: A 3xx response other than 304.
          *     - `client_error`: A 4xx response.
          *     - `server_error`: A 5xx response.
          *     - `grpc_status`: A gRPC status other than OK.
-         *     - `no_response`: A failure to connect, a timeout, or a reset before the response.
+         *     - `no_response`: A timeout, or a reset before the response.
          *     - `abandoned`: The caller gave up before the response.
-         *     - `hanging`: There was no response within ten seconds.
-         *     - `reset`: A response or a connection was reset.
-         *     - `closed_early`: A TCP connection ended without a byte from the instance, or a WebSocket within a second.
+         *     - `hanging`: There was no response for five seconds or more.
+         *     - `reset`: A response was reset.
+         *     - `closed_early`: The instance closed a TCP connection or a WebSocket within a second.
+         *     - `short_lived`: The caller closed a TCP connection within a second, after the instance had spoken last.
+         *     - `dropped`: The instance reset a TCP connection, or closed it while the caller waited.
+         *     - `unreachable`: An attempt did not reach its instance. Another instance may have been tried.
+         *     - `connect_failed`: No attempt of a request or connection reached an instance.
+         *     - `no_endpoint`: There was no endpoint to try.
+         *     - `circuit_open`: A circuit breaker or a concurrency limit rejected it.
+         *     - `injected_fault`: Policy injected an error.
+         *     - `denied`: A rule or a rate limit rejected it.
+         *     - `no_content`: A successful response had no body. Only rollouts count this.
          *     - `unknown`: An outcome of a later release, which is ignored.
          * @enum {string}
          */
-        AttemptOutcome: "redirect" | "client_error" | "server_error" | "grpc_status" | "no_response" | "abandoned" | "hanging" | "reset" | "closed_early" | "unknown";
+        AttemptOutcome: "redirect" | "client_error" | "server_error" | "grpc_status" | "no_response" | "abandoned" | "hanging" | "reset" | "closed_early" | "short_lived" | "dropped" | "unreachable" | "connect_failed" | "no_endpoint" | "circuit_open" | "injected_fault" | "denied" | "no_content" | "unknown";
         /** @description `PUT /v1/node/attributes`. */
         AttributeSyncRequest: {
             /** @description The attributes of those in `instances.upsert` that have any, by instance. */
@@ -2694,7 +2821,7 @@ export interface components {
             /** @description The latest backup that this server made. */
             last: components["schemas"]["BackupDone"] | null;
         };
-        /** @description `POST /v1/auth/methods/{method}/begin`. An empty object asks for a device code. */
+        /** @description `POST /v1/auth/methods/{method}/begin`. Without `redirect_uri`, it asks for a device code. */
         BeginSignInRequest: {
             /**
              * @description Where the provider sends the browser afterwards.
@@ -3086,6 +3213,16 @@ export interface components {
                 number
             ] | null;
         };
+        /**
+         * @description What runs a container.
+         *
+         *     - `docker`: Docker, with or without Compose.
+         *     - `podman`: Podman as root.
+         *     - `kubernetes`: A kubelet.
+         *     - `nomad`: A Nomad client.
+         * @enum {string}
+         */
+        ContainerPlatform: "docker" | "podman" | "kubernetes" | "nomad";
         /** @description `POST /v1/keys`. */
         CreateKeyRequest: {
             /**
@@ -3147,6 +3284,12 @@ export interface components {
              * @description The token's lifetime in seconds (1 to 31,536,000).
              */
             ttl_seconds: number;
+        };
+        /** @description A secret that gives access to the mesh. A login certificate belongs to its token. */
+        Credential: {
+            token: components["schemas"]["Name"];
+        } | {
+            peer_token: components["schemas"]["Name"];
         };
         /** @description The response to `POST /v1/ca/csr`. */
         CsrAnswer: {
@@ -3245,6 +3388,75 @@ export interface components {
             src: string;
             /** @description Totals for the whole time range. */
             traffic: components["schemas"]["Traffic"];
+        };
+        /** @description What one caller has observed of one service. */
+        EdgeExchanges: {
+            /**
+             * Format: uint64
+             * @description Those that their callers gave up. In a one-way protocol, that is how a connection ends.
+             */
+            abandoned: number;
+            /**
+             * Format: uint64
+             * @description Those that the service closed within a second, or reset, or closed while the caller waited.
+             */
+            closed_early: number;
+            /**
+             * Format: uint64
+             * @description The TCP connections that were opened.
+             */
+            connections: number;
+            /**
+             * Format: uint64
+             * @description The attempts of requests, or the turns, that have ended.
+             */
+            count: number;
+            /** @description The service. */
+            dst: components["schemas"]["Name"];
+            /**
+             * Format: uint64
+             * @description Those that failed.
+             */
+            failed: number;
+            /** @description Whether the exchanges are turns of TCP connections. */
+            is_tcp: boolean;
+            /**
+             * Format: uint64
+             * @description The TCP connections that are open now.
+             */
+            open: number;
+            /**
+             * Format: uint64
+             * @description Their median time in microseconds: to the last byte of a response, or to a reply.
+             */
+            p50_us: number | null;
+            /**
+             * Format: uint64
+             * @description The 99th percentile of that time.
+             */
+            p99_us: number | null;
+            /**
+             * Format: uint64
+             * @description The bytes that the caller received.
+             */
+            received: number;
+            /**
+             * Format: uint64
+             * @description The bytes that the caller sent on TCP connections.
+             */
+            sent: number;
+            /** @description The caller. */
+            src: string;
+            /**
+             * Format: uint64
+             * @description Those that simply succeeded.
+             */
+            succeeded: number;
+            /**
+             * Format: uint64
+             * @description Those that have waited for five seconds or more, and still do.
+             */
+            waiting: number;
         };
         /** @description The response to `GET /v1/edges`. */
         EdgesAnswer: {
@@ -3357,7 +3569,7 @@ export interface components {
             /**
              * @description The event type: an audit log action, or `node_alive`, `node_suspect`, `node_gone`,
              *     `instance_passing`, `instance_critical`, `instance_draining`, `leader`, `no_leader`,
-             *     `leader_back`, `certificate_refused` or `access_denied`.
+             *     `leader_back`, `incident_began`, `incident_ended`, `certificate_refused` or `access_denied`.
              */
             what: string;
         };
@@ -3377,6 +3589,25 @@ export interface components {
              *     changes, event numbering has restarted.
              */
             since: components["schemas"]["Millis"];
+        };
+        /** @description `POST /v1/node/exchanges`: what an agent's callers have observed since its previous report. */
+        ExchangeReport: {
+            /** @description The same exchanges by instance. */
+            instances: components["schemas"]["InstanceSample"][];
+            /** @description By caller, service and route. */
+            routes: components["schemas"]["RouteSample"][];
+        };
+        /** @description The response to `GET /v1/exchanges`. */
+        ExchangesResponse: {
+            /**
+             * Format: uint64
+             * @description The time that the counts cover, in milliseconds. It is less than was asked for after a restart.
+             */
+            duration_ms: number;
+            /** @description An edge is missing if its callers have no agent, or one before 0.1.3. */
+            edges: components["schemas"]["EdgeExchanges"][];
+            /** @description The server's time. */
+            now: components["schemas"]["Millis"];
         };
         /** @description `POST /v1/explain`. */
         ExplainQuery: {
@@ -3456,6 +3687,10 @@ export interface components {
         };
         /** @description What a mesh tells one peer about a service. */
         ExportedService: {
+            /** @description What its rules admit of the peer's services. Omitted below feature level 6. */
+            access?: {
+                [key: string]: unknown;
+            } | null;
             /** @description The peer's services that a rule allows some request. */
             allowed: string[];
             /** @description The peer's services that a rule denies every request. */
@@ -3806,6 +4041,31 @@ export interface components {
             /** @description The certificate issued for the CSR, in PEM. Its issuer chain may be included. */
             cert_pem: string;
         };
+        /** @description A problem, with what is known about it. */
+        Incident: {
+            /** @description The services and sites that suffer from it, the nearest first. */
+            affected: components["schemas"]["Affected"][];
+            /** @description The conditions of the cause's hosts, its load, and the last change before it began. */
+            context: string[];
+            /** @description The instance, if it alone is the cause. */
+            instance: components["schemas"]["Name"] | null;
+            /** @description Whether callers have observed it. Otherwise it follows from the catalog or a host's report. */
+            is_observed: boolean;
+            /** @description The problem. Its service and node are the cause. */
+            problem: components["schemas"]["TrafficProblem"];
+            /** @description Whether it is an outage or a warning. */
+            severity: components["schemas"]["Severity"];
+        };
+        /** @description The response to `GET /v1/incidents`. */
+        IncidentList: {
+            /** @description Those that traffic shows come first, outages before warnings. */
+            incidents: components["schemas"]["Incident"][];
+            /**
+             * Format: uint64
+             * @description The number of further ones that exceeded the size limit of the response.
+             */
+            omitted: number;
+        };
         /** @description A registered instance. */
         Instance: {
             /** @description The revision of the last change. */
@@ -3822,10 +4082,25 @@ export interface components {
         InstanceAttributes: {
             /** @description What only Consul's API and its DNS names show. */
             consul?: components["schemas"]["ConsulService"] | null;
+            /**
+             * @description The platform of the container whose network the instance is in, such as `docker`. Its ports
+             *     then exist only on the service's name.
+             */
+            container?: components["schemas"]["ContainerPlatform"] | null;
             /** @description Whether the instance is an egress gateway. Nothing listens on its registered port. */
             egress_gateway?: boolean;
+            /** @description The ranges in `member_ports`. */
+            member_port_ranges?: [
+                number,
+                number
+            ][];
             /** @description Further TCP ports that only the service itself may call. */
             member_ports?: number[];
+            /** @description The ranges in `ports`, each with its first and last port. */
+            port_ranges?: [
+                number,
+                number
+            ][];
             /** @description Further ports that speak the service's protocol, for every caller that its rules allow. */
             ports?: number[];
             /**
@@ -3840,6 +4115,17 @@ export interface components {
             endpoint: components["schemas"]["Endpoint"];
             /** @description The instance as registered. */
             instance: components["schemas"]["Instance"];
+        };
+        /** @description The attempts of all callers on one instance. */
+        InstanceSample: {
+            /** @description The instance's service. */
+            dst: components["schemas"]["Name"];
+            /** @description The instance. */
+            instance: components["schemas"]["Name"];
+            /** @description The instance's node. */
+            node: components["schemas"]["Name"];
+            /** @description The exchanges. */
+            sample: components["schemas"]["Sample"];
         };
         /** @description An agent's registration of one local instance. */
         InstanceSpec: {
@@ -4414,6 +4700,15 @@ export interface components {
              */
             ttl_seconds: number;
         };
+        /** @description A logout that the identity provider did not confirm. */
+        Logout: {
+            /** @description When the session began. The user's sessions that began no later end. */
+            session_start: components["schemas"]["Millis"];
+            /** @description The site. */
+            site: components["schemas"]["Name"];
+            /** @description The user's `sub` claim. */
+            subject: string;
+        };
         /** @description A rule that did not decide. */
         Loser: {
             /** @description The rule. */
@@ -4482,6 +4777,11 @@ export interface components {
             count: number;
             /** @description The first nodes, up to `CA_MISSING_MAX`. */
             nodes: components["schemas"]["Name"][];
+        };
+        /** @description `POST /v1/peers/{peer}/move`. */
+        MovePeerRequest: {
+            /** @description The API addresses of the peer's servers. */
+            addresses: string[];
         };
         /** @description A lowercase RFC 1123 label of 1 to 63 characters. */
         Name: string;
@@ -4603,7 +4903,8 @@ export interface components {
         OutcomeCount: {
             /**
              * Format: uint8
-             * @description The gRPC status, or else 0.
+             * @description The gRPC status. Where those are distinguished, a 4xx status minus 399, or the hash of a
+             *     redirect's target. Otherwise 0.
              */
             code: number;
             /**
@@ -4620,6 +4921,8 @@ export interface components {
             rollouts: {
                 [key: string]: components["schemas"]["RunOutcomes"];
             };
+            /** @description The whole exchanges with both subsets. */
+            slices?: components["schemas"]["SliceRow"][];
         };
         /** @description The TLS settings for an external host. Its certificate is always verified. */
         OutsideTls: {
@@ -4630,6 +4933,17 @@ export interface components {
             ca: string | null;
             /** @description The name that the certificate must have. `null` uses the host name. */
             name: string | null;
+        };
+        /** @description An item of `GET /v1/auth/credentials`: a credential that descends from a session. */
+        OwnedCredential: {
+            /** @description The credential. */
+            credential: components["schemas"]["Credential"];
+            /** @description When it expires. */
+            expires_at: components["schemas"]["Millis"];
+            /** @description Whether it outlasts its owner's session and revocation. */
+            is_lasting: boolean;
+            /** @description The person or job, as the audit log names them. */
+            owner: string;
         };
         /** @description A socket and the systemd unit that owns it. */
         OwnedSocket: {
@@ -4756,6 +5070,8 @@ export interface components {
              * @default []
              */
             findings?: components["schemas"]["PlanFinding"][];
+            /** @description Who gains access. Absent if the server or the client is older than 0.1.3. */
+            gains?: components["schemas"]["AccessGain"][] | null;
             /**
              * @description The versions whose share of a rollout's traffic changes.
              * @default []
@@ -5181,16 +5497,28 @@ export interface components {
              * @default null
              */
             consul?: components["schemas"]["ConsulService"] | null;
+            /** @description The platform of the container whose network the instance is in. */
+            container?: components["schemas"]["ContainerPlatform"] | null;
             /**
              * @description Whether the instance is an egress gateway.
              * @default false
              */
             egress_gateway?: boolean;
+            /** @description The ranges in `member_ports`. */
+            member_port_ranges?: [
+                number,
+                number
+            ][];
             /**
              * @description Further ports that only the service itself may call.
              * @default []
              */
             member_ports?: number[];
+            /** @description The ranges in `ports`, each with its first and last port. */
+            port_ranges?: [
+                number,
+                number
+            ][];
             /**
              * @description Further ports for every caller that the service's rules allow.
              * @default []
@@ -5249,9 +5577,10 @@ export interface components {
          *     - `canary`: Its rollout has not ended.
          *     - `retired`: Another release has replaced it.
          *     - `rejected`: Its rollout was rolled back.
+         *     - `failed`: None of its instances became healthy in time.
          * @enum {string}
          */
-        ReleaseState: "serving" | "canary" | "retired" | "rejected";
+        ReleaseState: "serving" | "canary" | "retired" | "rejected" | "failed";
         /** @description `POST /v1/renew`. */
         RenewRequest: {
             /** @description A CSR (PKCS#10 in PEM) for the node's enrolled key. */
@@ -5427,10 +5756,19 @@ export interface components {
             /** @description What to revoke. */
             what: components["schemas"]["Revoked"];
         };
+        /** @description The newer fields of the response to `POST /v1/auth/revoke`. */
+        RevokeSessionsExtras: {
+            /**
+             * @description The credentials that descend from the sessions. All but the lasting ones have ended. Null if
+             *     the mesh's feature level is too low to record owners.
+             * @default null
+             */
+            credentials?: components["schemas"]["OwnedCredential"][] | null;
+        };
         /** @description `POST /v1/auth/revoke`. */
         RevokeSessionsRequest: {
             /**
-             * @description The name, subject or token ID whose sessions end.
+             * @description The name, email address, subject or token ID whose sessions end.
              * @default
              */
             name?: string;
@@ -5497,6 +5835,41 @@ export interface components {
          * @enum {string}
          */
         RolloutAction: "pause" | "resume" | "promote" | "promote_full" | "abort" | "retry";
+        /** @description More about one rollout. */
+        RolloutDetail: {
+            /**
+             * Format: uint64
+             * @description The open TCP connections to the canary.
+             * @default 0
+             */
+            canary_connections?: number;
+            /**
+             * @description Whether it was rolled back because the canary never became healthy.
+             * @default false
+             */
+            failed_to_start?: boolean;
+            /**
+             * Format: uint64
+             * @description The open TCP connections to the stable subset.
+             * @default 0
+             */
+            stable_connections?: number;
+            /**
+             * @description Up to 100 routes and callers that stable serves and the canary has not seen, busiest first.
+             * @default []
+             */
+            unseen?: string[];
+        };
+        /** @description The fields of `GET /v1/rollouts` that only clients at feature level 6 receive. */
+        RolloutExtras: {
+            /**
+             * @description More about each rollout, by service.
+             * @default {}
+             */
+            details?: {
+                [key: string]: components["schemas"]["RolloutDetail"];
+            };
+        };
         /** @description The response to `GET /v1/rollouts`. */
         RolloutList: {
             /** @description The rollouts, sorted by service. */
@@ -5655,6 +6028,17 @@ export interface components {
              */
             version: number;
         };
+        /** @description The exchanges of one caller on one route of a service. */
+        RouteSample: {
+            /** @description The service that was called. */
+            dst: components["schemas"]["Name"];
+            /** @description A method and a path template, `other` for rare ones, or empty for TCP. */
+            route: string;
+            /** @description The exchanges. */
+            sample: components["schemas"]["Sample"];
+            /** @description The caller: a service, or `node:NAME`. */
+            src: string;
+        };
         /** @description One destination of a route. */
         RouteTargetInfo: {
             /** @description The destination service. */
@@ -5710,6 +6094,64 @@ export interface components {
             run: number;
             /** @description The stable subset's. */
             stable: components["schemas"]["SubsetOutcomes"];
+        };
+        /** @description The exchanges of some period. */
+        Sample: {
+            /**
+             * Format: uint64
+             * @description The TCP connections that were opened.
+             * @default 0
+             */
+            connections?: number;
+            /**
+             * Format: uint64
+             * @description The exchanges that have ended.
+             * @default 0
+             */
+            count?: number;
+            /**
+             * Format: uint64
+             * @description The TCP connections that were open at the end of the period.
+             * @default 0
+             */
+            open?: number;
+            /**
+             * @description Those that did not simply succeed, by outcome.
+             * @default []
+             */
+            outcomes?: components["schemas"]["OutcomeCount"][];
+            /**
+             * Format: uint64
+             * @description The bytes that callers received, in response bodies and on TCP connections.
+             * @default 0
+             */
+            received?: number;
+            /**
+             * Format: uint64
+             * @description The bytes that callers sent on TCP connections.
+             * @default 0
+             */
+            sent?: number;
+            /**
+             * @description The times of those that succeeded, timed out or were given up: to the last byte of a response,
+             *     to the first bytes of a stream or a download, or to the reply on a TCP connection.
+             * @default {}
+             */
+            time?: {
+                [key: string]: number;
+            };
+            /**
+             * Format: uint64
+             * @description The sum of those times, in microseconds.
+             * @default 0
+             */
+            time_us?: number;
+            /**
+             * Format: uint64
+             * @description The exchanges that had waited for five seconds or more at the end of the period.
+             * @default 0
+             */
+            waiting?: number;
         };
         /** @description The scaling of one service. */
         ScaleDetail: {
@@ -6411,6 +6853,28 @@ export interface components {
             /** @description What may break the site for some clients. */
             warnings: string[];
         };
+        /** @description The exchanges of one caller on one route, with the stable subset or one instance of the canary. */
+        SliceRow: {
+            /** @description The caller. */
+            caller: string;
+            /** @description The canary's instance as `NODE/INSTANCE`. Absent for the stable subset. */
+            canary: string | null;
+            /** @description Whether some were not timed, because the instance was warming up. */
+            is_warming_up: boolean;
+            /** @description A method and a path template, `other` for rare ones, or empty for TCP. */
+            route: string;
+            /**
+             * Format: uint64
+             * @description The run of the rollout.
+             */
+            run: number;
+            /** @description The exchanges. */
+            sample: components["schemas"]["Sample"];
+            /** @description The service that has the rollout. */
+            service: string;
+            /** @description The streams and downloads among them once more, by their ends instead of their first bytes. */
+            stream_ends: components["schemas"]["Sample"];
+        };
         /** @description Tells an agent to replace one instance. */
         SlotOrder: {
             /**
@@ -6559,6 +7023,11 @@ export interface components {
         SourceState: "synced" | "pending" | "failing" | "stale";
         /** @description An item of `GET /v1/auth/sessions`. */
         SsoSessionInfo: {
+            /**
+             * @description Its `email` claim, if that is not its name. It may be unverified.
+             * @default null
+             */
+            email?: string | null;
             /** @description When it ends. */
             expires_at: components["schemas"]["Millis"];
             /** @description The ID of its token. */
@@ -7020,8 +7489,9 @@ export interface components {
              *     `empty_subset`, `failing_requests`, `missing_secret`, `source_failing`, `site_no_gateway`,
              *     `site_no_certificate`, `site_certificate_mismatch`, `site_certificate_expiring`,
              *     `site_order_failing`, `metering_failing`, `cluster_unsupported`, `host_outage`,
-             *     `host_warning`, `missing_user_source`, `member_down`, `rollout_rolled_back`,
-             *     `rollout_stalled`, `pool_at_max`, `quota_nearly_used` or `ledger_filling`. Later releases may add kinds.
+             *     `host_warning`, `missing_user_source`, `member_down`, `member_lost`, `rollout_rolled_back`,
+             *     `rollout_stalled`, `pool_at_max`, `quota_nearly_used`, `ledger_filling`,
+             *     `elevated_errors`, `slow_responses`, `traffic_surge` or `traffic_stopped`. Later releases may add kinds.
              */
             kind: string;
             /** @description What is wrong and why, for people to read. */
@@ -7704,6 +8174,35 @@ export interface operations {
             };
         };
     };
+    OwnedCredentials: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the credentials that descend from a session, with their owners */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OwnedCredential"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     AuthMethods: {
         parameters: {
             query?: never;
@@ -7882,7 +8381,7 @@ export interface operations {
             };
         };
         responses: {
-            /** @description End the sessions of a person or job */
+            /** @description End the sessions of a person or job, and the credentials that descend from them */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -8429,6 +8928,38 @@ export interface operations {
             };
         };
     };
+    Exchanges: {
+        parameters: {
+            query?: {
+                since?: string;
+                service?: components["schemas"]["Name"];
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Get what callers have observed of whole exchanges in the period `since` (up to six hours); filter by `service` */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ExchangesResponse"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     Explain: {
         parameters: {
             query?: never;
@@ -8693,7 +9224,9 @@ export interface operations {
     };
     CreateGroupToken: {
         parameters: {
-            query?: never;
+            query?: {
+                lasting?: boolean;
+            };
             header?: never;
             path: {
                 group: components["schemas"]["Name"];
@@ -8785,6 +9318,35 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["InstanceHealth"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Incidents: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description List the problems with their severity, their context and the services that they affect */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["IncidentList"];
                 };
             };
             /** @description What was wrong */
@@ -9412,6 +9974,39 @@ export interface operations {
             };
         };
     };
+    ReportExchanges: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ExchangeReport"];
+            };
+        };
+        responses: {
+            /** @description Add what the calling node's callers have observed of whole exchanges */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     OwnInstances: {
         parameters: {
             query?: {
@@ -9532,6 +10127,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["KvChanges"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ReportLogout: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Logout"];
+            };
+        };
+        responses: {
+            /** @description End a user's session at a site of a gateway that the calling node hosts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
                 };
             };
             /** @description What was wrong */
@@ -10361,9 +10989,46 @@ export interface operations {
             };
         };
     };
-    CreatePeerToken: {
+    MovePeer: {
         parameters: {
             query?: never;
+            header?: never;
+            path: {
+                peer: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["MovePeerRequest"];
+            };
+        };
+        responses: {
+            /** @description Follow a peer's servers to new addresses */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    CreatePeerToken: {
+        parameters: {
+            query?: {
+                lasting?: boolean;
+            };
             header?: never;
             path: {
                 peer: components["schemas"]["Name"];
@@ -12231,7 +12896,9 @@ export interface operations {
     };
     CreateToken: {
         parameters: {
-            query?: never;
+            query?: {
+                lasting?: boolean;
+            };
             header?: never;
             path?: never;
             cookie?: never;

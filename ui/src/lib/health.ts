@@ -1,14 +1,13 @@
 // Summarizes the health of services and hosts as a word and a color.
 
 import type { Schema } from '../api/types';
-import { type Stats, type Tone, failedShare, isNotable } from './traffic';
-
-/** The share of failed requests from which a service is failing, and not just degraded. */
-const FAILING_SHARE = 0.1;
+import type { Tone } from './traffic';
 
 export interface Health {
   tone: Tone;
   label: string;
+  /** Whether it is the cause of an incident that callers have observed. */
+  isCause?: boolean;
 }
 
 /** By gateway, the number of hosts that run it. A gateway has no endpoints. */
@@ -17,23 +16,42 @@ export type GatewayHosts = ReadonlyMap<string, number>;
 /** A service of a peer that has a name in this mesh. It has no instances here. */
 export type Import = Schema['ImportInfo'] & { peer: string };
 
-export function serviceHealth(
-  summary: Schema['ServiceSummary'] | undefined,
-  stats: Stats,
-  gateways: GatewayHosts,
-  imported?: Import,
-): Health {
-  if (imported?.problem) return { tone: 'bad', label: 'Unusable' };
+export interface HealthInputs {
+  summary?: Schema['ServiceSummary'];
+  imported?: Import;
+  gateways: GatewayHosts;
+  /** The services that have made calls lately. */
+  callers: ReadonlySet<string>;
+  /** Missing until the server has responded. */
+  incidents?: Schema['Incident'][];
+}
+
+const WARNING_LABELS: Record<string, string> = {
+  slow_responses: 'Slow',
+  traffic_surge: 'Surging',
+  traffic_stopped: 'Silent',
+};
+
+export function serviceHealth(name: string, inputs: HealthInputs): Health {
+  const { summary, imported, gateways, callers, incidents } = inputs;
+  const own = incidents?.find(
+    ({ problem, severity, is_observed }) =>
+      problem.service === name && (is_observed || severity === 'outage'),
+  );
+  const isCause = own?.is_observed;
+  if (imported?.problem) return { tone: 'bad', label: 'Unusable', isCause };
   const service = imported ? { instances: imported.endpoints, healthy: imported.usable } : summary;
-  if (service?.instances && !service.healthy) return { tone: 'bad', label: 'Down' };
-  const failed = failedShare(stats) ?? 0;
-  if (failed >= FAILING_SHARE) return { tone: 'bad', label: 'Failing' };
-  if (isNotable(failed)) return { tone: 'warn', label: 'Degraded' };
+  const isAffected = incidents?.some(({ affected }) =>
+    affected.some((one) => one.name === name && !one.is_site),
+  );
+  if (service?.instances && !service.healthy) return { tone: 'bad', label: 'Down', isCause };
+  if (own?.severity === 'outage') return { tone: 'bad', label: 'Failing', isCause };
+  if (own) return { tone: 'warn', label: WARNING_LABELS[own.problem.kind] ?? 'Degraded', isCause };
+  if (isAffected) return { tone: 'warn', label: 'Affected' };
+  if (!incidents) return { tone: 'neutral', label: 'Checking' };
   if (!service?.instances) {
-    const isGateway = summary && gateways.get(summary.service);
-    return isGateway
-      ? { tone: 'good', label: 'Running' }
-      : { tone: 'neutral', label: 'No endpoints' };
+    if (summary && gateways.get(name)) return { tone: 'good', label: 'Running' };
+    return { tone: 'neutral', label: callers.has(name) ? 'Caller only' : 'No endpoints' };
   }
   if (service.healthy < service.instances) return { tone: 'warn', label: 'Degraded' };
   return { tone: 'good', label: 'Healthy' };

@@ -8,6 +8,8 @@ import type { Tone } from '../lib/traffic';
 type Event = Schema['Event'];
 
 const TONES: Record<string, Tone> = {
+  incident_began: 'bad',
+  incident_ended: 'good',
   node_gone: 'bad',
   instance_critical: 'bad',
   no_leader: 'bad',
@@ -20,8 +22,15 @@ const TONES: Record<string, Tone> = {
   leader_back: 'good',
 };
 
-export function EventType({ event }: { event: Event }) {
-  return <Status tone={TONES[event.what] ?? 'neutral'} label={words(event.what)} />;
+/** The types whose names would mislead. Every step of a rollout has the first. */
+const LABELS: Record<string, string> = {
+  promote_rollout: 'Rollout step',
+  sync_instances: 'Instances changed',
+  take_back_policy: 'Policy rolled back',
+};
+
+export function EventType({ event: { what } }: { event: Event }) {
+  return <Status tone={TONES[what] ?? 'neutral'} label={LABELS[what] ?? words(what)} />;
 }
 
 /** Shortens the SHA-256 hashes in the text of an event or audit entry, as git does. */

@@ -1,12 +1,12 @@
 import type { ComponentChildren } from 'preact';
 import { useGatewayHosts } from '../api/gateways';
+import { useServiceHealth } from '../api/health';
 import { useImports } from '../api/peers';
 import type { Schema } from '../api/types';
 import { Status } from '../components/Badge';
 import { Empty } from '../components/Notice';
 import { Table } from '../components/Table';
 import { NONE, plural } from '../lib/format';
-import { serviceHealth } from '../lib/health';
 import { NO_TRAFFIC, URGENCY } from '../lib/traffic';
 import { ServiceLink } from './names';
 import { trafficColumns } from './trafficColumns';
@@ -24,6 +24,7 @@ interface Props {
 export function ServiceTable({ services, topology, detailed = false, ...table }: Props) {
   const gateways = useGatewayHosts();
   const imports = useImports();
+  const healthOf = useServiceHealth(topology);
   const traffic = new Map(topology?.services.map(({ name, stats }) => [name, stats]));
   const rows = services
     .map((summary) => {
@@ -31,7 +32,7 @@ export function ServiceTable({ services, topology, detailed = false, ...table }:
       return {
         ...summary,
         stats,
-        health: serviceHealth(summary, stats, gateways, imports.get(summary.service)),
+        health: healthOf(summary.service, summary),
       };
     })
     .sort((a, b) => URGENCY[a.health.tone] - URGENCY[b.health.tone]);

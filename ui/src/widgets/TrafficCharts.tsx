@@ -89,9 +89,23 @@ function total(metric: Metric, series: Series | undefined, { window }: Response)
   return metric.value(stats, perSecond(stats.calls, window));
 }
 
+/** Shows the newest point that is complete, because a mean over the range hides what is going on. */
 function headline({ metrics, format }: Panel, { data }: Query<Response>): ComponentChildren {
-  const value = data?.series[0]?.total.calls ? total(metrics[0], data.series[0], data) : null;
-  return value !== null && <span class="figure">{format(value)}</span>;
+  const { points = [], total } = data?.series[0] ?? {};
+  const longest = Math.max(0, ...points.map((point) => point.duration_ms));
+  const newest = points.findLast((point) => point.duration_ms === longest);
+  const value = newest && total?.calls ? pointValue(metrics[0], newest) : null;
+  return (
+    value !== null && (
+      <span class="figure" title="The latest value">
+        {format(value)}
+      </span>
+    )
+  );
+}
+
+function pointValue(metric: Metric, { stats, duration_ms }: Schema['SeriesPoint']): number | null {
+  return metric.value(stats, (stats.calls * 1000) / Math.max(1, duration_ms));
 }
 
 function PanelChart({ panel, data, compare }: { panel: Panel; data: Response } & Partial<Props>) {
@@ -115,9 +129,7 @@ function PanelChart({ panel, data, compare }: { panel: Panel; data: Response } &
     label: metric.label,
     color: metric.color,
     total: total(metric, series, data),
-    values: series.points.map(({ stats, duration_ms }) =>
-      metric.value(stats, (stats.calls * 1000) / Math.max(1, duration_ms)),
-    ),
+    values: series.points.map((point) => pointValue(metric, point)),
   });
   const lines = compare
     ? shown.map((series, index) => ({

@@ -1,9 +1,9 @@
 /** Every view, with a text that it shows once it has loaded the data of `mesh dev --demo`. */
 export const VIEWS: Record<string, string | RegExp> = {
-  '': /requests to service shipping/i,
-  topology: /Failing · /,
+  '': /service shipping.*Affected: orders/i,
+  topology: /Cause.?shipping.?Failing · /,
   'topology?from=batch&to=orders': 'deny.orders/no-batch',
-  'topology?view=table': 'gateway',
+  'topology?view=table': /gateway.*TCP connections.*postgres/,
   services: 'Degraded',
   'services/orders?by=subset': 'orders-3',
   'services/search/requests': 'Application',

@@ -24,6 +24,9 @@ struct ExecTarget<'a> {
     unit: Option<&'a UnitPath>,
     uid: Option<u32>,
     gid: Option<u32>,
+    /// The key of a container's network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container: Option<&'a str>,
 }
 
 impl SocketService {
@@ -40,8 +43,12 @@ impl SocketService {
             ));
         }
         let rules = self.callers.rules();
+        let options = self.options.borrow().clone();
+        let own = files.iter().filter_map(|file| options.get(&file.id));
+        let container = own.filter(|of| of.registration.is_none()).find_map(|of| of.network());
         let mut target = match find_target(service, &rules) {
             Some(target) => target,
+            None if container.is_some() => ExecTarget { container, ..ExecTarget::default() },
             None if files.iter().all(|file| file.unit.is_none() && file.user.is_none()) => {
                 ExecTarget::default()
             }
@@ -76,7 +83,7 @@ fn find_target<'a>(service: &ServiceName, rules: &'a [CallerRule]) -> Option<Exe
         let cgroup = unit.map_or(CallerCgroup::Elsewhere, |unit| CallerCgroup::At(unit.as_str()));
         let caller = resolve(AttestedCaller { uid: uid.unwrap_or(0), place: cgroup }, rules);
         let is_identified = caller == Caller::Service(service.clone());
-        is_identified.then_some(ExecTarget { cgroup_root: None, unit, uid, gid: None })
+        is_identified.then_some(ExecTarget { unit, uid, ..ExecTarget::default() })
     })
 }
 

@@ -61,6 +61,14 @@ impl SocketService {
         if let Some(id) = matched.iter().find(in_service) {
             return Err(format!("{id} is in service, expected it to be drained first"));
         }
+        let options = self.options.borrow().clone();
+        let is_stopping = |id| {
+            options.get(id).and_then(|of| of.container.as_ref()).is_some_and(|it| it.is_stopping)
+        };
+        // It stops within seconds, whether or not the callers know.
+        for id in matched.iter().filter(|id| is_stopping(*id)) {
+            self.config_store.drain_fences().close_soon(id);
+        }
         let connected = self.status_registry.status().server.is_some();
         let known = connected
             && timeout(DRAINED_WAIT, self.drains.wait_for_confirmation()).await.unwrap_or(false);
@@ -70,7 +78,9 @@ impl SocketService {
             if known {
                 self.config_store.drain_fences().close_soon(&instance.file.id);
             }
-            let calls = self.in_flight.calls(&instance.file.service, instance.file.port).await;
+            let (file, of) = (&instance.file, options.get(&instance.file.id));
+            let port = of.map_or(file.port, |of| of.counted_port(file.port));
+            let calls = self.in_flight.calls(&file.service, port).await;
             open = open.saturating_add(calls);
         }
         json(&DrainStatus { connected, known, open })

@@ -53,6 +53,7 @@ impl SocketService {
                 .unwrap_or_default();
             let endpoints = endpoints.iter().filter(|endpoint| !endpoint.is_idle_pool());
             let healthy = endpoints.clone().filter(|endpoint| endpoint.state.usable());
+            let options = config.options.of(service);
             entries.push(CatalogEntry {
                 service,
                 protocol: routes.protocol,
@@ -61,7 +62,10 @@ impl SocketService {
                 healthy_here: healthy.filter(|one| snapshot.is_local(service, one)).count(),
                 hosted: hosted.contains(service),
                 external: routes.outside.is_some(),
-                has_standby: config.options.of(service).standbys().iter().any(is_usable),
+                has_standby: options.standbys().iter().any(|standby| {
+                    is_usable(standby)
+                        && !options.failover_bars.iter().any(|bar| bar.takes_away(standby))
+                }),
             });
         }
         json(&entries)
@@ -74,7 +78,9 @@ impl SocketService {
         let files = host.instances.values().map(|declared| &declared.file).filter(|file| {
             let options = config.options.of(&file.service);
             let knows_callers = options.preserves_source_address() || options.proxy_protocol;
-            !file.is_client_only() && file.address.is_loopback() && !knows_callers
+            let in_container =
+                self.options.borrow().get(&file.id).is_some_and(|of| of.network().is_some());
+            !file.is_client_only() && file.address.is_loopback() && !knows_callers && !in_container
         });
         let entry = |file: &InstanceFile| serde_json::json!({ "instance": file.id, "service": file.service, "port": file.port, "unit": file.unit });
         Ok(files.map(entry).collect())

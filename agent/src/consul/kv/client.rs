@@ -100,6 +100,10 @@ impl KvClient {
 
     pub(super) async fn send(&self, request: &KvRequest) -> Result<KvReply, ConsulError> {
         let is_renewal = matches!(request.action, KvAction::RenewSession(_));
+        if is_renewal || matches!(request.action, KvAction::CreateSession(_)) {
+            // A lock's holder waits on this process, and learns that it is frozen only if it ends.
+            mesh_net::notify::hasten_watchdog();
+        }
         let slots = if is_renewal { &self.renewals } else { &self.requests };
         let _slot = timeout(QUEUE_MAX, slots.acquire()).await.map_err(|_| busy())?;
         let (is_safe, deadline) =

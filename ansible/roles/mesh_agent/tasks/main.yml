@@ -106,3 +106,7 @@
   when:
     - mesh_agent_names
     - not mesh_agent_resolver.stat.exists
+
+- name: Set up container platforms
+  ansible.builtin.include_tasks: containers.yml
+  when: not mesh_agent_image

@@ -15,7 +15,7 @@ const OBSERVATIONS_MAX: usize = 10_000;
 
 /// The deduplicated observations of a host's sockets.
 #[derive(Debug, Default)]
-pub(super) struct Observations {
+pub(crate) struct Observations {
     /// Ports that have a listener.
     pub(super) used_ports: BTreeSet<u16>,
     /// Units and the ports they listen on.
@@ -27,6 +27,19 @@ pub(super) struct Observations {
 }
 
 impl Observations {
+    /// Returns the ports on which `unit` listens.
+    pub(super) fn ports_of(&self, unit: &str) -> BTreeSet<u16> {
+        self.listeners.iter().filter(|(own, _)| own == unit).map(|(_, port)| *port).collect()
+    }
+
+    /// Returns the addresses at the other ends of connections.
+    pub(super) fn remote_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.outbound
+            .iter()
+            .map(|(_, to)| to.ip())
+            .chain(self.callers.iter().map(|(_, from)| *from))
+    }
+
     /// Adds the listeners and connections from one poll.
     pub(super) fn add(&mut self, listening: &[OwnedSocket], connected: &[OwnedSocket]) {
         let ports: BTreeSet<u16> = listening.iter().map(|socket| socket.local.port()).collect();

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use mesh_core::intercept::Net;
 
-use super::clusters::{self, Member};
+use super::clusters::{self, Member, OtherHosts};
 use super::observations::{Observations, service_name};
 
 /// The contents of the proposed host file and policy file.
@@ -33,10 +33,11 @@ struct LocalService<'a> {
 /// Proposes files for the observed services that are not in the mesh yet. `own_ips` holds this host's
 /// addresses, and `instances` the address and service of each instance in the mesh.
 pub(super) fn propose(
-    observed: &Observations, own_ips: &BTreeSet<IpAddr>, instances: &[(SocketAddr, String)],
+    (observed, others): (&Observations, &OtherHosts), own_ips: &BTreeSet<IpAddr>,
+    instances: &[(SocketAddr, String)],
 ) -> Proposal {
     let known: BTreeMap<SocketAddr, String> = instances.iter().cloned().collect();
-    let clustered = clusters::members(observed, own_ips, &known);
+    let clustered = clusters::members((observed, others), own_ips, &known);
     let mut services: BTreeMap<String, LocalService<'_>> = BTreeMap::new();
     let mut by_port: BTreeMap<u16, String> = BTreeMap::new();
     // The service names of units that are already in the mesh.
@@ -70,11 +71,12 @@ pub(super) fn propose(
     for (unit, to) in &observed.outbound {
         let existing = to.ip().is_loopback() || own_ips.contains(&to.ip());
         let is_to_peer = !members.contains_key(unit.as_str())
-            && observed.listeners.contains(&(unit.clone(), to.port()))
-            && clustered.get(unit.as_str()).is_some_and(|member| member.peers.contains(&to.ip()));
+            && clustered.get(unit.as_str()).is_some_and(|member| {
+                member.has_port(to.port()) && member.peers.contains(&to.ip())
+            });
         let callee = match (existing, by_port.get(&to.port()), known.get(to)) {
             // The connection goes to a virtual IP, so it already uses the mesh.
-            _ if Net::NAMES.contains(to.ip()) => continue,
+            _ if Net::NAMES.contains(mesh_core::intercept::without_alias(to.ip())) => continue,
             _ if is_to_peer => continue,
             (true, Some(name), _) | (false, _, Some(name)) => name.clone(),
             // The port does not belong to an application. It may be the agent's, for example.
@@ -125,13 +127,7 @@ fn render_host_file(
             Some(port) => out += &format!("port = {port}\n"),
             None => out += "# No port: only outbound connections were observed.\n",
         }
-        for (key, ports) in
-            member.iter().flat_map(|of| [("ports", &of.ports), ("member_ports", &of.member_ports)])
-        {
-            if !ports.is_empty() {
-                out += &format!("{key} = {ports:?}\n");
-            }
-        }
+        out.extend(member.map(Member::port_keys));
         out += &format!("unit = {}\n", toml::Value::from(*unit));
         // Calls are denied as ambiguous unless the services of one unit share an identity.
         let main = service_name(unit);
@@ -159,6 +155,7 @@ fn render_policy_file(
     for (name, service) in services {
         let Some(member) = service.member else { continue };
         let peers = Vec::from_iter(member.peers.iter().map(IpAddr::to_string)).join(", ");
+        let peers = if peers.is_empty() { "other hosts" } else { &peers };
         out += &format!(
             "\n# {name} talks to its own ports on {peers}. Members dial each other's addresses, so add\n# its unit to `units` in /etc/mesh/intercept.toml, and run `mesh agent intercept apply`.\n[service.{name}]\nprotocol = \"tcp\"\nclustered = true\n"
         );
@@ -219,7 +216,11 @@ mod tests {
         observed.add(listening, connected);
         observed.add(listening, connected);
         let known = [("10.0.0.3:5432".parse().unwrap(), "sql".to_owned())];
-        let proposal = propose(&observed, &BTreeSet::from(["10.0.0.7".parse().unwrap()]), &known);
+        let proposal = propose(
+            (&observed, &OtherHosts::new()),
+            &BTreeSet::from(["10.0.0.7".parse().unwrap()]),
+            &known,
+        );
         let files = policy::text::parse("policy.toml", &proposal.policy).unwrap();
         assert_eq!(policy::text::check(&[files]), [], "{}", proposal.policy);
         let read = hostfile::parse_definitions("host.toml", &proposal.host);
@@ -320,7 +321,7 @@ from = [\"orders\"]
             socket_of("pool.service", "10.0.0.7:0", "10.0.0.3:5432"),
         ];
         let Proposal { host, policy, .. } = checked_proposal(&listening, &connected);
-        let want = "port = 5672\nports = [15672]\nmember_ports = [4369, 25672]\nunit = \"/system.slice/mq.service\"\nupstreams = [\n    \"mq\",\n]\n";
+        let want = "port = 5672\nmember_ports = [4369, 15672, 25672]\nunit = \"/system.slice/mq.service\"\nupstreams = [\n    \"mq\",\n]\n";
         assert!(host.contains(want) && host.matches("[instance.").count() == 3, "{host}");
         assert!(
             policy.contains("[service.mq]\nprotocol = \"tcp\"\nclustered = true\n"),
@@ -349,7 +350,8 @@ from = [\"orders\"]
         let known = [(address(80), "pages"), (address(8080), "shop")]
             .map(|(address, name)| (address, name.to_owned()));
         let own_ips = BTreeSet::from([address(0).ip()]);
-        let Proposal { host, policy, .. } = propose(&observed, &own_ips, &known);
+        let Proposal { host, policy, .. } =
+            propose((&observed, &OtherHosts::new()), &own_ips, &known);
         let want = "[instance.new]
 service = \"new\"
 port = 90
@@ -377,7 +379,8 @@ upstreams = [
         observed.add(&[], &units.map(|unit| socket_of(unit, "10.0.0.7:40000", "10.0.0.3:5432")));
         let address = SocketAddr::from(([10, 0, 0, 7], 0));
         let known = ["backup", "report"].map(|name| (address, name.to_owned()));
-        let host = propose(&observed, &BTreeSet::from([address.ip()]), &known).host;
+        let host =
+            propose((&observed, &OtherHosts::new()), &BTreeSet::from([address.ip()]), &known).host;
         assert_eq!(host.matches("is already in the mesh").count(), 2, "{host}");
         assert!(!host.contains("[instance."), "{host}");
     }

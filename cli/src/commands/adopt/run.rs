@@ -1,6 +1,6 @@
 //! Runs `mesh service discover`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::args::{AdoptArgs, DurationArgs};
+use super::clusters::{Member, OtherHosts, is_private, members};
 use super::observations::Observations;
 use super::propose::{Proposal, propose};
 use crate::agent_socket::{AgentRequest, HostServices, query_agent};
@@ -26,10 +27,13 @@ use crate::util::files::file_separator;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of nodes whose services are fetched.
 const NODES_MAX: usize = 1_000;
+/// Maximum number of other nodes that are searched for members of the same cluster.
+const NEIGHBORS_MAX: usize = 64;
 
 /// Observes the host's sockets, then writes or prints the proposal.
 pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
-    let mut known = known_services(context).await;
+    let (mut known, nodes) = known_services(context).await;
+    let mut others = OtherHosts::new();
     let mut source = match &args.host {
         Some(host) => SocketSource::Remote(host),
         None => SocketSource::Local(SocketLister::open()?),
@@ -57,6 +61,7 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
             }
             Err(error) => return Err(error),
         }
+        observe_neighbors(context, &nodes, (&observed, &own_ips), &mut others).await;
         if started.elapsed() >= duration {
             break;
         }
@@ -66,7 +71,7 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     own_ips.insert(loopback);
     let declared = declared_services(context, args.host.as_ref()).await.unwrap_or_default();
     known.extend(declared.into_iter().map(|(port, name)| (SocketAddr::new(loopback, port), name)));
-    let Proposal { host, policy, has_services } = propose(&observed, &own_ips, &known);
+    let Proposal { host, policy, has_services } = propose((&observed, &others), &own_ips, &known);
     if !has_services {
         let hint = if args.host.is_none() { "; run as root to see all units" } else { "" };
         note(&format!(
@@ -96,6 +101,46 @@ pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliErr
     })
 }
 
+/// Returns the local `unit` as a member of a cluster, if one look at the sockets shows that.
+pub(crate) async fn cluster_member(
+    context: &Context, unit: &str,
+) -> Result<Option<Member>, CliError> {
+    let HostSockets { listening, connected } = SocketLister::open()?.all()?;
+    let own_ips = connected.iter().map(|socket| socket.local.ip()).collect();
+    let (mut observed, mut others) = (Observations::default(), OtherHosts::new());
+    observed.add(&listening, &connected);
+    let (known, nodes) = known_services(context).await;
+    observe_neighbors(context, &nodes, (&observed, &own_ips), &mut others).await;
+    Ok(members((&observed, &others), &own_ips, &known.into_iter().collect()).remove(unit))
+}
+
+/// Adds one poll of the `nodes` that this host talks to, and of those that its fellow members talk to.
+/// A node that does not respond is left out.
+async fn observe_neighbors(
+    context: &Context, nodes: &BTreeMap<IpAddr, NodeName>,
+    (observed, own_ips): (&Observations, &BTreeSet<IpAddr>), others: &mut OtherHosts,
+) {
+    let Ok(client) = context.client() else { return };
+    let (mut waiting, mut polled) = (Vec::from_iter(observed.remote_ips()), own_ips.clone());
+    while let Some(ip) = waiting.pop().filter(|_| !observed.listeners.is_empty()) {
+        let shares_unit = |view: &Observations| {
+            view.listeners.iter().any(|(unit, _)| !observed.ports_of(unit).is_empty())
+        };
+        let is_due = others.get(&ip).map_or(others.len() < NEIGHBORS_MAX, shares_unit);
+        let Some(node) = nodes.get(&ip).filter(|_| is_private(ip) && is_due && polled.insert(ip))
+        else {
+            continue;
+        };
+        let view = others.entry(ip).or_default();
+        if let Ok(HostSockets { listening, connected }) = client.node_sockets(node).await {
+            view.add(&listening, &connected);
+        }
+        if shares_unit(view) {
+            waiting.extend(view.remote_ips());
+        }
+    }
+}
+
 /// Where the socket list comes from.
 enum SocketSource<'a> {
     Local(SocketLister),
@@ -123,10 +168,13 @@ fn write(path: &Path, text: &str) -> Result<(), CliError> {
     std::fs::write(path, text).map_err(|error| CliError::file("write", path, error))
 }
 
-/// Returns the address and service of every instance, or none if no server or token is available.
-async fn known_services(context: &Context) -> Vec<(SocketAddr, String)> {
+/// Returns the address and service of every instance, and the nodes by address. Both are empty if no
+/// server or token is available.
+async fn known_services(
+    context: &Context,
+) -> (Vec<(SocketAddr, String)>, BTreeMap<IpAddr, NodeName>) {
     let mut known = Vec::new();
-    let Ok(client) = context.client() else { return known };
+    let Ok(client) = context.client() else { return Default::default() };
     let nodes =
         client.nodes(context.read()).await.map(|response| response.value).unwrap_or_default();
     for node in nodes.iter().take(NODES_MAX) {
@@ -136,7 +184,7 @@ async fn known_services(context: &Context) -> Vec<(SocketAddr, String)> {
             known.push((address, instance.spec.service.to_string()));
         }
     }
-    known
+    (known, nodes.into_iter().map(|node| (node.address, node.name)).collect())
 }
 
 /// Returns the ports and services that are already declared on `host`, or on this host. The local

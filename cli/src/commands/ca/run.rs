@@ -85,7 +85,9 @@ async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
             })
         }
         (_, Some(number), _) => {
+            let warnings = fetch_status(context).await?.warnings;
             let response = client.step_ca(&step(number, CaStepAction::Force)).await?;
+            warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
             print_rotation(context, response, "was forced to continue")
         }
         (_, _, Some(number)) => {

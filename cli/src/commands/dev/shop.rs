@@ -28,7 +28,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The description of the shop that `mesh dev --demo` prints.
 pub(super) const SUMMARY: &str = "\
 A shop of 11 services is running, with these faults to find:
-  shipping   fails most requests, so `mesh status` reports a problem
+  shipping   fails most requests, and with it checkouts; `mesh status` names it
   search     is slow
   orders     has a canary, v2, that is slower than v1 and returns errors
   cart       has a rollout to a broken v2, which the mesh is about to roll back

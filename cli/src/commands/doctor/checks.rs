@@ -263,7 +263,7 @@ fn resolver_fix(dns: &DnsFacts, listener: std::net::SocketAddr) -> String {
     let zone = &dns.zone;
     if dns.nameservers.iter().any(|server| server == RESOLVED) {
         return format!(
-            "systemctl enable --now mesh-names, or manually on a dedicated interface: resolvectl dns mesh0 {listener}; resolvectl domain mesh0 '~{zone}'"
+            "systemctl enable mesh-names && systemctl restart systemd-resolved mesh-names, or manually on a dedicated interface: resolvectl dns mesh0 {listener}; resolvectl domain mesh0 '~{zone}'"
         );
     }
     let nameservers = dns.nameservers.join(", ");

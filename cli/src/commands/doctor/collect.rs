@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use mesh_agent::config::Config as AgentConfig;
 use mesh_core::api::ProxyView;
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
+use mesh_core::name::NodeName;
 use mesh_core::unit::UnitPath;
 use mesh_net::clock::now;
 use mesh_net::files::read_bounded;
@@ -109,8 +110,8 @@ pub(super) async fn agent(config: &AgentConfig) -> AgentFacts {
     }
 }
 
-/// Tries to connect to the agents of this host's upstream services. No other check detects a
-/// firewall between hosts.
+/// Connects to the agents of this host's upstream services, and has the local agent send full-size
+/// packets over a link to each. No other check detects a firewall or a wrong MTU between hosts.
 async fn probe_other_agents(config: &AgentConfig) -> Vec<(String, Observed<()>)> {
     let Some(socket) = config.socket.as_deref() else { return Vec::new() };
     let view: Result<ProxyView, _> = agent_socket::query_agent(socket, &AgentRequest::Proxy).await;
@@ -119,9 +120,15 @@ async fn probe_other_agents(config: &AgentConfig) -> Vec<(String, Observed<()>)>
         .map(|seen| seen.endpoint)
         .filter(|endpoint| endpoint.node != config.node && endpoint.state.usable());
     let agents: BTreeMap<_, _> = remote.map(|endpoint| (endpoint.node, endpoint.address)).collect();
-    let tried = agents.into_iter().take(AGENTS_TRIED);
-    join_all(tried.map(async |(node, addr)| (format!("{node} at {addr}"), connect(addr).await)))
-        .await
+    let tested = agent_socket::query_agent(socket, &AgentRequest::TestLinks).await;
+    let errors: Observed<BTreeMap<NodeName, String>> = tested.map_err(|error| {
+        format!("TCP connects, but this host's agent cannot test the link: {error}")
+    });
+    let probe = async |(node, addr)| {
+        let link = errors.clone().and_then(|errors| errors.get(&node).cloned().map_or(Ok(()), Err));
+        (format!("{node} at {addr}"), connect(addr).await.and(link))
+    };
+    join_all(agents.into_iter().take(AGENTS_TRIED).map(probe)).await
 }
 
 async fn probe_agent(config: &AgentConfig) -> (AgentProbe, Observed<u64>) {

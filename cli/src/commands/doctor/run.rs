@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::args::{DoctorArgs, Topic};
 use super::checks::{self, Finding, Verdict, agent};
-use super::{collect, databases, render, virtual_ips};
+use super::{collect, containers, databases, render, virtual_ips};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -71,6 +71,7 @@ async fn check_node(args: &DoctorArgs, config: &AgentConfig) -> Vec<Finding> {
         let agent = collect::agent(config).await;
         findings.extend(agent::check_agent(&agent, env!("CARGO_PKG_VERSION"), now()));
         findings.extend(databases::check(config).await);
+        findings.extend(containers::check(&config.services_dir).await);
     }
     if wants(Topic::Dns) {
         let names = collect::names::names(config).await;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesh_core::api::{GroupHostState, GroupInfo, GroupTokenRequest, UnblockHostRequest};
+use mesh_core::api_routes::route;
 use mesh_core::catalog::NodePolicy;
 use mesh_core::group::{GroupSettings, JwtJoinRule};
 use mesh_net::clock::now;
@@ -11,6 +12,7 @@ use super::args::{GroupCommand, GroupSetArgs, GroupTokenArgs};
 use super::{join, render};
 use crate::commands::output_file::OutputKind;
 use crate::commands::print_committed;
+use crate::commands::token::lasting::LastingArgs;
 use crate::commands::token::run::{check_output_path, checked_ttl_seconds, print_created};
 use crate::context::Context;
 use crate::error::{CliError, count};
@@ -131,7 +133,9 @@ async fn create_token(context: &Context, args: GroupTokenArgs) -> Result<(), Cli
         OutputKind::TOKEN.check(context, path)?;
     }
     let requested_at = now();
-    let response = context.client()?.create_group_token(&group, &request).await?;
+    let client = context.client()?;
+    let call = client.route::<route::CreateGroupToken>().name(group.as_str());
+    let response = call.query(LastingArgs::of(context)?.query()).send(&request).await?.value;
     let what = match (scaler, uses) {
         (true, _) => format!("scaler of group {group}"),
         (false, Some(uses)) => format!("joins group {group}, {}", count(uses as usize, "use")),

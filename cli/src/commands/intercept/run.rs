@@ -27,21 +27,17 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
     match args.command {
         InterceptCommand::Plan => plan(context, &paths).await,
         InterceptCommand::Apply { confirm, probe } => apply(context, &paths, confirm, &probe).await,
-        InterceptCommand::Confirm => {
-            match RulesStore::open(&paths.state).await?.confirm_pending().await? {
-                true => print_state(
-                    context,
-                    "kept",
-                    "the rules are confirmed and will persist across reboots",
-                ),
-                false => {
-                    let hint = "rules await confirmation only after `mesh agent intercept apply --confirm 60s`";
-                    Err(CliError::Refused(format!(
-                        "no rules are pending confirmation\n  hint: {hint}"
-                    )))
-                }
+        InterceptCommand::Confirm => match confirm_pending(&paths).await? {
+            true => print_state(
+                context,
+                "kept",
+                "the rules are confirmed and will persist across reboots",
+            ),
+            false => {
+                let hint = "rules await confirmation only after `mesh agent intercept apply --confirm 60s`";
+                Err(CliError::Refused(format!("no rules are pending confirmation\n  hint: {hint}")))
             }
-        }
+        },
         InterceptCommand::Verify => verify(context, &paths).await,
         InterceptCommand::Explain(args) => explain(context, &paths, args).await,
         InterceptCommand::Callers => {
@@ -51,6 +47,7 @@ pub(crate) async fn run(context: &Context, args: InterceptArgs) -> Result<(), Cl
         }
         InterceptCommand::Undo => {
             RulesStore::open(&paths.state).await?.undo().await?;
+            trial::copy_for_boot(&paths);
             print_state(
                 context,
                 "gone",
@@ -82,9 +79,15 @@ impl RulesChange {
     }
 }
 
+async fn confirm_pending(paths: &Places) -> Result<bool, CliError> {
+    let store = RulesStore::open(&paths.state).await?;
+    store.confirm_pending().await.inspect(|_| trial::copy_for_boot(paths))
+}
+
 async fn plan(context: &Context, paths: &Places) -> Result<(), CliError> {
-    let script = DesiredRules::read(paths).await?.table.script();
-    RulesChange::preview(&script).await?.show(context, "would change")
+    let desired = DesiredRules::read(paths).await?;
+    desired.egress_gaps().iter().for_each(|gap| note(gap));
+    RulesChange::preview(&desired.table.script()).await?.show(context, "would change")
 }
 
 async fn apply(
@@ -115,11 +118,12 @@ async fn apply(
             "the rules were rolled back because they made these unreachable from this host: {lost}\n  hint: exclude them with `except` or `except_ports` in intercept.toml"
         )));
     }
-    if confirm.is_none() && !RulesStore::open(&paths.state).await?.confirm_pending().await? {
+    if confirm.is_none() && !confirm_pending(paths).await? {
         let text = "the rules were rolled back because applying them took too long";
         return Err(CliError::Refused(text.to_owned()));
     }
     change.show(context, "changed")?;
+    desired.egress_gaps().iter().for_each(|gap| note(gap));
     if confirm.is_some() {
         note(&format!(
             "the rules will be rolled back in {limit:?} unless you run: mesh agent intercept confirm"

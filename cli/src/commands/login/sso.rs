@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::callback::{Callback, random_text};
 use crate::commands::auth::PROVIDER_WAIT;
+use crate::commands::output_file::OutputKind;
 use crate::commands::token::render::role;
 use crate::context::Context;
 use crate::context::login::Login;
@@ -53,6 +54,7 @@ pub(super) async fn run(
     context: &Context, method: &AuthMethodName, args: &SsoArgs,
 ) -> Result<(), CliError> {
     let path = context.login_path()?;
+    OutputKind::LOGIN.check(context, &path)?;
     let steps = Steps { client: context.anonymous_client(args.ca_sha256)?, method };
     let response = match &args.jwt_file {
         Some(file) => {
@@ -69,7 +71,8 @@ pub(super) async fn run(
     login.addr = context.given_addresses();
     login.write(&path)?;
     context.output.show(&session, || {
-        let (name, expires) = (sanitize(&session.name), relative(session.expires_at, now()));
+        let (name, expires) =
+            (crate::commands::auth::person(&session), relative(session.expires_at, now()));
         format!("logged in as {name} ({}); expires {expires}", role(&session.role))
     })
 }
@@ -106,7 +109,9 @@ impl Steps<'_> {
     }
 
     async fn with_device(&self) -> Result<SignInResponse, CliError> {
-        let prompt = self.begin(&BeginSignInRequest::default()).await?;
+        let mut begin = BeginSignInRequest::default();
+        begin.verifier = random_text()?;
+        let prompt = self.begin(&begin).await?;
         let code = sanitize(prompt.user_code.as_deref().unwrap_or_default());
         note(&format!(
             "Open this address on any device, and confirm the code {code}\n{}",
@@ -114,7 +119,7 @@ impl Steps<'_> {
         ));
         let deadline = Instant::now() + Duration::from_secs(prompt.expires_seconds.min(3600));
         let (mut request, mut interval) = (SignInRequest::default(), prompt.interval_seconds);
-        request.device_code = prompt.device_code;
+        (request.device_code, request.verifier) = (prompt.device_code, begin.verifier);
         let mut last_error = None;
         while Instant::now() < deadline {
             sleep(Duration::from_secs(interval.clamp(1, 60))).await;

@@ -2,15 +2,17 @@
 
 use std::path::Path;
 
-use mesh_core::intercept::{Ports, virtual_ip_script};
+use mesh_core::intercept::{Net, Ports, virtual_ip_script};
 
 use super::args::{NetArgs, NetCommand, NetPart};
 use crate::error::CliError;
 use crate::interception::agent::AgentSettings;
+use crate::interception::args::Places;
 use crate::interception::names::{self, DnsSetup};
 use crate::interception::trial::{self, RulesStore};
 use crate::interception::{count, nft, probe, units};
 use crate::output::{line, note};
+use crate::util::subprocess;
 
 /// `mesh agent net`.
 pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
@@ -20,11 +22,11 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
             virtual_ips_up(&args.places.etc).await
         }
         NetCommand::Down { only: Some(NetPart::VirtualIps) } => {
-            nft::load(&virtual_ip_script(None)).await
+            load_virtual_ips(None).await.map(drop)
         }
         NetCommand::Up { only } => {
             if only != Some(NetPart::Names) {
-                rules_up(state).await?;
+                rules_up(&args.places).await?;
             }
             if only != Some(NetPart::Rules) {
                 names_up(&args.places.etc).await?;
@@ -53,12 +55,10 @@ pub(crate) async fn run(args: NetArgs) -> Result<(), CliError> {
     }
 }
 
-async fn rules_up(state: &Path) -> Result<(), CliError> {
+async fn rules_up(places: &Places) -> Result<(), CliError> {
     // Roll back rules that are pending confirmation, including any left over from before a reboot.
-    let reverted = match RulesStore::open(state).await {
-        Ok(state) => state.revert(None).await,
-        Err(error) => Err(error),
-    };
+    let revert = async || RulesStore::open(&places.state).await?.revert(None).await;
+    let reverted = if trial::is_pending(&places.state) { revert().await } else { Ok(false) };
     match reverted {
         Ok(true) => line("the unconfirmed rules were rolled back")?,
         Ok(false) => {}
@@ -66,7 +66,7 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
             note(&format!("cannot roll back unconfirmed rules, if there are any: {error}"))
         }
     }
-    if let Some(script) = trial::confirmed(state)? {
+    if let Some(script) = trial::confirmed_at_boot(places)? {
         nft::load(&script).await?;
         line("the confirmed rules are active")?;
     }
@@ -76,11 +76,28 @@ async fn rules_up(state: &Path) -> Result<(), CliError> {
 /// Redirects virtual IPs to the agent, or removes the rule if the agent would not serve them.
 async fn virtual_ips_up(etc: &Path) -> Result<(), CliError> {
     let ports = virtual_ip_ports(etc)?;
-    nft::load(&virtual_ip_script(ports)).await?;
+    load_virtual_ips(ports).await?;
     line(match ports {
         Some(_) => "connections to virtual IPs are redirected to the agent",
         None => "virtual IPs are not redirected: `dns` or `intercept` is off in agent.toml",
     })
+}
+
+/// Loads the table for `ports` and returns its script. The route to the aliases exists only with the
+/// table, and the agent returns aliases only while it does.
+pub(super) async fn load_virtual_ips(ports: Option<Ports>) -> Result<String, CliError> {
+    let (script, aliases) = (virtual_ip_script(ports), Net::ALIASES.to_string());
+    let route = |verb| ["route", verb, "local", &aliases, "dev", "lo", "src", "127.0.0.1"];
+    if ports.is_none() {
+        let _absent = subprocess::run("ip", &route("delete"), None).await;
+    }
+    nft::load(&script).await?;
+    if ports.is_some()
+        && let Err(error) = names::ip(&route("replace")).await
+    {
+        note(&format!("containers that resolve a mesh name will reach themselves: {error}"));
+    }
+    Ok(script)
 }
 
 /// Returns the agent's ports that virtual IPs are redirected to, if it serves them.

@@ -14,6 +14,9 @@ const HEAD: &str =
 const TRANSLATION: &str = "chain translate { type nat hook output priority 0; }; \
 chain track { type filter hook output priority 0; ct state untracked accept; };";
 
+/// These keep state in sets of their table, so only the originals have them.
+const STALE_ENTRY_CHAINS: [&str; 4] = ["end_stale", "missed", "ended", "after_nat"];
+
 /// Returns one line that creates the table, which must work even if nftables rejects the copies.
 pub(super) fn creation(copies: &str) -> String {
     let chains = if copies.contains("type nat") { TRANSLATION } else { "" };
@@ -28,8 +31,8 @@ pub(super) fn copies(listings: &[&str], registrations: &str) -> String {
         let mut is_copied = false;
         for line in listing.lines() {
             if let Some(name) = line.strip_prefix("\tchain ") {
-                is_copied = true;
-                body += &format!("\tchain copy_{index}_{name}\n");
+                is_copied = !STALE_ENTRY_CHAINS.contains(&name.trim_end_matches(" {"));
+                body.extend(is_copied.then(|| format!("\tchain copy_{index}_{name}\n")));
                 continue;
             }
             is_copied |= line.starts_with("\tset unit_");
@@ -72,6 +75,10 @@ mod tests {
 
 \tset callers4 {
 \t\tsize 16384
+\t}
+
+\tchain after_nat {
+\t\ttcp dport 80 goto missed
 \t}
 
 \tchain inbound {

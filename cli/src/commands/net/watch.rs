@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use mesh_core::intercept::{TABLE, virtual_ip_script};
+use mesh_core::intercept::TABLE;
 use mesh_net::files::write_atomic;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{sleep, timeout};
 
-use super::run::virtual_ip_ports;
+use super::run::{load_virtual_ips, virtual_ip_ports};
 use super::standby;
 use crate::context::Context;
 use crate::error::CliError;
@@ -94,8 +94,7 @@ async fn reload_rules(state: &Path) -> Result<String, CliError> {
 }
 
 async fn reload_virtual_ips(etc: &Path) -> Result<String, CliError> {
-    let script = virtual_ip_script(virtual_ip_ports(etc)?);
-    nft::load(&script).await.map(|()| script)
+    load_virtual_ips(virtual_ip_ports(etc)?).await
 }
 
 async fn heal_names(etc: &Path) -> Result<(), CliError> {

@@ -1,8 +1,8 @@
 //! The text output of `mesh plan`.
 
 use mesh_core::api::{
-    FlipImpact, PlanExtras, PlanFinding, PlanResponse, PlanVerdict, RecordCoverage, RequestFlip,
-    ShareChange, TargetReplay,
+    AccessGain, FlipImpact, PlanExtras, PlanFinding, PlanResponse, PlanVerdict, RecordCoverage,
+    RequestFlip, ShareChange, TargetReplay,
 };
 use mesh_core::recording::{DecisionStage, RecordTarget};
 use mesh_core::time::UnixMillis;
@@ -37,6 +37,7 @@ pub(super) fn plan(plan: &PlanResponse, extras: &PlanExtras, accepted: &[String]
     let conclusion =
         if is_accepted { "All findings are accepted.".to_owned() } else { conclusion(plan) };
     sections.extend([
+        gain_lines(extras.gains.as_deref().unwrap_or_default()),
         replay_lines(plan),
         finding_lines(plan, findings, accepted),
         vec![conclusion],
@@ -112,6 +113,11 @@ fn share_lines(shares: &[ShareChange]) -> Vec<String> {
         )
     });
     shares.first().map(|_| "Shares of traffic:".to_owned()).into_iter().chain(lines).collect()
+}
+
+fn gain_lines(gains: &[AccessGain]) -> Vec<String> {
+    let lines = gains.iter().map(|gain| sanitize(&format!("  {}: {}", gain.id, gain.message)));
+    gains.first().map(|_| "Wider access:".to_owned()).into_iter().chain(lines).collect()
 }
 
 fn finding_lines(

@@ -1,14 +1,18 @@
 //! The output of `mesh rollout`.
 
-use mesh_core::api::{ReleaseInfo, RolloutStatus, RolloutSubset};
+use mesh_core::api::{ReleaseInfo, RolloutExtras, RolloutStatus, RolloutSubset};
 use mesh_core::rollout::RolloutPhase;
 use mesh_core::time::UnixMillis;
 
+use super::FullStatus;
 use crate::output::{green, red, sanitize, table};
 use crate::util::numbers::{format_micros, percent};
 use crate::util::time::relative;
 
-pub(super) fn list(rollouts: &[RolloutStatus]) -> String {
+const FAILED_TO_START: &str = "failed to start";
+const UNSEEN_MAX: usize = 10;
+
+pub(super) fn list(rollouts: &[RolloutStatus], extras: &RolloutExtras) -> String {
     if rollouts.is_empty() {
         return "no rollouts; applying a [rollout.NAME] table starts one".to_owned();
     }
@@ -16,7 +20,10 @@ pub(super) fn list(rollouts: &[RolloutStatus]) -> String {
     let rows = rollouts.iter().map(|one| {
         vec![
             one.service.to_string(),
-            one.phase.as_str().to_owned(),
+            match extras.details.get(&one.service) {
+                Some(detail) if detail.failed_to_start => FAILED_TO_START.to_owned(),
+                _ => one.phase.as_str().to_owned(),
+            },
             format!("{}/{}", one.step, one.steps.len()),
             share(&one.stable),
             share(&one.canary),
@@ -46,9 +53,10 @@ pub(super) fn history(releases: &[ReleaseInfo], now: UnixMillis) -> String {
 }
 
 /// Returns the phase, the step and the canary's share in one line.
-pub(super) fn headline(status: &RolloutStatus) -> String {
-    let RolloutStatus { service, phase, step, steps, canary, .. } = status;
+pub(super) fn headline(status: &FullStatus) -> String {
+    let RolloutStatus { service, phase, step, steps, canary, .. } = &status.body;
     let phase = match phase {
+        _ if status.companion.failed_to_start => red(FAILED_TO_START),
         RolloutPhase::Promoted => green(phase.as_str()),
         RolloutPhase::RolledBack => red(phase.as_str()),
         RolloutPhase::Progressing | RolloutPhase::Paused => phase.as_str().to_owned(),
@@ -58,7 +66,8 @@ pub(super) fn headline(status: &RolloutStatus) -> String {
 }
 
 /// Shows the stable subset and the canary side by side.
-pub(super) fn detail(status: &RolloutStatus) -> String {
+pub(super) fn detail(full: &FullStatus) -> String {
+    let (status, detail) = (&full.body, &full.companion);
     let row = |label: &str, cell: &dyn Fn(&RolloutSubset) -> String| {
         vec![label.to_owned(), cell(&status.stable), cell(&status.canary)]
     };
@@ -73,6 +82,10 @@ pub(super) fn detail(status: &RolloutStatus) -> String {
         row("requests", &|of| of.requests.to_string()),
         row("mean latency", &latency),
     ];
+    let open = [detail.stable_connections, detail.canary_connections];
+    if open != [0, 0] {
+        rows.push(vec!["open connections".to_owned(), open[0].to_string(), open[1].to_string()]);
+    }
     for (index, gate) in status.gates.iter().enumerate() {
         let outcome = if gate.starts_with("errors") { "failed" } else { "too slow" };
         rows.push(row(&sanitize(gate), &|of| match of.bad.get(index) {
@@ -84,9 +97,18 @@ pub(super) fn detail(status: &RolloutStatus) -> String {
         }));
     }
     let comparison = table(&["", "STABLE", "CANARY"], rows);
-    let (headline, message) = (headline(status), sanitize(&status.message));
-    let hint = hint(status).map(|hint| format!("\n\n{hint}")).unwrap_or_default();
-    format!("{headline}\n{message}\n\n{}{hint}", comparison.trim_end())
+    let (headline, message) = (headline(full), sanitize(&status.message));
+    let notes = unseen(full).into_iter().chain(hint(status));
+    let text = format!("{headline}\n{message}\n\n{}", comparison.trim_end());
+    notes.fold(text, |text, note| text + "\n\n" + &note)
+}
+
+/// Lists what stable serves and the canary has not seen.
+pub(super) fn unseen(status: &FullStatus) -> Option<String> {
+    let all = &status.companion.unseen;
+    let first = sanitize(&all.chunks(UNSEEN_MAX).next()?.join(", "));
+    let more = if all.len() > UNSEEN_MAX { "; --output json lists more" } else { "" };
+    Some(format!("not yet seen by the canary: {first}{more}"))
 }
 
 /// Returns what the user can do next.

@@ -9,7 +9,7 @@ use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::rollout::RolloutPhase;
 use mesh_net::client::Client;
 
-use super::{find, render};
+use super::{FullStatus, fetch, render};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::sanitize;
@@ -18,6 +18,7 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How long the servers may be unavailable, as during an election.
 const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
 const BAR_WIDTH: usize = 20;
+const EXIT_FAILED_TO_START: u8 = 4;
 
 pub(super) async fn run(
     context: &Context, client: &Client, service: &ServiceName, limit: Option<Duration>,
@@ -25,7 +26,7 @@ pub(super) async fn run(
     let (started, mut answered, mut shown) = (Instant::now(), Instant::now(), None);
     let mut start_errors = BTreeSet::new();
     while limit.is_none_or(|limit| shown.is_none() || started.elapsed() < limit) {
-        let response = client.rollouts().await.map_err(CliError::from);
+        let response = fetch(client, service).await;
         show_progress("");
         match response {
             Err(CliError::Unavailable(_))
@@ -34,23 +35,28 @@ pub(super) async fn run(
                 show_progress("waiting for the servers");
             }
             response => {
-                let status = find(response?, service)?;
+                let full = response?;
+                let status = &full.body;
                 if status.phase.is_final() {
-                    context.output.line(&status, || Some(render::detail(&status)))?;
-                    return (status.phase == RolloutPhase::Promoted)
-                        .then_some(())
-                        .ok_or(CliError::No);
+                    context.output.line(&full, || Some(render::detail(&full)))?;
+                    return match status.phase {
+                        RolloutPhase::Promoted => Ok(()),
+                        _ if full.companion.failed_to_start => {
+                            Err(CliError::Exited(EXIT_FAILED_TO_START))
+                        }
+                        _ => Err(CliError::No),
+                    };
                 }
                 // A countdown is not a change.
                 let state = Some((status.modified, status.message.replace(char::is_numeric, "")));
                 if shown != state {
-                    context.output.line(&status, || Some(change_line(&status)))?;
+                    context.output.line(&full, || Some(change_line(&full)))?;
                 }
                 if status.canary.instances == 0 {
-                    note_start_errors(client, &status, &mut start_errors).await;
+                    note_start_errors(client, status, &mut start_errors).await;
                 }
                 (answered, shown) = (Instant::now(), state);
-                show_progress(&progress_line(&status));
+                show_progress(&progress_line(status));
             }
         }
         tokio::time::sleep(POLL_EVERY).await;
@@ -80,9 +86,13 @@ async fn note_start_errors(
     }
 }
 
-fn change_line(status: &RolloutStatus) -> String {
-    let hint = render::hint(status).map(|hint| format!("\n{hint}")).unwrap_or_default();
-    format!("{}; {}{hint}", render::headline(status), sanitize(&status.message))
+fn change_line(status: &FullStatus) -> String {
+    let line = format!("{}; {}", render::headline(status), sanitize(&status.body.message));
+    let unseen = render::unseen(status).filter(|_| status.body.needs_approval);
+    unseen
+        .into_iter()
+        .chain(render::hint(&status.body))
+        .fold(line, |text, note| text + "\n" + &note)
 }
 
 fn progress_line(status: &RolloutStatus) -> String {

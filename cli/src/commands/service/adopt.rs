@@ -21,6 +21,7 @@ use templates::{
 
 use super::args::{AdoptMetaArgs, ServiceAdoptArgs};
 use super::registration::RegistrationCheck;
+use crate::commands::adopt::cluster_member;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -47,7 +48,7 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
     let meta = context.added_args::<AdoptMetaArgs>()?.map(|added| added.meta).unwrap_or_default();
     let ((changes, instances), legacy) = match args.undo {
         true => ((generated_files(&unit, &args)?, Vec::new()), None),
-        false => (plan(&unit, &args, &meta).await?, legacy_drop_in(&unit, &args)?),
+        false => (plan(context, &unit, &args, &meta).await?, legacy_drop_in(&unit, &args)?),
     };
     let socket = agent_socket_path();
     let check = match args.undo || args.dry_run {
@@ -99,7 +100,7 @@ fn format_changes(unit: &str, args: &ServiceAdoptArgs, changes: &[FileChange]) -
 
 /// Returns the files that need to be written to adopt `unit`, and the unit's instances.
 async fn plan(
-    unit: &str, args: &ServiceAdoptArgs, meta: &[(String, String)],
+    context: &Context, unit: &str, args: &ServiceAdoptArgs, meta: &[(String, String)],
 ) -> Result<(Vec<FileChange>, Vec<InstanceId>), CliError> {
     let cgroup = cgroup(unit).await?;
     let cat = systemctl(&["cat", "--", unit]).await?;
@@ -124,9 +125,18 @@ async fn plan(
     let mut instances: Vec<InstanceId> = declared.into_iter().map(|file| file.id).collect();
     if instances.is_empty() {
         let (id, service) = names(unit, args)?;
-        let port = port(unit, &cgroup, args)?;
+        let (port, keys) = match cluster_member(context, &cgroup).await? {
+            Some(mut member) => {
+                member.set_port(args.port.unwrap_or(member.port));
+                note(&format!(
+                    "{unit} is a member of a cluster: set clustered = true in [service.{service}], allow {service} to call itself, and add the unit to intercept.toml"
+                ));
+                (member.port, format!("{}upstreams = [\"{service}\"]\n", member.port_keys()))
+            }
+            None => (port(unit, &cgroup, args)?, String::new()),
+        };
         let path = args.services_dir.join(format!("{id}.toml"));
-        let text = host_file(&adopted, &id, &service, port, meta);
+        let text = host_file(&adopted, &id, &service, (port, &keys), meta);
         changes.push(FileChange { path, text });
         instances.push(id);
     }
@@ -428,7 +438,7 @@ mod tests {
         let (id, service) = names("web.service", &args).unwrap();
         let host = FileChange {
             path: args.services_dir.join("web.toml"),
-            text: host_file(&adopted, &id, &service, 80, &[]),
+            text: host_file(&adopted, &id, &service, (80, ""), &[]),
         };
         let drop_in = FileChange {
             path: args.units_dir.join("web.service.d").join(DROP_IN),

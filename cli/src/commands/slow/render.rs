@@ -30,7 +30,7 @@ pub(super) fn slow(
     if calls.is_empty() {
         let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
         let to = service.map_or(String::new(), |service| format!(" from or to {service}"));
-        out.push(format!("no request{to} was made in the last {}", coarse(ms)));
+        out.push(format!("no HTTP request{to} was made in the last {}", coarse(ms)));
     }
     if !missing.is_empty() {
         let names: Vec<&str> =
@@ -125,8 +125,11 @@ mod tests {
             let service = service.map(|name| name.parse().unwrap());
             slow(&none, Duration::from_secs(900), service.as_ref(), &delays)
         };
-        assert_eq!(said(None), "no request was made in the last 15m");
-        assert_eq!(said(Some("orders")), "no request from or to orders was made in the last 15m");
+        assert_eq!(said(None), "no HTTP request was made in the last 15m");
+        assert_eq!(
+            said(Some("orders")),
+            "no HTTP request from or to orders was made in the last 15m"
+        );
     }
 
     #[test]

@@ -12,6 +12,7 @@ use super::render::{self, InjectedDelays};
 use crate::commands::hints::{look_up, warn_if_unknown};
 use crate::context::Context;
 use crate::error::CliError;
+use crate::util::exchanges::WithExchanges;
 
 pub(crate) async fn run(context: &Context, args: SlowArgs) -> Result<(), CliError> {
     let (client, service) = (context.client()?, args.service.as_ref());
@@ -19,7 +20,9 @@ pub(crate) async fn run(context: &Context, args: SlowArgs) -> Result<(), CliErro
     response.calls.truncate(usize::try_from(args.count).unwrap_or(usize::MAX));
     warn_if_unknown(&client, service).await;
     let delays = injected_delays(&client, &response.calls).await;
-    context.output.show(&response, || render::slow(&response, args.since, service, &delays))
+    let both = WithExchanges::fetch(response, &client, args.since, service).await?;
+    let requests = || render::slow(&both.response, args.since, service, &delays);
+    context.output.show(&both, || requests() + &both.tcp_table())
 }
 
 /// Reads the delays from the policy of each service whose `calls` spent the longest in the agents.

@@ -4,13 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::api::{AgentStatus, EdgesResponse, ServiceSummary, Window};
+use mesh_core::api::{
+    AgentStatus, Condition, EdgesResponse, NodeCondition, ServiceSummary, Window,
+};
 use mesh_core::catalog::{Instance, Node};
+use mesh_core::diagnosis::{PLAINTEXT_BYPASS, PLAINTEXT_UNVERIFIED};
+use mesh_core::feature::Feature;
 use mesh_core::flow::Wire;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{NodeName, ServiceName};
 use serde::Serialize;
 
-use crate::output::table;
+use crate::output::{sanitize, table};
 use crate::util::numbers::percent;
 use crate::util::traffic::{notes, span};
 
@@ -32,8 +36,15 @@ struct TransportCounts {
     plain: u64,
     /// Whether plaintext connections are counted on any of its hosts.
     counted: bool,
+    /// Whether it has an instance, whose port an agent could have probed.
+    #[serde(skip)]
+    is_hosted: bool,
     /// Where its port is reachable without the agent, such as `db-1 10.0.0.3:5432`.
     open: BTreeSet<String>,
+    /// The listeners and open connections that its hosts have seen bypass the mesh.
+    bypassed: BTreeSet<String>,
+    /// The hosts that have not looked for those, each with the reason.
+    unverified: BTreeSet<String>,
 }
 
 /// An address that connected to a service in plaintext.
@@ -49,8 +60,65 @@ struct PlainCaller {
 impl Adoption {
     /// Returns whether there were no plaintext connections, and none could have gone uncounted.
     pub(crate) fn is_done(&self) -> bool {
-        let uncounted = |counts: &TransportCounts| !counts.open.is_empty() && !counts.counted;
+        let uncounted = |counts: &TransportCounts| {
+            !counts.open.is_empty() && !counts.counted
+                || !(counts.bypassed.is_empty() && counts.unverified.is_empty())
+        };
         self.callers.is_empty() && !self.services.values().any(uncounted)
+    }
+
+    /// Adds what the hosts report in `conditions`, and the `instances` on hosts that report nothing.
+    pub(super) fn add_observations(
+        &mut self, conditions: &[NodeCondition], agents: &[AgentStatus], instances: &[Instance],
+    ) {
+        for NodeCondition { node, condition, .. } in conditions {
+            let counts = condition.service.as_ref().and_then(|name| self.services.get_mut(name));
+            if let Some(counts) = counts.filter(|_| condition.kind == PLAINTEXT_BYPASS) {
+                let Condition { message, fix, .. } = condition;
+                counts.bypassed.insert(format!(
+                    "{node}: {}\n  hint: {}",
+                    sanitize(message),
+                    sanitize(fix)
+                ));
+            }
+        }
+        for instance in instances.iter().filter(|one| !one.spec.is_client_only()) {
+            let (node, counts) = (&instance.node, self.services.get_mut(&instance.spec.service));
+            if let Some((counts, reason)) = counts.zip(why_unverified(node, conditions, agents)) {
+                counts.unverified.insert(format!("{node}: {reason}"));
+            }
+        }
+    }
+}
+
+/// Returns why `node` has not looked for traffic that bypasses the mesh, if it has not.
+pub(super) fn why_unverified(
+    node: &NodeName, conditions: &[NodeCondition], agents: &[AgentStatus],
+) -> Option<String> {
+    let Some(agent) = agents.iter().find(|agent| agent.node == *node && agent.connected) else {
+        return Some("its agent is not connected".to_owned());
+    };
+    if !Feature::SocketWatch.is_in_release(&agent.version) {
+        return Some(format!("its agent is of release {}", sanitize(&agent.version)));
+    }
+    let mut reported = conditions.iter().filter(|one| one.node == *node).map(|one| &one.condition);
+    reported.find(|one| one.kind == PLAINTEXT_UNVERIFIED).map(|one| sanitize(&one.message))
+}
+
+impl TransportCounts {
+    fn plaintext(&self) -> String {
+        let word = match (self.counted, self.open.is_empty()) {
+            _ if self.plain > 0 => {
+                return percent(self.plain, self.mtls + self.same_host + self.plain);
+            }
+            _ if !self.bypassed.is_empty() => "bypassed",
+            (false, false) => "not counted",
+            _ if !self.unverified.is_empty() => "unverified",
+            (true, _) => "none",
+            (false, true) if self.is_hosted => "closed",
+            (false, true) => "-",
+        };
+        word.to_owned()
     }
 }
 
@@ -61,6 +129,9 @@ pub(super) fn build_adoption_report(
 ) -> Adoption {
     let names = services.iter().map(|one| (one.service.clone(), TransportCounts::default()));
     let mut services: BTreeMap<ServiceName, TransportCounts> = names.collect();
+    for instance in instances {
+        services.entry(instance.spec.service.clone()).and_modify(|counts| counts.is_hosted = true);
+    }
     let mut callers = Vec::new();
     for edge in &response.edges {
         let name = edge.dst.parse::<ServiceName>().ok();
@@ -101,14 +172,8 @@ pub(super) fn adoption(adoption: &Adoption) -> String {
     }
     let rows = services.iter().map(|(service, counts)| {
         let total = counts.mtls + counts.same_host + counts.plain;
-        let plain = match (counts.plain, counts.counted, counts.open.is_empty()) {
-            (1.., _, _) => percent(counts.plain, total),
-            (0, true, _) => "none".to_owned(),
-            (0, false, true) => "closed".to_owned(),
-            (0, false, false) => "not counted".to_owned(),
-        };
         let (mtls, host) = (percent(counts.mtls, total), percent(counts.same_host, total));
-        vec![service.to_string(), total.to_string(), mtls, host, plain]
+        vec![service.to_string(), total.to_string(), mtls, host, counts.plaintext()]
     });
     let mut out = format!(
         "traffic by transport, {}\n{}",
@@ -129,6 +194,12 @@ pub(super) fn adoption(adoption: &Adoption) -> String {
                 "\n\n{service} is reachable without its agent on {address}, and connections there are not counted\n  hint: set plaintext = \"permissive\" in its host file unless that has the key, then run `mesh agent intercept apply` there"
             ));
         }
+    }
+    for line in services.values().flat_map(|counts| &counts.bypassed) {
+        out.push_str(&format!("\n\n{line}"));
+    }
+    for line in BTreeSet::from_iter(services.values().flat_map(|counts| &counts.unverified)) {
+        out.push_str(&format!("\n\nunverified on {line}"));
     }
     out + &notes(window)
 }
@@ -183,7 +254,7 @@ mod tests {
         for want in [
             "orders 200 45 % 5.0 % 50 %",
             "mail 0 - - none",
-            "web 0 - - closed",
+            "web 0 - - -",
             "db 0 - - not counted",
             "10.0.9.9 - orders 100",
         ] {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use mesh_core::api::{AgentStatus, ProblemsResponse, ServerStatus, Severity};
+use mesh_core::api::{AgentStatus, Incident, IncidentList, ServerStatus, Severity};
 use mesh_core::catalog::{Instance, Liveness, Node};
-use mesh_core::diagnosis::{AgentWarning, ProblemKind};
+use mesh_core::diagnosis::AgentWarning;
 use mesh_core::limits::LEAF_LATE_PART;
 use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
@@ -28,11 +28,19 @@ pub(crate) struct Problem {
     pub(crate) fix: String,
     /// Whether traffic fails because of it. Otherwise it is a warning.
     pub(crate) is_outage: bool,
+    /// What else is known about an incident that callers have observed.
+    details: Vec<String>,
 }
 
 impl Problem {
     pub(crate) fn new(description: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { found: description.into(), advice: String::new(), fix: fix.into(), is_outage: false }
+        Self {
+            found: description.into(),
+            advice: String::new(),
+            fix: fix.into(),
+            is_outage: false,
+            details: Vec::new(),
+        }
     }
 
     fn outage_if(self, is_outage: bool) -> Self {
@@ -42,6 +50,17 @@ impl Problem {
     /// Appends `advice` to the problem's line. Output that shows `fix` omits it.
     pub(crate) fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: advice.into(), ..self }
+    }
+
+    /// Returns its lines in `mesh status`.
+    pub(super) fn lines(&self) -> Vec<String> {
+        match self.details.as_slice() {
+            [] => vec![self.to_string()],
+            details => {
+                [std::slice::from_ref(&self.found), details, &[format!("next: {}", self.fix)]]
+                    .concat()
+            }
+        }
     }
 }
 
@@ -61,7 +80,10 @@ impl Serialize for Problem {
 pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let StatusInputs { status, servers, agents, nodes, instances, services: _, ca, traffic } =
         inputs;
-    let mut problems = quorum_problems(status, servers);
+    let incidents = traffic.iter().flatten().flat_map(|list| &list.incidents);
+    let (observed, others): (Vec<_>, Vec<_>) = incidents.partition(|it| it.is_observed);
+    let mut problems = Vec::from_iter(observed.iter().map(|it| of_incident(it, now)));
+    problems.extend(quorum_problems(status, servers));
     problems.extend(servers::problems(servers, now));
     problems.extend(divergence::problems(servers));
     let gone = nodes.iter().filter(|node| node.liveness == Liveness::Gone);
@@ -71,7 +93,8 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     for agent in agents {
         problems.extend(disconnected(agent, gone.contains(&agent.node), now));
         problems.extend(agent_problems(agent, lifetime / LEAF_LATE_PART, now));
-        problems.extend(agent.report.exposed.iter().map(|port| exposed(agent, port, instances)));
+        let by_instance = agent.report.exposed.chunk_by(|a, b| a.instance == b.instance);
+        problems.extend(by_instance.filter_map(|ports| exposed(agent, ports, instances)));
         for text in &agent.report.warnings {
             let fix = match AgentWarning::parse(text) {
                 // The server has interpreted it.
@@ -92,8 +115,12 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let of_ca = ca.iter().flat_map(|ca| &ca.warnings);
     problems.extend(of_ca.map(|text| Problem::new(sanitize(text), SEE_CA)));
     problems.extend(status.warnings.iter().map(|text| Problem::new(sanitize(text), SEE_TOKENS)));
+    problems.extend(others.iter().map(|it| of_incident(it, now)));
     match traffic {
-        Some(Ok(response)) => problems.extend(traffic_problems(response)),
+        Some(Ok(IncidentList { omitted: omitted @ 1.., .. })) => {
+            let text = format!("{omitted} further traffic problems are not shown");
+            problems.push(Problem::new(text, "fix the problems above first"));
+        }
         Some(Err(error)) => problems.push(
             Problem::new(
                 format!("cannot tell whether traffic works: {}", sanitize(error)),
@@ -101,27 +128,20 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
             )
             .outage_if(true),
         ),
-        None => {}
+        Some(Ok(_)) | None => {}
     }
     problems
 }
 
-/// Returns the problems that the server found. Their lines include the fix.
-fn traffic_problems(response: &ProblemsResponse) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for problem in &response.problems {
-        let fix = sanitize(&problem.fix);
-        let advice = format!("; {fix}");
-        let is_outage = ProblemKind::severity_of(&problem.kind) == Severity::Outage;
-        problems.push(
-            Problem::new(sanitize(&problem.message), fix).with_advice(advice).outage_if(is_outage),
-        );
-    }
-    if response.omitted > 0 {
-        let text = format!("{} further traffic problems are not shown", response.omitted);
-        problems.push(Problem::new(text, "fix the problems above first"));
-    }
-    problems
+/// Returns a problem that the server found. Its line includes the fix.
+fn of_incident(incident: &Incident, now: UnixMillis) -> Problem {
+    let (message, fix) = (sanitize(&incident.problem.message), sanitize(&incident.problem.fix));
+    let since = incident.problem.since.filter(|_| incident.is_observed);
+    let since = since.map(|since| format!("since {since} ({})", relative(since, now)));
+    let details =
+        since.into_iter().chain(incident.details().iter().map(|line| sanitize(line))).collect();
+    let problem = Problem { details, ..Problem::new(message, &fix) };
+    problem.with_advice(format!("; {fix}")).outage_if(incident.severity == Severity::Outage)
 }
 
 /// Returns the problems that prevent the servers from committing writes.
@@ -191,17 +211,19 @@ fn agent_problems(agent: &AgentStatus, late_ms: u64, now: UnixMillis) -> Vec<Pro
     problems
 }
 
-/// Returns the problem for an exposed port. `instances` is used to look up its service.
-fn exposed(agent: &AgentStatus, port: &ExposedPort, instances: &[Instance]) -> Problem {
+/// Returns the problem for the exposed `ports` of one instance. `instances` has its service.
+fn exposed(agent: &AgentStatus, ports: &[ExposedPort], instances: &[Instance]) -> Option<Problem> {
+    let port = ports.first()?;
+    let addresses = Vec::from_iter(ports.iter().map(|port| port.address.to_string())).join(", ");
     let known = instances.iter().find(|i| i.node == agent.node && i.spec.id == port.instance);
     let service = known.map_or_else(String::new, |i| format!(" of service {}", i.spec.service));
     let text = format!(
-        "{}: {}{service} is reachable at {} without the agent, so no rule protects it there",
-        agent.node, port.instance, port.address
+        "{}: {}{service} is reachable at {addresses} without the agent, so no rule protects it there",
+        agent.node, port.instance
     );
     let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its service file and `mesh agent intercept apply`; if it is meant to be reachable, set public = true there";
     let advice = "; make it listen on 127.0.0.1, or set plaintext = \"strict\" and run `mesh agent intercept apply` there, or declare it with public = true";
-    Problem::new(text, fix).with_advice(advice)
+    Some(Problem::new(text, fix).with_advice(advice))
 }
 
 /// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
@@ -403,11 +425,11 @@ mod tests {
         let mut inputs = samples::status_inputs();
         inputs.agents[1].report.warnings = vec![AgentWarning::Duplicate.to_string()];
         let without_diagnosis = all(&inputs, NOW).len();
-        inputs.traffic = Some(Ok(ProblemsResponse::default()));
+        inputs.traffic = Some(Ok(IncidentList::default()));
         assert_eq!(all(&inputs, NOW).len(), without_diagnosis - 1);
     }
 
-    fn outage() -> ProblemsResponse {
+    fn outage() -> IncidentList {
         let problem = TrafficProblem {
             kind: "no_endpoint".to_owned(),
             service: None,
@@ -416,7 +438,7 @@ mod tests {
             fix: "see `mesh x`".to_owned(),
             since: None,
         };
-        ProblemsResponse { problems: vec![problem], omitted: 2 }
+        mesh_core::api::ProblemsResponse { problems: vec![problem], omitted: 2 }.into()
     }
 
     fn make_unreachable(server: &mut QueriedServer) {

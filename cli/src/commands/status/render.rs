@@ -1,7 +1,7 @@
 //! Evaluates and formats the mesh's health for `mesh status`.
 
 use mesh_core::api::{
-    AgentStatus, CaStatus, ProblemsResponse, RotationInfo, ServerInfo, ServerStatus,
+    AgentStatus, CaStatus, Incident, IncidentList, RotationInfo, ServerInfo, ServerStatus,
     ServiceSummary, TrafficProblem,
 };
 use mesh_core::catalog::{Instance, Node};
@@ -29,6 +29,8 @@ pub(crate) struct MeshHealth {
     pub(crate) outages: Vec<Problem>,
     /// Those of `problems` that concern traffic, with their kind, service and node.
     pub(crate) traffic: Vec<TrafficProblem>,
+    /// The same with their severity, their context and the services that they affect.
+    pub(crate) incidents: Vec<Incident>,
     /// Informational notes.
     pub(crate) notes: Vec<String>,
     /// The status of the server that was queried first.
@@ -83,7 +85,7 @@ pub(crate) struct StatusInputs {
     /// The CA's status, if the server reports it.
     pub(crate) ca: Option<CaStatus>,
     /// The server's diagnosis of traffic, or `None` if the server is too old to make one.
-    pub(crate) traffic: Option<Result<ProblemsResponse, String>>,
+    pub(crate) traffic: Option<Result<IncidentList, String>>,
 }
 
 /// Evaluates the mesh's health. `now` determines which certificates have expired.
@@ -91,7 +93,8 @@ pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHeal
     let problems = problems::all(&inputs, now);
     let StatusInputs { status, servers, agents, nodes, instances: _, services, ca, traffic } =
         inputs;
-    let traffic = traffic.and_then(Result::ok).unwrap_or_default().problems;
+    let incidents = traffic.and_then(Result::ok).unwrap_or_default().incidents;
+    let traffic = incidents.iter().map(|incident| incident.problem.clone()).collect();
     let mut notes = notes(&status);
     notes.extend(ca.as_ref().and_then(|ca| ca.rotation.as_ref()).map(rotation));
     notes.extend(servers::notes(&status, &servers));
@@ -103,6 +106,7 @@ pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHeal
         problems,
         outages,
         traffic,
+        incidents,
         notes,
         status,
         servers,
@@ -173,7 +177,8 @@ pub(super) fn status(health: &MeshHealth, now: UnixMillis) -> String {
     }
     let mut footer: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
     footer.extend(health.problems.iter().map(|problem| {
-        format!("{} {}{problem}", red("×"), if problem.is_outage { "outage: " } else { "" })
+        let severity = if problem.is_outage { "outage: " } else { "" };
+        format!("{} {severity}{}", red("×"), problem.lines().join("\n    "))
     }));
     footer.push(match health.problems.len() {
         0 => format!("{} no problems found", green("✓")),

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mesh_agent::status::Status;
 use mesh_core::api::{AgentStatus, ServerInfo, ServerStatus};
-use mesh_core::api::{NodeCondition, Severity};
+use mesh_core::api::{IncidentList, NodeCondition, Severity};
 use mesh_core::api_routes::route;
 use mesh_core::catalog::Instance;
-use mesh_net::client::{Client, ReadOptions};
+use mesh_net::client::{Client, ClientError, ReadOptions};
 use mesh_net::clock::now;
 
 use super::adoption;
@@ -75,9 +75,19 @@ async fn adoption(context: &Context, since: Duration) -> Result<(), CliError> {
     let services = client.services(read).await?.value;
     let nodes = client.nodes(read).await?.value;
     let agents = client.agents(ReadOptions::default()).await?.value;
-    let instances = exposed_instances(&client, &agents, read).await;
-    let adoption =
+    let conditions = match client.route::<route::Conditions>().send(&()).await {
+        Err(error) if error.has_code("no_route") => Vec::new(),
+        response => response?.value,
+    };
+    let mut instances = exposed_instances(&client, &agents, read).await;
+    for node in nodes.iter().map(|node| &node.name) {
+        if adoption::why_unverified(node, &conditions, &agents).is_some() {
+            instances.extend(client.node(node, read).await?.value.instances);
+        }
+    }
+    let mut adoption =
         adoption::build_adoption_report(&edges, &services, &nodes, (&agents, &instances));
+    adoption.add_observations(&conditions, &agents, &instances);
     context.output.show(&adoption, || adoption::adoption(&adoption))?;
     if adoption.is_done() { Ok(()) } else { Err(CliError::No) }
 }
@@ -114,7 +124,7 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let services = client.services(read).await?.value;
     // Older releases lack this route. The rest of the status is still useful.
     let ca = client.ca(live_read).await.ok().map(|response| response.value);
-    let traffic = match client.problems().await {
+    let traffic = match incidents(&client).await {
         Err(error) if error.has_code("no_route") => None,
         result => Some(result.map_err(|error| error.to_string())),
     };
@@ -136,6 +146,14 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let conditions = client.route::<route::Conditions>().send(&()).await;
     health.notes.extend(notices(&conditions.map(|response| response.value).unwrap_or_default()));
     Ok(health)
+}
+
+/// Returns the server's incidents, or else the problems of an older one.
+async fn incidents(client: &Client) -> Result<IncidentList, ClientError> {
+    match client.route::<route::Incidents>().send(&()).await {
+        Err(error) if error.has_code("no_route") => Ok(client.problems().await?.into()),
+        response => Ok(response?.value),
+    }
 }
 
 /// Returns a client for the further reads, the status of its server, and the responses of all servers.

@@ -1,26 +1,36 @@
 //! The text output of `mesh token`.
 
-use mesh_core::api::{TokenInfo, TokenPurpose};
+use mesh_core::api::{OwnedCredential, TokenInfo, TokenPurpose};
 use mesh_core::catalog::ServiceGlob;
+use mesh_core::sso::Credential;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Role;
 
-use crate::output::table;
+use crate::output::{sanitize, table};
 use crate::util::time::relative;
 
-/// Formats the list of tokens.
-pub(super) fn tokens(tokens: &[TokenInfo], now: UnixMillis) -> String {
+/// Formats the list of tokens. It has a column of owners if any token descends from a session.
+pub(super) fn tokens(tokens: &[TokenInfo], owned: &[OwnedCredential], now: UnixMillis) -> String {
+    let owner = |token: &TokenInfo| {
+        let credential = Credential::Token(token.id.clone());
+        match owned.iter().find(|one| one.credential == credential) {
+            Some(one) if one.is_lasting => format!("{} (lasting)", sanitize(&one.owner)),
+            Some(one) => sanitize(&one.owner),
+            None => "-".to_owned(),
+        }
+    };
     let rows = tokens.iter().map(|token| {
         let used = token.used_at.map_or_else(|| "-".to_owned(), |at| relative(at, now));
-        vec![
-            token.id.to_string(),
-            purpose(&token.purpose),
-            expires(token, now),
-            used,
-            token.note.clone(),
-        ]
+        let mut row =
+            vec![token.id.to_string(), purpose(&token.purpose), expires(token, now), used];
+        row.extend((!owned.is_empty()).then(|| owner(token)));
+        row.push(token.note.clone());
+        row
     });
-    table(&["ID", "FOR", "EXPIRES", "USED", "NOTE"], rows)
+    match owned {
+        [] => table(&["ID", "FOR", "EXPIRES", "USED", "NOTE"], rows),
+        _ => table(&["ID", "FOR", "EXPIRES", "USED", "OWNER", "NOTE"], rows),
+    }
 }
 
 fn expires(token: &TokenInfo, now: UnixMillis) -> String {
@@ -72,6 +82,6 @@ t-1  API as admin                    in 89d          -       first
 t-2  node web-7, may host web        in 59m          -
 t-3  server (any name)               expired 2h ago  3h ago
 t-4  API as operator of web,batch-*  in 29d          -       ops";
-        assert_eq!(tokens(&samples::tokens(), NOW), want);
+        assert_eq!(tokens(&samples::tokens(), &[], NOW), want);
     }
 }

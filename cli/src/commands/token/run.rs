@@ -4,15 +4,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenPurpose};
+use mesh_core::api_routes::route;
 use mesh_core::catalog::NodePolicy;
 use mesh_core::limits::TOKEN_SECONDS_MAX;
 use mesh_core::trust::Role;
+use mesh_net::client::{Client, ClientError};
 use mesh_net::clock::now;
 use mesh_net::files::write_atomic;
 use mesh_net::telemetry::Chain;
 use mesh_net::token::Secret;
 
 use super::args::{RoleName, TokenCommand, TokenCreateArgs, TokenRenewArgs};
+use super::lasting::{LastingArgs, note_if_shortened};
 use super::{render, rescue};
 use crate::commands::output_file::OutputKind;
 use crate::commands::{login, logout, print_committed};
@@ -37,8 +40,21 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
 
 /// Lists the tokens.
 pub(crate) async fn list(context: &Context) -> Result<(), CliError> {
-    let tokens = context.client()?.tokens(context.read()).await?.value;
-    context.output.show(&tokens, || render::tokens(&tokens, now()))
+    let client = context.client()?;
+    let tokens = client.tokens(context.read()).await?.value;
+    let owned = match client.route::<route::OwnedCredentials>().send(&()).await {
+        // An older server records no owners.
+        Err(ClientError::Api { status: 404, .. }) => Vec::new(),
+        response => response?.value,
+    };
+    context.output.show(&tokens, || render::tokens(&tokens, &owned, now()))
+}
+
+async fn request_token(
+    context: &Context, client: &Client, request: &CreateTokenRequest,
+) -> Result<CreateTokenResponse, CliError> {
+    let call = client.route::<route::CreateToken>().query(LastingArgs::of(context)?.query());
+    Ok(call.send(request).await?.value)
 }
 
 pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(), CliError> {
@@ -53,7 +69,8 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     let request = CreateTokenRequest { purpose, ttl_seconds, note: args.note };
     // Measure from before the request, so that a TTL of one hour is shown as one hour.
     let requested_at = now();
-    let response = context.client()?.create_token(&request).await?;
+    let response = request_token(context, &context.client()?, &request).await?;
+    note_if_shortened(requested_at.plus(ttl_seconds * 1000), response.expires_at);
     let expires = relative(response.expires_at, requested_at);
     note(&format!("token {}: {what}; expires {expires}", response.id));
     print_created(context, &response, args.out.as_deref())?;
@@ -101,7 +118,7 @@ async fn renew(context: &Context, args: TokenRenewArgs) -> Result<(), CliError> 
         current.ok_or_else(|| CliError::Refused(format!("token {old} does not exist")))?;
     let login = login::login_file_for_token(context, &client, &old).await?;
     let request = CreateTokenRequest { purpose: current.purpose, ttl_seconds, note: current.note };
-    let next = client.create_token(&request).await?;
+    let next = request_token(context, &client, &request).await?;
     save_token(&path, &next)?;
     let new_credentials = credentials.with_token(Secret::new(next.token.clone()));
     new_credentials.client(context.addresses())?.delete_token(&old).await?;

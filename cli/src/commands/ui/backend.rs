@@ -46,7 +46,7 @@ async fn forward(client: Client, call: DashboardCall) -> Response<Body> {
             return failure(StatusCode::REQUEST_TIMEOUT, "slow_body", message);
         }
     };
-    match client.forward_route(route, target, body).await {
+    match client.forward_with_level(route, target, body).await {
         Ok(forwarded) => success(forwarded),
         Err(error) => client_failure(&error),
     }

@@ -117,9 +117,11 @@ impl TokenExchange<'_> {
         let (id_token, old) =
             (tokens["id_token"].as_str(), self.old_session().map(|old| &old.login));
         let (sub, mut claims) = match (id_token, old) {
-            // A provider need not send another ID token.
-            (None, Some(old)) if endpoints.userinfo.is_none() => {
-                return Ok((old.sub.clone(), old.claims.clone()));
+            // A provider need not send another ID token (§12.2). The user may have lost any claim.
+            (None, Some(old)) if endpoints.userinfo.is_none() && !old.claims.is_empty() => {
+                let cause = "the provider sent no ID token, and userinfo is not asked".to_owned();
+                self.reporter.record(FailureKind::NoClaims, cause);
+                return Err(LoginError::Refused("login_required".to_owned()));
             }
             (None, Some(old)) => (old.sub.clone(), Claims::new()),
             _ => self.verify(id_token.unwrap_or_default()).await.map_err(|error| {

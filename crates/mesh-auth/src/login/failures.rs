@@ -26,6 +26,10 @@ pub(super) enum FailureKind {
     Renewal,
     /// Sessions end, because they have nothing to be renewed with.
     NoRefreshToken,
+    /// Sessions end, because a renewal says nothing about the user.
+    NoClaims,
+    /// Copies of a cookie can be renewed after the logout.
+    Logout,
 }
 
 type Failures = BTreeMap<(SiteName, FailureKind), (Weak<ServiceEdge>, UnixMillis, String)>;
@@ -62,6 +66,14 @@ impl LoginFailures {
                 FailureKind::NoRefreshToken => (
                     "sessions are not renewed",
                     "let the client use refresh tokens at the provider; most need the scope offline_access",
+                ),
+                FailureKind::NoClaims => (
+                    "sessions are not renewed, because their claims cannot be confirmed",
+                    "let the gateway use the issuer's userinfo endpoint, or remove renew_for",
+                ),
+                FailureKind::Logout => (
+                    "a copy of a session can be renewed after its logout",
+                    "check that this host reaches the servers, or set the issuer's revocation_url",
                 ),
             };
             let new = if *kind == FailureKind::Provider { Condition::outage } else { Condition::warning };

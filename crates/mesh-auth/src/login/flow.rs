@@ -6,27 +6,31 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use mesh_core::path::host_and_port;
 use mesh_core::resource::ServiceEdge;
+use mesh_core::secret::Logout;
 use mesh_core::time::UnixMillis;
 use mesh_http::message::{Response, Target, is_authority, is_target};
 use mesh_net::hash::{equal, sha256};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use super::exchange::{Grant, TokenExchange};
 use super::failures::{FailureKind, FailureReporter};
-use super::keys::random;
+use super::keys::{LoginKeys, random};
 use super::session::StoredSession;
 use super::site::LoginSite;
 use super::{CALLBACK_PATH, LoginRequest, RelyingParty};
 use crate::error::LoginError;
 use crate::fetch::sanitize_error_code;
+use crate::oauth::OAuthClient;
 use crate::provider::Provider;
 
 /// How long a user may stay on the provider's pages before the login has to start again.
@@ -37,6 +41,9 @@ const RETURN_PATH_BYTES_MAX: usize = 2048;
 
 /// Besides all that is not ASCII.
 const NOT_IN_URLS: &AsciiSet = &CONTROLS.add(b' ');
+
+/// How long a logout waits for the provider to revoke the refresh token.
+const REVOKE_WAIT: Duration = Duration::from_secs(3);
 
 const BROWSER_ID_BYTES: usize = 16;
 
@@ -96,9 +103,10 @@ impl CodeFlow<'_> {
         let (authority, until) =
             (is_elsewhere.then(|| authority.to_owned()), self.now.plus(LOGIN_MS_MAX));
         let pending = PendingLogin { browser, authority, path: path.to_owned(), until, is_retry };
-        let state = self.site.keys()?.seal(&self.site.context(&redirect_uri)?, &pending)?;
+        let keys = self.site.keys()?;
+        let state = keys.seal(&self.site.context(&redirect_uri)?, &pending)?;
 
-        let challenge = BASE64.encode(sha256(self.derive("pkce", &state)?.as_bytes()));
+        let challenge = BASE64.encode(sha256(derive(&keys, "pkce", &state).as_bytes()));
         let mut url = self.authorization_endpoint().await?;
         url.query_pairs_mut()
             .append_pair("response_type", "code")
@@ -106,7 +114,7 @@ impl CodeFlow<'_> {
             .append_pair("redirect_uri", &redirect_uri)
             .append_pair("scope", &self.site.login.scopes.join(" "))
             .append_pair("state", &state)
-            .append_pair("nonce", &self.derive("nonce", &state)?)
+            .append_pair("nonce", &derive(&keys, "nonce", &state))
             .append_pair("code_challenge", &challenge)
             .append_pair("code_challenge_method", "S256")
             .extend_pairs(&self.site.options.login_parameters);
@@ -120,7 +128,8 @@ impl CodeFlow<'_> {
         let parameters = self.parameters()?;
         let state = parameters.get("state").map_or("", String::as_str);
         let context = self.site.context(&self.redirect_uri()?)?;
-        let Some(pending) = self.site.keys()?.open::<PendingLogin>(&context, state.as_bytes())
+        self.site.keys()?;
+        let Some((pending, keys)) = self.site.open::<PendingLogin>(&context, state.as_bytes())
         else {
             return Err(LoginError::BadRequest("the state is invalid; open the site again"));
         };
@@ -140,14 +149,14 @@ impl CodeFlow<'_> {
             // user by now, so a second attempt needs no interaction.
             return self.redirect_to_provider((authority, &pending.path), true).await;
         }
-        let session = self.exchange(code, state).await?;
+        let session = self.exchange(code, state, &keys).await?;
         let cookies = self.site.cookies();
         cookies.set_session(&mut response.fields, &session, self.site.lifetime_ms());
         cookies.delete_parts_beyond(&mut response.fields, self.request.fields, &session);
         Ok(response)
     }
 
-    /// Deletes the session cookie, and lets the provider end its own session if it can.
+    /// Deletes the session cookie, ends its grant, and lets the provider end its own session if it can.
     pub(super) async fn logout(&self) -> Result<Response<Bytes>, LoginError> {
         let is_cross_site =
             matches!(self.request.fields.get("sec-fetch-site"), Some(b"cross-site"));
@@ -165,11 +174,29 @@ impl CodeFlow<'_> {
             (None, None) => respond(StatusCode::OK, "You are logged out.\n"),
         };
         cookies.delete_session(&mut response.fields, self.request.fields);
-        if let Some(session) = session.filter(|session| session.refresh.is_some()) {
-            let start = session.login.session_start;
-            cookies.set_logged_out(&mut response.fields, start, site.lifetime_ms());
+        if let Some(StoredSession { login, refresh: Some(refresh), .. }) = session {
+            cookies.set_logged_out(&mut response.fields, login.session_start, site.lifetime_ms());
+            let logout = Logout::new(site.site.name.clone(), login.sub, login.session_start);
+            self.end_grant(&refresh.token, logout).await;
         }
         Ok(response)
+    }
+
+    /// Keeps copies of a session from being renewed. If the provider does not confirm that, the
+    /// servers tell all hosts of the gateway.
+    async fn end_grant(&self, refresh_token: &str, logout: Logout) {
+        let revoke = async {
+            let _permit = self.party.exchanges.try_acquire().ok()?;
+            let (site, http) = (self.site, &self.party.providers.client);
+            let endpoints = &site.endpoints(&self.provider).await.ok()?;
+            let (id, secret) = (&site.login.client, site.client_secret().ok()?);
+            OAuthClient { http, endpoints, id, secret }.revoke(refresh_token).await.ok()
+        };
+        let is_revoked = matches!(timeout(REVOKE_WAIT, revoke).await, Ok(Some(())));
+        if !is_revoked && self.party.logouts.0.try_send(logout).is_err() {
+            let cause = "too many logouts are waiting for the servers".to_owned();
+            self.reporter().record(FailureKind::Logout, cause);
+        }
     }
 
     /// Returns the request of OpenID Connect RP-Initiated Logout 1.0.
@@ -195,9 +222,11 @@ impl CodeFlow<'_> {
     }
 
     /// Exchanges `code` for the value of the session's cookies.
-    async fn exchange(&self, code: &str, state: &str) -> Result<String, LoginError> {
+    async fn exchange(
+        &self, code: &str, state: &str, keys: &LoginKeys,
+    ) -> Result<String, LoginError> {
         let _permit = self.party.exchanges.try_acquire().map_err(|_| LoginError::Busy)?;
-        let (verifier, nonce) = (self.derive("pkce", state)?, self.derive("nonce", state)?);
+        let (verifier, nonce) = (derive(keys, "pkce", state), derive(keys, "nonce", state));
         let exchange = TokenExchange {
             site: self.site,
             client: &self.party.providers.client,
@@ -261,11 +290,12 @@ impl CodeFlow<'_> {
         let id = BASE64.decode(value).ok().filter(|id| id.len() == BROWSER_ID_BYTES)?;
         Some(BASE64.encode(id))
     }
+}
 
-    /// Returns the PKCE verifier or the nonce of the login with `state`, which is unique.
-    fn derive(&self, purpose: &str, state: &str) -> Result<String, LoginError> {
-        Ok(BASE64.encode(self.site.keys()?.derive(purpose, state.as_bytes())))
-    }
+/// Returns the PKCE verifier or the nonce of the login with `state`, which is unique and which `keys`
+/// have sealed.
+fn derive(keys: &LoginKeys, purpose: &str, state: &str) -> String {
+    BASE64.encode(keys.derive(purpose, state.as_bytes()))
 }
 
 fn return_path(path: &str) -> &str {

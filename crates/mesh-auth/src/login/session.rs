@@ -168,7 +168,7 @@ impl StoredSession {
 
     /// Returns the content of `cookie`, whether or not the session has ended.
     pub(super) fn decrypt(site: LoginSite<'_>, cookie: &[u8]) -> Option<Self> {
-        site.keys().ok()?.open(&site.context(PURPOSE).ok()?, cookie)
+        site.open(&site.context(PURPOSE).ok()?, cookie).map(|(session, _)| session)
     }
 
     /// Returns the content of `cookie`, unless the session is revoked or too old to be renewed.

@@ -1,11 +1,13 @@
 //! The configuration of one site's login.
 
 use mesh_core::inspect::is_under_any;
+use mesh_core::peering::peer_login_prefix;
 use mesh_core::policy::{
     Issuer, IssuerOptions, ProxyOptions, Site, SiteLogin, SiteMode, SiteOptions,
 };
 use mesh_core::resource::ServiceEdge;
 use mesh_core::secret::SecretId;
+use serde::de::DeserializeOwned;
 
 use super::cookie::Cookies;
 use super::keys::LoginKeys;
@@ -67,6 +69,21 @@ impl<'a> LoginSite<'a> {
     pub(super) fn keys(self) -> Result<LoginKeys, LoginError> {
         let secret = self.edge.secrets.get(&SecretId::LoginKeys(self.site.name.clone()));
         LoginKeys::new(&secret.ok_or(LoginError::MissingKeys)?.value)
+    }
+
+    /// Decrypts what a gateway of this mesh or of a trusted peer has sealed, and returns its keys too.
+    pub(super) fn open<T: DeserializeOwned>(
+        self, context: &str, sealed: &[u8],
+    ) -> Option<(T, LoginKeys)> {
+        let open = |keys: LoginKeys| Some((keys.open(context, sealed)?, keys));
+        self.keys().ok().and_then(open).or_else(|| {
+            let prefix = peer_login_prefix(&self.site.name);
+            let first = SecretId::LoginKeys(format!("{prefix}0").parse().ok()?);
+            let of_peers = self.edge.secrets.range(first..).take_while(|(id, _)| {
+                matches!(id, SecretId::LoginKeys(name) if name.as_str().starts_with(&prefix))
+            });
+            of_peers.filter_map(|(_, secret)| LoginKeys::new(&secret.value).ok()).find_map(open)
+        })
     }
 
     /// Returns the client secret, without the newline that its file probably ended with.

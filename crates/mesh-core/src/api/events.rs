@@ -34,7 +34,7 @@ pub struct Event {
     pub revision: Option<Revision>,
     /// The event type: an audit log action, or `node_alive`, `node_suspect`, `node_gone`,
     /// `instance_passing`, `instance_critical`, `instance_draining`, `leader`, `no_leader`,
-    /// `leader_back`, `certificate_refused` or `access_denied`.
+    /// `leader_back`, `incident_began`, `incident_ended`, `certificate_refused` or `access_denied`.
     pub what: String,
     /// What the event is about, such as `web-7`.
     pub subject: String,

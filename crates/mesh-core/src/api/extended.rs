@@ -32,3 +32,10 @@ impl<B, C: Companion> Extended<B, Option<C>> {
         Self { body, companion: C::FEATURE.is_supported_at(level).then(companion) }
     }
 }
+
+impl<B, C> Extended<B, C> {
+    /// Joins `body` and `companion`.
+    pub fn new(body: B, companion: C) -> Self {
+        Self { body, companion }
+    }
+}

@@ -65,27 +65,72 @@ pub struct RegisteredAttributes {
     pub ports: BTreeSet<u16>,
     /// Further ports that only the service itself may call.
     pub member_ports: BTreeSet<u16>,
+    /// The ranges in `ports`, each with its first and last port.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub port_ranges: BTreeSet<(u16, u16)>,
+    /// The ranges in `member_ports`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub member_port_ranges: BTreeSet<(u16, u16)>,
     /// Whether the application listens on a Unix socket.
     pub unix_socket: bool,
     /// What only Consul's API and its DNS names show.
     pub consul: Option<Box<crate::catalog::ConsulService>>,
     /// Whether the instance is an egress gateway.
     pub egress_gateway: bool,
+    /// The platform of the container whose network the instance is in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<crate::catalog::ContainerPlatform>,
 }
 
 impl From<InstanceAttributes> for RegisteredAttributes {
     fn from(
-        InstanceAttributes { ports, member_ports, unix_socket, consul, egress_gateway }: InstanceAttributes,
+        InstanceAttributes {
+            ports,
+            member_ports,
+            port_ranges,
+            member_port_ranges,
+            unix_socket,
+            consul,
+            egress_gateway,
+            container,
+        }: InstanceAttributes,
     ) -> Self {
-        Self { ports, member_ports, unix_socket, consul, egress_gateway }
+        Self {
+            ports,
+            member_ports,
+            port_ranges,
+            member_port_ranges,
+            unix_socket,
+            consul,
+            egress_gateway,
+            container,
+        }
     }
 }
 
 impl From<RegisteredAttributes> for InstanceAttributes {
     fn from(
-        RegisteredAttributes { ports, member_ports, unix_socket, consul, egress_gateway }: RegisteredAttributes,
+        RegisteredAttributes {
+            ports,
+            member_ports,
+            port_ranges,
+            member_port_ranges,
+            unix_socket,
+            consul,
+            egress_gateway,
+            container,
+        }: RegisteredAttributes,
     ) -> Self {
-        Self { ports, member_ports, unix_socket, consul, egress_gateway }
+        Self {
+            ports,
+            member_ports,
+            port_ranges,
+            member_port_ranges,
+            unix_socket,
+            consul,
+            egress_gateway,
+            container,
+        }
     }
 }
 

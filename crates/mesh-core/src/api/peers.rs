@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::TrustDomain;
-use crate::name::{Datacenter, ServiceName};
-use crate::peering::{ExportedService, PeerMesh};
+use crate::name::{Datacenter, NodeName, ServiceName};
+use crate::peering::{ExportedService, PeerMesh, UserPartId, UserUpdate};
+use crate::rollout::{GateReport, OutcomeReport};
 use crate::time::UnixMillis;
+use crate::usage::QuotaReply;
 
 /// An item of `GET /v1/peers`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,6 +108,16 @@ impl AcceptPeerRequest {
     }
 }
 
+/// `POST /v1/peers/{peer}/move`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct MovePeerRequest {
+    /// The API addresses of the peer's servers.
+    pub addresses: Vec<String>,
+}
+
 /// `POST /v1/peering/fetch`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -129,6 +141,27 @@ pub struct PeerFetchRequest {
     pub mesh: u64,
     /// The services that it imports, each with the digest that it has, or 0.
     pub services: BTreeMap<ServiceName, u64>,
+    /// If it trusts this mesh's users, the parts that it has of them, each with its digest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<Vec<serde_json::Value>>"))]
+    pub users: Option<Vec<(UserPartId, u64)>>,
+    /// With this, it fetches nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<BTreeMap<String, serde_json::Value>>"))]
+    pub report: Option<PeerReport>,
+}
+
+/// What a mesh has counted that concerns a peer. Services have the names that the peer gives them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct PeerReport {
+    /// By calling node, the attempts on services that have a rollout.
+    pub counts: Vec<(NodeName, ServiceName, GateReport)>,
+    /// By calling node, their outcomes.
+    pub outcomes: Vec<(NodeName, OutcomeReport)>,
+    /// What the mesh has used of shared quotas in their current periods.
+    pub quotas: QuotaReply,
 }
 
 /// What differs from the digests of a [`PeerFetchRequest`].
@@ -142,4 +175,8 @@ pub struct PeerFetchResponse {
     pub mesh: Option<PeerMesh>,
     /// Some or all of the services. `null` means that one is no longer exported.
     pub services: BTreeMap<ServiceName, Option<ExportedService>>,
+    /// Some or all of the parts of its users.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<serde_json::Value>"))]
+    pub users: Vec<UserUpdate>,
 }

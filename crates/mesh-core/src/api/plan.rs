@@ -69,6 +69,20 @@ pub struct PlanExtras {
     pub findings: Vec<PlanFinding>,
     /// The versions whose share of a rollout's traffic changes.
     pub shares: Vec<ShareChange>,
+    /// Who gains access. Absent if the server or the client is older than 0.1.3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gains: Option<Vec<AccessGain>>,
+}
+
+/// One way in which a change widens access.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct AccessGain {
+    /// Names the destination and the callers, such as `gain/orders/billing`.
+    pub id: String,
+    /// Who gains what.
+    pub message: String,
 }
 
 impl Companion for PlanExtras {

@@ -1,7 +1,11 @@
 //! The bodies of the routes for rollouts and gates.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use super::Companion;
+use crate::feature::Feature;
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::Meta;
 use crate::revision::Revision;
@@ -14,6 +18,36 @@ use crate::time::UnixMillis;
 pub struct RolloutList {
     /// The rollouts, sorted by service.
     pub rollouts: Vec<RolloutStatus>,
+}
+
+/// The fields of `GET /v1/rollouts` that only clients at feature level 6 receive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RolloutExtras {
+    /// More about each rollout, by service.
+    pub details: BTreeMap<ServiceName, RolloutDetail>,
+}
+
+impl Companion for RolloutExtras {
+    const FEATURE: Feature = Feature::CanaryStarts;
+}
+
+/// More about one rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RolloutDetail {
+    /// Whether it was rolled back because the canary never became healthy.
+    pub failed_to_start: bool,
+    /// Up to 100 routes and callers that stable serves and the canary has not seen, busiest first.
+    pub unseen: Vec<String>,
+    /// The open TCP connections to the stable subset.
+    pub stable_connections: u64,
+    /// The open TCP connections to the canary.
+    pub canary_connections: u64,
 }
 
 /// The state of a rollout.

@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Companion;
+use crate::feature::Feature;
 use crate::name::{AuthMethodName, TokenId};
-use crate::sso::SsoSession;
+use crate::sso::{Credential, CredentialOwner, SsoSession};
 use crate::time::UnixMillis;
 use crate::trust::Role;
 
@@ -42,6 +44,9 @@ pub struct SsoSessionInfo {
     pub name: String,
     /// Its `sub` claim.
     pub subject: String,
+    /// Its `email` claim, if that is not its name. It may be unverified.
+    #[serde(default)]
+    pub email: Option<String>,
     /// What it may do.
     pub role: Role,
     /// When it ends.
@@ -50,9 +55,48 @@ pub struct SsoSessionInfo {
 
 impl From<&SsoSession> for SsoSessionInfo {
     fn from(session: &SsoSession) -> Self {
-        let SsoSession { id, secret: _, method, name, subject, role, expires_at } = session.clone();
-        Self { id, method, name, subject, role, expires_at }
+        let SsoSession { id, secret: _, method, name, subject, email, role, expires_at } =
+            session.clone();
+        Self { id, method, name, subject, email, role, expires_at }
     }
+}
+
+/// An item of `GET /v1/auth/credentials`: a credential that descends from a session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct OwnedCredential {
+    /// The credential.
+    pub credential: Credential,
+    /// The person or job, as the audit log names them.
+    pub owner: String,
+    /// Whether it outlasts its owner's session and revocation.
+    pub is_lasting: bool,
+    /// When it expires.
+    pub expires_at: UnixMillis,
+}
+
+impl OwnedCredential {
+    /// Creates the item.
+    pub fn new(credential: Credential, owner: &CredentialOwner, expires_at: UnixMillis) -> Self {
+        let is_lasting = owner.bound_until.is_none();
+        Self { credential, owner: owner.to_string(), is_lasting, expires_at }
+    }
+}
+
+/// The newer fields of the response to `POST /v1/auth/revoke`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RevokeSessionsExtras {
+    /// The credentials that descend from the sessions. All but the lasting ones have ended. Null if
+    /// the mesh's feature level is too low to record owners.
+    pub credentials: Option<Vec<OwnedCredential>>,
+}
+
+impl Companion for RevokeSessionsExtras {
+    const FEATURE: Feature = Feature::CredentialOwners;
 }
 
 /// `PUT /v1/auth/methods/{method}`.
@@ -86,11 +130,11 @@ pub struct SetAuthMethodResponse {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct RevokeSessionsRequest {
-    /// The name, subject or token ID whose sessions end.
+    /// The name, email address, subject or token ID whose sessions end.
     pub name: String,
 }
 
-/// `POST /v1/auth/methods/{method}/begin`. An empty object asks for a device code.
+/// `POST /v1/auth/methods/{method}/begin`. Without `redirect_uri`, it asks for a device code.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -14,6 +14,8 @@ pub const POOL_KEY: &str = "mesh-pool";
 pub const WAKE_KEY: &str = "mesh-wake";
 /// The drain reason of a slot that the autoscaler is stopping.
 pub const SCALING_DOWN: &str = "scaling down";
+/// The same for a container that is being stopped.
+pub const CONTAINER_STOPPING: &str = "its container is stopping";
 
 /// Returns the name of the pool that the instance `id` stands for, or is the slot at `port` of.
 pub(crate) fn pool_name<'a>(id: &InstanceId, port: u16, meta: &'a Meta) -> Option<&'a str> {
@@ -35,6 +37,12 @@ impl InstanceSpec {
     /// Returns whether this is a pool that starts an instance when a request arrives.
     pub fn wakes_on_request(&self) -> bool {
         self.is_pool() && self.meta.contains_key(WAKE_KEY)
+    }
+
+    /// Returns whether it is drained as a matter of course, and about to be removed.
+    pub fn is_leaving(&self) -> bool {
+        self.is_scaling_down()
+            || self.checks.get(DRAINED).is_some_and(|check| check.output == CONTAINER_STOPPING)
     }
 
     /// Returns whether this is a slot that the autoscaler is stopping.

@@ -113,6 +113,10 @@ pub enum TableChange {
     Sso(SsoChange),
     /// Changes the peer with this name.
     Peer(crate::name::Datacenter, crate::peering::PeerChange),
+    /// Ends a user's sessions at a site of a gateway that the proposing node hosts.
+    LogOut(crate::secret::Logout),
+    /// Stores what the peer with this name has used of shared quotas.
+    PeerUsage(crate::name::Datacenter, crate::usage::QuotaReply),
 }
 
 /// What a table tells the proposer of a change besides the outcome.
@@ -142,8 +146,10 @@ impl TableChange {
             Self::PurgeUsage(_) => Feature::LedgerShares,
             Self::Kv(_) => Feature::KvStore,
             Self::SetUpstreamChain(_) => Feature::UpstreamCa,
-            Self::Sso(_) => Feature::SingleSignOn,
-            Self::Peer(..) => Feature::Peers,
+            Self::Sso(change) => change.feature(),
+            Self::LogOut(_) => Feature::ReportedLogouts,
+            Self::Peer(_, change) => change.feature(),
+            Self::PeerUsage(..) => Feature::PeerUsers,
         }
     }
 
@@ -156,12 +162,16 @@ impl TableChange {
                 matches!(by, Principal::Server(_)) || permits(by, Permission::Admin)
             }
             Self::Peer(_, change) if change.is_by_admin() => permits(by, Permission::Admin),
-            Self::Peer(..) => matches!(by, Principal::Server(_)),
+            Self::Peer(..) | Self::PeerUsage(..) => matches!(by, Principal::Server(_)),
             Self::Sso(SsoChange::StartSession(..)) => matches!(by, Principal::Server(_)),
             Self::Sso(SsoChange::SignOut) => matches!(by, Principal::Token { .. }),
             Self::Sso(
-                SsoChange::SetMethod(..) | SsoChange::DeleteMethod(_) | SsoChange::Revoke(_),
+                SsoChange::SetMethod(..)
+                | SsoChange::DeleteMethod(_)
+                | SsoChange::Revoke(_)
+                | SsoChange::MakeLasting(_),
             ) => permits(by, Permission::Admin),
+            Self::LogOut(_) => matches!(by, Principal::Node(_)),
             Self::Kv(_) => {
                 matches!(by, Principal::Node(_) | Principal::Server(_))
                     || permits(by, Permission::WritePolicy)

@@ -112,7 +112,9 @@ impl ClusterState {
 
     /// Like [`access`](super::access), with the policy index.
     pub fn access(&self, service: &ServiceName) -> Option<ServiceAccess> {
-        access_of(self.view(), service)
+        let mut access = access_of(self.view(), service)?;
+        self.resolve_own_name_in(&mut access);
+        Some(access)
     }
 
     /// Returns `objects` of the active policy, each followed by the object that holds its further

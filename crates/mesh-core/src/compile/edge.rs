@@ -7,7 +7,7 @@ use crate::name::ServiceName;
 use crate::policy::{Protocol, Site, SiteMode, UserSource};
 use crate::resource::{CompiledSite, ServiceEdge, ServiceRoutes};
 use crate::secret::{SecretId, SecretStore};
-use crate::state::PolicyView;
+use crate::state::{ClusterState, PolicyView};
 
 /// Compiles the part of the resource that policy determines. Returns `None` if `service` has no
 /// sites, users or authorization hook.
@@ -49,6 +49,21 @@ pub(super) fn add_secrets(
         edge.assertion_keys.extend(public_key.map(|key| (name.clone(), key)));
         edge.revoked_users
             .extend(gateway.revoked_users.get(name).map(|users| (name.clone(), users.clone())));
+    }
+}
+
+/// Adds what verifies the users of peers. The secrets of their logins are among the gateway's own.
+pub(super) fn add_peer_users(edge: &mut ServiceEdge, state: &ClusterState, with_keys: bool) {
+    for source in edge.users.values() {
+        if let UserSource::Site(site) = source
+            && state.view().site(site).is_some_and(|site| site.login.is_some())
+        {
+            edge.assertion_keys.extend(state.peer_assertion_keys(&edge.service, site));
+        }
+    }
+    if with_keys && !edge.users.is_empty() {
+        let keys = state.peer_keys(&edge.service);
+        edge.api_keys.extend(keys.into_iter().cloned());
     }
 }
 

@@ -6,6 +6,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
 use super::{AgentConfig, OpenSecret};
+use crate::catalog::KeyHash;
 use crate::feature::Feature;
 use crate::name::{ServiceName, SiteName};
 use crate::policy::{EdgeChange, Origin, ProxyOptions, ServiceOptions};
@@ -17,6 +18,8 @@ use crate::state::ClusterState;
 
 /// The number of sites and their routes from which an edge is large.
 const LARGE_ROUTES_MIN: usize = 64;
+/// The size of the API keys of peers from which an edge is large.
+const LARGE_PEER_KEY_BYTES_MIN: usize = 64 << 10;
 /// The size at which a part is closed. With one more item it still fits into a message.
 const PART_BYTES: usize = 1 << 20;
 /// All removals are in one message. With more of them, the whole edge is sent again.
@@ -27,6 +30,8 @@ const REMOVED_MAX: usize = 10_000;
 pub struct EdgeItems {
     sites: OrdMap<SiteName, Arc<CompiledSite>>,
     stored: SecretItems,
+    /// Their names may equal those of this mesh's keys.
+    peer_keys: OrdMap<KeyHash, Arc<ApiKey>>,
 }
 
 /// The messages that bring an agent from one [`EdgeItems`] to another.
@@ -50,6 +55,8 @@ impl ClusterState {
         let sites = self.view().sites(Some(service)).take(LARGE_ROUTES_MIN);
         self.secrets().of(service).is_some_and(|entry| entry.items.is_some())
             || sites.map(|site| 1 + site.routes.len()).sum::<usize>() >= LARGE_ROUTES_MIN
+            || self.peer_keys(service).into_iter().map(key_bytes).sum::<usize>()
+                >= LARGE_PEER_KEY_BYTES_MIN
     }
 
     /// Like [`Self::agent_config`], but returns the sites, secrets and API keys of a large edge
@@ -73,7 +80,9 @@ impl ClusterState {
             (compiled.site.name.clone(), Arc::new(compiled))
         });
         let stored = self.secrets().of(service).map(ServiceSecrets::to_items).unwrap_or_default();
-        let items = EdgeItems { sites: sites.collect(), stored };
+        let peer_keys = self.peer_keys(service).into_iter();
+        let peer_keys = peer_keys.map(|key| (key.hash, Arc::new(key.clone()))).collect();
+        let items = EdgeItems { sites: sites.collect(), stored, peer_keys };
         Some((config, Some(items)))
     }
 }
@@ -99,9 +108,14 @@ impl EdgeItems {
             let used = new.filter(|(id, secret)| secret.is_sent(id));
             items.extend(used.map(|(id, secret)| Item::Secret(id.clone(), Arc::clone(secret))));
         }
-        for (old, new) in before.stored.api_keys.diff(&self.stored.api_keys).map(old_and_new) {
-            change.removed_keys.extend(old.map(|(_, key)| key.hash));
-            items.extend(new.map(|(_, key)| Item::Key(Arc::clone(key))));
+        let own = before.stored.api_keys.diff(&self.stored.api_keys).map(old_and_new);
+        let of_peers = before.peer_keys.diff(&self.peer_keys).map(old_and_new);
+        let own = own.map(|(old, new)| (old.map(|(_, key)| key), new.map(|(_, key)| key)));
+        let of_peers =
+            of_peers.map(|(old, new)| (old.map(|(_, key)| key), new.map(|(_, key)| key)));
+        for (old, new) in own.chain(of_peers) {
+            change.removed_keys.extend(old.map(|key| key.hash));
+            items.extend(new.map(|key| Item::Key(Arc::clone(key))));
         }
         let EdgeChange { base: _, removed_sites, removed_secrets, removed_keys } = &change;
         if removed_sites.len() + removed_secrets.len() + removed_keys.len() > REMOVED_MAX {

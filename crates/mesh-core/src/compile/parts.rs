@@ -9,11 +9,13 @@ mod companions;
 mod denied_peer_ids;
 mod edge;
 mod egress;
+mod failover_bars;
 mod host_index;
 mod imports;
 mod metering;
 mod peer_trust;
 mod rollouts;
+mod sameness;
 #[cfg(test)]
 mod sample;
 mod service_options;
@@ -31,9 +33,11 @@ use crate::resource::ResourceKey;
 use crate::revision::Revision;
 use crate::state::{ClusterState, MeshState, PolicyView};
 
-/// Every part. Released agents must keep getting the same bytes, so a new part goes last.
+/// Every part. Released agents must keep getting the same bytes, so a new part goes last,
+/// unless it adds nothing for a released policy and later parts build on it.
 pub(super) const PARTS: &[&dyn AgentPart] = &[
     &service_options::ServiceOptionsPart,
+    &sameness::SamenessPart,
     &rollouts::RolloutsPart,
     &metering::MeteringPart,
     &attributes::AttributesPart,
@@ -44,6 +48,7 @@ pub(super) const PARTS: &[&dyn AgentPart] = &[
     &denied_peer_ids::DeniedPeerIdsPart,
     &edge::EdgePart,
     &companions::CompanionsPart,
+    &failover_bars::FailoverBarsPart,
     #[cfg(test)]
     &sample::SamplePart,
 ];

@@ -25,6 +25,7 @@ impl ClusterState {
         let new = || ServiceOptions::new(service.clone(), ProxyOptions::DEFAULT, Origin::default());
         let options = &mut options.get_or_insert_with(new).options;
         options.rollout = record.map(|record| Box::new(record.split()));
+        options.rollout_keys = self.rollout_keys(service);
         options.trial_gates = trial.map(|trial| Box::new(trial.gates.clone()));
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::ProblemKind;
-use super::old_agents::too_old;
+use super::old_agents::{lost_standbys, too_old};
 use crate::api::{AgentStatus, Condition, NodeCondition, Severity, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::feature::{Feature, level_of_release};
@@ -17,6 +17,16 @@ pub const SITE_NOT_LISTENING: &str = "site_not_listening";
 /// subject is the issuer's URL.
 pub const ISSUER_KEYS: &str = "issuer_keys";
 
+/// The kind of condition for a file system that has no space left.
+pub const DISK_FULL: &str = "disk_full";
+
+/// The kind of condition for a service's listeners and connections that bypass the mesh.
+pub const PLAINTEXT_BYPASS: &str = "plaintext_bypass";
+/// The kind of condition for a host that cannot look for those.
+pub const PLAINTEXT_UNVERIFIED: &str = "plaintext_unverified";
+/// The kind of condition for a connection that goes past an egress gateway.
+pub const EGRESS_BYPASS: &str = "egress_bypass";
+
 /// The kind of condition with which a gateway reports failed logins. Its subject is the site.
 pub const SITE_LOGIN: &str = "site_login";
 
@@ -29,11 +39,18 @@ pub const REGISTRATION_FAILED: &str = "registration_failed";
 /// The kind of condition with which the leader reports a problem of all servers: too many elections.
 pub const FREQUENT_ELECTIONS: &str = "frequent_elections";
 
+/// The kind of condition with which an agent reports that its probes reach no endpoint of an import.
+pub const IMPORT_UNREACHABLE: &str = "import_unreachable";
+/// The same for all the imports that it uses of one peer, which is the subject.
+pub const PEER_UNREACHABLE: &str = "peer_unreachable";
+
 /// Returns the outages and warnings that agents report, and the keys that `agents` are too old for.
 pub fn diagnose_hosts(
     state: &ClusterState, agents: &[AgentStatus], conditions: &[NodeCondition],
 ) -> Vec<TrafficProblem> {
     let faults = conditions.iter().filter(|one| one.condition.severity != Severity::Notice);
+    // See `standbys`.
+    let faults = faults.filter(|one| one.condition.kind != PEER_UNREACHABLE);
     let faults = faults.filter(|one| !is_served_elsewhere(state, &one.condition, conditions));
     let faults = faults.map(|NodeCondition { node, condition }| {
         let node = Some(node).filter(|_| condition.kind != FREQUENT_ELECTIONS);
@@ -52,7 +69,12 @@ pub fn diagnose_hosts(
         agent.connected
             && !Feature::SourceAddresses.is_supported_at(level_of_release(&agent.version))
     };
-    faults.chain(agents.iter().filter(is_old).flat_map(|agent| too_old(state, agent))).collect()
+    let lacks_bars = |agent: &&AgentStatus| {
+        agent.connected && !is_old(agent) && !Feature::StandbyRules.is_in_release(&agent.version)
+    };
+    let lost = agents.iter().filter(lacks_bars).flat_map(|agent| lost_standbys(state, agent));
+    let old = agents.iter().filter(is_old).flat_map(|agent| too_old(state, agent));
+    faults.chain(old).chain(lost).collect()
 }
 
 /// Returns the problems that gateways report with the login of the site `name`.

@@ -4,6 +4,7 @@ use super::{ProblemKind, list};
 use crate::api::TrafficProblem;
 use crate::name::ServiceName;
 use crate::policy::Field;
+use crate::remedy;
 use crate::secret::SecretId;
 use crate::state::ClusterState;
 
@@ -17,7 +18,7 @@ pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
             format!(
                 "there are too many external hosts, so those of {services} cannot be dialed by name"
             ),
-            "replace hosts by wildcards, or remove unused external services".to_owned(),
+            remedy::reduce_hosts(),
         ));
     }
     problems
@@ -31,7 +32,7 @@ fn of_service(state: &ClusterState, service: &ServiceName) -> Vec<TrafficProblem
     if state.usable_egress_gateways(service) == 0 {
         problems.push(ProblemKind::NoEndpoint.problem(
             format!("external service {service} leaves through {gateway}, which has no usable egress gateway"),
-            format!("see `mesh service show {gateway}`; an instance needs gateway = {{ egress = true }}, and must not be drained"),
+            remedy::start_egress_gateway(gateway),
         ));
     }
     for name in egress.headers.iter().filter_map(Field::secret) {
@@ -39,7 +40,7 @@ fn of_service(state: &ClusterState, service: &ServiceName) -> Vec<TrafficProblem
         if !secret.is_some_and(|secret| secret.meta.send_to.contains(service)) {
             problems.push(ProblemKind::MissingSecret.problem(
                 format!("external service {service} needs the secret {name}, which {gateway} lacks or may not send to it"),
-                format!("run `mesh service secret set {name} --service {gateway} --send-to {service} --file FILE`"),
+                remedy::share_secret(name, gateway, service),
             ));
         }
     }

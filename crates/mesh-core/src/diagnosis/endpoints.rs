@@ -8,8 +8,9 @@ use crate::catalog::{Instance, Liveness};
 use crate::compile;
 use crate::name::{ServiceName, SubsetName};
 use crate::policy::{Route, RouteMatch};
+use crate::remedy;
 use crate::resource::{Endpoint, EndpointState};
-use crate::state::{ClusterState, MeshState};
+use crate::state::{ClusterState, MeshState, PolicyView};
 
 pub(super) fn problems(state: &MeshState, called: &BTreeSet<&ServiceName>) -> Vec<TrafficProblem> {
     let mut backends: BTreeSet<&ServiceName> =
@@ -41,6 +42,16 @@ pub(super) fn down_members(state: &ClusterState) -> impl Iterator<Item = Traffic
     let clustered = services.filter(|service| state.view().options_or_default(service).clustered);
     clustered.filter_map(|service| {
         let mut down = compile::endpoints(state, service).endpoints;
+        let healthy =
+            |all: &[Endpoint]| all.iter().filter(|one| one.state == EndpointState::Healthy).count();
+        let (mut usable, mut members) = (healthy(&down), down.len());
+        for import in state.counterparts(service) {
+            let peer = state.import_of(&import).and_then(|import| state.peers().get(&import.peer));
+            let is_current = peer.is_some_and(|peer| peer.health.fault.is_none());
+            usable += if is_current { healthy(state.imported_endpoints(&import)) } else { 0 };
+            members += state.imported_endpoints(&import).len();
+        }
+        let has_majority = 2 * usable > members;
         down.retain(|one| {
             let node = state.nodes.get(&one.node).filter(|node| node.drained.is_none());
             node.is_some_and(|node| {
@@ -52,10 +63,9 @@ pub(super) fn down_members(state: &ClusterState) -> impl Iterator<Item = Traffic
             "callers that need a certain member of service {service} may fail: {}",
             causes(state, service, &down)
         );
-        let fix = format!(
-            "start that member, or run `mesh node drain {node}` if its host is meant to be down"
-        );
-        let problem = ProblemKind::MemberDown.problem(message, fix);
+        let fix = remedy::start_member(node);
+        let kind = if has_majority { ProblemKind::MemberLost } else { ProblemKind::MemberDown };
+        let problem = kind.problem(message, fix);
         Some(TrafficProblem { service: Some(service.clone()), ..problem })
     })
 }
@@ -73,6 +83,15 @@ fn is_own_backend(state: &MeshState, service: &ServiceName) -> bool {
     routes.is_empty() || (!has_catch_all && has_endpoints(state, service))
 }
 
+/// Returns whether `service` is an import or may fail over. `standbys` judges those.
+pub(super) fn may_run_elsewhere(view: PolicyView<'_>, service: &ServiceName) -> bool {
+    let by_group = || view.group_sharing(service).is_some_and(|group| group.fails_over(service));
+    let own = view.options_or_default(service);
+    own.import.is_some()
+        || own.failover.as_ref().map_or_else(by_group, |failover| !failover.to.is_empty())
+        || view.implicit_import(service).is_some()
+}
+
 fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProblem> {
     if let Some(discovery) = state.discovery(service)
         && discovery.permitted().next().is_none()
@@ -80,27 +99,24 @@ fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProble
         let source = &discovery.query.name;
         let message =
             format!("service {service} is called but has no endpoint from source {source}");
-        let problem =
-            ProblemKind::NoEndpoint.problem(message, "see `mesh service sources`".to_owned());
+        let problem = ProblemKind::NoEndpoint.problem(message, remedy::see_sources());
         return Some(TrafficProblem { service: Some(service.clone()), ..problem });
     }
     let is_external = state.policy.services.get(service).is_some_and(|of| of.external.is_some());
     let endpoints = compile::endpoints(state, service).endpoints;
-    // See `peers`.
-    let may_be_elsewhere = state.import(service).is_some() || !state.standbys(service).is_empty();
-    if is_external || may_be_elsewhere || endpoints.iter().any(|endpoint| endpoint.state.usable()) {
+    let is_usable = endpoints.iter().any(|endpoint| endpoint.state.usable());
+    if is_external || is_usable || may_run_elsewhere(state.view(), service) {
         return None;
     }
-    let (cause, fix) = if endpoints.is_empty()
-        && state.instances(service).any(|one| one.spec.is_pool())
-    {
-        ("its pools run no instance".to_owned(), format!("see `mesh scale why {service}`"))
-    } else if endpoints.is_empty() {
-        let fix = "register one with `mesh service add`, or remove it from its callers' upstreams";
-        ("no instance is registered".to_owned(), fix.to_owned())
-    } else {
-        (causes(state, service, &endpoints), format!("see `mesh service show {service}`"))
-    };
+    let (cause, fix) =
+        if endpoints.is_empty() && state.instances(service).any(|one| one.spec.is_pool()) {
+            ("its pools run no instance".to_owned(), remedy::see_scaling(service))
+        } else if endpoints.is_empty() {
+            let fix = remedy::register_instance(service);
+            ("no instance is registered".to_owned(), fix)
+        } else {
+            (causes(state, service, &endpoints), remedy::see_service(service))
+        };
     let message = format!("service {service} is called but has no usable endpoint: {cause}");
     let problem = ProblemKind::NoEndpoint.problem(message, fix);
     Some(TrafficProblem { service: Some(service.clone()), ..problem })
@@ -110,6 +126,9 @@ fn empty_subset(
     state: &MeshState, service: &ServiceName, subset: &SubsetName,
 ) -> Option<TrafficProblem> {
     let mut members = compile::endpoints(state, service).endpoints;
+    if members.iter().all(|one| !one.state.usable()) && may_run_elsewhere(state.view(), service) {
+        return None;
+    }
     members.retain(|endpoint| endpoint.subsets.contains(subset));
     if members.iter().any(|endpoint| endpoint.state.usable()) {
         return None;
@@ -126,9 +145,7 @@ fn empty_subset(
     let message = format!(
         "a route sends traffic to subset {subset} of service {service}, which has no usable endpoint: {cause}"
     );
-    let fix = format!(
-        "add an instance to the subset or set its weight to 0; `mesh service show {service}` lists the instances and routes"
-    );
+    let fix = remedy::fill_subset(subset, service);
     let problem = ProblemKind::EmptySubset.problem(message, fix);
     Some(TrafficProblem { service: Some(service.clone()), ..problem })
 }

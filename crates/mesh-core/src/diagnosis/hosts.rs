@@ -7,6 +7,7 @@ use super::{AgentWarning, ProblemKind, list};
 use crate::api::{AgentStatus, TrafficProblem};
 use crate::catalog::{Liveness, Node};
 use crate::name::{InstanceId, NodeName, ServiceName};
+use crate::remedy::{self, Remedy};
 use crate::state::MeshState;
 
 pub(super) fn problems(state: &MeshState, agents: &[AgentStatus]) -> Vec<TrafficProblem> {
@@ -31,7 +32,8 @@ pub(super) fn problems(state: &MeshState, agents: &[AgentStatus]) -> Vec<Traffic
         }
     }
     for (peer, errors) in &reports {
-        problems.extend(state.nodes.get(peer).map(|node| unreachable_host(node, errors)));
+        let is_lost = agents.iter().any(|agent| agent.node == *peer && !agent.connected);
+        problems.extend(state.nodes.get(peer).map(|node| unreachable_host(node, errors, is_lost)));
     }
     problems
 }
@@ -49,9 +51,9 @@ fn rejected(
 ) -> TrafficProblem {
     let name = &node.name;
     let (reason, fix) = if node.policy.allows(&service) {
-        (reason, format!("`mesh service list` on {name} shows the instance and its file"))
+        (reason, remedy::list_instances(name))
     } else {
-        let fix = format!("allow it with `mesh node allow {name} {service}`");
+        let fix = remedy::allow_on_node(name, &service);
         ("the node policy does not allow this service", fix)
     };
     let message =
@@ -60,16 +62,21 @@ fn rejected(
     TrafficProblem { service: Some(service), ..problem }
 }
 
-fn unreachable_host(node: &Node, errors: &BTreeMap<&NodeName, String>) -> TrafficProblem {
+/// `is_lost` says that the agent has no connection to the servers either.
+fn unreachable_host(
+    node: &Node, errors: &BTreeMap<&NodeName, String>, is_lost: bool,
+) -> TrafficProblem {
     let (name, address) = (&node.name, SocketAddr::new(node.address, node.port));
     let error = errors.values().next().map_or("", String::as_str);
     let message = format!(
         "its agent is unreachable at {address} from {}: {error}",
         list(errors.keys(), ", ")
     );
-    let fix = format!(
-        "check the firewall, and `address` and `inbound` in agent.toml on {name}; `mesh doctor agent` on a calling host tests the connection"
-    );
+    let fix = match errors.keys().next().map_or("a calling host", |from| from.as_str()) {
+        _ if is_lost => remedy::start_agent(name),
+        from if AgentWarning::is_handshake_timeout(error) => remedy::check_mtu(node.address, from),
+        from => remedy::open_path(name, from),
+    };
     about(node, ProblemKind::UnreachableHost, &message, fix)
 }
 
@@ -79,7 +86,7 @@ fn clock_skew(node: &Node, seconds: i64) -> TrafficProblem {
         "its clock is {} s {direction} the servers', so it may reject valid certificates",
         seconds.unsigned_abs()
     );
-    let fix = format!("check `timedatectl` on {}, and run chrony or systemd-timesyncd", node.name);
+    let fix = remedy::synchronize_clock(&node.name);
     about(node, ProblemKind::ClockSkew, &message, fix)
 }
 
@@ -88,11 +95,11 @@ fn duplicate(node: &Node) -> TrafficProblem {
         "two agents are running with this node's identity, probably on a cloned host; callers reach only one at a time, currently the one at {}",
         SocketAddr::new(node.address, node.port)
     );
-    let fix = "on the clone, stop the agent, delete its data directory and run `mesh join` with a token for a new node";
-    about(node, ProblemKind::DuplicateAgent, &message, fix.to_owned())
+    let fix = remedy::rejoin_clone();
+    about(node, ProblemKind::DuplicateAgent, &message, fix)
 }
 
-fn about(node: &Node, kind: ProblemKind, message: &str, fix: String) -> TrafficProblem {
+fn about(node: &Node, kind: ProblemKind, message: &str, fix: Remedy) -> TrafficProblem {
     let problem = kind.problem(format!("{}: {message}", node.name), fix);
     TrafficProblem { node: Some(node.name.clone()), ..problem }
 }

@@ -8,6 +8,7 @@ use crate::feature::Feature;
 use crate::name::ServiceName;
 use crate::policy::OnUnhealthy;
 use crate::policy::keys::KeyTable;
+use crate::remedy;
 use crate::state::ClusterState;
 
 /// What agents of release 0.1.1 are sure to get whole: a service's secrets and keys in bytes, and its
@@ -36,10 +37,25 @@ pub(super) fn too_old(state: &ClusterState, agent: &AgentStatus) -> Vec<TrafficP
         let (kind, effect) = effects.min_by_key(|(kind, _)| *kind == ProblemKind::HostWarning)?;
         let message =
             format!("{node}: its agent is of release {version}, and {effect} of {service}");
-        let problem = kind.problem(message, format!("upgrade the agent on {node}"));
+        let problem = kind.problem(message, remedy::upgrade_agent(node));
         Some(TrafficProblem { service: Some(service.clone()), node: Some(node.clone()), ..problem })
     };
     all.into_iter().filter_map(problem).collect()
+}
+
+/// Finds the standbys that `agent` does not use, because it cannot keep some callers from them.
+pub(super) fn lost_standbys(state: &ClusterState, agent: &AgentStatus) -> Vec<TrafficProblem> {
+    let AgentStatus { node, version, .. } = agent;
+    let called = state.instances_on(node).flat_map(|instance| &instance.spec.upstreams);
+    let problem = |service: &ServiceName| {
+        let standby = state.failover_bars(service).pop()?.standby;
+        let message = format!(
+            "{node}: its agent is of release {version}, and does not fail over from {service} to {standby}, which admits more"
+        );
+        let problem = ProblemKind::HostWarning.problem(message, remedy::upgrade_agent(node));
+        Some(TrafficProblem { service: Some(service.clone()), node: Some(node.clone()), ..problem })
+    };
+    called.collect::<BTreeSet<_>>().into_iter().filter_map(problem).collect()
 }
 
 fn exceeds_one_message(state: &ClusterState, service: &ServiceName) -> bool {
@@ -55,11 +71,11 @@ fn effect_of_old_agent(
     let attributes = state.attributes_of(service);
     if state.egress_gateway(service).is_some() {
         Some((ProblemKind::HostOutage, "cannot use egress gateways, so it denies all callers"))
-    } else if options.import.is_some() {
+    } else if state.import_of(service).is_some() {
         Some((ProblemKind::HostOutage, "cannot call peers, so it fails all calls"))
     } else if is_served && !state.view().exported_to(service).is_empty() {
         Some((ProblemKind::HostWarning, "cannot verify peers, so they do not get its instances"))
-    } else if !is_served && options.failover.is_some() {
+    } else if !is_served && state.failover(service).is_some() {
         Some((ProblemKind::HostWarning, "ignores the key failover"))
     } else if state.egress(service).is_some() {
         Some((ProblemKind::HostWarning, "ignores the wildcards"))

@@ -1,71 +1,56 @@
-//! Finds stale peers, imports and standbys that would not work, and services that have failed over.
+//! Finds peers that are stale, too old or missing, and policy about peers that has no effect.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use super::endpoints::{causes, routes};
+use super::endpoints::routes;
+use super::standbys::{PeerEvidence, Standbys};
 use super::{ProblemKind, list};
 use crate::api::{ImportInfo, PeerInfo, TrafficProblem};
-use crate::catalog::Liveness;
-use crate::compile;
+use crate::feature::Feature;
 use crate::name::{Datacenter, ServiceName};
 use crate::peering::{PeerHealth, Peering};
-use crate::policy::{PeerPolicy, PeerService, PolicyObject, RouteMatch, Source, UserSource};
+use crate::policy::{PeerPolicy, PeerService, PolicyObject, RouteMatch, Source, name_at};
+use crate::remedy::{self, Remedy};
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-/// By service, the services that call it.
-type Callers<'a> = BTreeMap<&'a ServiceName, BTreeSet<&'a ServiceName>>;
-
-/// A cause and its fix.
-type Fault = (String, String);
-
-/// Who uses which service.
-struct Usage<'a> {
-    state: &'a ClusterState,
-    /// Those that declare it as an upstream, or reach it through a route or a site.
-    callers: Callers<'a>,
-    /// Those that list it in `failover`.
-    standby_for: Callers<'a>,
-}
-
-pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
-    let mut problems: Vec<_> =
-        state.peers().iter().flat_map(|(name, peer)| of_peer(name, peer)).collect();
-    problems.extend(misleading_policy(state));
-    let services = state.policy.services.keys();
-    let mut services = services
-        .filter(|name| state.import(name).is_some() || !state.standbys(name).is_empty())
-        .peekable();
-    if services.peek().is_some() {
-        let usage = Usage::of(state);
-        for name in services {
-            let found = usage.problems(name).into_iter();
-            problems.extend(found.map(|one| TrafficProblem { service: Some(name.clone()), ..one }));
+pub(super) fn problems(state: &ClusterState, evidence: &PeerEvidence<'_>) -> Vec<TrafficProblem> {
+    let mut problems = Vec::new();
+    for (name, peer) in state.peers().iter() {
+        problems.extend(of_peer(name, peer));
+        // The first fetch tells what the peer can do.
+        if peer.mesh.digest != 0 && state.supports(Feature::ExportDetails) {
+            problems.extend(too_old(state, name, peer).or_else(|| unshared(state, name, peer)));
         }
     }
+    problems.extend(missing_peers(state));
+    problems.extend(misleading_policy(state));
+    problems.extend(Standbys::of(state, evidence).into_iter().flat_map(|all| all.problems()));
     problems
 }
 
 /// Lists the peers, and the names whose token can still be used.
 pub fn describe_peers(state: &ClusterState, now: UnixMillis) -> Vec<PeerInfo> {
-    let usage = Usage::of(state);
-    let import = |(name, import): (&ServiceName, &PeerService)| {
-        let known = state.peers().service(import);
-        ImportInfo {
+    describe_observed_peers(state, &PeerEvidence::default(), now)
+}
+
+/// Like [`describe_peers`], and judges the imports by `evidence` too.
+pub fn describe_observed_peers(
+    state: &ClusterState, evidence: &PeerEvidence<'_>, now: UnixMillis,
+) -> Vec<PeerInfo> {
+    let (standbys, imports) = (Standbys::of(state, evidence), state.all_imports());
+    let import = |(name, import): &(ServiceName, PeerService)| {
+        let (standbys, endpoints) = (standbys.as_ref()?, state.imported_endpoints(name));
+        let usable = endpoints.iter().filter(|one| one.state.usable());
+        let is_listed = state.import(name).is_some() || !endpoints.is_empty();
+        is_listed.then(|| ImportInfo {
             name: name.clone(),
             service: import.service.clone(),
-            endpoints: known.map_or(0, |it| it.endpoints.len() as u64),
-            usable: known.map_or(0, |it| it.usable() as u64),
-            standby_for: usage
-                .standby_for
-                .get(name)
-                .into_iter()
-                .flatten()
-                .copied()
-                .cloned()
-                .collect(),
-            problem: usage.fault(name, &usage.all_callers(name)).map(|(cause, _)| cause),
-        }
+            endpoints: endpoints.len() as u64,
+            usable: if standbys.unreachable(name).is_some() { 0 } else { usable.count() as u64 },
+            standby_for: standbys.primaries(name).to_vec(),
+            problem: standbys.import_problem(name),
+        })
     };
     let info = |name: &Datacenter, peer: Option<&Peering>, at| {
         let (fault, mesh) =
@@ -80,7 +65,11 @@ pub fn describe_peers(state: &ClusterState, now: UnixMillis) -> Vec<PeerInfo> {
             addresses: mesh.map(|mesh| mesh.addresses.clone()).unwrap_or_default(),
             exports: state.exports(name).into_iter().collect(),
             offers: mesh.map(|mesh| mesh.exports.clone()).unwrap_or_default(),
-            imports: state.imports().filter(|(_, one)| one.peer == *name).map(import).collect(),
+            imports: imports
+                .iter()
+                .filter(|(_, one)| one.peer == *name)
+                .filter_map(import)
+                .collect(),
         }
     };
     let peers = state.peers().iter().map(|(name, peer)| info(name, Some(peer), peer.since));
@@ -91,42 +80,105 @@ pub fn describe_peers(state: &ClusterState, now: UnixMillis) -> Vec<PeerInfo> {
     peers.chain(open.map(|(name, one)| info(name, None, one.expires_at))).collect()
 }
 
+/// Says what this mesh's policy needs that the peer `name` lacks.
+fn too_old(state: &ClusterState, name: &Datacenter, peer: &Peering) -> Option<TrafficProblem> {
+    if peer.mesh.supports(Feature::ExportDetails) {
+        return None;
+    }
+    let is_member = state.sameness_group().is_some_and(|group| group.members.contains(name));
+    let running = state.rollouts().iter().filter(|(_, record)| !record.phase.is_final());
+    let running = running.map(|(service, _)| service);
+    let called =
+        Vec::from_iter(running.filter(|service| state.admits_any_caller_in(name, service)));
+    let lacks = [
+        is_member.then(|| "it shares only what its own [peer] table and rules name".to_owned()),
+        state
+            .trusts_any_users_of(name)
+            .then(|| "its logins, API keys and quotas do not cross".to_owned()),
+        (!called.is_empty())
+            .then(|| format!("its calls do not reach the canary of {}", list(&called, ", "))),
+    ];
+    let lacks = Vec::from_iter(lacks.into_iter().flatten());
+    let message = format!("peer {name} runs a release before 0.1.3, so {}", lacks.join(", and "));
+    (!lacks.is_empty())
+        .then(|| ProblemKind::PeerPolicy.problem(message, remedy::upgrade_peer_mesh(name)))
+}
+
+/// Finds the shared services with policy of their own that the member `name` does not share in return.
+fn unshared(state: &ClusterState, name: &Datacenter, peer: &Peering) -> Option<TrafficProblem> {
+    state
+        .sameness_group()
+        .filter(|group| group.members.contains(name) && peer.health.fault.is_none())?;
+    let configured = state.policy.services.iter().filter(|(_, entry)| entry.has_policy());
+    let shared = configured.map(|(service, _)| service).filter(|it| state.is_shared_with(name, it));
+    let (named, too_long): (Vec<_>, Vec<_>) = shared.partition(|it| name_at(*it, name).is_some());
+    let is_missing = |service: &&ServiceName| {
+        name_at(*service, name).is_some_and(|import| state.counterpart_details(&import).is_none())
+    };
+    let missing = Vec::from_iter(named.into_iter().filter(is_missing));
+    let (message, fix) = match (&missing[..], &too_long[..]) {
+        ([], []) => return None,
+        ([], [first, ..]) => (
+            format!(
+                "service {first} cannot reach {name}, because {first}-at-{name} has more than 63 characters"
+            ),
+            remedy::rename_shared_service(),
+        ),
+        _ => (
+            format!("peer {name} does not share {} with this mesh", list(missing, ", ")),
+            remedy::apply_same_policy(name),
+        ),
+    };
+    Some(ProblemKind::PeerPolicy.problem(message, fix))
+}
+
+/// Finds the meshes that policy shares something with, but that are not peers.
+fn missing_peers(state: &ClusterState) -> Vec<TrafficProblem> {
+    let tables = state.tables::<PeerPolicy>().filter(|it| it.trust_users || !it.export.is_empty());
+    let exported = tables.map(|table| &table.name).filter(|name| state.peers().get(name).is_none());
+    let own = state.own_member_name();
+    let members = state.members_without_peering().into_iter().filter(|name| Some(*name) != own);
+    let problem = |name: &Datacenter| {
+        let is_member = state.members_without_peering().contains(&name);
+        let doubt = if is_member && own.is_none() { ", unless it is this mesh" } else { "" };
+        let message = format!("policy shares services with {name}, which is not a peer{doubt}");
+        ProblemKind::PeerPolicy.problem(message, remedy::add_peer(name))
+    };
+    BTreeSet::from_iter(exported.chain(members)).into_iter().map(problem).collect()
+}
+
 fn of_peer(name: &Datacenter, peer: &Peering) -> Vec<TrafficProblem> {
-    let problem = |message, fix: &str| ProblemKind::PeerStale.problem(message, fix.to_owned());
+    let problem = |message, fix| ProblemKind::PeerStale.problem(message, fix);
     let mut problems = Vec::new();
     if peer.health.is_removed() {
         problems.push(problem(
             format!("peer {name} is stale: {}", PeerHealth::REMOVED),
-            &peer_again(name),
+            remedy::peer_again(name),
         ));
     } else if let Some((since, error)) = &peer.health.fault {
         problems.push(problem(
             format!("peer {name} is stale since {since}, so its endpoints and revocations no longer arrive: {error}"),
-            &format!("check its servers and the network to them; if it is gone for good, run `mesh peer remove {name}`"),
+            if error == PeerHealth::CLOCKS_DIFFER { remedy::synchronize_peer() } else { remedy::reach_peer(name) },
         ));
     } else if peer.mesh.is_stale {
         problems.push(problem(
             format!("peer {name} cannot fetch from this mesh's servers"),
-            "run `mesh status` there; its servers must reach the API port of these",
+            remedy::check_peer(),
         ));
     }
     if peer.health.is_clock_off {
         let message = format!(
             "the clock of peer {name} differs from this mesh's, so certificates may be rejected"
         );
-        problems.push(problem(message, "synchronize the clocks of both meshes with NTP"));
+        problems.push(problem(message, remedy::synchronize_peer()));
     }
     problems
-}
-
-fn peer_again(peer: &Datacenter) -> String {
-    format!("run `mesh peer remove {peer}` here too, and then `mesh peer token` to peer again")
 }
 
 /// Finds the rules that name a peer's service by its certificate, and exports that have no effect.
 fn misleading_policy(state: &ClusterState) -> Vec<TrafficProblem> {
     let mut problems = Vec::new();
-    let mut add = |service: &ServiceName, message: String, fix: String| {
+    let mut add = |service: &ServiceName, message: String, fix: Remedy| {
         problems.push(TrafficProblem {
             service: Some(service.clone()),
             ..ProblemKind::PeerPolicy.problem(message, fix)
@@ -142,12 +194,12 @@ fn misleading_policy(state: &ClusterState) -> Vec<TrafficProblem> {
                     "{} names {id}, but only a deny rule matches a peer in that form",
                     rule.id
                 );
-                add(&rule.id.service, message, format!("write {name}@{peer} at {}", rule.origin));
+                add(&rule.id.service, message, remedy::name_peer_service(name, peer, &rule.origin));
             }
         }
     }
     for table in state.tables::<PeerPolicy>() {
-        let fix = format!("remove it from export at {}", table.origin);
+        let fix = remedy::remove_export(&table.origin);
         for name in table.export.iter().filter_map(|glob| glob.exact_name()?.parse().ok()) {
             let catch_all =
                 routes(state, &name).iter().find(|route| route.matches == RouteMatch::default());
@@ -168,168 +220,4 @@ fn misleading_policy(state: &ClusterState) -> Vec<TrafficProblem> {
         }
     }
     problems
-}
-
-impl<'a> Usage<'a> {
-    fn of(state: &'a ClusterState) -> Self {
-        let (mut declared, mut standby_for) = (Callers::new(), Callers::new());
-        for instance in state.services.keys().flat_map(|service| state.instances(service)) {
-            if state.nodes.get(&instance.node).is_some_and(|node| node.liveness != Liveness::Gone) {
-                for upstream in instance.spec.upstreams.iter() {
-                    declared.entry(upstream).or_default().insert(&instance.spec.service);
-                }
-            }
-        }
-        for site in state.sites() {
-            for to in site.destinations() {
-                declared.entry(to).or_default().insert(&site.gateway);
-            }
-        }
-        let mut callers = declared.clone();
-        for (service, direct) in &declared {
-            for to in
-                routes(state, service).iter().flat_map(|route| &route.to).filter(|to| to.weight > 0)
-            {
-                callers.entry(to.service.as_ref().unwrap_or(service)).or_default().extend(direct);
-            }
-        }
-        for service in state.policy.services.keys() {
-            for to in state.standbys(service) {
-                standby_for.entry(to).or_default().insert(service);
-            }
-        }
-        Self { state, callers, standby_for }
-    }
-
-    fn callers_of(&self, service: &ServiceName) -> BTreeSet<&'a ServiceName> {
-        self.callers.get(service).cloned().unwrap_or_default()
-    }
-
-    /// Returns the callers of `service`, and of those that fail over to it.
-    fn all_callers(&self, service: &ServiceName) -> BTreeSet<&'a ServiceName> {
-        let primaries = self.standby_for.get(service).into_iter().flatten().copied();
-        primaries.chain([service]).flat_map(|one| self.callers_of(one)).collect()
-    }
-
-    fn problems(&self, name: &ServiceName) -> Vec<TrafficProblem> {
-        let (state, callers, mut problems) = (self.state, self.callers_of(name), Vec::new());
-        let standbys = state.standbys(name).iter().map(|to| (to, self.fault(to, &callers)));
-        let standbys: Vec<_> = standbys.collect();
-        let working = standbys.iter().find(|(_, fault)| fault.is_none()).map(|(to, _)| to);
-        match (self.fault(name, &callers), working) {
-            (Some((cause, fix)), Some(to)) if !callers.is_empty() => {
-                problems.push(
-                    ProblemKind::FailedOver
-                        .problem(format!("service {name} has failed over to {to}: {cause}"), fix),
-                );
-            }
-            (Some((cause, fix)), None) if !callers.is_empty() => {
-                problems.push(
-                    ProblemKind::NoEndpoint
-                        .problem(format!("service {name} is called, but {cause}"), fix),
-                );
-            }
-            (Some((cause, fix)), _)
-                if state.import(name).is_some() && !self.standby_for.contains_key(name) =>
-            {
-                problems.push(
-                    ProblemKind::StandbyBroken
-                        .problem(format!("calls to {name} would fail: {cause}"), fix),
-                );
-            }
-            _ => {}
-        }
-        for (to, fault) in standbys {
-            if let Some((cause, fix)) = fault.or_else(|| self.local_users(name, to)) {
-                problems.push(
-                    ProblemKind::StandbyBroken.problem(
-                        format!("service {name} could not fail over to {to}: {cause}"),
-                        fix,
-                    ),
-                );
-            }
-        }
-        if let Some((import, instance)) = state.import(name).zip(state.instances(name).next()) {
-            let message = format!(
-                "the instance of {name} on {} gets no traffic, because that name imports {import}",
-                instance.node
-            );
-            problems.push(
-                ProblemKind::PeerPolicy
-                    .problem(message, "give the import or the instance another name".to_owned()),
-            );
-        }
-        problems
-    }
-
-    /// Returns why `callers` cannot use `service`.
-    fn fault(&self, service: &ServiceName, callers: &BTreeSet<&ServiceName>) -> Option<Fault> {
-        let state = self.state;
-        let Some(import @ PeerService { peer, service: remote }) = state.import(service) else {
-            let endpoints = compile::endpoints(state, service).endpoints;
-            let cause = if endpoints.is_empty() {
-                "no instance is registered".to_owned()
-            } else {
-                causes(state, service, &endpoints)
-            };
-            let fault = (
-                format!("it has no usable endpoint: {cause}"),
-                format!("see `mesh service show {service}`"),
-            );
-            return endpoints.iter().all(|one| !one.state.usable()).then_some(fault);
-        };
-        if state.peers().get(peer).is_none() {
-            return Some((
-                format!("there is no peer {peer}"),
-                "see `mesh peer list`, and add it with `mesh peer token`".to_owned(),
-            ));
-        }
-        if state.peers().get(peer).is_some_and(|peer| peer.health.is_removed()) {
-            return Some((format!("{peer} has removed this mesh as a peer"), peer_again(peer)));
-        }
-        let Some(known) = state.peers().service(import) else {
-            return Some((
-                format!("{peer} does not export {remote} to this mesh"),
-                format!("add it to export in the [peer] table of {peer}"),
-            ));
-        };
-        let (ours, theirs) = (
-            state.effective_policy(service).and_then(|policy| policy.protocol),
-            known.protocol.unwrap_or_default(),
-        );
-        let refused: Vec<_> = callers.iter().filter(|caller| !known.admits(caller)).collect();
-        if ours.unwrap_or_default() != theirs {
-            Some((
-                format!("{import} has the protocol {theirs}"),
-                format!("set protocol = \"{theirs}\" in [service.{service}]"),
-            ))
-        } else if known.usable() == 0 {
-            Some((
-                format!("{import} has no usable endpoint"),
-                format!("run `mesh service show {remote}` in {peer}"),
-            ))
-        } else if !refused.is_empty() || known.allowed.is_empty() {
-            let who =
-                if refused.is_empty() { "any service".to_owned() } else { list(refused, ", ") };
-            let fix = format!(
-                "in {peer}, allow the callers of {remote} as SERVICE@PEER, with its name for this mesh"
-            );
-            Some((format!("the rules of {import} do not admit {who} of this mesh"), fix))
-        } else {
-            None
-        }
-    }
-
-    fn local_users(&self, service: &ServiceName, standby: &ServiceName) -> Option<Fault> {
-        let mut users = self.state.view().options_or_default(service).users.values();
-        let is_local = users.any(|source| !matches!(source, UserSource::Jwt(_)));
-        (is_local && self.state.imported(standby)?.has_local_users).then(|| {
-            let cause =
-                "the API keys and login sessions of this mesh are not valid there".to_owned();
-            (
-                cause,
-                "identify the users with JWTs, or fail over in front of the gateways".to_owned(),
-            )
-        })
-    }
 }

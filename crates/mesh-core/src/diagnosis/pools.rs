@@ -2,6 +2,7 @@
 
 use super::ProblemKind;
 use crate::api::{ScaleStatus, TrafficProblem};
+use crate::remedy;
 
 /// The autoscaler itself ignores load up to this multiple of the capacity.
 const OVERLOAD: f64 = 1.1;
@@ -15,11 +16,8 @@ pub fn diagnose_pools(groups: &[ScaleStatus]) -> impl Iterator<Item = TrafficPro
             return None;
         }
         let (limit, fix) = match max <= slots {
-            true => (format!("max is {max}"), format!("raise max or target in [scale.{service}]")),
-            false => (
-                format!("its pools have {slots} slots"),
-                "add ports to its pools, or hosts".to_owned(),
-            ),
+            true => (format!("max is {max}"), remedy::raise_max(service)),
+            false => (format!("its pools have {slots} slots"), remedy::add_slots(service)),
         };
         let subset =
             group.subset.as_ref().map(|name| format!(" (subset {name})")).unwrap_or_default();
@@ -28,7 +26,7 @@ pub fn diagnose_pools(groups: &[ScaleStatus]) -> impl Iterator<Item = TrafficPro
                 "the load of service {service}{subset} needs {} instances, but {limit}",
                 load.ceil()
             ),
-            format!("{fix}; see `mesh scale why {service}`"),
+            fix,
         );
         Some(TrafficProblem { service: Some(service.clone()), ..problem })
     })

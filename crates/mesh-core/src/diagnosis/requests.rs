@@ -4,14 +4,18 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::headline::Request;
 use super::{ProblemKind, list};
 use crate::access::is_caller;
 use crate::api::TrafficProblem;
 use crate::compile;
-use crate::flow::{CALLER_GONE, FlowKey, Flows, OTHER, Outcome, Sums, Verdict};
+use crate::evidence::{AttemptOutcome, Change, Symptom};
+use crate::flow::{CALLER_GONE, Class, FlowKey, Flows, OTHER, Outcome, Sums, Verdict};
 use crate::name::ServiceName;
 use crate::policy::{Mode, RuleKind};
+use crate::remedy::{self, Remedy};
 use crate::state::MeshState;
+use crate::time::UnixMillis;
 
 /// The number of requests that a verdict needs. Only as many time slots count as it takes to reach
 /// it, newest first, so that both an outage and its fix show quickly.
@@ -21,7 +25,37 @@ const CALLS_MIN_IF_DENIED: u64 = 10;
 /// The cause of a failure that the application reported itself.
 const APPLICATION: &str = "application error";
 /// The name that flows use for a caller or destination that was not identified.
-const UNKNOWN: &str = "unknown";
+pub(super) const UNKNOWN: &str = "unknown";
+
+/// The length of a slot of flows, in milliseconds.
+const SLOT_MS: u64 = 10_000;
+
+/// What recent flows show.
+#[derive(Default)]
+pub(super) struct FailingFlows {
+    /// For each service that fails most calls of a caller.
+    pub(super) problems: BTreeMap<ServiceName, TrafficProblem>,
+    /// For each such caller.
+    pub(super) symptoms: Vec<Symptom>,
+    /// The edges that have denials which look like a mistake.
+    pub(super) denied: BTreeSet<(String, String)>,
+    /// The edges that have any traffic in the newest slots.
+    pub(super) active: BTreeSet<(String, String)>,
+}
+
+impl FailingFlows {
+    /// Returns the problems, except for the services that lack an endpoint by one of `unavailable`.
+    pub(super) fn unexplained_by(mut self, unavailable: &[TrafficProblem]) -> Vec<TrafficProblem> {
+        for symptom in
+            self.symptoms.iter().filter(|it| it.outcome() == Some(AttemptOutcome::NoEndpoint))
+        {
+            if unavailable.iter().any(|problem| problem.service.as_ref() == Some(&symptom.dst)) {
+                self.problems.remove(&symptom.dst);
+            }
+        }
+        self.problems.into_values().collect()
+    }
+}
 
 /// The recent requests from one caller to one service.
 #[derive(Default)]
@@ -30,14 +64,16 @@ struct Tally<'a> {
     has_denials: bool,
     /// The failed requests, by error code.
     failures: BTreeMap<&'a str, u64>,
+    /// The flow that has the most of those, after their number.
+    worst: Option<(u64, &'a FlowKey)>,
+    /// The number of slots that the requests are from.
+    slots: u64,
 }
 
 impl<'a> Tally<'a> {
     fn count(&mut self, key: &'a FlowKey, sums: &Sums) {
-        let failed = match key.outcome() {
-            Outcome::Done if key.flags.is_empty() => sums.failed.min(sums.calls),
-            Outcome::Done | Outcome::Failed | Outcome::Denied | Outcome::Limited => sums.calls,
-        };
+        let failed = failed(key, sums);
+        self.worst = self.worst.max(Some((failed, key)));
         self.calls = self.calls.saturating_add(sums.calls);
         self.has_denials |= key.verdict == Verdict::Denied;
         self.fail(if key.flags.is_empty() { APPLICATION } else { key.flags.as_str() }, failed);
@@ -59,6 +95,20 @@ impl<'a> Tally<'a> {
         self.failures.values().copied().fold(0, u64::saturating_add)
     }
 
+    fn commonest_code(&self) -> &'a str {
+        let commonest = self.failures.iter().min_by_key(|(_, failed)| Reverse(**failed));
+        commonest.map_or(APPLICATION, |(code, _)| code)
+    }
+
+    fn route(&self) -> Option<String> {
+        let (_, key) = self.worst.filter(|(_, key)| key.has_path())?;
+        Some(format!("{} {}", key.method, key.template))
+    }
+
+    fn is_tcp(&self) -> bool {
+        self.worst.is_some_and(|(_, key)| key.class == Class::Connection)
+    }
+
     fn is_conclusive(&self) -> bool {
         self.calls >= if self.has_denials { CALLS_MIN_IF_DENIED } else { CALLS_MIN }
     }
@@ -71,24 +121,47 @@ impl<'a> Tally<'a> {
 /// Tallies by destination and caller.
 type Tallies<'a> = BTreeMap<&'a str, BTreeMap<&'a str, Tally<'a>>>;
 
-/// Returns a problem for each failing destination, unless one of `unavailable` explains it.
-pub(super) fn problems(
-    state: &MeshState, slots: &[Arc<Flows>], unavailable: &[TrafficProblem],
+fn failed(key: &FlowKey, sums: &Sums) -> u64 {
+    match key.outcome() {
+        Outcome::Done if key.flags.is_empty() => sums.failed.min(sums.calls),
+        Outcome::Done | Outcome::Failed | Outcome::Denied | Outcome::Limited => sums.calls,
+    }
+}
+
+/// Judges the flows that `is_visible` selects. The newest of `slots` is taken to be that of `now`.
+pub(super) fn judge(
+    state: &MeshState, slots: &[Arc<Flows>], now: UnixMillis,
     is_visible: impl Fn([&String; 2]) -> bool,
-) -> Vec<TrafficProblem> {
-    let explained: BTreeSet<&ServiceName> =
-        unavailable.iter().filter_map(|problem| problem.service.as_ref()).collect();
+) -> FailingFlows {
     let gateways: BTreeSet<&str> = state.sites().map(|site| site.gateway.as_str()).collect();
     let counts = |key: &FlowKey| {
         is_visible([&key.src, &key.dst])
             && !is_blocked(key)
             && !rejects_end_user(state, &gateways, key)
     };
-    let mut problems = Vec::new();
+    let (mut found, mut first_failures) = (FailingFlows::default(), BTreeMap::new());
+    for (age, flows) in (0..).zip(slots.iter().rev()) {
+        for (key, sums) in flows.iter().filter(|(_, sums)| **sums != Sums::default()) {
+            let edge = || (key.src.clone(), key.dst.clone());
+            found.active.extend((age < 2).then(edge));
+            if failed(key, sums) > 0 && counts(key) {
+                first_failures.insert((key.src.as_str(), key.dst.as_str()), age);
+                let is_rejected = matches!(key.outcome(), Outcome::Denied | Outcome::Limited);
+                found.denied.extend(is_rejected.then(edge));
+            }
+        }
+    }
     let mut primaries = BTreeMap::<&str, Vec<&str>>::new();
     for service in state.policy.services.keys() {
         for standby in state.standbys(service) {
             primaries.entry(standby.as_str()).or_default().push(service.as_str());
+        }
+    }
+    if let Some(group) = state.sameness_group() {
+        for key in slots.iter().flat_map(|flows| flows.iter()).map(|(key, _)| key) {
+            let import = key.dst.parse().ok().and_then(|dst| group.import(&dst));
+            let own = import.and_then(|import| key.dst.get(..import.service.as_str().len()));
+            primaries.extend(own.map(|own| (key.dst.as_str(), vec![own])));
         }
     }
     for (dst, mut callers) in newest_tallies(slots, &primaries, counts) {
@@ -96,24 +169,56 @@ pub(super) fn problems(
         callers.retain(|_, tally| tally.mostly_fails());
         let mut total = Tally::default();
         callers.values().for_each(|tally| total.add(tally));
-        let commonest = total.failures.iter().min_by_key(|(_, failed)| Reverse(**failed));
-        let (Some((&code, _)), Some(&caller)) = (commonest, callers.keys().next()) else {
-            continue;
-        };
         let is_placeholder = matches!(dst, UNKNOWN | OTHER) && !state.has_service(&service);
-        if is_placeholder || (code == "no_endpoint" && explained.contains(&service)) {
-            continue;
-        }
+        let worst = callers.iter().max_by_key(|(_, tally)| tally.failed());
+        let Some((caller, tally)) = worst.filter(|_| !is_placeholder) else { continue };
+        let code = total.commonest_code();
         let message = format!(
             "requests to service {service} from {} are failing: {} of the last {} ({code})",
             list(callers.keys(), ", "),
             total.failed(),
             total.calls,
         );
-        let problem = ProblemKind::FailingRequests.problem(message, fix(code, caller, dst));
-        problems.push(TrafficProblem { service: Some(service), ..problem });
+        let problem = ProblemKind::FailingRequests.problem(message, fix(code, caller, dst, tally));
+        for (caller, tally) in &callers {
+            // The failures began at the end of their first slot at the latest.
+            let age: u64 = first_failures.get(&(*caller, dst)).copied().unwrap_or_default();
+            let lasted = (age * SLOT_MS + now.0 % SLOT_MS).saturating_sub(SLOT_MS);
+            let (outcome, failed) = (outcome_of(tally.commonest_code()), tally.failed() as f64);
+            let change = Change::Outcomes {
+                outcome,
+                code: 0,
+                share: failed / tally.calls as f64,
+                usual: None,
+            };
+            found.symptoms.push(Symptom {
+                route: tally.route(),
+                is_tcp: tally.is_tcp(),
+                is_of_flows: true,
+                is_firm: true,
+                rate: failed * 1000.0 / (tally.slots.max(1) * SLOT_MS) as f64,
+                ..Symptom::new(caller, &service, change, UnixMillis(now.0.saturating_sub(lasted)))
+            });
+        }
+        found
+            .problems
+            .insert(service.clone(), TrafficProblem { service: Some(service), ..problem });
     }
-    problems
+    found
+}
+
+fn outcome_of(code: &str) -> AttemptOutcome {
+    match code {
+        APPLICATION => AttemptOutcome::ServerError,
+        "timeout" | "broken" => AttemptOutcome::NoResponse,
+        CALLER_GONE => AttemptOutcome::Abandoned,
+        "no_endpoint" => AttemptOutcome::NoEndpoint,
+        "connect" => AttemptOutcome::ConnectFailed,
+        "circuit_open" | "circuit_full" => AttemptOutcome::CircuitOpen,
+        "fault" => AttemptOutcome::InjectedFault,
+        "denied" | "withdrawn" | "limited" => AttemptOutcome::Denied,
+        _ => AttemptOutcome::Unknown,
+    }
 }
 
 /// Sums up the flows that `counts` selects, newest first, until each edge has enough requests.
@@ -125,25 +230,26 @@ fn newest_tallies<'a>(
     let mut tallies = Tallies::new();
     let mut complete: BTreeSet<(&str, &str)> = BTreeSet::new();
     for flows in slots.iter().rev() {
-        let mut updated = Vec::new();
+        let mut updated = BTreeSet::new();
         for (key, sums) in flows.iter() {
             let (dst, src) = (key.dst.as_str(), key.src.as_str());
             for &primary in primaries.get(dst).into_iter().flatten() {
                 if key.outcome() == Outcome::Done && !complete.contains(&(primary, src)) {
                     let tally = tallies.entry(primary).or_default().entry(src).or_default();
                     tally.calls = tally.calls.saturating_add(sums.calls);
-                    updated.push((primary, src));
+                    updated.insert((primary, src));
                 }
             }
             if complete.contains(&(dst, src)) || !counts(key) {
                 continue;
             }
             tallies.entry(dst).or_default().entry(src).or_default().count(key, sums);
-            updated.push((dst, src));
+            updated.insert((dst, src));
         }
         for (dst, src) in updated {
-            let tally = tallies.get(dst).and_then(|callers| callers.get(src));
-            if tally.is_some_and(Tally::is_conclusive) {
+            let tally = tallies.entry(dst).or_default().entry(src).or_default();
+            tally.slots += 1;
+            if tally.is_conclusive() {
                 complete.insert((dst, src));
             }
         }
@@ -192,40 +298,28 @@ fn is_locked_out(state: &MeshState, key: &FlowKey) -> bool {
     key.src != UNKNOWN && check().unwrap_or(false)
 }
 
-/// Suggests the next step for requests from `caller` to `service` that fail with `code`.
-fn fix(code: &str, caller: &str, service: &str) -> String {
-    // Agents supply the caller's name, and a hint must be safe to paste.
-    let caller = if caller.parse::<ServiceName>().is_ok() { caller } else { "CALLER" };
-    match code {
-        "fault" => format!("policy injects this fault: see `mesh policy get {service}`"),
-        "denied" | "withdrawn" | "limited" => {
-            format!("policy rejects them: see `mesh why {caller} {service}` and `mesh policy log`")
+/// Suggests the next step for the requests in `tally`, from `caller` to `service`, which fail with `code`.
+fn fix(code: &str, caller: &str, service: &str, tally: &Tally<'_>) -> Remedy {
+    let route = tally.route();
+    let request = Request::new(caller, route.as_deref());
+    let example = if tally.is_tcp() { Some(String::new()) } else { request.example() };
+    match (code, request.caller, example) {
+        ("fault", ..) => remedy::remove_fault(service),
+        ("denied" | "withdrawn", Some(caller), Some(example)) => {
+            remedy::explain_denial(caller, service, example)
         }
-        "caller_unknown" | "caller_no_service" | "port_of_other" => format!(
-            "the client does not run as a service: check `unit` or `user` in its service file; `mesh traffic denied {service}` shows its host and unit"
-        ),
-        "connect" => format!(
-            "check that the host is reachable, and that the application listens on its declared port and speaks its declared protocol; `mesh traffic tap {caller} --to {service}` shows the error"
-        ),
-        "protocol" => format!(
-            "the client does not speak the service's `protocol`: see `mesh service show {service}`"
-        ),
-        "no_endpoint" | "not_hosted" => format!("see `mesh service show {service}`"),
-        "timeout" | CALLER_GONE => {
-            format!("it responds too slowly: see `mesh traffic slow {service}`")
+        ("denied" | "withdrawn" | "limited", ..) => remedy::see_rejections(service),
+        ("caller_unknown" | "caller_no_service" | "port_of_other", ..) => {
+            remedy::identify_client(service)
         }
-        "keys_unavailable" => format!(
-            "the agents of {service} cannot fetch an issuer's keys: see `journalctl -u mesh-agent` on its hosts"
-        ),
-        "authz_unavailable" => {
-            format!("its authorization service fails: see `mesh traffic tap {service}`")
-        }
-        "secret_unavailable" => {
-            format!(
-                "a header rule cannot use its secret: see `mesh service secret list --service {caller}`"
-            )
-        }
-        APPLICATION => format!("check the application's log; see `mesh traffic tap {service}`"),
-        _ => format!("`mesh traffic tap {caller} --to {service}` shows the error"),
+        ("connect", ..) => remedy::check_port(service, request.tap(service, "")),
+        ("protocol", ..) => remedy::match_protocol(service),
+        ("no_endpoint" | "not_hosted", ..) => remedy::see_service(service),
+        ("timeout" | CALLER_GONE, ..) => remedy::see_slow(service),
+        ("keys_unavailable", ..) => remedy::fetch_keys(service),
+        ("authz_unavailable", ..) => remedy::check_authorizer(service),
+        ("secret_unavailable", Some(caller), _) => remedy::list_secrets(caller),
+        (APPLICATION, ..) => remedy::read_log(service, "", request.tap(service, "")),
+        _ => remedy::see_error(request.tap(service, "")),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::ProblemKind;
 use crate::api::TrafficProblem;
+use crate::remedy;
 use crate::rollout::history::selects;
 use crate::rollout::{RolloutPhase, RolloutRecord};
 use crate::state::ClusterState;
@@ -20,11 +21,11 @@ fn problem(state: &ClusterState, record: &RolloutRecord) -> Option<TrafficProble
     match record.phase {
         RolloutPhase::RolledBack => Some(ProblemKind::RolloutRolledBack.problem(
             format!("release {canary} of service {service} was rolled back: {}", record.reason),
-            format!("remove its instances and pools, declare the next release, or run `mesh rollout retry {service}`"),
+            remedy::retire_release(service),
         )),
         RolloutPhase::Progressing if record.is_stalled => Some(ProblemKind::RolloutStalled.problem(
             format!("the rollout of service {service} to {canary} has been overdue at {}% for an hour", record.share()),
-            format!("`mesh rollout status {service}` shows what it waits for; `mesh rollout pause {service}` if that is intended"),
+            remedy::see_rollout(service),
         )),
         RolloutPhase::Progressing | RolloutPhase::Paused | RolloutPhase::Promoted => None,
     }

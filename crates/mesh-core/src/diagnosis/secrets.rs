@@ -6,6 +6,7 @@ use super::ProblemKind;
 use crate::api::TrafficProblem;
 use crate::name::{SecretName, ServiceName};
 use crate::policy::{PolicyObject, Route, Site, SiteMode};
+use crate::remedy;
 use crate::secret::SecretId;
 use crate::state::ClusterState;
 
@@ -53,14 +54,23 @@ pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
                 format!(
                     "a route of {service} uses the secret {name}, which no caller may send to it"
                 ),
-                format!(
-                    "run `mesh service secret set {name} --service CALLER --send-to {service} --file FILE`"
-                ),
+                remedy::share_secret(name, only_caller(state, service), service),
             );
             problems.push(TrafficProblem { service: Some(service.clone()), ..problem });
         }
     }
     problems
+}
+
+/// Returns the service that lists `service` among its upstreams, or `CALLER` unless there is just one.
+fn only_caller<'a>(state: &'a ClusterState, service: &ServiceName) -> &'a str {
+    let calls = |caller: &&ServiceName| {
+        state.instances(caller).any(|it| it.spec.upstreams.contains(service))
+    };
+    match Vec::from_iter(state.services.keys().filter(calls))[..] {
+        [caller] => caller.as_str(),
+        _ => "CALLER",
+    }
 }
 
 /// Returns the secrets that `site` needs its gateway to have.

@@ -7,6 +7,7 @@ use crate::api::{SiteStatus, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::name::{NodeName, SecretName, ServiceName};
 use crate::policy::{Site, SiteMode};
+use crate::remedy::{self, Remedy};
 use crate::secret::{CertificateSummary, SecretId};
 use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
@@ -64,7 +65,7 @@ pub(super) fn problems(state: &ClusterState, site: &Site, now: UnixMillis) -> Ve
     if gateway_nodes(state, &site.gateway).is_empty() {
         problems.push(ProblemKind::SiteNoGateway.problem(
             format!("site {name} is down: no live host runs its gateway {gateway}"),
-            format!("check `mesh node list`, or declare an instance of {gateway} with a `gateway` key and run `mesh service add -f FILE` on its host"),
+            remedy::start_gateway(gateway),
         ));
     }
     for secret in secrets::of_site(site).into_iter().filter(|secret| !is_set(state, site, secret)) {
@@ -76,7 +77,7 @@ pub(super) fn problems(state: &ClusterState, site: &Site, now: UnixMillis) -> Ve
     if let Some(error) = state.secrets().order(site).and_then(|order| order.last_error.as_ref()) {
         problems.push(ProblemKind::SiteOrderFailing.problem(
             format!("the certificate order of site {name} failed: {error}"),
-            format!("fix the cause, then run `mesh gateway site renew {name}` to retry at once"),
+            remedy::retry_order(name),
         ));
     }
     problems.extend(certificate_problem(state, site, now));
@@ -89,7 +90,7 @@ pub(super) fn problems(state: &ClusterState, site: &Site, now: UnixMillis) -> Ve
 /// Reports the services that accept the users of a site or an issuer that was removed.
 pub(super) fn missing_user_sources(state: &MeshState) -> impl Iterator<Item = TrafficProblem> {
     state.missing_user_sources().into_iter().map(|(table, message)| {
-        let fix = format!("change or remove that user source in {}, and apply it", table.origin);
+        let fix = remedy::change_user_source(&table.origin);
         let problem = ProblemKind::MissingUserSource.problem(message, fix);
         TrafficProblem { service: Some(table.service.clone()), ..problem }
     })
@@ -109,10 +110,7 @@ pub(super) fn misread_claims(state: &MeshState) -> impl Iterator<Item = TrafficP
         }
         let problem = ProblemKind::MisreadClaim.problem(
             format!("{} matches a claim that is named {claim:?}, and not a pattern", rule.id),
-            format!(
-                "for a pattern, apply {} again; otherwise put that name in quotes",
-                rule.origin.file
-            ),
+            remedy::quote_claim(&rule.origin.file),
         );
         Some(TrafficProblem { service: Some(rule.id.service.clone()), ..problem })
     })
@@ -139,10 +137,11 @@ fn is_set(state: &ClusterState, site: &Site, secret: &SecretName) -> bool {
     state.secrets().get(&site.gateway, &SecretId::Named(secret.clone())).is_some()
 }
 
-fn set_secret_fix(site: &Site, secret: &SecretName) -> String {
-    let is_certificate = site.mode == SiteMode::Secret(secret.clone());
-    let files = if is_certificate { "CHAIN --file KEY" } else { "FILE" };
-    format!("run `mesh service secret set {secret} --service {} --file {files}`", site.gateway)
+fn set_secret_fix(site: &Site, secret: &SecretName) -> Remedy {
+    match site.mode == SiteMode::Secret(secret.clone()) {
+        true => remedy::set_certificate(secret, &site.gateway),
+        false => remedy::set_secret(secret, &site.gateway),
+    }
 }
 
 fn certificate_problem(
@@ -150,9 +149,7 @@ fn certificate_problem(
 ) -> Option<TrafficProblem> {
     let name = &site.name;
     let fix = match &site.mode {
-        SiteMode::Acme(_) => {
-            format!("wait for the gateway's order, or run `mesh gateway site renew {name}`")
-        }
+        SiteMode::Acme(_) => remedy::await_order(name),
         SiteMode::Secret(secret) if is_set(state, site, secret) => set_secret_fix(site, secret),
         SiteMode::Secret(_) | SiteMode::Passthrough | SiteMode::Plaintext | SiteMode::Tcp(_) => {
             return None;

@@ -3,6 +3,7 @@
 use super::ProblemKind;
 use crate::api::{SourceState, TrafficProblem};
 use crate::policy::Discovery;
+use crate::remedy;
 use crate::state::MeshState;
 use crate::time::UnixMillis;
 
@@ -32,8 +33,7 @@ pub(super) fn problems(mesh: &MeshState, now: UnixMillis) -> impl Iterator<Item 
     mesh.discoveries().filter_map(move |(service, discovery)| {
         let (source, cause) = (&discovery.query.name, source_state(mesh, discovery, now).1?);
         let message = format!("service {service} gets no updates from source {source}: {cause}");
-        let problem =
-            ProblemKind::SourceFailing.problem(message, "see `mesh service sources`".to_owned());
+        let problem = ProblemKind::SourceFailing.problem(message, remedy::see_sources());
         Some(TrafficProblem { service: Some(service.clone()), ..problem })
     })
 }

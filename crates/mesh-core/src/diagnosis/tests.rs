@@ -185,7 +185,7 @@ fn warnings_of_connected_agents_become_problems() {
             agent("back", &AgentWarning::Duplicate.to_string()),
             "duplicate_agent",
             "two agents",
-            "mesh join",
+            "a new node",
         ),
         (
             agent("back", "instance db-1 of service db was rejected: no"),

@@ -3,7 +3,8 @@
 use super::ProblemKind;
 use crate::api::TrafficProblem;
 use crate::name::NodeName;
-use crate::policy::{LimitKey, Mode, PolicyTable, UsageQuota};
+use crate::policy::{LimitKey, Mode, PolicyTable, QuotaUnit, UsageQuota};
+use crate::remedy::{self, Remedy};
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 use crate::usage::{Ledger, Period};
@@ -21,15 +22,18 @@ pub(super) fn quotas(
         .tables::<UsageQuota>()
         .filter(move |it| it.mode == Mode::Enforce && it.key.iter().all(is_shared));
     quotas.filter_map(move |quota| {
-        let most = state
-            .ledger()
-            .used_parts(quota, now)
-            .reduce(f64::max)
-            .filter(|most| *most >= QUOTA_WARNING)?;
+        let most =
+            state.used_parts(quota, now).reduce(f64::max).filter(|most| *most >= QUOTA_WARNING)?;
         let (service, end) = (&quota.service, Period::containing(quota.per, now).end());
+        let amount = match quota.limit.unit {
+            QuotaUnit::Requests => quota.limit.count.div_ceil(10).to_string(),
+            QuotaUnit::Bytes => format!("{}KiB", quota.limit.count.div_ceil(10 << 10)),
+        };
+        // The list shows which caller or route needs it.
+        let keys = String::from_iter(quota.key.iter().map(|key| format!(" --key {key}=VALUE")));
         let problem = ProblemKind::QuotaNearlyUsed.problem(
             format!("{} is {}% used, and renews at {end}", quota.id(), (most * 100.0).floor()),
-            format!("see `mesh service quota list {service}`; raise the quota, or run `mesh service quota grant`"),
+            remedy::raise_quota(service, &quota.name, amount, keys),
         );
         Some(TrafficProblem { service: Some(service.clone()), ..problem })
     })
@@ -44,7 +48,7 @@ pub(super) fn shares(ledger: &Ledger) -> impl Iterator<Item = TrafficProblem> {
                 bytes >> 20,
                 (part * 100.0).floor()
             ),
-            format!("remove the keys that have many values, export the usage, and have an admin run `mesh service purge-usage {service}`"),
+            remedy::purge_usage(service),
         );
         TrafficProblem { service: Some(service.clone()), ..problem }
     })
@@ -53,19 +57,15 @@ pub(super) fn shares(ledger: &Ledger) -> impl Iterator<Item = TrafficProblem> {
 pub(super) fn problems(ledger: &Ledger) -> impl Iterator<Item = TrafficProblem> {
     let faults = ledger.faults.iter().map(|(node, fault)| {
         let message = format!("{node} keeps usage only in memory: {}", fault.message);
-        problem(
-            node,
-            message,
-            format!("free space or repair the disk on {node} before its agent stops"),
-        )
+        problem(node, message, remedy::repair_disk(node))
     });
     faults.chain(ledger.old_agents.keys().map(|node| {
         let message = format!("{node} counts no usage: its agent is too old to meter");
-        problem(node, message, format!("upgrade mesh-agent on {node}"))
+        problem(node, message, remedy::upgrade_agent(node))
     }))
 }
 
-fn problem(node: &NodeName, message: String, fix: String) -> TrafficProblem {
+fn problem(node: &NodeName, message: String, fix: Remedy) -> TrafficProblem {
     TrafficProblem {
         node: Some(node.clone()),
         ..ProblemKind::MeteringFailing.problem(message, fix)

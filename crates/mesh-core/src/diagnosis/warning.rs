@@ -43,6 +43,16 @@ pub enum AgentWarning {
 }
 
 impl AgentWarning {
+    /// The reason for an agent that accepts TCP connections, and then sends nothing.
+    pub const HANDSHAKE_TIMEOUT: &str = "TCP connected, but the TLS handshake timed out";
+    /// The reason for one whose link loses only large packets.
+    pub const LARGE_PACKETS_LOST: &str = "full-size packets on the link got no response";
+
+    /// Returns whether the `reason` for an unreachable agent is `HANDSHAKE_TIMEOUT`.
+    pub(super) fn is_handshake_timeout(reason: &str) -> bool {
+        reason == Self::HANDSHAKE_TIMEOUT
+    }
+
     /// Parses the text of a warning. Returns `None` for free text, such as a service file error.
     pub fn parse(text: &str) -> Option<Self> {
         if let Some(rest) = text.strip_prefix("instance ") {

@@ -45,6 +45,11 @@ impl Latency {
         Self(counts.map(|(bucket, count)| (Self::end(bucket), u64::from(*count))).collect())
     }
 
+    /// Counts one sample of `us` microseconds.
+    pub fn record(&mut self, us: u64) {
+        *self.0.entry(Self::end(Self::bucket(us))).or_default() += 1;
+    }
+
     /// Adds `other`.
     pub fn add(&mut self, other: &Self) {
         for (end, count) in &other.0 {
@@ -53,9 +58,20 @@ impl Latency {
         }
     }
 
+    /// Returns the count of each bucket that is in use.
+    pub(crate) fn counts_mut(&mut self) -> impl Iterator<Item = &mut u64> {
+        self.0.values_mut()
+    }
+
     /// Returns the range in microseconds and the count of each bucket.
     pub(crate) fn buckets(&self) -> impl Iterator<Item = (std::ops::Range<u64>, u64)> {
         self.0.iter().map(|(end, count)| (Self::begin(*end).into()..(*end).into(), *count))
+    }
+
+    /// Returns the number of samples in the buckets that begin at or above `us` microseconds.
+    pub fn at_least(&self, us: u64) -> u64 {
+        let slow = self.buckets().filter(|(range, _)| range.start >= us);
+        slow.fold(0, |sum, (_, count)| sum.saturating_add(count))
     }
 
     /// Returns the number of samples.

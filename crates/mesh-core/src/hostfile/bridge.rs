@@ -2,9 +2,9 @@
 
 use super::{Bridge, UpstreamFile};
 use crate::intercept::Net;
-use crate::tomltext::{Keys, TomlReader, Value};
+use crate::tomltext::{Keys, Table, TomlReader, Value};
 
-const BRIDGE: Keys = Keys { known: &["interface", "source"], reserved: &[] };
+const BRIDGE: Keys = Keys { known: &["interface", "source", "static"], reserved: &[] };
 pub(super) const BRIDGE_TEXT: &str = "{ interface = \"br-shop\", source = \"172.18.0.0/24\" }";
 
 /// `IFNAMSIZ` without the terminating NUL. The kernel would truncate a longer name.
@@ -28,6 +28,12 @@ pub(super) fn bridge(
         reader.missing(value.span(), message.to_owned());
     }
     Some(Bridge { interface: interface?, source: source? })
+}
+
+/// Parses `static` in the `bridge` of an instance's `table`.
+pub(super) fn is_static(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> bool {
+    let bridge = table.get("bridge").and_then(|value| value.get_ref().as_table());
+    bridge.and_then(|keys| reader.boolean("static", keys.get("static")?)).unwrap_or(false)
 }
 
 fn interface(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<String> {

@@ -45,6 +45,7 @@ pub(super) fn check_options(
     };
     let statuses = [("passing", true), ("critical", false)];
     CheckOptions {
+        network: None,
         address: table.get("address").and_then(|v| address(reader, v)),
         method: table
             .get("method")

@@ -1,14 +1,17 @@
-//! Parses the keys of an instance that Consul's HTTP API uses: `tags`, `export_key` and `consul`.
+//! Parses the keys of an instance that Consul's HTTP API uses: `tags`, `export_key`, `consul_tokens`,
+//! `container` and `consul`.
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IntoDeserializer};
 
-use crate::catalog::ConsulService;
+use super::ContainerOptions;
+use crate::catalog::{ConsulService, KeyHash};
 use crate::consul::labels;
 use crate::limits::META_KEYS_MAX;
 use crate::tomltext::{Keys, Meta, Table, TomlReader};
 
 const TAGS_MAX: usize = 1024;
+const TOKENS_MAX: usize = 64;
 const SERVICE: Keys = Keys {
     known: &[
         "id",
@@ -90,6 +93,22 @@ pub(super) fn export_key(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> 
         reader.reject_keys(table, &["export_key"], "with calls_as");
     }
     is_enabled
+}
+
+pub(super) fn tokens(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Vec<KeyHash> {
+    let (key, expected) = ("consul_tokens", "SHA-256 hashes of tokens, as sha256sum prints them");
+    let items = table.get(key).and_then(|value| reader.array(key, value, expected, TOKENS_MAX));
+    items.unwrap_or_default().iter().filter_map(|item| reader.parsed(key, item, expected)).collect()
+}
+
+/// Parses `container`, with which the agent stores what a container has registered.
+pub(super) fn container(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>,
+) -> Option<ContainerOptions> {
+    let expected = "a key that the agent has written; to add a container, give it a label";
+    let is_key = |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.".contains(&b));
+    let key = reader.string_if("container", table.get("container")?, expected, is_key)?;
+    Some(ContainerOptions { network: Some(key), ..ContainerOptions::default() })
 }
 
 #[cfg(test)]

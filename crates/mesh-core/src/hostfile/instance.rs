@@ -40,8 +40,11 @@ const INSTANCE: Keys = Keys {
         "export_key",
         "ports",
         "member_ports",
+        "direct_ports",
         "socket",
         "consul",
+        "consul_tokens",
+        "container",
     ],
     reserved: &["drain", "protocol"],
 };
@@ -126,13 +129,16 @@ fn instance(
         gateway_options: gateway::read_options(reader, table),
         checks: check_options,
         export_key: super::consul::export_key(reader, table),
+        consul_tokens: super::consul::tokens(reader, table),
+        container: super::consul::container(reader, table),
+        has_static_bridge: super::bridge::is_static(reader, table),
         ..InstanceOptions::default()
     };
     options.attributes.consul = consul;
     options.attributes.egress_gateway = options.gateway_options.egress;
     listening::read(reader, table, (port.unwrap_or(0), &checks), &mut options);
     if let Some(value) =
-        table.get("gateway").filter(|_| options.attributes.further_ports().count() > 0)
+        table.get("gateway").filter(|_| options.attributes.all_ports().next().is_some())
     {
         reader
             .error(value.span(), "a gateway has no ports or member_ports: remove them".to_owned());
@@ -178,8 +184,11 @@ fn validate_client_only(
         is_listed && (matches!(key, "address" | "weight") || key == "check" && !probes_own_port)
     };
     let needs_port = PORT_KEYS.into_iter().find(|key| table.get(key).is_some() && !is_shown(key));
-    let can_call =
-        is_listed || has_selector(table) || file.upstreams.iter().any(|one| one.listen.is_some());
+    let can_call = is_listed
+        || !options.consul_tokens.is_empty()
+        || options.container.is_some()
+        || has_selector(table)
+        || file.upstreams.iter().any(|one| one.listen.is_some());
     let hint = match needs_port.or(scrapes_own_port.then_some("metrics")) {
         Some(key) => format!("{key} needs a port; remove it if the instance only makes calls"),
         None if can_call => return,

@@ -1,12 +1,13 @@
-//! Parses the keys that say where an instance listens besides its port: `ports`, `member_ports` and
-//! `socket`.
+//! Parses the keys that say where an instance listens besides its port: `ports`, `member_ports`,
+//! `direct_ports` and `socket`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::{CheckFile, CheckKind, InstanceOptions};
 use crate::catalog::InstanceAttributes;
-use crate::tomltext::{Table, TomlReader, Value, list, string};
+use crate::intercept::{Ports, read_ports};
+use crate::tomltext::{Table, TomlReader, list, string};
 
 /// The port of an instance that has a `socket` and names none.
 pub(super) const SOCKET_PORT: u16 = 80;
@@ -23,9 +24,12 @@ pub(super) fn read(
     options: &mut InstanceOptions,
 ) {
     let mut used = BTreeSet::from([port]);
-    let mut ports = |key| table.get(key).map(|value| ports(reader, key, value, &mut used));
-    options.attributes.ports = ports("ports").unwrap_or_default();
-    options.attributes.member_ports = ports("member_ports").unwrap_or_default();
+    let attributes = &mut options.attributes;
+    (attributes.ports, attributes.port_ranges) = ports(reader, table, "ports", &mut used);
+    (attributes.member_ports, attributes.member_port_ranges) =
+        ports(reader, table, "member_ports", &mut used);
+    // A port may take TCP through the mesh, and UDP directly.
+    ports(reader, table, "direct_ports", &mut options.direct_ports);
     let Some(value) = table.get("socket") else { return };
     let expected = "an absolute path of at most 107 bytes, such as \"/run/gunicorn.sock\"";
     let is_path = |text: &str| {
@@ -46,37 +50,65 @@ pub(super) fn read(
     }
 }
 
+/// Returns the single ports and the ranges under `key`, and adds all their ports to `used`.
 fn ports(
-    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>, used: &mut BTreeSet<u16>,
-) -> BTreeSet<u16> {
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, key: &str, used: &mut BTreeSet<u16>,
+) -> (BTreeSet<u16>, BTreeSet<(u16, u16)>) {
     let (expected, max) =
-        ("a list of ports such as [4369, 25672]", InstanceAttributes::PORTS_MAX / 2);
-    let mut ports = BTreeSet::new();
-    for item in reader.array(key, value, expected, max).unwrap_or_default() {
-        let port = reader.integer(key, item, 1..=u32::from(u16::MAX));
-        let Some(port) = port.and_then(|port| u16::try_from(port).ok()) else { continue };
-        if !used.insert(port) {
+        ("a list of ports such as [4369, \"40000-40999\"]", InstanceAttributes::PORTS_MAX / 2);
+    let (mut ports, mut ranges) = (BTreeSet::new(), BTreeSet::new());
+    let items = table.get(key).and_then(|value| reader.array(key, value, expected, max));
+    for item in items.unwrap_or_default() {
+        let Some(range) = read_ports(reader, key, item) else { continue };
+        if let Some(port) = range.iter().find(|port| !used.insert(*port)) {
             let message = format!(
                 "port {port} is given twice, expected in one of port, ports and member_ports"
             );
             reader.error(item.span(), message);
+        } else if used.len() > InstanceAttributes::RANGE_PORTS_MAX {
+            let max = InstanceAttributes::RANGE_PORTS_MAX;
+            let message = format!(
+                "the instance has more than {max} ports: let the application use a smaller range"
+            );
+            reader.error(item.span(), message);
         }
-        ports.insert(port);
+        match (range.first(), range.last()) {
+            (first, last) if first == last => ports.insert(first),
+            range => ranges.insert(range),
+        };
     }
-    ports
+    (ports, ranges)
 }
 
 /// Returns the lines of the keys that `options` sets.
 pub(super) fn print(options: &InstanceOptions) -> impl Iterator<Item = String> {
-    let InstanceAttributes { ports, member_ports, unix_socket: _, consul: _, egress_gateway: _ } =
-        &options.attributes;
-    let ports = [("ports", ports), ("member_ports", member_ports)].into_iter();
-    let ports = ports.filter(|(_, ports)| !ports.is_empty());
+    let InstanceAttributes {
+        ports,
+        member_ports,
+        port_ranges,
+        member_port_ranges,
+        unix_socket: _,
+        consul: _,
+        egress_gateway: _,
+        container: _,
+    } = &options.attributes;
+    let all = |ports: &BTreeSet<u16>, ranges: &BTreeSet<(u16, u16)>| {
+        let ranges = ranges.iter().filter_map(|(first, last)| Ports::range(*first, *last));
+        Vec::from_iter(ports.iter().filter_map(|port| Ports::one(*port)).chain(ranges))
+    };
+    let ports = [
+        ("ports", all(ports, port_ranges)),
+        ("member_ports", all(member_ports, member_port_ranges)),
+        ("direct_ports", Ports::merged(&all(&options.direct_ports, &BTreeSet::new()))),
+    ];
+    let ports = ports.into_iter().filter(|(_, ports)| !ports.is_empty());
+    let item = |ports: &Ports| match ports.first() == ports.last() {
+        true => ports.to_string(),
+        false => string(&ports.to_string()),
+    };
     let socket =
         options.socket.iter().map(|path| format!("socket = {}", string(&path.to_string_lossy())));
-    ports
-        .map(|(key, ports)| format!("{key} = {}", list(ports.iter().map(u16::to_string))))
-        .chain(socket)
+    ports.map(move |(key, ports)| format!("{key} = {}", list(ports.iter().map(item)))).chain(socket)
 }
 
 #[cfg(test)]
@@ -96,6 +128,11 @@ mod tests {
     fn further_ports_and_sockets_round_trip() {
         let options = parse("port = 1\nports = [2]\nmember_ports = [4, 3]").unwrap().options;
         assert_eq!(Vec::from_iter(options.attributes.further_ports()), [2, 3, 4]);
+        let keys = "port = 1\nports = [\"5-7\", \"2\"]\nmember_ports = [\"8-9\"]\ndirect_ports = [\"1-300\"]";
+        let super::InstanceOptions { attributes, direct_ports, .. } = parse(keys).unwrap().options;
+        assert_eq!(Vec::from_iter(attributes.all_ports()), [2, 5, 6, 7, 8, 9]);
+        assert!(attributes.has_member_port(9) && !attributes.has_member_port(7));
+        assert_eq!(direct_ports.len(), 300);
         let checks = "check = [{ tcp = true }, { tcp = true, port = 9 }, { ttl = \"9s\" }]";
         let instance = parse(&format!("socket = \"/run/a.sock\"\n{checks}")).unwrap();
         assert_eq!((instance.file.port, instance.options.attributes.unix_socket), (80, true));
@@ -110,6 +147,9 @@ mod tests {
             ("port = 1\nports = [1]", "port 1 is given twice"),
             ("port = 1\nports = [2]\nmember_ports = [2]", "port 2 is given twice"),
             ("port = 1\nmember_ports = [0]", "expected"),
+            ("port = 5\nports = [\"2-9\"]", "port 5 is given twice"),
+            ("port = 1\nports = [\"9-2\"]", "expected"),
+            ("port = 1\nports = [\"2-60000\"]", "more than 16384 ports"),
             ("user = \"a\"\nmember_ports = [2]", "member_ports needs a port"),
             ("socket = \"a.sock\"", "an absolute path"),
             (&long, "at most 107 bytes"),

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{GatewayListeners, GatewayOptions, InstanceFile, Pool};
-use crate::catalog::InstanceAttributes;
+use crate::catalog::{InstanceAttributes, KeyHash};
+use crate::hash::fnv1a;
 use crate::intercept::Net;
 use crate::name::{InstanceId, ServiceName};
 
@@ -29,6 +30,8 @@ pub struct InstanceDefinition {
 pub struct InstanceOptions {
     /// Whether clients outside the mesh are meant to reach the instance's port directly.
     pub public: bool,
+    /// The TCP and UDP ports on which the service is meant to be reached without the mesh.
+    pub direct_ports: std::collections::BTreeSet<u16>,
     /// Whether the instance's processes may read the service's private key from Consul's API.
     pub export_key: bool,
     /// The service that the instance's processes call as, if it is not the instance's own.
@@ -52,6 +55,37 @@ pub struct InstanceOptions {
     /// The registration through Consul's API that the instance is, or that has taken it over. Only
     /// the agent sets it.
     pub registration: Option<Arc<InstanceDefinition>>,
+    /// The container that the instance runs in.
+    pub container: Option<ContainerOptions>,
+    /// Whether the containers in the `source` of `bridge` have fixed addresses.
+    pub has_static_bridge: bool,
+    /// The SHA-256 hashes of the tokens with which other machines use Consul's API as this service.
+    pub consul_tokens: Vec<KeyHash>,
+}
+
+impl InstanceOptions {
+    /// Returns the key of the container network in which the instance listens.
+    pub fn network(&self) -> Option<&str> {
+        self.container.as_ref()?.network.as_deref()
+    }
+
+    /// Returns the number under which requests to the instance on `port` are counted while it drains.
+    /// Containers of one service have the same port, so theirs is a hash.
+    pub fn counted_port(&self, port: u16) -> u16 {
+        self.network().map_or(port, |key| (fnv1a(key.as_bytes()) as u16).max(1))
+    }
+}
+
+/// What the agent knows of an instance's container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ContainerOptions {
+    /// The key of its network namespace, or `None` on the host's network.
+    pub network: Option<String>,
+    /// Why its platform does not consider it ready.
+    pub unready: Option<String>,
+    /// Whether it is being stopped, or has just ended.
+    pub is_stopping: bool,
 }
 
 /// `bridge`: the connections that are identified as an instance's containers.
@@ -75,6 +109,8 @@ pub struct CheckOptions {
     pub tls: bool,
     /// The instance's Unix socket, unless the check has a port of its own.
     pub socket: Option<PathBuf>,
+    /// The key of the container network in which to connect.
+    pub network: Option<String>,
     /// The address to probe instead of the instance's.
     pub address: Option<IpAddr>,
     /// The method of an `http` check, if it is not GET.

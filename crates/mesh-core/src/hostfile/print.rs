@@ -87,6 +87,11 @@ fn print_options(lines: &mut Vec<String>, options: &InstanceOptions) {
         lines.push("export_key = true".to_owned());
     }
     lines.extend(options.attributes.consul.as_ref().and_then(consul::print));
+    if !options.consul_tokens.is_empty() {
+        let hashes = options.consul_tokens.iter().map(|hash| string(&hash.to_string()));
+        lines.push(format!("consul_tokens = {}", list(hashes)));
+    }
+    lines.extend(options.network().map(|key| format!("container = {}", string(key))));
     if options.public {
         lines.push("public = true".to_owned());
     }
@@ -95,7 +100,9 @@ fn print_options(lines: &mut Vec<String>, options: &InstanceOptions) {
     }
     if let Some(bridge) = &options.bridge {
         let (interface, source) = (string(&bridge.interface), string(&bridge.source.to_string()));
-        lines.push(format!("bridge = {}", inline([("interface", interface), ("source", source)])));
+        let is_static = options.has_static_bridge.then(|| ("static", "true".to_owned()));
+        let keys = [("interface", interface), ("source", source)].into_iter().chain(is_static);
+        lines.push(format!("bridge = {}", inline(keys)));
     }
 }
 

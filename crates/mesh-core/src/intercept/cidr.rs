@@ -43,6 +43,16 @@ impl Net {
     /// The range of service virtual IPs: 127.64.0.0/10. Its last address is never assigned.
     pub const NAMES: Self = Self(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 64, 0, 0), 10)));
 
+    /// The aliases of virtual IPs, which differ only in the first byte. Unlike a loopback address, an
+    /// alias leaves a container that is not in the mesh.
+    pub const ALIASES: Self =
+        Self(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(240, 64, 0, 0), 10)));
+
+    /// Returns whether the network has only one address.
+    pub fn is_one_address(&self) -> bool {
+        self.0.prefix_len() == self.0.max_prefix_len()
+    }
+
     /// Returns whether the network contains `address`. An IPv6 network never contains an IPv4
     /// address.
     pub fn contains(&self, address: IpAddr) -> bool {
@@ -173,7 +183,7 @@ impl Ports {
     }
 
     /// Creates an inclusive range, or returns `None` if it is empty or starts at 0.
-    pub(super) fn range(first: u16, last: u16) -> Option<Self> {
+    pub(crate) fn range(first: u16, last: u16) -> Option<Self> {
         (first != 0 && first <= last).then_some(Self { first, last })
     }
 
@@ -182,13 +192,18 @@ impl Ports {
         self.first
     }
 
+    /// Returns the last port.
+    pub fn last(&self) -> u16 {
+        self.last
+    }
+
     /// Iterates over the ports.
     pub fn iter(&self) -> impl Iterator<Item = u16> + use<> {
         self.first..=self.last
     }
 
     /// Sorts `ports` and merges overlapping and adjacent ranges.
-    pub(super) fn merged(ports: &[Self]) -> Vec<Self> {
+    pub(crate) fn merged(ports: &[Self]) -> Vec<Self> {
         let mut all = ports.to_vec();
         all.sort();
         let mut merged: Vec<Self> = Vec::new();

@@ -4,8 +4,8 @@
 //! own, on which nothing listens, and the table rewrites both ends of that connection. Without the
 //! table, the connection is refused, so an application never sees a wrong address.
 //!
-//! **Members that are down.** A connection to one is refused before the agent can accept it. Entries
-//! expire unless the agent renews them.
+//! **Refused addresses.** Only the processes of earlier releases use these sets, while they outlive an
+//! upgrade. Entries expire unless they are renewed.
 //!
 //! The requests are typed, and the rules affect only the agent's own connections and those that end
 //! on loopback, so the privileged helper need not trust the agent.

@@ -7,7 +7,7 @@ use std::fmt::Display;
 
 use super::forwarding::{BEFORE_NAT, with_forwarding_rules};
 use super::rules::{CallerMatch, Rule};
-use super::{Net, Plaintext, Ports, SSH_PORT, ServicePort, Table};
+use super::{Net, Plaintext, Ports, SSH_PORT, Table};
 use crate::hash::fnv1a;
 use crate::unit::UnitPath;
 
@@ -108,10 +108,16 @@ impl Table {
         }));
         let audited =
             self.doors().filter(|(_, service_port)| service_port.mode == Plaintext::Audit);
-        lines.extend(audited.map(|(port, ServicePort { service, .. })| {
-            let log_prefix = format!("mesh: {service} called in plain: ");
-            format!("tcp dport {port} limit rate 10/minute log prefix \"{log_prefix}\"")
-        }));
+        let audited = Vec::from_iter(audited);
+        for run in audited.chunk_by(|a, b| a.0 + 1 == b.0 && a.1 == b.1) {
+            let (Some((first, door)), Some((last, _))) = (run.first(), run.last()) else {
+                continue;
+            };
+            let log_prefix = format!("mesh: {} called in plain: ", door.service);
+            lines.extend(Ports::range(*first, *last).map(|ports| {
+                format!("tcp dport {ports} limit rate 10/minute log prefix \"{log_prefix}\"")
+            }));
+        }
         if let Some(ports) = ports_with_mode(Some(Plaintext::Strict)) {
             lines.push(format!("tcp dport {ports} reject with tcp reset"));
         }
@@ -123,7 +129,8 @@ impl Table {
 /// `agent_ports`. With `None`, the script only deletes it.
 ///
 /// The agent then needs no listeners on virtual IPs, which would conflict with programs that listen
-/// on all addresses.
+/// on all addresses. An alias that comes from a container goes to the port after `agent_ports`, which is
+/// open only on declared bridges, and it never reaches any other program.
 pub fn virtual_ip_script(agent_ports: Option<Ports>) -> String {
     let removal = format!("table {VIRTUAL_IP_TABLE}\ndelete table {VIRTUAL_IP_TABLE}\n");
     let Some(agent_ports) = agent_ports else { return removal };
@@ -131,10 +138,25 @@ pub fn virtual_ip_script(agent_ports: Option<Ports>) -> String {
         format!("type nat hook output priority {BEFORE_NAT}; policy accept;"),
         format!("{NOT_SYN} return"),
         format!("ip daddr {} tcp dport != {SSH_PORT} redirect to :{agent_ports}", Net::NAMES),
+        format!("ip daddr {} tcp dport != {SSH_PORT} redirect to :{agent_ports}", Net::ALIASES),
     ];
-    let outbound = chain("outbound", &redirect);
-    let arriving = chain("arriving", &agent_input_chain(agent_ports));
-    format!("{removal}table {VIRTUAL_IP_TABLE} {{\n{outbound}{arriving}}}\n")
+    let mut bridged =
+        vec![format!("type nat hook prerouting priority {BEFORE_NAT}; policy accept;")];
+    bridged.extend(
+        bridge_port(agent_ports.first())
+            .map(|port| format!("ip daddr {} meta l4proto tcp redirect to :{port}", Net::ALIASES)),
+    );
+    let mut arriving = agent_input_chain(agent_ports);
+    arriving.insert(1, format!("ip daddr {} meta l4proto {{ tcp, udp }} reject", Net::ALIASES));
+    let chains =
+        [chain("outbound", &redirect), chain("bridged", &bridged), chain("arriving", &arriving)];
+    format!("{removal}table {VIRTUAL_IP_TABLE} {{\n{}}}\n", chains.concat())
+}
+
+/// Returns the port on which the agent accepts redirected connections from bridges, if its `intercept`
+/// port is `first`.
+pub fn bridge_port(first: u16) -> Option<u16> {
+    first.checked_add(super::PORTS)
 }
 
 /// Returns the chain that protects the agent's ports. The agent identifies a caller by its source

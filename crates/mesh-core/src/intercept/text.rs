@@ -106,7 +106,8 @@ fn net(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<Net>
     reader.parsed(key, value, NET_TEXT)
 }
 
-fn ports(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<Ports> {
+/// Reads a port, or a range in a string.
+pub(crate) fn ports(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<Ports> {
     if let DeValue::String(_) = value.get_ref() {
         return reader.parsed(key, value, PORT_TEXT);
     }

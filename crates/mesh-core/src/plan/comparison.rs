@@ -8,6 +8,7 @@ use super::widening::{self, ServiceSettings};
 use crate::api::RecordCoverage;
 use crate::compile::{self, EdgeIndex, Touched};
 use crate::name::{NodeName, ServiceName};
+use crate::peering::PeerStore;
 use crate::policy::{ObjectChange, Origin, Site};
 use crate::recording::{DecisionStage, History, PolicyWatch, RecordTarget};
 use crate::resource::{ServiceAccess, ServiceRoutes};
@@ -41,6 +42,11 @@ pub(super) struct ChangedDecision {
 impl PolicyComparison {
     /// Compares the policy of `before` with that of `after`.
     pub fn new(before: MeshState, after: MeshState) -> Self {
+        Self::with_peers(before, after, &PeerStore::default())
+    }
+
+    /// Like `new`, for a mesh that has `peers`.
+    pub fn with_peers(before: MeshState, after: MeshState, peers: &PeerStore) -> Self {
         let touched = match compile::touched(&before, &after) {
             Touched::Services(services) => services,
             Touched::All => {
@@ -49,7 +55,12 @@ impl PolicyComparison {
         };
         let (old_sites, new_sites) = (EdgeIndex::new(&before), EdgeIndex::new(&after));
         let (decisions, services, not_replayed, reviewed) = Default::default();
-        let (before, after) = (before.into(), after.into());
+        let [before, after] = [before, after].map(|core| {
+            let mut state = ClusterState::from(core);
+            state.extensions.peers = peers.clone();
+            state.extensions.peers.own_name = state.own_member_name().cloned();
+            state
+        });
         let mut comparison = Self { before, after, decisions, services, not_replayed, reviewed };
         for service in &touched {
             comparison.compare_service(service, (&old_sites, &new_sites));
@@ -133,14 +144,20 @@ impl PolicyComparison {
         );
         let is_same = (&old_access, &old, &old_options, &old_subsets)
             == (&new_access, &new, &new_options, &new_subsets);
-        if is_same && setting.is_none() {
+        let peers = |state: &ClusterState| {
+            let vouching = Vec::from_iter(state.vouching_peers(service).cloned());
+            (state.standbys_of(service), vouching)
+        };
+        if is_same && setting.is_none() && peers(before) == peers(after) {
             return None;
         }
         let access = (Decider::for_access(before, service)?, Decider::for_access(after, service)?);
         let routes = (Decider::for_routes(before, service)?, Decider::for_routes(after, service)?);
         self.services.insert(service.clone());
-        self.add(service, DecisionStage::Access, access, setting);
-        self.add(service, DecisionStage::Route, routes, None);
+        // The calls of an import are on record only where they are routed.
+        let is_import = old_options.import.is_some();
+        self.add(service, DecisionStage::Access, access, setting.filter(|_| !is_import));
+        self.add(service, DecisionStage::Route, routes, setting.filter(|_| is_import));
         Some(())
     }
 

@@ -33,6 +33,8 @@ pub(super) struct Decider {
 pub(super) struct Effect {
     pub(super) action: Action,
     pub(super) description: String,
+    /// How long one attempt may take, or 0.
+    pub(super) timeout_ms: u64,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +67,7 @@ pub(super) struct CallerDecider<'a> {
     default: &'a Effect,
 }
 
-const WHOLE_SHARE: u64 = 1_000_000;
+pub(super) const WHOLE_SHARE: u64 = 1_000_000;
 
 impl Decider {
     pub(super) fn for_access(state: &ClusterState, service: &ServiceName) -> Option<Self> {
@@ -112,7 +114,8 @@ impl Decider {
         let default = default.map(|service| {
             let backends = vec![(service.clone(), None, WHOLE_SHARE)];
             let action = Action::Route(Box::new(Forwarding { backends, ..Forwarding::default() }));
-            Effect::new(action, format!("sent to {service}"))
+            let timeout_ms = routes.resilience.per_try_timeout_ms.unwrap_or(routes.timeout_ms);
+            Effect { timeout_ms, ..Effect::new(action, format!("sent to {service}")) }
         });
         Self {
             matchers: Matchers::for_routes(
@@ -184,7 +187,7 @@ impl Decider {
     }
 
     /// Returns the services that requests are sent to, each of which has its own access rules.
-    fn destinations(&self) -> BTreeSet<&ServiceName> {
+    pub(super) fn destinations(&self) -> BTreeSet<&ServiceName> {
         let actions = self.enforced().map(|(_, action)| action).chain([&self.default.action]);
         let backends = actions.flat_map(|action| match action {
             Action::Route(route) => route.backends.as_slice(),
@@ -233,7 +236,7 @@ impl Action {
 
 impl Effect {
     fn new(action: Action, description: impl Into<String>) -> Self {
-        Self { action, description: description.into() }
+        Self { action, description: description.into(), timeout_ms: 0 }
     }
 
     fn rejected() -> Self {
@@ -252,7 +255,8 @@ impl Effect {
         let rewritten = if rewrites { route.matches.path.clone() } else { PathMatch::Any };
         let forwarding = Forwarding { backends, actions, rewritten };
         let description = forwarding.describe(route.index);
-        Self::new(Action::Route(Box::new(forwarding)), description)
+        let timeout_ms = route.resilience.per_try_timeout_ms.unwrap_or(route.timeout_ms);
+        Self { action: Action::Route(Box::new(forwarding)), description, timeout_ms }
     }
 }
 
@@ -288,6 +292,7 @@ impl Forwarding {
 pub(super) fn options(state: &ClusterState, service: &ServiceName) -> ProxyOptions {
     let mut all = state.view().options_or_default(service).clone();
     state.view().access_options(service).move_access_part(&mut all);
+    all.trusted_proxies = state.trusted_proxies(service);
     all.egress = state.egress(service).cloned().map(Box::new);
     all
 }

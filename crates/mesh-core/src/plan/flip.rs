@@ -71,7 +71,7 @@ pub(super) fn compare(
 
 /// Returns the pairs of effects that one request can have. A condition that both policies have is
 /// undecided in the same way for both.
-fn possible_pairs<'a>(
+pub(super) fn possible_pairs<'a>(
     before: &[Branch<'a>], after: &[Branch<'a>],
 ) -> Vec<(&'a Effect, &'a Effect)> {
     let mut pairs = Vec::new();
@@ -162,13 +162,20 @@ impl<'a> Destinations<'a> {
             let endpoints = compile::endpoints(self.state, service).endpoints;
             endpoints.iter().any(|one| subset.is_none_or(|subset| one.subsets.contains(subset)))
                 || self.state.import(service).is_some()
+                || endpoints.is_empty()
+                    && self.state.counterparts(service).iter().any(|to| {
+                        let mut all = self.state.imported_endpoints(to).iter();
+                        self.state.standbys_of(service).contains(to)
+                            && all
+                                .any(|one| subset.is_none_or(|subset| one.subsets.contains(subset)))
+                    })
                 || self.state.routes(service).is_some_and(|to| to.outside.is_some())
         })
     }
 }
 
 /// Returns `kind` as the destination of `route` receives it.
-fn forwarded(route: &Forwarding, kind: &RequestKind) -> RequestKind {
+pub(super) fn forwarded(route: &Forwarding, kind: &RequestKind) -> RequestKind {
     let rewrite = route.actions.rewrite.as_ref().filter(|_| !kind.is_connection());
     let Some(mut path) = rewrite.and_then(|to| to.splice(&route.rewritten, &kind.path)) else {
         return kind.clone();

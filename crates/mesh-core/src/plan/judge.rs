@@ -47,6 +47,17 @@ pub(super) fn timeout(traffic: &Traffic, limit_ms: u64, tolerated: f64) -> Judge
         .then(|| (verdict, format!("{count} of the last hour's {all} requests took {how} {limit}")))
 }
 
+/// Judges a limit on request bodies. Only their sums are measured.
+pub(super) fn body_size(traffic: &Traffic, limit: Option<u64>) -> Judgement {
+    let is_far_below = traffic.calls > 0 && Some(traffic.body_bytes_max.saturating_mul(4)) < limit;
+    unknown("the size of single bodies is not measured").filter(|_| !is_far_below)
+}
+
+/// Puts `effect` before the reason of `judgement`.
+pub(super) fn with_effect(effect: &str, judgement: Judgement) -> Judgement {
+    judgement.map(|(verdict, reason)| (verdict, format!("{effect}: {reason}")))
+}
+
 /// Judges a limit on the requests in flight.
 pub(super) fn concurrency(traffic: &Traffic, limit: u32) -> Judgement {
     if traffic.has_streams {

@@ -1,9 +1,10 @@
 //! Sums up what is known about some of a service's requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::api::RecordCoverage;
+use crate::evidence::{AttemptOutcome, InstanceSamples, Sample};
 use crate::flow::{Class, FlowKey, Flows, Latency, Outcome, Sums};
 use crate::name::ServiceName;
 use crate::policy::{Method, PathMatch};
@@ -12,6 +13,9 @@ use crate::state::ClusterState;
 
 /// The characters with which the variable part of a recorded path, or of a flow's, can begin.
 const VARIABLE: [char; 11] = ['*', '{', '[', '(', '.', '+', '?', '^', '$', '|', '\\'];
+
+/// The methods that may be repeated (RFC 9110 /// The evidence by which9.2.2).
+const IDEMPOTENT: [&str; 6] = ["GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"];
 
 /// The evidence by which settings are judged.
 #[derive(Debug)]
@@ -22,6 +26,7 @@ pub struct Observations<'a> {
     pub(super) history: &'a History,
     /// By destination, each flow with its slot.
     flows: BTreeMap<&'a str, Vec<(Slot, &'a FlowKey, &'a Sums)>>,
+    pub(super) instances: InstanceSamples,
 }
 
 /// The length in seconds and the position of a time slot.
@@ -42,6 +47,8 @@ pub(super) struct Requests<'a> {
     pub(super) other_paths: Vec<&'a PathMatch>,
     /// Whether their destinations see other paths.
     pub(super) is_rewritten: bool,
+    /// Whether only those count that must not be repeated.
+    pub(super) is_unsafe: bool,
 }
 
 pub(super) type Shape<'a> = (&'a [Method], &'a PathMatch);
@@ -58,6 +65,9 @@ pub(super) struct Traffic {
     pub(super) bytes: u64,
     /// Whether there are connections or upgrades, whose duration is not measured.
     pub(super) has_streams: bool,
+    pub(super) has_upgrades: bool,
+    /// No request body was larger.
+    pub(super) body_bytes_max: u64,
     /// Of the requests that succeeded.
     pub(super) latency: Latency,
     /// The same traffic at two resolutions.
@@ -77,7 +87,45 @@ impl<'a> Observations<'a> {
 
     /// Creates observations without flows.
     pub fn new(live: &'a ClusterState, history: &'a History, coverage: &'a RecordCoverage) -> Self {
-        Self { live, coverage, history, flows: BTreeMap::new() }
+        Self { live, coverage, history, flows: BTreeMap::new(), instances: InstanceSamples::new() }
+    }
+
+    /// Adds what callers have observed of each instance.
+    #[must_use]
+    pub fn with_instances(self, instances: InstanceSamples) -> Self {
+        Self { instances, ..self }
+    }
+
+    /// Returns the services that have called `service` in the last hour.
+    pub(super) fn callers_of(&self, service: &ServiceName) -> BTreeSet<ServiceName> {
+        self.last_hour(service).filter_map(|(key, _)| key.src.parse().ok()).collect()
+    }
+
+    /// Returns how `service` has responded in the last hour, by method, path template and caller.
+    pub(super) fn responses(&self, service: &ServiceName) -> BTreeMap<[String; 3], Sample> {
+        let mut all = BTreeMap::<_, Sample>::new();
+        for (key, sums) in self.last_hour(service) {
+            let (outcome, bad) = match (key.outcome(), key.class) {
+                (Outcome::Failed, _) => (AttemptOutcome::ServerError, sums.calls),
+                (_, Class::Redirect) => (AttemptOutcome::Redirect, sums.calls),
+                (_, Class::Client) => (AttemptOutcome::ClientError, sums.calls),
+                (_, _) => (AttemptOutcome::ServerError, sums.failed.min(sums.calls)),
+            };
+            let sample =
+                all.entry([&key.method, &key.template, &key.src].map(String::clone)).or_default();
+            sample.record((outcome, 0), bad);
+            sample.count = sample.count.saturating_add(sums.calls - bad);
+            sample.time.add(&sums.latency);
+        }
+        all
+    }
+
+    fn last_hour(&self, service: &ServiceName) -> impl Iterator<Item = (&FlowKey, &Sums)> {
+        let flows = self.flows.get(service.as_str()).into_iter().flatten();
+        let passed = flows.filter(|(slot, key, _)| {
+            slot.0 == Self::MINUTE && matches!(key.outcome(), Outcome::Done | Outcome::Failed)
+        });
+        passed.map(|(_, key, sums)| (*key, *sums))
     }
 
     /// Adds the flows of the last hour by minute, and of the last minutes by ten seconds.
@@ -132,7 +180,15 @@ impl<'a> Requests<'a> {
     /// Selects all requests of `target` to `services`.
     pub(super) fn all(target: RecordTarget, services: Vec<&'a ServiceName>) -> Self {
         let (shapes, other_paths) = (vec![Vec::new()], Vec::new());
-        Self { target, services, caller: None, shapes, other_paths, is_rewritten: false }
+        Self {
+            target,
+            services,
+            caller: None,
+            shapes,
+            other_paths,
+            is_rewritten: false,
+            is_unsafe: false,
+        }
     }
 
     fn may_include(&self, method: &str, path: &str) -> bool {
@@ -142,6 +198,7 @@ impl<'a> Requests<'a> {
                 && matches_template(matcher, path) != Some(false)
         };
         self.shapes.iter().any(|all| all.iter().all(may_have))
+            && !(self.is_unsafe && IDEMPOTENT.contains(&method))
             && self.other_paths.iter().all(|other| matches_template(other, path) != Some(true))
     }
 }
@@ -182,6 +239,9 @@ impl Traffic {
         }
         self.calls += sums.calls;
         self.bytes = self.bytes.saturating_add(sums.sent).saturating_add(sums.received);
+        self.body_bytes_max = self.body_bytes_max.max(sums.sent);
+        self.has_upgrades |=
+            matches!(key.class, Class::Connection | Class::Informational) && sums.calls > 0;
         self.has_streams |= key.class == Class::Connection && sums.calls > 0;
         if key.outcome() == Outcome::Failed {
             self.failed += sums.calls;

@@ -4,9 +4,12 @@
 //! it, or in `widening`. A new field therefore does not compile until it is replayed, judged, marked
 //! as harmless with a reason, or reported as unknown.
 
+mod delays;
 mod hosts;
 mod limits;
+mod moves;
 mod peers;
+mod repeats;
 mod routes;
 mod service;
 mod site;
@@ -71,9 +74,18 @@ impl Review<'_> {
         TableCheck { review: self, table, requests, is_exact: true, traffic: OnceCell::new() }
     }
 
+    fn report(&self, id: String, verdict: PlanVerdict, message: String) {
+        let mut findings = self.findings.borrow_mut();
+        if findings.get(&id).is_none_or(|known| verdict < known.verdict) {
+            findings.insert(id.clone(), PlanFinding { id, verdict, message });
+        }
+    }
+
     /// Returns a check by all requests that reach `service`.
     fn check_service<'a>(&'a self, table: String, service: &'a ServiceName) -> TableCheck<'a> {
-        let target = RecordTarget { service: service.clone(), stage: DecisionStage::Access };
+        let is_import = self.before.import(service).is_some();
+        let stage = if is_import { DecisionStage::Route } else { DecisionStage::Access };
+        let target = RecordTarget { service: service.clone(), stage };
         self.check(table, Requests::all(target, vec![service]))
     }
 
@@ -90,7 +102,8 @@ impl Review<'_> {
         let (target, traffic) = (&requests.target, self.seen.traffic(requests));
         self.targets.borrow_mut().insert(target.clone());
         let is_closed = |service: &&ServiceName| {
-            Decider::for_access(self.before, service).is_some_and(|rules| !rules.may_pass())
+            self.before.import(service).is_none()
+                && Decider::for_access(self.before, service).is_some_and(|rules| !rules.may_pass())
         };
         let is_unused = !requests.services.is_empty() && requests.services.iter().all(is_closed)
             || traffic.is_empty() && (self.seen.is_recorded(target) || !self.is_served(target));
@@ -106,11 +119,7 @@ impl TableCheck<'_> {
             return;
         };
         let verdict = if self.is_exact { verdict } else { verdict.max(PlanVerdict::MayBreak) };
-        let id = format!("{}/{key}", self.table);
-        let mut findings = self.review.findings.borrow_mut();
-        if findings.get(&id).is_none_or(|known| verdict < known.verdict) {
-            findings.insert(id.clone(), PlanFinding { id, verdict, message });
-        }
+        self.review.report(format!("{}/{key}", self.table), verdict, message);
     }
 
     /// Reports that the effect of `key` is unknown, if its change `is_risky`.

@@ -88,6 +88,8 @@ pub(super) fn keeps_issuer_options(old: &ProxyOptions, new: &ProxyOptions) -> bo
             logout_url: _,
             logout_hint: _,
             logout_parameter: _,
+            revocation_url: _,
+            secret_in_body,
         } = new.issuer(name);
         let old = old.issuer(name);
         let is_lenient = old.require_audience == Some(false);
@@ -96,6 +98,7 @@ pub(super) fn keeps_issuer_options(old: &ProxyOptions, new: &ProxyOptions) -> bo
                 || old.audience_claim.is_none() && !is_lenient)
             && (*require_audience == Some(false) || !is_lenient)
             && (old.subject_claim == *subject_claim || old.subject_claim.is_none())
+            && *secret_in_body == old.secret_in_body
             && *clock_skew_ms >= old.clock_skew_ms
             && (jwks, authorization_url, token_url, userinfo_url, userinfo)
                 == (

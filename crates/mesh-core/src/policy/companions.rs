@@ -1,5 +1,5 @@
-//! The further keys of routes, rules, sites, issuers and ACME servers, whose own types are released
-//! and cannot gain a field.
+//! The further keys of routes, rules, sites, issuers, ACME servers and rollouts, whose own types are
+//! released and cannot gain a field.
 //!
 //! In stored policy they are in the [`ServiceOptions`](super::ServiceOptions) that follow the
 //! table's own object. A companion exists only while one of its keys is set, and each field is
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::{Key, KeyTable, key};
 use super::text::options::{flag, print_duration, show};
-use super::text::{provider, route_action, site, user};
+use super::text::{provider, rollout, route_action, site, user};
 use super::{HeaderChanges, Mirror, ValueMatch};
 use crate::feature::Feature;
 use crate::name::SecretName;
@@ -71,6 +71,39 @@ impl KeyTable for RouteOptions {
         #[cfg(test)]
         key!("sample_setting", sample_setting, SampleSetting, flag, show, optional),
     ];
+}
+
+/// The further keys of a rollout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct RolloutOptions {
+    /// How long a new instance of the canary may be slow, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warmup_ms: Option<u64>,
+    /// How long the rollout waits for the canary's first healthy instance, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_timeout_ms: Option<u64>,
+}
+
+impl KeyTable for RolloutOptions {
+    #[rustfmt::skip]
+    const KEYS: &'static [Key<Self>] = &[
+        key!("warmup", warmup_ms, CanaryStarts, rollout::period, print_duration, optional),
+        key!("start_timeout", start_timeout_ms, CanaryStarts, rollout::period, print_duration, optional),
+    ];
+}
+
+impl RolloutOptions {
+    /// Returns whether a canary instance is warming up, if a host has sent it `requests` and the first
+    /// of them was `age_ms` ago. Caches fill by use, so a quiet instance gets more time.
+    pub fn is_warming_up(self, age_ms: u64, requests: u64) -> bool {
+        const WARMUP_MS_DEFAULT: u64 = 10_000;
+        const FIRST_REQUESTS: u64 = 12;
+        const FIRST_REQUESTS_MS_MAX: u64 = 600_000;
+        age_ms < self.warmup_ms.unwrap_or(WARMUP_MS_DEFAULT)
+            || requests < FIRST_REQUESTS && age_ms < FIRST_REQUESTS_MS_MAX
+    }
 }
 
 /// The further keys of an allow or deny rule.
@@ -229,6 +262,12 @@ pub struct IssuerOptions {
     /// The name of the parameter that replaces `post_logout_redirect_uri`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub logout_parameter: Option<String>,
+    /// Replaces the `revocation_endpoint`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revocation_url: Option<String>,
+    /// `client_auth`: whether the client secret goes in the body instead of Basic authentication.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub secret_in_body: Option<bool>,
 }
 
 impl KeyTable for IssuerOptions {
@@ -247,6 +286,8 @@ impl KeyTable for IssuerOptions {
         key!("userinfo", userinfo, ProviderSettings, flag, show, optional),
         key!("logout_hint", logout_hint, ProviderSettings, flag, show),
         key!("logout_parameter", logout_parameter, ProviderSettings, user::claim_name, quoted, optional),
+        key!("revocation_url", revocation_url, ClientAuthentication, provider::url, quoted, optional),
+        key!("client_auth", secret_in_body, ClientAuthentication, provider::client_auth, provider::print_client_auth, optional),
     ];
 }
 

@@ -123,6 +123,9 @@ macro_rules! added_tables {
             }
 
             fn feature(&self) -> Feature {
+                if let Self::Peer(table) = self {
+                    return table.feature();
+                }
                 match self {
                     $(Self::$variant(_) => Feature::$feature,)*
                 }

@@ -68,6 +68,10 @@ pub struct ProxyOptions {
     /// How long established connections wait for an agent that does not respond, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_timeout_ms: Option<u64>,
+    /// The most connections and requests that the service holds in one agent, as a caller and again
+    /// as a callee.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_connection_limit: Option<u32>,
     /// Ports of the service's name that reach every instance, whatever port that listens on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
@@ -99,6 +103,9 @@ pub struct ProxyOptions {
     /// The same for the ACME servers of its sites.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub acme: BTreeMap<ServiceName, AcmeOptions>,
+    /// The further keys of the service's rollout.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollout_keys: Option<super::RolloutOptions>,
     /// By lowercase header name, the claim that the application gets in it. Only its hosts get them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claim_headers: BTreeMap<String, String>,
@@ -126,6 +133,16 @@ pub struct ProxyOptions {
     /// Where callers go while the service cannot take their traffic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
+    /// The callers that may not use a standby. Servers add them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failover_bars: Vec<super::FailoverBar>,
+    /// Whether this import is the same service in another member of `[sameness_group]`, and so has the
+    /// same subsets. Servers add it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_counterpart: bool,
+    /// The imports that have further members of this cluster. Servers add them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub remote_members: Vec<ServiceName>,
     /// The peers that the service is exported to. Servers add them for its hosts.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub exported_to: BTreeSet<Datacenter>,
@@ -170,6 +187,7 @@ impl KeyTable for ProxyOptions {
         key!("preserve_source_address", preserve_source_address, SourceAddresses, text::flag, text::show, optional),
         key!("on_unhealthy", on_unhealthy, ConnectionOptions, text::on_unhealthy, text::print_on_unhealthy, optional),
         key!("peer_timeout", peer_timeout_ms, ConnectionOptions, text::peer_timeout, text::print_duration, optional),
+        key!("host_connection_limit", host_connection_limit, HostConnectionLimit, text::connection_limit, text::show, optional),
         key!("ports", ports, ServicePorts, text::ports, text::print_ports),
         key!("import", import, Peers, peer::import, peer::print_import, optional),
         key!("failover", failover, Peers, peer::failover, peer::print_failover, optional),
@@ -216,10 +234,12 @@ impl ProxyOptions {
         preserve_source_address: None,
         on_unhealthy: None,
         peer_timeout_ms: None,
+        host_connection_limit: None,
         ports: Vec::new(),
         instances: BTreeMap::new(),
         metering: None,
         rollout: None,
+        rollout_keys: None,
         trial_gates: None,
         routes: BTreeMap::new(),
         rules: BTreeMap::new(),
@@ -235,6 +255,9 @@ impl ProxyOptions {
         host_index: None,
         import: None,
         failover: None,
+        failover_bars: Vec::new(),
+        is_counterpart: false,
+        remote_members: Vec::new(),
         exported_to: BTreeSet::new(),
         peer_trust: None,
     };
@@ -280,7 +303,12 @@ impl ProxyOptions {
             .chain(self.sites.values().flat_map(SiteOptions::features))
             .chain(self.issuers.values().flat_map(IssuerOptions::key_features))
             .chain(self.acme.values().flat_map(AcmeOptions::key_features))
+            .chain(self.rollout_keys.iter().flat_map(KeyTable::key_features))
             .chain(self.egress.iter().map(|egress| egress.feature()))
+            .chain(
+                self.failover.iter().filter(|it| it.to.is_empty()).map(|_| Feature::SamenessGroups),
+            )
+            .chain((self.import.is_some() && self.clustered).then_some(Feature::ExportDetails))
             .chain((!self.exported_to.is_empty()).then_some(Feature::Peers));
         Feature::newest(features).unwrap_or(Feature::ProxyOptions)
     }
@@ -370,9 +398,13 @@ impl ServiceOptions {
 
     /// Returns whether this object of policy belongs to `[service.NAME]`, and not to another table.
     pub(crate) fn is_of_service(&self) -> bool {
-        let ProxyOptions { rules, sites, issuers, acme, egress, .. } = &self.options;
+        let ProxyOptions { rules, sites, issuers, acme, egress, rollout_keys, .. } = &self.options;
         let is_other = !(rules.is_empty() && sites.is_empty()) || self.added.is_some();
-        !is_other && issuers.is_empty() && acme.is_empty() && egress.is_none()
+        !is_other
+            && issuers.is_empty()
+            && acme.is_empty()
+            && egress.is_none()
+            && rollout_keys.is_none()
     }
 
     /// Returns the ID of the table that this object of policy belongs to.
@@ -388,6 +420,7 @@ impl ServiceOptions {
             (None, None) if !issuers.is_empty() => format!("issuer.{name}"),
             (None, None) if !acme.is_empty() => format!("acme.{name}"),
             (None, None) if self.options.egress.is_some() => format!("external.{name}"),
+            (None, None) if self.options.rollout_keys.is_some() => format!("rollout.{name}"),
             (None, None) => format!("service.{name}"),
         }
     }

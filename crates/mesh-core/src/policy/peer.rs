@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Origin, Source};
 use crate::catalog::ServiceGlob;
-use crate::name::{Datacenter, ServiceName};
+use crate::feature::Feature;
+use crate::identity::SpiffeId;
+use crate::name::{Datacenter, NodeName, ServiceName};
 
 /// `[peer.NAME]`: what another mesh may see and call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,11 +20,22 @@ pub struct PeerPolicy {
     pub name: Datacenter,
     /// The services whose endpoints it gets. Their rules decide who may call them.
     pub export: Vec<ServiceGlob>,
+    /// Whether its logins and API keys are valid here.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_users: bool,
     /// Where it is defined.
     pub origin: Origin,
 }
 
 impl PeerPolicy {
+    pub(super) fn feature(&self) -> Feature {
+        match self {
+            Self { trust_users: true, .. } => Feature::PeerUsers,
+            Self { export, .. } if export.is_empty() => Feature::SamenessGroups,
+            _ => Feature::Peers,
+        }
+    }
+
     pub(crate) fn exports(&self, service: &ServiceName) -> bool {
         self.export.iter().any(|glob| glob.matches(service))
     }
@@ -68,7 +81,7 @@ impl fmt::Display for PeerService {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Failover {
-    /// The standbys, in order.
+    /// The standbys, in order. `failover = false` has none.
     pub to: Vec<ServiceName>,
     /// Part of the traffic leaves once fewer than this share of the endpoints are usable. Without
     /// it, traffic leaves only when none is.
@@ -80,6 +93,69 @@ pub struct Failover {
 impl Failover {
     /// The default `return_after`, in milliseconds.
     pub const RETURN_AFTER_MS: u64 = 10_000;
+}
+
+/// Callers of this mesh.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case")]
+pub(crate) enum Callers {
+    Services(ServiceGlob),
+    /// One node, or all of them.
+    Node(Option<NodeName>),
+}
+
+impl Callers {
+    pub(crate) fn contains(&self, caller: &SpiffeId) -> bool {
+        match self {
+            Self::Services(glob) => caller.as_service().is_some_and(|(_, name)| glob.matches(name)),
+            Self::Node(wanted) => {
+                caller.as_node().is_some_and(|node| wanted.as_ref().is_none_or(|one| one == node))
+            }
+        }
+    }
+
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Services(one), Self::Services(other)) => one.covers(other),
+            (Self::Node(one), Self::Node(other)) => one.is_none() || one == other,
+            (Self::Services(_), Self::Node(_)) | (Self::Node(_), Self::Services(_)) => false,
+        }
+    }
+}
+
+impl fmt::Display for Callers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Services(glob) => glob.fmt(f),
+            Self::Node(Some(node)) => write!(f, "node:{node}"),
+            Self::Node(None) => f.write_str("nodes"),
+        }
+    }
+}
+
+/// The callers that do not fail over to a standby, because it would admit requests of theirs that
+/// the service refuses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FailoverBar {
+    pub(crate) standby: ServiceName,
+    pub(crate) callers: Vec<Callers>,
+    pub(crate) except: Vec<Callers>,
+    /// Whether the service admits some request of a barred caller, which thus loses its standby.
+    pub(crate) is_loss: bool,
+}
+
+impl FailoverBar {
+    /// Returns whether it keeps `caller` from failing over to `standby`.
+    pub fn applies_to(&self, caller: &SpiffeId, standby: &ServiceName) -> bool {
+        let lists = |all: &[Callers]| all.iter().any(|one| one.contains(caller));
+        self.standby == *standby && lists(&self.callers) && !lists(&self.except)
+    }
+
+    /// Returns whether it takes `standby` from a caller that the service admits.
+    pub fn takes_away(&self, standby: &ServiceName) -> bool {
+        self.is_loss && self.standby == *standby
+    }
 }
 
 impl Source {

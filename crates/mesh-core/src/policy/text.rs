@@ -22,9 +22,10 @@ mod print;
 pub(super) mod provider;
 mod rate_limit;
 mod resilience;
-mod rollout;
+pub(super) mod rollout;
 pub(super) mod route_action;
 mod rule;
+mod sameness;
 mod scale;
 mod service;
 mod shared;
@@ -35,6 +36,7 @@ mod values;
 pub use check::{CheckError, CheckErrorKind, check, check_proposed};
 pub(crate) use check::{CheckMode, missing_user_sources, pattern_usages, run_checks};
 pub use options::option_keys;
+pub(crate) use print::print_match;
 pub use print::{print, print_route_match};
 pub(crate) use provider::read_provider;
 pub use resilience::lines as resilience_lines;
@@ -47,8 +49,23 @@ use crate::tomltext::{Keys, Table, TomlReader, Value, from_bytes, strip_bom};
 
 const TOP: Keys = Keys {
     known: &[
-        "service", "allow", "deny", "limit", "external", "site", "issuer", "meter", "quota",
-        "scale", "defaults", "test", "rollout", "consul", "acme", "peer",
+        "service",
+        "allow",
+        "deny",
+        "limit",
+        "external",
+        "site",
+        "issuer",
+        "meter",
+        "quota",
+        "scale",
+        "defaults",
+        "test",
+        "rollout",
+        "consul",
+        "acme",
+        "peer",
+        "sameness_group",
     ],
     reserved: &[],
 };
@@ -91,7 +108,8 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "acme" => parsed.extend(tables_with_options(reader, key, value, provider::read_acme)),
             "consul" => consul::read(reader, value, &mut parsed),
             "peer" => parsed.extend(named_tables(reader, key, value, peer::read)),
-            "rollout" => parsed.extend(named_tables(reader, key, value, rollout::read)),
+            "sameness_group" => parsed.extend(sameness::read(reader, value)),
+            "rollout" => parsed.extend(tables_with_options(reader, key, value, rollout::read)),
             "scale" => parsed.extend(named_tables(reader, key, value, scale::read)),
             "pool" => reader.error(
                 span,

@@ -84,6 +84,20 @@ pub struct TargetHistory {
     rows: usize,
 }
 
+impl TargetHistory {
+    /// Returns each caller and kind that has had requests since `start`, with their number.
+    pub(crate) fn since(
+        &self, start: UnixMillis,
+    ) -> impl Iterator<Item = ((&SpiffeId, &RequestKind), u64)> {
+        let rows = self
+            .callers
+            .iter()
+            .flat_map(|(caller, kinds)| kinds.iter().map(move |row| (caller, row)));
+        let rows = rows.map(move |(caller, (kind, counts))| ((caller, kind), counts.since(start)));
+        rows.filter(|(_, requests)| *requests > 0)
+    }
+}
+
 /// Recorded requests. A clone shares the rows. State kind: *ephemeral*.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {

@@ -135,12 +135,7 @@ impl Matcher {
         });
         let any_request = rule.http.is_empty().then(HttpMatch::default);
         let alternatives = rule.http.iter().chain(&any_request).map(|http| {
-            let headers = http.headers.iter().cloned();
-            request_line((&http.methods, false), (&http.path, deny))
-                .chain(headers.map(|matcher| Predicate::RuleHeader { matcher, deny }))
-                .chain(user.clone())
-                .map(Condition::new)
-                .collect()
+            Condition::of_match(http, deny).chain(user.clone().map(Condition::new)).collect()
         });
         Self {
             from: rule.conditions().map_or(&rule.from, |conditions| &conditions.from).clone(),
@@ -161,6 +156,16 @@ impl Matcher {
             matches_connections: route.matches == RouteMatch::default(),
             alternatives: vec![tests.map(Condition::new).collect()],
         }
+    }
+}
+
+impl Condition {
+    /// Returns the conditions of one `http` entry of a rule.
+    pub(crate) fn of_match(http: &HttpMatch, deny: bool) -> impl Iterator<Item = Self> {
+        let headers = http.headers.iter().cloned();
+        request_line((&http.methods, false), (&http.path, deny))
+            .chain(headers.map(move |matcher| Predicate::RuleHeader { matcher, deny }))
+            .map(Self::new)
     }
 }
 

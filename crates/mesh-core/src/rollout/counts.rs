@@ -39,7 +39,7 @@ impl Counts {
         self.bad.iter().any(|bad| *bad > 0)
     }
 
-    fn add(&mut self, other: &Self) {
+    pub(super) fn add(&mut self, other: &Self) {
         self.requests = self.requests.saturating_add(other.requests);
         self.latency_us = self.latency_us.saturating_add(other.latency_us);
         for (sum, bad) in self.bad.iter_mut().zip(other.bad) {

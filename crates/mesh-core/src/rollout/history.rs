@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{RolloutPhase, RolloutRecord};
 use crate::catalog::InstanceSpec;
+use crate::feature::Feature;
 use crate::name::SubsetName;
 use crate::policy::Meta;
 use crate::time::UnixMillis;
@@ -25,6 +26,8 @@ pub enum ReleaseState {
     Retired,
     /// Its rollout was rolled back.
     Rejected,
+    /// None of its instances became healthy in time.
+    Failed,
 }
 
 impl ReleaseState {
@@ -35,6 +38,7 @@ impl ReleaseState {
             Self::Canary => "canary",
             Self::Retired => "retired",
             Self::Rejected => "rejected",
+            Self::Failed => "failed",
         }
     }
 }
@@ -82,6 +86,20 @@ impl ReleaseHistory {
         self.iter().find(|release| release.state == ReleaseState::Serving)
     }
 
+    pub(crate) fn feature(&self) -> Feature {
+        let has_failed = self.iter().any(|release| release.state == ReleaseState::Failed);
+        if has_failed { Feature::CanaryStarts } else { Feature::ReleaseHistory }
+    }
+
+    pub(crate) fn has_failed(&self, meta: &Meta) -> bool {
+        self.find(meta).is_some_and(|release| release.state == ReleaseState::Failed)
+    }
+
+    /// Notes that the canary of `record` has not started.
+    pub(crate) fn fail(&mut self, record: &RolloutRecord, reason: &str, at: UnixMillis) {
+        self.set((&record.spec.to, &record.canary_meta), ReleaseState::Failed, reason, at);
+    }
+
     /// Notes what `record` has done to its two releases. `stable_meta` selects its stable subset.
     pub(crate) fn follow(&mut self, record: &RolloutRecord, stable_meta: &Meta, at: UnixMillis) {
         use ReleaseState::{Canary, Rejected, Retired, Serving};
@@ -113,6 +131,7 @@ impl ReleaseHistory {
         );
         self.set(stable, Serving, &format!("stable in the rollout to {}", record.spec.to), at);
         match record.phase {
+            RolloutPhase::RolledBack if self.has_failed(canary.1) => {}
             RolloutPhase::RolledBack => self.set(canary, Rejected, &record.reason, at),
             _ => self.set(canary, Canary, &format!("rolling out from {}", record.spec.from), at),
         }
@@ -126,11 +145,16 @@ impl ReleaseHistory {
     /// Gives `record`, whose table was edited or has come back, the end that its canary has had.
     pub(crate) fn settle(&self, record: &mut RolloutRecord, stable_meta: &Meta) {
         let Some(canary) = self.find(&record.canary_meta) else { return };
-        let is_stable_past = self
-            .find(stable_meta)
-            .is_some_and(|one| matches!(one.state, ReleaseState::Retired | ReleaseState::Rejected));
+        let is_stable_past = self.find(stable_meta).is_some_and(|one| {
+            matches!(
+                one.state,
+                ReleaseState::Retired | ReleaseState::Rejected | ReleaseState::Failed
+            )
+        });
         let (phase, reason) = match canary.state {
-            ReleaseState::Rejected => (RolloutPhase::RolledBack, canary.reason.as_str()),
+            ReleaseState::Rejected | ReleaseState::Failed => {
+                (RolloutPhase::RolledBack, canary.reason.as_str())
+            }
             ReleaseState::Serving => (RolloutPhase::Promoted, RETURNED),
             ReleaseState::Retired if is_stable_past && !record.phase.is_final() => {
                 (RolloutPhase::Promoted, RETURNED)

@@ -1,10 +1,8 @@
-//! The sequential test for gates.
-//!
-//! For a share `q` of bad requests among `n`, the evidence against a true share of `b` is the
-//! log-likelihood ratio `n (q ln(q/b) + (1-q) ln((1-q)/(1-b)))`. Chance rarely makes it large,
-//! however often it is evaluated. It uses floating point, so `apply` must never call it.
+//! The sequential test for gates. It weighs the evidence against each gate's bound, in floating point,
+//! so `apply` must never call it.
 
 use super::{Breach, Comparison, Counts};
+use crate::evidence::evidence;
 use crate::policy::Gate;
 
 /// The evidence at which the leader rolls back.
@@ -17,7 +15,11 @@ pub(super) const STEP_EVIDENCE: f64 = 3.0;
 /// The fewest bad requests that fail a gate.
 pub(super) const BAD_MIN: u64 = 5;
 /// Recent counts are also judged alone, so that a long good record cannot hide a sudden failure.
-pub(super) const WINDOW_MS: u64 = 60_000;
+pub(crate) const WINDOW_MS: u64 = 60_000;
+/// Up to this share, stable's bad requests are a flaw that the canary may have too. More are an outage.
+const FLAW_SHARE_MAX: f64 = 0.1;
+/// The evidence that stable has recovered.
+const RECOVERY_EVIDENCE: f64 = 6.0;
 
 /// What the counts say about a set of gates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,12 +43,16 @@ pub struct Tally {
     /// The stable subset's counts in the previous window, if both subsets failed in it. Without
     /// them, the canary would be blamed whenever a window's first requests all go to it.
     outage: Counts,
+    /// The stable subset's counts since it last recovered. They outlast its traffic.
+    usual: Counts,
+    /// Good exchanges on the canary's TCP connections, which help to show that a gate holds.
+    pub(super) turns: u64,
 }
 
 impl Tally {
     /// Continues from `total` at `now`.
     pub fn new(total: Comparison, now: u64) -> Self {
-        Self { total, recent_since: now, ..Self::default() }
+        Self { total, usual: total.stable, recent_since: now, ..Self::default() }
     }
 
     /// Returns the counts so far.
@@ -61,6 +67,17 @@ impl Tally {
         }
         self.total.add(counts);
         self.recent.add(counts);
+        self.usual.add(&counts.stable);
+        let stable = self.recent.stable;
+        let has_recovered = |(index, gate): (usize, &Gate)| {
+            let flaw = self.stable_flaw(index, *gate);
+            flaw.is_some_and(|share| {
+                evidence(stable.bad_for(index), stable.requests, share) <= -RECOVERY_EVIDENCE
+            })
+        };
+        if gates.iter().enumerate().any(has_recovered) {
+            (self.usual, self.total) = (stable, self.recent);
+        }
     }
 
     /// Starts a new window. After an outage of both subsets the totals start over too, because they
@@ -74,7 +91,7 @@ impl Tally {
         }
         let total = if is_outage && !is_suspect { Comparison::default() } else { self.total };
         let outage = if is_outage { self.recent.stable } else { Counts::default() };
-        *self = Self { outage, ..Self::new(total, now) };
+        *self = Self { outage, usual: self.usual, turns: self.turns, ..Self::new(total, now) };
     }
 
     /// Returns the worst verdict of any gate. A gate fails at the evidence `threshold`.
@@ -93,11 +110,15 @@ impl Tally {
     pub fn shortfall(&self, gates: &[Gate]) -> Option<(Gate, u64)> {
         let canary = &self.total.canary;
         let lacking = gates.iter().enumerate().map(|(index, gate)| {
+            let (bad, flaw) = (canary.bad_for(index), self.stable_flaw(index, *gate));
+            let is_shown = |requests| {
+                evidence(bad, requests, self.bound_to_show(index, *gate)) <= -STEP_EVIDENCE
+                    && flaw.is_none_or(|share| bad as f64 <= share * requests as f64)
+            };
             let (mut low, mut high) = (0, 1_u64 << 40);
             while low < high {
                 let more = low.midpoint(high);
-                let requests = canary.requests.saturating_add(more);
-                if evidence(canary.bad_for(index), requests, gate.bound()) <= -STEP_EVIDENCE {
+                if is_shown(canary.requests.saturating_add(self.turns).saturating_add(more)) {
                     high = more;
                 } else {
                     low = more + 1;
@@ -106,6 +127,28 @@ impl Tally {
             (*gate, low)
         });
         lacking.filter(|(_, more)| *more > 0).max_by_key(|(_, more)| *more)
+    }
+
+    /// Returns the canary's counts, if more of the same would never show that `gate` holds.
+    pub(super) fn lasting_breach(&self, index: usize, gate: Gate) -> Option<Breach> {
+        let (canary, flaw) = (&self.total.canary, self.stable_flaw(index, gate));
+        let breach = Breach { gate, bad: canary.bad_for(index), requests: canary.requests };
+        let bound = self.bound_to_show(index, gate).min(flaw.unwrap_or(1.0));
+        (breach.bad >= BAD_MIN && bad_share(canary, index) >= bound).then_some(breach)
+    }
+
+    /// Returns stable's share of bad requests, if it fails `gate` itself.
+    fn stable_flaw(&self, index: usize, gate: Gate) -> Option<f64> {
+        let (bad, requests) = (self.usual.bad_for(index), self.usual.requests);
+        let fails = bad >= BAD_MIN && evidence(bad, requests, gate.bound()) >= STEP_EVIDENCE;
+        fails.then(|| bad_share(&self.usual, index))
+    }
+
+    /// Returns the share that the canary must be shown to stay below. It need not meet a gate that
+    /// stable fails, if it is no worse than a flawed stable or clearly better than a broken one.
+    fn bound_to_show(&self, index: usize, gate: Gate) -> f64 {
+        let relaxed = |share: f64| share * if share <= FLAW_SHARE_MAX { 1.5 } else { 0.6 };
+        self.stable_flaw(index, gate).map_or(0.0, relaxed).max(gate.bound())
     }
 
     fn verdicts(&self, gates: &[Gate], threshold: f64) -> impl Iterator<Item = GateVerdict> {
@@ -125,16 +168,26 @@ impl Tally {
         let (bad, requests) = (counts.canary.bad_for(index), counts.canary.requests);
         let breach = Breach { gate, bad, requests };
         let stable = bad_share(&counts.stable, index).max(bad_share(&self.outage, index));
+        // At 100%, only the past says what stable would do.
+        let flaw = self
+            .stable_flaw(index, gate)
+            .filter(|share| *share <= FLAW_SHARE_MAX || counts.stable.requests == 0);
+        let stable = stable.max(flaw.unwrap_or(0.0));
         let stable_fails = stable > gate.bound();
         // Twice the stable subset's share, or half of its successes if that is reached first.
         let bound =
             if stable_fails { (2.0 * stable).min(stable.midpoint(1.0)) } else { gate.bound() };
+        let doubt_max = if flaw.is_some() { STEP_EVIDENCE } else { 0.0 };
+        let is_tolerable = evidence(bad, requests, self.bound_to_show(index, gate)) < doubt_max;
         let against_canary = evidence(bad, requests, bound);
         if bad >= BAD_MIN && against_canary >= threshold {
             GateVerdict::Failed(breach)
         } else if against_canary >= STEP_EVIDENCE {
             GateVerdict::Doubtful(breach)
-        } else if stable_fails && evidence(bad, requests, gate.bound()) >= STEP_EVIDENCE {
+        } else if stable_fails
+            && evidence(bad, requests, gate.bound()) >= STEP_EVIDENCE
+            && !is_tolerable
+        {
             GateVerdict::BothFail(breach)
         } else {
             GateVerdict::Clear
@@ -144,15 +197,4 @@ impl Tally {
 
 fn bad_share(counts: &Counts, index: usize) -> f64 {
     counts.bad_for(index) as f64 / counts.requests.max(1) as f64
-}
-
-/// Returns the evidence that the true share is above `bound`. It is negative for a share below.
-pub(super) fn evidence(bad: u64, requests: u64, bound: f64) -> f64 {
-    if requests == 0 {
-        return 0.0;
-    }
-    let share = bad as f64 / requests as f64;
-    let term = |q: f64, b: f64| if q > 0.0 { q * (q / b).ln() } else { 0.0 };
-    let ratio = requests as f64 * (term(share, bound) + term(1.0 - share, 1.0 - bound));
-    ratio.copysign(share - bound)
 }

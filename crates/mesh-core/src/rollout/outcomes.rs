@@ -1,4 +1,5 @@
-//! Compares the canary with the stable subset on the outcomes that no gate names.
+//! Compares the canary with the stable subset on its total outcomes. Unlike `slices`, this covers
+//! WebSockets and the agents of release 0.1.2.
 //!
 //! Only requests of the same period are compared, so that a change in the traffic affects both sides
 //! alike. Reports are untrusted, so all sums saturate.
@@ -7,84 +8,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::judge::{BAD_MIN, STEP_EVIDENCE, WINDOW_MS, evidence};
+use super::judge::{BAD_MIN, STEP_EVIDENCE, WINDOW_MS};
+use super::slice_verdict::is_worse;
 use super::{Percent, ROLLBACK_EVIDENCE, RolloutRecord};
+use crate::evidence::{AttemptOutcome, Measure, OutcomeCount, evidence, highest_plausible_share};
 use crate::name::ServiceName;
 
 /// By how much the canary's share of an outcome must exceed twice the stable subset's.
 const MARGIN: f64 = 0.02;
-/// The highest gRPC status code.
-const GRPC_CODE_MAX: u8 = 16;
-
-/// A way for a request or a connection to end that a broken release makes more common.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub enum AttemptOutcome {
-    /// A 3xx response other than 304.
-    Redirect,
-    /// A 4xx response.
-    ClientError,
-    /// A 5xx response.
-    ServerError,
-    /// A gRPC status other than OK.
-    GrpcStatus,
-    /// A failure to connect, a timeout, or a reset before the response.
-    NoResponse,
-    /// The caller gave up before the response.
-    Abandoned,
-    /// There was no response within ten seconds.
-    Hanging,
-    /// A response or a connection was reset.
-    Reset,
-    /// A TCP connection ended without a byte from the instance, or a WebSocket within a second.
-    ClosedEarly,
-    /// An outcome of a later release, which is ignored.
-    #[serde(other)]
-    Unknown,
-}
-
-impl AttemptOutcome {
-    /// Returns the outcome of a response with the HTTP `status` and the `grpc` status, and its code.
-    pub fn of_response(status: u16, grpc: Option<u8>) -> Option<(Self, u8)> {
-        Some(match (status, grpc) {
-            (304, _) | (..300, None | Some(0)) => return None,
-            (..300, Some(code)) => (Self::GrpcStatus, code),
-            (300..400, _) => (Self::Redirect, 0),
-            (400..500, _) => (Self::ClientError, 0),
-            (500.., _) => (Self::ServerError, 0),
-        })
-    }
-
-    fn describe(self, code: u8) -> String {
-        match self {
-            Self::Redirect => "were redirected",
-            Self::ClientError => "got a 4xx response",
-            Self::ServerError => "got a 5xx response",
-            Self::GrpcStatus => return format!("got the gRPC status {code}"),
-            Self::NoResponse | Self::Unknown => "got no response",
-            Self::Abandoned => "were given up by their callers",
-            Self::Hanging => "hung for ten seconds",
-            Self::Reset => "were reset",
-            Self::ClosedEarly => "were closed at once",
-        }
-        .to_owned()
-    }
-}
-
-/// How often one outcome occurred.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct OutcomeCount {
-    /// The outcome.
-    pub outcome: AttemptOutcome,
-    /// The gRPC status, or else 0.
-    pub code: u8,
-    /// The number of attempts.
-    pub count: u64,
-}
 
 /// The attempts on one subset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,19 +30,20 @@ pub struct SubsetOutcomes {
 
 impl SubsetOutcomes {
     /// Counts `count` attempts with `outcome`.
-    pub fn record(&mut self, (outcome, code): (AttemptOutcome, u8), count: u64) {
-        let code =
-            if outcome == AttemptOutcome::GrpcStatus { code.min(GRPC_CODE_MAX + 1) } else { 0 };
-        match self.outcomes.iter_mut().find(|one| (one.outcome, one.code) == (outcome, code)) {
-            Some(known) => known.count = known.count.saturating_add(count),
-            None if outcome == AttemptOutcome::Unknown => {}
-            None => self.outcomes.push(OutcomeCount { outcome, code, count }),
-        }
+    pub fn record(&mut self, outcome: (AttemptOutcome, u8), count: u64) {
+        OutcomeCount::add_to(&mut self.outcomes, outcome, count);
     }
 
     fn add(&mut self, other: &Self) {
         self.attempts = self.attempts.saturating_add(other.attempts);
         other.outcomes.iter().for_each(|one| self.record((one.outcome, one.code), one.count));
+    }
+
+    /// Returns the share of the attempts that ended worse than `other`.
+    fn error_share(&self, other: &OutcomeCount) -> f64 {
+        let measure = Measure::Outcome(other.outcome, other.code);
+        let worse = self.outcomes.iter().filter(|own| is_worse(own.outcome, own.code, measure));
+        worse.map(|own| self.count_of(own) as f64).sum::<f64>() / self.attempts.max(1) as f64
     }
 
     /// An attempt may have begun in an earlier period.
@@ -141,7 +73,9 @@ impl RunOutcomes {
         let (stable, canary) = (&self.stable, &self.canary);
         let judge = |one: &OutcomeCount| {
             let (bad, usual) = (canary.count_of(one), stable.count_of(one));
-            let share = highest_plausible_share(usual, stable.attempts);
+            // A fix may answer with a redirect where stable fails.
+            let repaired = (stable.error_share(one) - canary.error_share(one)).max(0.0);
+            let share = highest_plausible_share(usual, stable.attempts) + repaired;
             let bound = (2.0 * share + MARGIN).min(share.midpoint(1.0));
             let found = evidence(bad, canary.attempts, bound);
             let found = if bad < BAD_MIN { found.min(STEP_EVIDENCE) } else { found };
@@ -160,20 +94,6 @@ impl RunOutcomes {
     }
 }
 
-/// Returns the highest true share that `bad` of `attempts` do not speak against.
-fn highest_plausible_share(bad: u64, attempts: u64) -> f64 {
-    if bad >= attempts {
-        return 1.0;
-    }
-    let (mut low, mut high) = (bad as f64 / attempts as f64, 1.0_f64);
-    for _ in 0..20 {
-        let middle = low.midpoint(high);
-        *if evidence(bad, attempts, middle) > -STEP_EVIDENCE { &mut low } else { &mut high } =
-            middle;
-    }
-    high
-}
-
 /// `POST /v1/node/outcomes`: an agent's counts since its previous report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -181,6 +101,9 @@ fn highest_plausible_share(bad: u64, attempts: u64) -> f64 {
 pub struct OutcomeReport {
     /// The counts by service.
     pub rollouts: BTreeMap<ServiceName, RunOutcomes>,
+    /// The whole exchanges with both subsets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slices: Vec<super::SliceRow>,
 }
 
 /// What the outcomes say against a canary.

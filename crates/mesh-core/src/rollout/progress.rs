@@ -98,6 +98,9 @@ pub struct Progress {
     /// When both subsets last failed a gate, and how.
     outage: Option<(u64, Breach)>,
     brake: Option<(NodeName, Breach)>,
+    /// Whether a step without traffic ends, unless the next is 100%. Pools rarely open a connection,
+    /// and at a small share the canary would get none.
+    pub(crate) skips_idle_steps: bool,
 }
 
 impl Progress {
@@ -112,6 +115,7 @@ impl Progress {
             tally: Tally::new(record.counts, now),
             outage: None,
             brake: None,
+            skips_idle_steps: false,
         }
     }
 
@@ -181,6 +185,24 @@ impl Progress {
         overdue >= STALLED_AFTER_MS && !record.is_stalled && record.phase != RolloutPhase::Paused
     }
 
+    /// Starts the time of the current step again.
+    pub(crate) fn restart_step(&mut self, record: &RolloutRecord, now: u64) {
+        self.follow(record, now);
+        self.step_since = now;
+    }
+
+    /// Counts good exchanges on TCP connections that have been counted.
+    pub(crate) fn add_turns(&mut self, record: &RolloutRecord, turns: u64, now: u64) {
+        self.follow(record, now);
+        self.step_requests = self.step_requests.saturating_add(turns);
+        self.tally.turns = self.tally.turns.saturating_add(turns);
+    }
+
+    /// Returns the counts for `gate`, if more of the same would never show that it holds.
+    pub(crate) fn lasting_breach(&self, record: &RolloutRecord, gate: Gate) -> Option<Breach> {
+        self.tally.lasting_breach(record.spec.gates.iter().position(|own| *own == gate)?, gate)
+    }
+
     fn unfinished_step(&self, record: &RolloutRecord, now: u64) -> Option<WaitReason> {
         let left = record.spec.every_ms.saturating_sub(now.saturating_sub(self.step_since));
         if record.step == 0 {
@@ -190,13 +212,13 @@ impl Progress {
             return Some(WaitReason::Time(left));
         }
         // Demanding proof at the small steps too would stall services with little traffic.
-        if record.next_share().is_none_or(|next| next == Percent::ALL)
-            && let Some((gate, count)) = self.tally.shortfall(&record.spec.gates)
-        {
+        let needs_proof = record.next_share().is_none_or(|next| next == Percent::ALL);
+        if needs_proof && let Some((gate, count)) = self.tally.shortfall(&record.spec.gates) {
             return Some(WaitReason::Proof(gate, count));
         }
         let lacking = STEP_REQUESTS_MIN.saturating_sub(self.step_requests);
-        (lacking > 0).then_some(WaitReason::Requests(lacking))
+        (lacking > 0 && (needs_proof || !self.skips_idle_steps))
+            .then_some(WaitReason::Requests(lacking))
     }
 
     fn follow(&mut self, record: &RolloutRecord, now: u64) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::catalog::ServiceGlob;
+use crate::feature::Feature;
 use crate::policy::keys::KeyTable;
 use crate::policy::text::{read_claim_matchers, read_provider};
 use crate::policy::{Claims, Issuer, IssuerOptions, ValueMatch};
@@ -71,6 +72,8 @@ pub struct Person {
     pub name: String,
     /// The `sub` claim.
     pub subject: String,
+    /// The `email` claim, verified or not, if that is not the name.
+    pub email: Option<String>,
     /// The highest role of the matching grants.
     pub role: Role,
 }
@@ -83,6 +86,11 @@ impl AuthSettings {
     pub fn parse(file: &str, text: &str) -> Result<Self, Vec<Diagnostic>> {
         let incomplete = || vec![Diagnostic::at(file, text, 0..0, "file is incomplete".to_owned())];
         TomlReader::read(file, text, read_method)?.ok_or_else(incomplete)
+    }
+
+    /// Returns the newest feature that a server needs in order to read the file.
+    pub fn feature(&self) -> Feature {
+        Feature::newest(self.options.key_features()).unwrap_or(Feature::SingleSignOn)
     }
 
     /// Returns whether a grant gives the role admin.
@@ -124,7 +132,9 @@ impl AuthSettings {
         };
         let name = values(&self.name_claim).and_then(|all| all.first());
         let name = name.filter(|name| !name.trim().is_empty()).map_or(subject, String::as_str);
-        Ok(Person { name: printable(name), subject: printable(subject), role })
+        let email = claims.get("email").and_then(|all| all.first()).filter(|email| *email != name);
+        let email = email.filter(|email| !email.trim().is_empty()).map(|email| printable(email));
+        Ok(Person { name: printable(name), subject: printable(subject), email, role })
     }
 }
 
@@ -168,7 +178,9 @@ fn describe(claims: &Claims) -> String {
 
 fn read_method(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<AuthSettings> {
     // A token for any audience would do, and the servers end no session at the provider.
-    let applies = |key: &&str| *key != "require_audience" && !key.starts_with("logout_");
+    let applies = |key: &&str| {
+        !matches!(*key, "require_audience" | "revocation_url") && !key.starts_with("logout_")
+    };
     reader.keys_and(table, &METHOD, IssuerOptions::names().filter(applies));
     let provider = read_provider(reader, ("an auth method", "issuer"), table, "sso".parse().ok());
     let mut text = |key, expected| {
@@ -179,7 +191,8 @@ fn read_method(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Option<Aut
     let audience = text("audience", "the aud claim of the jobs' tokens");
     let name_claim = text("name_claim", "a claim such as \"email\"");
     if table.get("client").is_none() {
-        let keys = ["scopes", "authorization_url", "token_url", "userinfo_url", "userinfo"];
+        let keys =
+            ["scopes", "authorization_url", "token_url", "userinfo_url", "userinfo", "client_auth"];
         reader.reject_keys(table, &keys, "without client");
     }
     if table.get("audience").is_none() {
@@ -315,7 +328,8 @@ role = "viewer"
         let email = ("email", "ann@example.com");
         let refusal = identify("", &[email, ("email_verified", "false")]).unwrap_err();
         assert!(refusal.contains("email = \"ann@example.com\"") && refusal.contains("is ignored"));
-        assert_eq!(identify("", &[email, ("groups", "sre")]).unwrap().name, "u-1");
+        let unverified = identify("", &[email, ("groups", "sre")]).unwrap();
+        assert_eq!((&*unverified.name, unverified.email.as_deref()), ("u-1", Some(email.1)));
         assert_eq!(identify("", &[email, ("email_verified", "true")]).unwrap().name, email.1);
         assert_eq!(identify("require_verified_email = false\n", &[email]).unwrap().name, email.1);
     }

@@ -52,6 +52,13 @@ impl MeshState {
         }
     }
 
+    /// Allocates an address to `service`, which may so far exist only in a peer.
+    pub(super) fn reserve_address(&mut self, service: &ServiceName) {
+        if !self.addresses.by_service.contains_key(service) {
+            self.addresses.allocate(service.clone());
+        }
+    }
+
     /// Adjusts the addresses of a restored state so that those already sent to hosts stay valid.
     /// `current` is the state before the restore.
     pub(super) fn preserve_addresses(&mut self, current: &Self) {

@@ -8,9 +8,10 @@ use super::{Mesh, MeshState, PolicyVersion};
 use crate::command::{
     Command, CommandKind, InitMesh1, Outcome, Rejected, Restore1, SetServerLevel1, may_propose,
 };
+use crate::feature::Feature;
 use crate::limits::SERVER_IDS_SKIPPED;
 use crate::revision::Revision;
-use crate::sso::SsoSession;
+use crate::sso::CredentialOwner;
 use crate::time::UnixMillis;
 use crate::trust::Principal;
 
@@ -24,9 +25,9 @@ impl MeshState {
         }
     }
 
-    /// Applies a command that has passed `check_admissible`. `session` names its author.
+    /// Applies a command that has passed `check_admissible`. `owner` names its author.
     pub(super) fn apply_admissible(
-        &mut self, index: u64, command: &Command, session: Option<&SsoSession>,
+        &mut self, index: u64, command: &Command, owner: Option<&CredentialOwner>,
     ) -> Outcome {
         let revision = self.revision_at(index);
         if let (CommandKind::SyncInstances1(sync), _) = command.kind.asked()
@@ -36,12 +37,12 @@ impl MeshState {
             self.sync_in_place(sync, command);
             return Outcome::Done(revision);
         }
-        self.apply_to_copy(revision, command, session)
+        self.apply_to_copy(revision, command, owner)
     }
 
     /// Applies an authorized command to a copy of the state, because it may fail partway through.
     pub(super) fn apply_to_copy(
-        &mut self, revision: Revision, command: &Command, session: Option<&SsoSession>,
+        &mut self, revision: Revision, command: &Command, owner: Option<&CredentialOwner>,
     ) -> Outcome {
         let mut next = self.clone();
         next.advance_to(revision, command.at);
@@ -49,8 +50,8 @@ impl MeshState {
             Ok(outcome) => {
                 next.allocate_addresses(self);
                 let before = std::mem::replace(self, next);
-                self.name_author(&before, session);
-                self.record_audit(before, command, session);
+                self.name_author(&before, &command.by, owner);
+                self.record_audit(before, command, owner);
                 outcome
             }
             Err(error) => Outcome::Rejected(error),
@@ -58,12 +59,15 @@ impl MeshState {
     }
 
     /// Names the person in the policy versions that were added since `before`.
-    fn name_author(&mut self, before: &Self, session: Option<&SsoSession>) {
-        let Some(session) = session else { return };
-        let token = format!("token:{}", session.id);
+    fn name_author(&mut self, before: &Self, by: &Principal, owner: Option<&CredentialOwner>) {
+        let Some(owner) = owner else { return };
+        let token = by.to_string();
         for (number, version) in self.policy.versions.clone().range(before.policy.version + 1..) {
             if version.by == token {
-                let named = PolicyVersion { by: session.author(), ..PolicyVersion::clone(version) };
+                let named = PolicyVersion {
+                    by: format!("{owner} ({token})"),
+                    ..PolicyVersion::clone(version)
+                };
                 self.policy.versions.insert(*number, Arc::new(named));
             }
         }
@@ -265,7 +269,15 @@ impl MeshState {
             let (server, speaks) = (behind.name.clone(), behind.feature_level);
             return Err(Rejected::ServerBehind { server, speaks, level });
         }
+        let compared_standbys = self.supports(Feature::StandbyRules);
         self.feature_level = level;
+        if self.supports(Feature::StandbyRules) && !compared_standbys {
+            for service in self.policy.services.clone().keys() {
+                if !self.standbys(service).is_empty() {
+                    self.mark_policy_modified(service);
+                }
+            }
+        }
         Ok(())
     }
 

@@ -36,15 +36,25 @@ impl ClusterState {
             return Vec::new();
         }
         let for_agents = |instance: &Instance| {
-            let InstanceAttributes { ports, member_ports, unix_socket, consul, egress_gateway } =
-                self.attributes(instance)?;
-            let consul = consul.as_ref().and_then(|consul| self.for_dns(instance, consul));
-            let (ports, member_ports) = (ports.clone(), member_ports.clone());
-            Some(InstanceAttributes {
+            let InstanceAttributes {
                 ports,
                 member_ports,
-                unix_socket: *unix_socket,
+                port_ranges,
+                member_port_ranges,
+                unix_socket,
                 consul,
+                egress_gateway,
+                container,
+            } = self.attributes(instance)?;
+            Some(InstanceAttributes {
+                ports: ports.clone(),
+                member_ports: member_ports.clone(),
+                port_ranges: port_ranges.clone(),
+                member_port_ranges: member_port_ranges.clone(),
+                // To a caller of any release, both mean that the node does not have the port.
+                unix_socket: *unix_socket || container.is_some(),
+                container: None,
+                consul: consul.as_ref().and_then(|consul| self.for_dns(instance, consul)),
                 egress_gateway: *egress_gateway,
             })
         };

@@ -12,15 +12,15 @@ use crate::audit::{Actor, AuditLog, AuditScope, ChainError, ChainPosition, Entry
 use crate::command::{Command, CommandKind, Restore1};
 use crate::feature::Feature;
 use crate::group::GroupTokenKind;
-use crate::name::{NodeName, RequestId, ServerName};
-use crate::sso::SsoSession;
+use crate::name::{NodeName, RequestId, ServerName, TokenId};
+use crate::sso::CredentialOwner;
 use crate::trust::{Principal, Role};
 
 impl MeshState {
     /// Appends an audit entry for `command` if it changed the state from `before`, or if it records
     /// a tap or a maintenance request.
     pub(super) fn record_audit(
-        &mut self, before: Self, command: &Command, session: Option<&SsoSession>,
+        &mut self, before: Self, command: &Command, owner: Option<&CredentialOwner>,
     ) {
         let (kind, _) = command.kind.asked();
         let Some(body) = describe(&before, self, kind) else { return };
@@ -32,22 +32,18 @@ impl MeshState {
                 | CommandKind::RequestMaintenance1 { .. }
         );
         if changes_nothing || !self.equals_ignoring_time(before) {
-            self.append_audit(command, session, body);
+            self.append_audit(command, owner, body);
         }
     }
 
     /// Appends the entry `body` for `command` to the appropriate audit log.
     pub(super) fn append_audit(
-        &mut self, command: &Command, session: Option<&SsoSession>, body: EntryBody,
+        &mut self, command: &Command, owner: Option<&CredentialOwner>, body: EntryBody,
     ) {
         let (by, (kind, request)) = (&command.by, command.kind.asked());
         // A caller that presents a join token has no identity other than that token.
-        let name = match kind {
-            CommandKind::EnrolNode1(enrol) => format!("token:{}", enrol.token),
-            CommandKind::EnrolServer1(enrol) => format!("token:{}", enrol.token),
-            CommandKind::ReplaceServer1(replace) => format!("token:{}", replace.enrol.token),
-            _ => session.map_or_else(|| by.to_string(), SsoSession::author),
-        };
+        let name = join_token(kind).map_or_else(|| by.to_string(), |id| format!("token:{id}"));
+        let name = with_owner(name, owner);
         let scope = match kind {
             // Viewers have no log of their own, and must not be able to evict the entries of
             // admins.
@@ -65,10 +61,10 @@ impl MeshState {
 
     /// Appends the entry `body` to the log `scope`, or else to that of the principal `by`.
     pub(super) fn append_audit_by(
-        &mut self, (by, session): (&Principal, Option<&SsoSession>), request: Option<&RequestId>,
+        &mut self, (by, owner): (&Principal, Option<CredentialOwner>), request: Option<&RequestId>,
         scope: Option<AuditScope>, body: EntryBody,
     ) {
-        let name = session.map_or_else(|| by.to_string(), SsoSession::author);
+        let name = with_owner(by.to_string(), owner.as_ref());
         self.append_to(scope.unwrap_or_else(|| audit_scope_of(by)), name, request, body);
     }
 
@@ -142,6 +138,23 @@ impl MeshState {
     fn equals_ignoring_time(&self, before: Self) -> bool {
         let (revision, clock) = (self.revision, self.clock);
         Self { revision, clock, ..before } == *self
+    }
+}
+
+/// Returns the join token that `kind` presents.
+pub(super) fn join_token(kind: &CommandKind) -> Option<&TokenId> {
+    match kind {
+        CommandKind::EnrolNode1(enrol) => Some(&enrol.token),
+        CommandKind::EnrolServer1(enrol) => Some(&enrol.token),
+        CommandKind::ReplaceServer1(replace) => Some(&replace.enrol.token),
+        _ => None,
+    }
+}
+
+fn with_owner(name: String, owner: Option<&CredentialOwner>) -> String {
+    match owner {
+        Some(owner) => format!("{owner} ({name})"),
+        None => name,
     }
 }
 

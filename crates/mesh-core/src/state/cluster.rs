@@ -61,7 +61,14 @@ impl ClusterState {
             Err(error) => Outcome::Rejected(error),
         };
         let accepted = Some(kind).filter(|_| !matches!(outcome, Outcome::Rejected(_)));
-        self.finish((before, earlier.as_ref()), accepted, command.at);
+        let finished = Finished {
+            accepted,
+            accepted_change: None,
+            by: &command.by,
+            has_changed_policy: self.policy.version != before.0,
+            before_with_attributes: earlier.as_ref(),
+        };
+        self.finish(before, &finished, command.at);
         outcome
     }
 
@@ -102,7 +109,14 @@ impl ClusterState {
                 .unwrap_or_else(|| (Outcome::Rejected(forbidden()), None)),
             Err(error) => (Outcome::Rejected(error), None),
         };
-        self.finish((before, None), None, *at);
+        let finished = Finished {
+            accepted: None,
+            accepted_change: Some(change).filter(|_| !matches!(response.0, Outcome::Rejected(_))),
+            by,
+            has_changed_policy: self.policy.version != before.0,
+            before_with_attributes: None,
+        };
+        self.finish(before, &finished, *at);
         response
     }
 
@@ -121,14 +135,14 @@ impl ClusterState {
     }
 
     fn change_core(&mut self, index: u64, command: &Command) -> Outcome {
-        let session = self.session_of(&command.by).cloned();
+        let owner = self.owner_behind(command);
         let backup = match command.kind.asked().0 {
             CommandKind::Restore1(_) => &StateExtensions::default(),
             CommandKind::Restore2(restore) => &restore.extensions,
-            _ => return self.core_mut().apply_admissible(index, command, session.as_ref()),
+            _ => return self.core_mut().apply_admissible(index, command, owner.as_ref()),
         };
         let before = Arc::clone(&self.core);
-        let outcome = self.core_mut().apply_admissible(index, command, session.as_ref());
+        let outcome = self.core_mut().apply_admissible(index, command, owner.as_ref());
         if !matches!(outcome, Outcome::Rejected(_)) {
             self.restore_tables(backup, before.is_same_mesh(self));
         }
@@ -140,13 +154,9 @@ impl ClusterState {
         (self.policy.version, self.clock.0 / CLEAN_UP_EVERY_MS)
     }
 
-    fn finish(
-        &mut self, (before, before_with_attributes): ((u64, u64), Option<&Self>),
-        accepted: Option<&CommandKind>, at: UnixMillis,
-    ) {
+    fn finish(&mut self, before: (u64, u64), command: &Finished<'_>, at: UnixMillis) {
         self.update_index();
-        let has_changed_policy = self.policy.version != before.0;
-        self.notify_tables(&Finished { accepted, has_changed_policy, before_with_attributes });
+        self.notify_tables(command);
         if self.clean_up_trigger() != before {
             self.clean_up_tables(at);
         }

@@ -91,7 +91,7 @@ impl MeshState {
             for item in old.diff(new) {
                 if let DiffItem::Update { old: (_, old), new: (_, new) } = item
                     && old.spec.health != new.spec.health
-                    && !new.spec.is_scaling_down()
+                    && !new.spec.is_leaving()
                 {
                     events.push(self.health_event(new));
                 }
@@ -102,16 +102,17 @@ impl MeshState {
 
     fn health_event(&self, instance: &Instance) -> Event {
         let Instance { node, spec, modified } = instance;
+        let health = spec.health.as_str();
         let failing = spec.checks.iter().filter(|(_, check)| !check.passing);
         let failing: String =
             failing.map(|(name, check)| format!("; {name}: {}", check.output)).collect();
         Event {
             at: self.clock,
             revision: Some(*modified),
-            what: format!("instance_{}", spec.health.as_str()),
+            what: format!("instance_{health}"),
             subject: format!("{} on {node}", spec.id),
             by: format!("node:{node}"),
-            text: format!("of service {}{failing}", spec.service),
+            text: format!("this instance of service {} is {health}{failing}", spec.service),
         }
     }
 }
@@ -125,17 +126,12 @@ fn new_entries<'a>(
 }
 
 fn audited_event(entry: &AuditEntry) -> Event {
-    let text = match (entry.before.as_str(), entry.after.as_str()) {
-        ("", after) => after.to_owned(),
-        (before, "") => format!("was {before}"),
-        (before, after) => format!("{before} -> {after}"),
-    };
     Event {
         at: entry.at,
         revision: Some(entry.revision),
         what: entry.what.clone(),
         subject: entry.target.clone(),
         by: entry.by.clone(),
-        text,
+        text: super::sentences::of(entry),
     }
 }

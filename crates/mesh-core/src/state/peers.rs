@@ -1,29 +1,41 @@
 //! The table of peers, and how policy refers to them.
 
+mod users;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::apply::{at_most, not_found};
 use super::audit_format::entry_body;
 use super::diff::diff_map;
-use super::table::{Applied, Context, Table};
+use super::table::{Applied, Context, Finished, Table};
 use super::{ChangeVisitor, ClusterState, MeshState, StateExtensions};
 use crate::audit::AuditScope;
-use crate::command::Rejected;
+use crate::catalog::InstanceAttributes;
+use crate::command::{Rejected, TableChange};
+use crate::feature::Feature;
 use crate::identity::TrustDomain;
 use crate::limits::INSTANCE_WEIGHT_MAX;
 use crate::name::{Datacenter, ServiceName};
 use crate::peering::{
-    ExportedService, Invitation, PeerChange, PeerHealth, PeerMesh, PeerStore, Peering,
+    ExportDetails, ExportedService, Invitation, PeerChange, PeerHealth, PeerMesh, PeerStore,
+    Peering,
 };
-use crate::policy::{ExtensionKind, PatternRule, PeerService, PolicyObject, RuleKind, Source};
+use crate::policy::{
+    ExtensionKind, Gate, PatternRule, PeerPolicy, PeerService, PolicyObject, RuleKind, Source,
+    name_at,
+};
 use crate::pseudo_service::{PseudoService, reserved_name_warning, trust_service};
+use crate::resource::Endpoint;
 use crate::time::UnixMillis;
 
 const PEERS_MAX: usize = 64;
 
 /// The maximum number of endpoints and callers that are stored of one peer.
 const ITEMS_MAX: usize = 100_000;
+
+/// The maximum number of subsets that an imported endpoint is in.
+const SUBSETS_MAX: usize = 64;
 
 /// How long the record of a token outlives it, so that a late user learns that it has expired.
 const EXPIRED_KEPT_MS: u64 = 30 * 86_400_000;
@@ -67,7 +79,18 @@ impl MeshState {
             let id = object.id().replace("/options", "/trusted_proxies");
             (!named.is_empty()).then(|| format!("{id} ({}): {}", object.origin(), named.join(", ")))
         };
-        self.policy_objects().filter_map(describe).collect()
+        let of_group = self.view().sameness_group().filter(|group| group.members.contains(peer));
+        let of_group = of_group.map(|group| {
+            let services =
+                Vec::from_iter(group.services.iter().map(ToString::to_string)).join(", ");
+            format!(
+                "sameness_group ({}): what the rules allow this mesh's {services}",
+                group.origin
+            )
+        });
+        let of_users = self.tables::<PeerPolicy>().filter(|it| it.name == *peer && it.trust_users);
+        let of_users = of_users.map(|table| format!("peer.{peer} ({}): trust_users", table.origin));
+        self.policy_objects().filter_map(describe).chain(of_group).chain(of_users).collect()
     }
 
     /// Checks that a peer can be called `name`.
@@ -96,7 +119,26 @@ impl ClusterState {
 
     /// Returns what the peer last said of the import `service`.
     pub fn imported(&self, service: &ServiceName) -> Option<&ExportedService> {
-        self.peers().service(self.import(service)?)
+        self.peers().service(&self.import_of(service)?)
+    }
+
+    /// Returns the details of the import `service`, if it is implicit and its peer shares it too.
+    pub(crate) fn counterpart_details(&self, service: &ServiceName) -> Option<&ExportDetails> {
+        let known = self.peers().service(&self.view().implicit_import(service)?)?;
+        known.details.as_deref().filter(|details| details.is_shared)
+    }
+
+    /// Returns the attributes of `endpoint` of the import `service`, if its peer shares them.
+    pub fn imported_attributes(
+        &self, service: &ServiceName, endpoint: &Endpoint,
+    ) -> Option<&InstanceAttributes> {
+        self.counterpart_details(service)?.instances.get(&endpoint.node)?.get(&endpoint.instance)
+    }
+
+    /// Returns the endpoints of the import `service`.
+    pub fn imported_endpoints(&self, service: &ServiceName) -> &[Endpoint] {
+        let all = self.counterpart_details(service).and_then(|it| it.all_endpoints.as_deref());
+        all.or(self.imported(service).map(|known| &known.endpoints[..])).unwrap_or_default()
     }
 
     /// Checks that the mesh with this trust domain and datacenter can become the peer `name`.
@@ -143,6 +185,11 @@ impl ClusterState {
             None => false,
         };
         let is_new = !self.has_service(name) && self.address_of(name).is_none();
+        if let Some(import) = self.view().implicit_import(name).filter(|_| is_new) {
+            return Err(format!(
+                "the name {name} stands for {import} of [sameness_group]: rename the service"
+            ));
+        }
         reserved_name_warning(name).filter(|_| is_in_use && is_new).map_or(Ok(()), Err)
     }
 
@@ -207,18 +254,31 @@ impl ClusterState {
     fn set_services(
         &mut self, peer: &Datacenter, changes: &BTreeMap<ServiceName, Option<ExportedService>>,
     ) -> Result<(), Rejected> {
-        let core = Arc::clone(&self.core);
-        for (local, import) in core.imports().filter(|(_, import)| import.peer == *peer) {
-            let stored = &mut self.extensions.peers.services;
+        let before = self.clone();
+        let explicit = before.imports().filter(|(_, import)| import.peer == *peer);
+        let explicit = explicit.map(|(local, import)| (local.clone(), import.service.clone()));
+        let shared = changes.keys().filter(|name| before.is_shared_with(peer, name));
+        let implicit = shared.filter_map(|name| Some((name_at(name, peer)?, name.clone())));
+        for (local, name) in explicit.chain(implicit) {
+            let (stored, import) =
+                (&mut self.extensions.peers.services, PeerService::new(peer.clone(), name));
             match changes.get(&import.service) {
-                Some(Some(service)) => {
-                    drop(stored.insert(import.clone(), Arc::new(sanitized(service)?)))
-                }
-                Some(None) => drop(stored.remove(import)),
+                Some(Some(service)) => stored.insert(import.clone(), Arc::new(sanitized(service)?)),
+                Some(None) => stored.remove(&import),
                 None => continue,
-            }
+            };
+            let [old, new] = [before.peers(), self.peers()].map(|store| store.service(&import));
+            let has_new_settings =
+                old.map(settings) != new.map(settings) && self.supports(Feature::StandbyRules);
             let core = self.core_mut();
-            Arc::make_mut(core.services.entry(local.clone()).or_default()).modified = core.revision;
+            if has_new_settings {
+                core.mark_policy_modified(&local);
+            }
+            if has_new_settings && before.import(&local).is_none() {
+                core.reserve_address(&import.service);
+                core.mark_policy_modified(&import.service);
+            }
+            Arc::make_mut(core.services.entry(local).or_default()).modified = core.revision;
         }
         let stored = self.peers().services.iter().filter(|(name, _)| name.peer == *peer);
         let items = stored.map(|(_, service)| service.items()).sum();
@@ -271,7 +331,12 @@ impl Table for Peers {
                 added("add_peer", state.add_peer(name, (mesh, advertise), context.at)?)
             }
             PeerChange::Remove => {
-                Some(entry_body("remove_peer", name, state.remove_peer(name)?, String::new()))
+                let before = state.remove_peer(name)?;
+                if !state.peers().users.is_empty() {
+                    state.clean_up_peer_users(context.at);
+                    state.clean_up_secrets(context.at);
+                }
+                Some(entry_body("remove_peer", name, before, String::new()))
             }
             PeerChange::SetMesh(mesh) => {
                 check_sizes(mesh)?;
@@ -291,11 +356,30 @@ impl Table for Peers {
                 state.set_services(name, changes)?;
                 None
             }
-            PeerChange::SetHealth(health) => {
-                state.peer_mut(name)?.health = health.clone();
+            PeerChange::SetUsers(since, updates) => {
+                if state.peer_mut(name)?.since != *since || !state.trusts_any_users_of(name) {
+                    return Err(not_found("peer that may vouch for users", name));
+                }
+                state.set_users(name, updates, context.at)?;
                 None
             }
-            PeerChange::Move(addresses) => {
+            PeerChange::SetHealth(health) => {
+                let old = std::mem::replace(&mut state.peer_mut(name)?.health, health.clone());
+                if old.fault.is_some() != health.fault.is_some()
+                    && state.supports(Feature::ExportDetails)
+                {
+                    // `serving_standby` may now choose another.
+                    for (local, _) in
+                        state.all_imports().into_iter().filter(|(_, it)| it.peer == *name)
+                    {
+                        let core = state.core_mut();
+                        Arc::make_mut(core.services.entry(local).or_default()).modified =
+                            core.revision;
+                    }
+                }
+                None
+            }
+            PeerChange::Move(addresses) | PeerChange::MoveByAdmin(addresses) => {
                 let peer = state.peer_mut(name)?;
                 let (mesh, after) = (Arc::make_mut(&mut peer.mesh), addresses.join(", "));
                 let before = std::mem::replace(&mut mesh.addresses, addresses.clone()).join(", ");
@@ -323,8 +407,25 @@ impl Table for Peers {
         state.extensions.peers.invitations.clear();
     }
 
+    fn after_command(state: &mut ClusterState, command: &Finished<'_>) {
+        let of_peers = command.accepted_change.is_some_and(|change| {
+            use PeerChange::{Accept, Join, Remove};
+            matches!(change, TableChange::Peer(_, Accept(..) | Join(..) | Remove))
+        });
+        if command.has_changed_policy || of_peers {
+            state.remember_own_member_name();
+        }
+    }
+
     fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
-        let (old, PeerStore { peers, services, invitations }) = (before.peers(), after.peers());
+        let PeerStore { peers, services, invitations, own_name, users, revoked_keys } =
+            after.peers();
+        let old = before.peers();
+        if old.own_name != *own_name {
+            visitor.object("peer_own_name", (), old.own_name.as_ref(), own_name.as_ref());
+        }
+        diff_map("peer_users", &old.users, users, visitor);
+        diff_map("peer_revoked_keys", &old.revoked_keys, revoked_keys, visitor);
         diff_map("peers", &old.peers, peers, visitor);
         diff_map("peer_services", &old.services, services, visitor);
         diff_map("peer_invitations", &old.invitations, invitations, visitor);
@@ -339,10 +440,14 @@ impl Table for Peers {
         }
         if !services.is_empty() {
             let imported: BTreeSet<_> = state.core.imports().map(|(_, import)| import).collect();
-            for name in services.keys().filter(|name| !imported.contains(name)) {
+            let is_used = |name: &PeerService| {
+                imported.contains(name) || state.is_shared_with(&name.peer, &name.service)
+            };
+            for name in Vec::from_iter(services.keys().filter(|name| !is_used(name))) {
                 state.extensions.peers.services.remove(name);
             }
         }
+        state.clean_up_peer_users(now);
     }
 }
 
@@ -362,20 +467,37 @@ fn check_sizes(mesh: &PeerMesh) -> Result<(), Rejected> {
     mesh.sizes().into_iter().try_for_each(|(what, found, max)| at_most(what, found, max))
 }
 
+/// Returns what agents get of `service` with its routes, as opposed to its endpoints.
+fn settings(service: &ExportedService) -> impl PartialEq {
+    let details = service.details.as_deref().map(|details| {
+        let ExportDetails { all_endpoints: _, rollout, instances, .. } = details;
+        let flags = (details.is_shared, details.is_clustered, details.splits_default_endpoints);
+        (flags, rollout, details.rollout_keys, instances)
+    });
+    (&service.access, &service.allowed, &service.denied, details, service.ports())
+}
+
 /// Returns `service` with the invariants of this mesh's own endpoints.
 fn sanitized(service: &ExportedService) -> Result<ExportedService, Rejected> {
-    at_most(
-        "number of endpoints of an import",
-        service.endpoints.len(),
-        ExportedService::ENDPOINTS_MAX,
-    )?;
     let mut service = service.clone();
-    let endpoints = &mut service.endpoints;
-    endpoints.sort_by(|a, b| (&a.node, &a.instance).cmp(&(&b.node, &b.instance)));
-    endpoints.dedup_by(|a, b| (&a.node, &a.instance) == (&b.node, &b.instance));
-    for one in endpoints {
-        (one.zone, one.subsets) = (None, Vec::new());
-        one.weight = one.weight.clamp(1, 100 * INSTANCE_WEIGHT_MAX);
+    let has_subsets = service.details.is_some();
+    let details = service.details.as_mut().map(Arc::make_mut);
+    let gates = details.as_ref().and_then(|it| it.rollout.as_ref()?.gates.as_ref());
+    at_most("number of an import's gates", gates.map_or(0, |it| it.gates.len()), Gate::COUNT_MAX)?;
+    let further = details.and_then(|details| details.all_endpoints.as_mut());
+    for endpoints in [&mut service.endpoints].into_iter().chain(further) {
+        at_most(
+            "number of endpoints of an import",
+            endpoints.len(),
+            ExportedService::ENDPOINTS_MAX,
+        )?;
+        endpoints.sort_by(|a, b| (&a.node, &a.instance).cmp(&(&b.node, &b.instance)));
+        endpoints.dedup_by(|a, b| (&a.node, &a.instance) == (&b.node, &b.instance));
+        for one in endpoints {
+            one.zone = None;
+            one.subsets.truncate(if has_subsets { SUBSETS_MAX } else { 0 });
+            one.weight = one.weight.clamp(1, 100 * INSTANCE_WEIGHT_MAX);
+        }
     }
     Ok(service)
 }

@@ -186,13 +186,15 @@ impl ClusterState {
                 })
         };
         let is_revived = |release: &&Release| {
-            matches!(release.state, ReleaseState::Retired | ReleaseState::Rejected)
-                && self.specs(service).any(|spec| {
-                    release.includes(spec)
-                        && !is_wanted(spec)
-                        && next.sends_traffic_to(spec)
-                        && !self.sends_traffic_to(spec)
-                })
+            matches!(
+                release.state,
+                ReleaseState::Retired | ReleaseState::Rejected | ReleaseState::Failed
+            ) && self.specs(service).any(|spec| {
+                release.includes(spec)
+                    && !is_wanted(spec)
+                    && next.sends_traffic_to(spec)
+                    && !self.sends_traffic_to(spec)
+            })
         };
         let Release { subset, state, .. } = history.iter().find(is_revived)?;
         Some(format!(

@@ -13,8 +13,9 @@ use super::table::{Applied, Context, Finished, Table};
 use super::{ChangeVisitor, ClusterState, MeshState, PendingVersion, StateExtensions};
 use crate::audit::EntryBody;
 use crate::command::{CommandKind, Rejected};
+use crate::feature::Feature;
 use crate::name::ServiceName;
-use crate::policy::{Gate, GateSet, Percent, Rollout, TableScope};
+use crate::policy::{Gate, GateSet, Percent, Rollout, RolloutOptions, TableScope};
 use crate::rollout::history::RETURNED;
 use crate::rollout::{
     Comparison, RolloutAction, RolloutChange1, RolloutPhase, RolloutRecord, TrialGates,
@@ -26,6 +27,18 @@ impl ClusterState {
     /// Returns the rollouts by service.
     pub fn rollouts(&self) -> &OrdMap<ServiceName, Arc<RolloutRecord>> {
         &self.extensions.rollouts
+    }
+
+    /// Returns the further keys of the rollout of `service`, if it sets any.
+    pub(crate) fn rollout_keys(&self, service: &ServiceName) -> Option<RolloutOptions> {
+        self.rollouts().get(service)?;
+        self.view().companions(service).find_map(|table| table.options.rollout_keys)
+    }
+
+    /// Returns whether `record` was rolled back because its canary never became healthy.
+    pub fn has_failed_to_start(&self, record: &RolloutRecord) -> bool {
+        let history = self.releases().get(&record.spec.service);
+        history.is_some_and(|history| history.has_failed(&record.canary_meta))
     }
 
     /// Returns the gates of the unconfirmed policy version, if it has any.
@@ -52,7 +65,17 @@ impl Table for Rollouts {
                 }
                 let mut record = RolloutRecord::clone(old);
                 record.counts = counts.as_deref().copied().unwrap_or(old.counts);
-                state.act_on_rollout(record, *action, reason)?
+                let entry = state.act_on_rollout(record, *action, reason)?;
+                // Before the first step, the leader has no other reason to roll back.
+                if (*action, old.step) == (Some(RolloutAction::Abort), 0)
+                    && matches!(context.by, Principal::Server(_))
+                    && state.supports(Feature::CanaryStarts)
+                {
+                    let at = state.clock;
+                    let history = state.extensions.releases.entry(service.clone()).or_default();
+                    Arc::make_mut(history).fail(old, reason, at);
+                }
+                entry
             }
             RolloutChange1::GateTrial(gates) => state.gate_trial(context.by, gates)?,
             RolloutChange1::FailTrial { version, reason } => {

@@ -3,6 +3,7 @@
 //! A change raises the revision of the access resource of every service whose hosts must learn of
 //! it. Audit entries contain no value, and no hash or length of one.
 
+mod logout;
 mod quota;
 mod reseal;
 mod retention;
@@ -11,8 +12,11 @@ mod rotation;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub(super) use logout::Logouts;
+pub(super) use quota::has_room_for_revocations;
 pub(super) use reseal::Resealing;
 pub use reseal::SealedName;
+pub(super) use retention::REVOCATION_KEPT_MS;
 pub(super) use rotation::LoginKeyRotation;
 
 use super::apply::not_found;
@@ -47,8 +51,16 @@ impl Table for Secrets {
         quota::check_change(change)?;
         let services = state.authorized_services(context.by, change)?;
         let may_itemize = state.supports(Feature::LargeEdges);
+        let mut own = services.clone();
+        if let SecretChange1::RevokeKey { set, name, .. } = change {
+            own.retain(|service| {
+                let entry = context.before.secrets().of(service);
+                !state.revoke_peer_keys(service, (set, name), context.at)
+                    || entry.is_some_and(|it| it.api_key(&(set.clone(), name.clone())).is_some())
+            });
+        }
         let (before, store) = (context.before.secrets(), &mut state.extensions.secrets);
-        for service in &services {
+        for service in &own {
             store.edit(service, |entry| write(entry, service, change, context.at))?;
             if may_itemize {
                 store.edit(service, ServiceSecrets::itemize_if_large);
@@ -145,7 +157,7 @@ impl ClusterState {
 
 impl MeshState {
     /// Raises the revision of the services that accept the users of one of `sites`.
-    fn mark_services_accepting(&mut self, sites: &BTreeSet<&SiteName>) {
+    pub(super) fn mark_services_accepting(&mut self, sites: &BTreeSet<&SiteName>) {
         let is_listed =
             |source: &UserSource| matches!(source, UserSource::Site(site) if sites.contains(site));
         let accepting = self.policy_objects().filter(|object| {

@@ -1,17 +1,20 @@
-//! The table of auth methods and their sessions.
+//! The table of auth methods, their sessions, and the credentials that descend from those.
+
+mod owners;
 
 use std::sync::Arc;
 
 use super::apply::{at_most, not_found};
 use super::audit_format::{digest, entry_body, role};
 use super::diff::diff_map;
-use super::table::{Applied, Context, Table};
+use super::table::{Applied, Context, Finished, Table};
 use super::{ChangeVisitor, ClusterState, StateExtensions};
 use crate::audit::{AuditScope, EntryBody};
 use crate::command::Rejected;
+use crate::feature::Feature;
 use crate::name::AuthMethodName;
 use crate::revision::Revision;
-use crate::sso::{AuthMethod, SsoChange, SsoSession, SsoStore};
+use crate::sso::{AuthMethod, CredentialOwner, SsoChange, SsoSession, SsoStore};
 use crate::time::UnixMillis;
 use crate::trust::{Principal, Role};
 
@@ -45,35 +48,24 @@ impl Table for Sso {
         state: &mut ClusterState, change: &SsoChange, context: &Context<'_>,
     ) -> Result<Applied, Rejected> {
         Self::clean_up(state, context.at);
-        let store = &mut state.extensions.sso;
         let of_role = |role: &Role| (*role != Role::Admin).then_some(AuditScope::Operators);
         let (audit, audit_scope) = match change {
             SsoChange::SetMethod(name, text, secret) => {
                 at_most("bytes of an auth method", text.len(), METHOD_BYTES_MAX)?;
                 let (text, secret, modified) = (text.clone(), secret.clone(), context.revision);
-                (replace_method(store, name, Some(AuthMethod { text, secret, modified }))?, None)
+                (replace_method(state, name, Some(AuthMethod { text, secret, modified }))?, None)
             }
-            SsoChange::DeleteMethod(name) => (replace_method(store, name, None)?, None),
+            SsoChange::DeleteMethod(name) => (replace_method(state, name, None)?, None),
             SsoChange::StartSession(session, seen) => {
-                (start_session(store, session, *seen)?, of_role(&session.role))
+                (start_session(&mut state.extensions.sso, session, *seen)?, of_role(&session.role))
             }
-            SsoChange::Revoke(who) => {
-                let count = end_sessions(store, |one| {
-                    [one.name.as_str(), &one.subject, one.id.as_str()].contains(&who.as_str())
-                        || *who == format!("{}:{}", one.method, one.name)
-                });
-                if count == 0 {
-                    return Err(not_found("session of", who.escape_debug()));
-                }
-                (entry_body("end_sessions", who, format!("{count} sessions"), String::new()), None)
-            }
+            SsoChange::Revoke(who) => (revoke(state, who)?, None),
+            SsoChange::MakeLasting(credential) => (state.make_lasting(credential)?, None),
             SsoChange::SignOut => {
                 let own = context.before.session_of(context.by).ok_or(Rejected::TokenInvalid)?;
-                store.sessions.remove(&own.id);
-                (
-                    entry_body("sign_out", own.author(), String::new(), String::new()),
-                    of_role(&own.role),
-                )
+                state.extensions.sso.sessions.remove(&own.id);
+                let ended = state.end_credentials(|owner| owner.session == own.id).join(", ");
+                (entry_body("sign_out", own.author(), ended, String::new()), of_role(&own.role))
             }
         };
         Ok(Applied { audit_scope, ..Some(audit).into() })
@@ -86,28 +78,57 @@ impl Table for Sso {
             for (name, method) in &backup.sso.methods {
                 methods.entry(name.clone()).or_insert_with(|| Arc::clone(method));
             }
+            let live = state.sso().clone();
+            state.extensions.sso.owners = live.owners.clone().union(backup.sso.owners.clone());
+            state.end_credentials(|owner| live.session(&owner.session).is_none());
         }
     }
 
     /// The lost entries may have ended any session.
     fn after_recovery(state: &mut ClusterState, _now: UnixMillis) {
         state.extensions.sso.sessions.clear();
+        state.end_credentials(|_| true);
     }
 
     fn changes(before: &ClusterState, after: &ClusterState, visitor: &mut impl ChangeVisitor) {
-        let SsoStore { methods, sessions } = after.sso();
+        let SsoStore { methods, sessions, owners } = after.sso();
         diff_map("auth_methods", &before.sso().methods, methods, visitor);
         diff_map("sso_sessions", &before.sso().sessions, sessions, visitor);
+        diff_map("credential_owners", &before.sso().owners, owners, visitor);
+    }
+
+    fn after_command(state: &mut ClusterState, command: &Finished<'_>) {
+        state.record_owner(command);
     }
 
     fn clean_up(state: &mut ClusterState, now: UnixMillis) {
         end_sessions(&mut state.extensions.sso, |session| session.expires_at <= now);
+        state.forget_owners();
     }
 }
 
+fn revoke(state: &mut ClusterState, who: &str) -> Result<EntryBody, Rejected> {
+    let has_owners = state.supports(Feature::CredentialOwners);
+    let count = end_sessions(&mut state.extensions.sso, |one| match has_owners {
+        true => CredentialOwner::of(one).is_called(who),
+        false => {
+            [one.name.as_str(), &one.subject, one.id.as_str()].contains(&who)
+                || who == format!("{}:{}", one.method, one.name)
+        }
+    });
+    if count == 0 && !state.sso().owners().any(|(_, owner)| owner.is_called(who)) {
+        return Err(not_found("session of", who.escape_debug()));
+    }
+    let mut ended = state.end_credentials(|owner| owner.is_called(who));
+    ended.insert(0, format!("{count} sessions"));
+    Ok(entry_body("end_sessions", who, ended.join(", "), String::new()))
+}
+
 fn replace_method(
-    store: &mut SsoStore, name: &AuthMethodName, new: Option<AuthMethod>,
+    state: &mut ClusterState, name: &AuthMethodName, new: Option<AuthMethod>,
 ) -> Result<EntryBody, Rejected> {
+    state.end_credentials(|owner| owner.method == *name);
+    let store = &mut state.extensions.sso;
     let describe = |method: &AuthMethod| format!("file {}", digest(method.text.as_bytes()));
     let before = store.method(name).map(describe).unwrap_or_default();
     let after = new.as_ref().map(describe).unwrap_or_default();

@@ -79,6 +79,9 @@ impl From<Option<EntryBody>> for Applied {
 pub(super) struct Finished<'a> {
     /// The command, if it was accepted and is one of `CommandKind`.
     pub(super) accepted: Option<&'a CommandKind>,
+    /// The change, if it was accepted and is one of `TableChange`.
+    pub(super) accepted_change: Option<&'a TableChange>,
+    pub(super) by: &'a Principal,
     pub(super) has_changed_policy: bool,
     /// The state before a command of `CommandKind`, if an instance had attributes. Otherwise it is
     /// not kept, because that makes the command copy what it changes.
@@ -154,12 +157,15 @@ tables! {
     super::withdrawn_keys::WithdrawnKeys { withdrawn_keys };
     super::secrets::LoginKeyRotation {} for Table: TableChange::RotateLoginKeys(site) => site;
     super::secrets::Resealing {} for Table: TableChange::Reseal(change) => change;
+    super::secrets::Logouts {} for Table: TableChange::LogOut(logout) => logout;
     super::usage::Purging {} for Table: TableChange::PurgeUsage(purge) => purge;
     super::kv::Kv { kv } for Table: TableChange::Kv(command) => command;
     super::upstream_ca::UpstreamChains { upstream_chains }
         for Table: TableChange::SetUpstreamChain(chain) => chain;
     super::sso::Sso { sso } for Table: TableChange::Sso(change) => change;
     super::peers::Peers { peers } for Table: TableChange::Peer(name, change) => (name, change);
+    super::peer_usage::PeerUsage { peer_usage }
+        for Table: TableChange::PeerUsage(name, balances) => (name, balances);
 }
 
 impl ClusterState {
@@ -174,7 +180,7 @@ impl ClusterState {
         let Applied { audit, audit_scope, outcome, reply } = T::apply(&mut next, change, context)?;
         if let Some(body) = audit {
             next.core_mut().advance_to(revision, context.at);
-            let author = (context.by, self.session_of(context.by));
+            let author = (context.by, self.owner_of(context.by));
             next.core_mut().append_audit_by(author, context.request, audit_scope, body);
         }
         let outcome = outcome.unwrap_or(Outcome::Done(next.revision));

@@ -33,6 +33,8 @@ pub(crate) fn exported(states: &[EndpointState]) -> ExportedService {
         allowed: vec![name("web")],
         denied: Vec::new(),
         has_local_users: false,
+        access: None,
+        details: None,
     }
 }
 

@@ -91,7 +91,7 @@ pub fn random_log(
                     backup = Some(state.clone());
                 }
                 match rng.below(30) {
-                    0 => tables::any_table_change(rng),
+                    0 => tables::any_table_change(rng, &state),
                     1..=4 if state.supports(Feature::KvStore) => kv::any_entry(rng),
                     5 | 6 if state.supports(Feature::SingleSignOn) => {
                         company::any_entry(rng, &state)

@@ -45,6 +45,15 @@ pub struct QuotaBalance {
     pub granted: u64,
 }
 
+impl std::iter::Sum for QuotaBalance {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, Self { used, granted }| Self {
+            used: sum.used.saturating_add(used),
+            granted: sum.granted.saturating_add(granted),
+        })
+    }
+}
+
 /// The quota usage that the ledger does not have yet. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub struct UnsealedUsage {
@@ -108,7 +117,21 @@ impl UnsealedUsage {
         });
     }
 
-    fn balance(&self, ledger: &Ledger, account: &Account, row: &str) -> QuotaBalance {
+    /// Returns the rows of `account` that have usage or a grant in this mesh, with their balances.
+    pub fn balances(
+        &mut self, ledger: &Ledger, account: &Account,
+    ) -> BTreeMap<String, QuotaBalance> {
+        self.drop_sealed(ledger);
+        let sealed = ledger.totals.accounts().get(account).into_iter().flat_map(|rows| rows.keys());
+        let unsealed = self.sums.0.get(account).into_iter().flat_map(BTreeMap::keys);
+        let grants = ledger.grants.range((account.clone(), String::new())..).map(|(key, _)| key);
+        let granted = grants.take_while(|(of, _)| of == account).map(|(_, row)| row);
+        let rows = sealed.chain(unsealed).chain(granted);
+        rows.map(|row| (row.clone(), self.balance(ledger, account, row))).collect()
+    }
+
+    /// Returns the balance of one row in this mesh.
+    pub fn balance(&self, ledger: &Ledger, account: &Account, row: &str) -> QuotaBalance {
         let AccountKind::Quota(unit) = account.kind else { return QuotaBalance::default() };
         let sealed = ledger.totals.accounts().get(account).and_then(|rows| {
             let is_full = rows.len() >= ledger.rows_in_share(account).unwrap_or(0);

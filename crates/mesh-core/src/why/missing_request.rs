@@ -23,7 +23,7 @@ pub(super) fn note(
 ) -> Option<String> {
     let request = &AccessRequest { caller, http: None };
     let may_allow = |WhyBackend { service, .. }: &WhyBackend| {
-        let local = state.access(service).filter(|_| state.import(service).is_none());
+        let local = state.access(service).filter(|_| state.import_of(service).is_none());
         let Some(mut access) = local else { return false };
         state.deny_local_ids(&mut access);
         access.rules.retain(|rule| rule.id.kind == RuleKind::Allow || rule.http.is_empty());

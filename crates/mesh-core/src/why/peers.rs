@@ -54,26 +54,31 @@ pub(super) fn expected_decision(
 }
 
 /// Returns the import that takes the calls of `caller` because `backend` has no usable endpoint.
-pub(super) fn active_standby<'a>(
-    state: &'a ClusterState, caller: &SpiffeId, backend: &WhyBackend,
-) -> Option<(&'a ServiceName, &'a PeerService)> {
-    let has_endpoint = |name: &&ServiceName| match state.import(name) {
-        Some(_) => state.imported(name).is_some_and(|known| known.usable() > 0),
+pub(super) fn active_standby(
+    state: &ClusterState, caller: &SpiffeId, backend: &WhyBackend,
+) -> Option<(ServiceName, PeerService)> {
+    let has_endpoint = |name: &ServiceName| match state.import_of(name) {
+        Some(_) => state.imported_endpoints(name).iter().any(|one| one.state.usable()),
         None => compile::endpoints(state, name).endpoints.iter().any(|one| one.state.usable()),
     };
-    let standby = state
-        .standbys(&backend.service)
-        .iter()
-        .filter(|_| !backend.is_there())
+    let standby = (state.standbys_of(&backend.service).into_iter())
+        .filter(|to| !backend.is_there() && !is_barred(state, caller, &backend.service, to))
         .find(has_endpoint)?;
-    Some((standby, state.import(standby)?))
-        .filter(|_| expected_decision(state, standby, caller).allowed)
+    let import = state.import_of(&standby)?;
+    expected_decision(state, &standby, caller).allowed.then_some((standby, import))
+}
+
+fn is_barred(
+    state: &ClusterState, caller: &SpiffeId, service: &ServiceName, standby: &ServiceName,
+) -> bool {
+    state.failover_bars(service).iter().any(|bar| bar.applies_to(caller, standby))
 }
 
 pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBackend) -> Vec<String> {
     let (service, mut notes) = (&backend.service, Vec::new());
     if let Some(peer) = of_caller(state, caller) {
         notes.push(match state.view().exported_to(service).contains(peer) {
+            true if state.is_shared_with(peer, service) => format!("{peer} is in [sameness_group], so a rule for a shared service also admits that service of {peer}"),
             true => format!("{peer} follows its own routes, and reaches only the instances of the catch-all route"),
             false => format!("{service} is not exported to {peer}, so no rule is evaluated: add it to export in [peer.{peer}]"),
         });
@@ -90,7 +95,7 @@ pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBacken
             service,
             &format!("unusable, and has failed over to {standby} ({import})"),
         ));
-    } else if let Some(import) = state.import(service) {
+    } else if let Some(import) = state.import_of(service) {
         let known = match state.imported(service) {
             None => "which is not exported to this mesh",
             Some(_) if backend.decision.allowed => {
@@ -100,8 +105,14 @@ pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBacken
         };
         notes.push(WhyResponse::peer_note(&import.peer, service, &format!("{import}, {known}")));
     }
-    for standby in state.standbys(service) {
-        let detail = state.import(standby).map(|import| match state.imported(standby) {
+    for standby in &state.standbys_of(service) {
+        if is_barred(state, caller, service, standby) {
+            notes.push(format!(
+                "this caller does not fail over to {standby}, which would admit requests that {service} refuses"
+            ));
+            continue;
+        }
+        let detail = state.import_of(standby).map(|import| match state.imported(standby) {
             Some(_) if !expected_decision(state, standby, caller).allowed => {
                 format!(" ({import}, whose rules do not admit this caller)")
             }

@@ -6,7 +6,6 @@ use super::{ExplainResponse, ExplainUser, Scenario, options};
 use crate::access::{
     AccessRequest, ClaimPatterns, RequestContext, decide_with_options, is_withheld,
 };
-use crate::inspect::Inspector;
 use crate::name::{ServiceName, UserSourceName};
 use crate::policy::{
     Claims, ConditionalSource, EndUser, Issuer, IssuerOptions, JwtSource, UserSource,
@@ -31,8 +30,7 @@ impl Requester {
         scenario: Scenario<'_>, report: &mut ExplainResponse,
     ) -> Self {
         let service = &access.service;
-        let inspector = Inspector::new(Some(access), None, options(state, service));
-        let is_trusted = inspector.trusts_proxy(request.caller);
+        let is_trusted = state.trusts_proxy(access, request.caller);
         if scenario.client.is_some() && request.http.is_some() && !is_trusted {
             report.add_stage(
                 "client",

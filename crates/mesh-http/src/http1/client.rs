@@ -47,6 +47,46 @@ impl Transport for TcpStream {
         }
     }
 
+    fn plain_socket(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+
+    fn set_silent(&self, is_silent: bool) {
+        use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
+        let Some((own, peer)) = self.local_addr().ok().zip(self.peer_addr().ok()) else { return };
+        let [own, peer] = [own, peer].map(|address| address.ip().to_canonical());
+        if !(own.is_loopback() || peer.is_loopback() || own == peer) {
+            return;
+        }
+        // The reset of a peer that gives up is dropped too, so only a probe shows that it has gone.
+        let result = mesh_sys::tcp_info::drop_incoming(self, is_silent)
+            .and_then(|()| Ok(set_tcp_keepidle(self, std::time::Duration::from_secs(5))?))
+            .and_then(|()| Ok(set_socket_keepalive(self, !is_silent)?));
+        if let Err(error) = result {
+            tracing::debug!(%error, "cannot change whether a connection is silent");
+        }
+    }
+
+    fn probe_silence(&self) -> bool {
+        use std::time::Duration;
+
+        use rustix::net::sockopt;
+        const IDLE: Duration = Duration::from_secs(5);
+        // The kernel gives up after 17 minutes, about when it would with unacknowledged data.
+        let start_probes = || {
+            sockopt::set_tcp_keepidle(self, IDLE)?;
+            sockopt::set_tcp_keepintvl(self, Duration::from_secs(8))?;
+            sockopt::set_tcp_keepcnt(self, 127)?;
+            sockopt::set_socket_keepalive(self, true)
+        };
+        if sockopt::tcp_keepidle(self) != Ok(IDLE)
+            && let Err(error) = start_probes()
+        {
+            tracing::debug!(%error, "cannot start keepalive probes");
+        }
+        mesh_sys::tcp_info::silence(self).is_ok_and(|time| time >= Some(Duration::from_secs(3)))
+    }
+
     fn is_half_closed(&self) -> Option<bool> {
         half_close::peer_holds_socket(self)
     }
@@ -225,7 +265,7 @@ impl<IO: Transport> Client<IO> {
 /// Returns `SendError::Connect` on failure or timeout.
 pub async fn connect(address: SocketAddr) -> Result<TcpStream, SendError> {
     let failed = |source| SendError::Connect { address, source };
-    let connecting = timeout(APP_CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    let connecting = timeout(APP_CONNECT_TIMEOUT, crate::dial(None, address)).await;
     let stream = connecting.map_err(|_| failed(io::ErrorKind::TimedOut.into()))?;
     let stream = stream.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;

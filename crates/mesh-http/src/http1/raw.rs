@@ -46,6 +46,18 @@ impl<IO: Transport> Transport for Raw<IO> {
         self.io.abort();
     }
 
+    fn plain_socket(&self) -> Option<&tokio::net::TcpStream> {
+        self.io.plain_socket()
+    }
+
+    fn set_silent(&self, is_silent: bool) {
+        self.io.set_silent(is_silent);
+    }
+
+    fn probe_silence(&self) -> bool {
+        self.io.probe_silence()
+    }
+
     fn cancel_abort(&self) {
         self.io.cancel_abort();
     }

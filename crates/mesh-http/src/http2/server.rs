@@ -3,11 +3,11 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use http::{Method, StatusCode};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::body::{InterimSender, StreamBodyReceiver, StreamUpload, UploadError};
@@ -18,7 +18,7 @@ use super::handlers::RequestFutures;
 use super::timeouts::ConnTimeouts;
 use crate::framing::parse_length;
 use crate::http1::{Config, Served};
-use crate::limits::LINGER;
+use crate::limits::{DRAIN, LINGER};
 use crate::message::{Body, Fields, Response, name};
 use crate::{RecvBody, Service, Transport};
 
@@ -33,7 +33,14 @@ pub async fn serve<IO: Transport, S: Service>(
     let mut driver = H2Driver::new(io, Role::Server, timeouts, limits);
     let conn = Arc::clone(&driver.conn);
     let mut requests = None;
-    let mut closed = pin!(shutdown.cancelled());
+    let (opened, has_request) = (Instant::now(), AtomicBool::new(false));
+    let mut closed = pin!(async {
+        shutdown.cancelled().await;
+        // Some clients fail, and do not connect again, if GOAWAY precedes their first request.
+        if !has_request.load(Ordering::Relaxed) {
+            Box::pin(sleep_until(opened + DRAIN)).await;
+        }
+    });
     let mut is_open = true;
     let ended = poll_fn(|cx| {
         if is_open && closed.as_mut().poll(cx).is_ready() {
@@ -44,6 +51,7 @@ pub async fn serve<IO: Transport, S: Service>(
             loop {
                 let next = conn.lock().accept();
                 let Some((id, request)) = next else { break };
+                has_request.store(true, Ordering::Relaxed);
                 let requests = requests.get_or_insert_with(|| RequestFutures::new(config.places));
                 requests.push(exchange(&conn, service, id, request));
             }

@@ -414,18 +414,26 @@ impl Connection {
     /// Replenishes the connection window as bytes arrive, so that stalled readers block only
     /// themselves until their unread data reaches the memory limit.
     fn credit_connection(&mut self) {
-        if self.error.is_some() {
-            return;
-        }
-        let spare = self.limits.unread_max.saturating_sub(self.unread);
-        let target = self.local_settings.connection_window.min(spare);
-        let due = target.saturating_sub(self.recv_window);
+        let due = self.connection_credit_due();
         let starved =
             self.recv_window < self.local_settings.data_max && due >= self.local_settings.data_max;
-        if due > 0 && (due >= self.local_settings.connection_window / 2 || starved) {
-            self.recv_window += due;
-            self.control(&Frame::Window { stream: 0, credit: due });
+        if due >= self.local_settings.connection_window / 2 || starved {
+            self.acknowledge();
         }
+    }
+
+    /// Returns all connection credit that is due, which shows the peer that its data arrives.
+    pub(crate) fn acknowledge(&mut self) {
+        let credit = self.connection_credit_due();
+        if credit > 0 && self.error.is_none() {
+            self.recv_window += credit;
+            self.control(&Frame::Window { stream: 0, credit });
+        }
+    }
+
+    fn connection_credit_due(&self) -> u32 {
+        let spare = self.limits.unread_max.saturating_sub(self.unread);
+        self.local_settings.connection_window.min(spare).saturating_sub(self.recv_window)
     }
 
     /// Returns the stream that a frame is for, or `None` if it was closed locally while the frame

@@ -14,13 +14,15 @@ struct Link {
     connection: Connection,
     detector: StallDetector<(u64, bool)>,
     progress: (u64, bool),
+    /// Whether a relay acknowledges the data, and nothing reaches the peer.
+    ends_at_relay: bool,
 }
 
 impl Link {
     fn new() -> Self {
         let detector = StallDetector::new(|io| Some(*io), Box::new(|| Duration::from_secs(180)));
         let connection = Connection::new(Role::Client, Limits::default());
-        Self { connection, detector, progress: (0, false) }
+        Self { connection, detector, progress: (0, false), ends_at_relay: false }
     }
 
     /// Opens a stream, whose OPEN the peer acknowledges only if `is_delivered`.
@@ -36,6 +38,9 @@ impl Link {
         for _ in 0..seconds {
             tokio::time::advance(PROBE_INTERVAL).await;
             let now = Instant::now();
+            if !self.progress.1 && !self.ends_at_relay {
+                self.detector.note_read(now, &mut self.connection);
+            }
             self.detector.check(
                 now,
                 Ok(now + PROBE_INTERVAL),
@@ -111,4 +116,30 @@ async fn missed_pong_only_stalls_the_link() {
     let missed = Err(LinkError::TooSlow("pong"));
     link.detector.check(Instant::now(), missed, &link.progress, &mut link.connection).unwrap();
     assert!(!link.has_failed(id) && link.connection.draining());
+}
+
+#[tokio::test(start_paused = true)]
+async fn acknowledgments_of_a_relay_establish_no_stream() {
+    let mut link = Link::new();
+    let established = link.open(true);
+    link.run(2).await.unwrap();
+    assert!(!link.connection.awaits_pong());
+    link.ends_at_relay = true;
+    let new = link.open(true);
+    link.run(5).await.unwrap();
+    assert!(link.connection.awaits_pong());
+    let missed = Err(LinkError::TooSlow("pong"));
+    link.detector.check(Instant::now(), missed, &link.progress, &mut link.connection).unwrap();
+    assert!(link.has_failed(new) && !link.has_failed(established));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pong_behind_a_backlog_is_not_missed() {
+    let mut link = Link::new();
+    let id = link.open(false);
+    link.progress.0 += BACKLOG_BYTES_MIN;
+    link.run(1).await.unwrap();
+    let missed = Err(LinkError::TooSlow("pong"));
+    link.detector.check(Instant::now(), missed, &link.progress, &mut link.connection).unwrap();
+    assert!(!link.has_failed(id) && !link.detector.is_stalled());
 }

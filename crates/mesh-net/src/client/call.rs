@@ -53,6 +53,12 @@ impl<'a, R: JsonRoute> RouteCall<'a, R> {
         self
     }
 
+    /// States this client's feature level, to receive the values that older clients do not know.
+    pub fn with_level(mut self) -> Self {
+        self.request.extended = true;
+        self
+    }
+
     /// Extends the call timeout, for a route that takes long to respond.
     pub fn extra_time(mut self, wait: Duration) -> Self {
         self.request.wait = self.request.wait.saturating_add(wait);

@@ -53,12 +53,29 @@ impl Client {
     pub async fn forward_route(
         &self, route: ApiRoute, target: String, body: Bytes,
     ) -> Result<ForwardedResponse, ClientError> {
+        self.relay(route, target, body, false).await
+    }
+
+    /// Like `forward_route`, for a reader that knows all fields of this release.
+    ///
+    /// # Errors
+    /// Returns a `ClientError`, whose `kind` indicates how to react.
+    pub async fn forward_with_level(
+        &self, route: ApiRoute, target: String, body: Bytes,
+    ) -> Result<ForwardedResponse, ClientError> {
+        self.relay(route, target, body, true).await
+    }
+
+    async fn relay(
+        &self, route: ApiRoute, target: String, body: Bytes, extended: bool,
+    ) -> Result<ForwardedResponse, ClientError> {
         let route = route.spec();
         let is_blocking = route.watch && (target.contains("?index=") || target.contains("&index="));
         let wait = Duration::from_secs(if is_blocking { WAIT_SECONDS_MAX } else { 0 });
         let body = (!body.is_empty()).then_some(("application/json", body));
         let idempotent = route.method == "GET" || route.permission == Permission::Read;
-        let request = ApiRequest { path: target, idempotent, wait, ..call(route.id, "", body) };
+        let request =
+            ApiRequest { path: target, idempotent, wait, extended, ..call(route.id, "", body) };
         let mut reply = self.send(request, Instant::now() + self.call_timeout + wait).await?;
         let headers = std::mem::take(reply.response.headers_mut());
         Ok(ForwardedResponse { headers, body: stream::try_unfold(reply, read_chunk).boxed() })

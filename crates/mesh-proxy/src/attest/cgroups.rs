@@ -8,11 +8,15 @@ use std::fs::{self, DirEntry};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use mesh_core::unit::UnitPath;
 
+use super::starts::UnitStarts;
+
+/// How long after a unit has run unseen its last connections may still be accepted.
+const UNSEEN_FOR: Duration = Duration::from_secs(2);
 const UNIT_DIRECTORIES_MAX: usize = 4_096;
 const CGROUPS_KNOWN_MAX: usize = 16_384;
 const ELSEWHERE_MAX: usize = 4_096;
@@ -36,6 +40,10 @@ pub(super) enum CgroupLookup {
 pub(super) struct CgroupIndex {
     root: PathBuf,
     units: Vec<UnitPath>,
+    /// `None` if the starts of units cannot be followed.
+    starts: Option<Arc<UnitStarts>>,
+    /// When a unit was last found to have run in a cgroup whose id is not known.
+    unseen_at: Option<Instant>,
     paths: HashMap<u64, Arc<str>>,
     elsewhere: HashSet<u64>,
     budget: ScanBudget,
@@ -51,7 +59,33 @@ impl CgroupIndex {
         units.dedup();
         let budget = ScanBudget { tokens: ScanBudget::FULL, refilled_at: now };
         let (paths, elsewhere) = (HashMap::new(), HashSet::new());
-        Self { root, units, paths, elsewhere, budget, unit_max: UNIT_DIRECTORIES_MAX }
+        let directories = Vec::from_iter(units.iter().map(|unit| directory_of(&root, unit)));
+        let starts = (!units.is_empty()).then(|| UnitStarts::new(&root, directories).ok());
+        let (starts, unit_max) = (starts.flatten().map(Arc::new), UNIT_DIRECTORIES_MAX);
+        Self { root, units, starts, unseen_at: None, paths, elsewhere, budget, unit_max }
+    }
+
+    /// Shares the index with a thread that records the units' cgroups as soon as they are created.
+    pub(super) fn into_shared(mut self) -> Arc<Mutex<Self>> {
+        // Those that run already may end before their first caller is looked up.
+        self.refresh();
+        let (starts, shared) = (self.starts.clone(), Arc::new(Mutex::new(self)));
+        let weak = Arc::downgrade(&shared);
+        let follow = |starts: Arc<UnitStarts>| {
+            std::thread::Builder::new().name("unit starts".to_owned()).spawn(move || {
+                loop {
+                    starts.wait();
+                    let Some(index) = weak.upgrade() else { return };
+                    index
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .note_starts(Instant::now());
+                }
+            })
+        };
+        // Without the thread, lookups notice the starts, only later.
+        drop(starts.map(follow));
+        shared
     }
 
     /// Looks up the cgroup `id`, rescanning the units if it is unknown.
@@ -63,6 +97,10 @@ impl CgroupIndex {
         }
         if self.units.is_empty() || self.elsewhere.contains(&id) {
             return CgroupLookup::Elsewhere;
+        }
+        self.note_starts(now);
+        if let Some(path) = self.paths.get(&id) {
+            return CgroupLookup::At(path.clone());
         }
         if !self.budget.allows(now) {
             return CgroupLookup::Unresolved;
@@ -81,16 +119,66 @@ impl CgroupIndex {
         }
     }
 
+    /// Like `find`, for a cgroup that may have been removed. It is unresolved if a unit may have run in it
+    /// unseen.
+    pub(super) fn find_if_seen(&mut self, id: u64, now: Instant) -> CgroupLookup {
+        let was_seen = self.units.is_empty() || self.elsewhere.contains(&id);
+        let found = self.find(id, now);
+        let has_seen_all =
+            self.starts.is_some() && self.unseen_at.is_none_or(|at| now > at + UNSEEN_FOR);
+        if was_seen || found != CgroupLookup::Elsewhere || has_seen_all {
+            return found;
+        }
+        let mut scan = CgroupScan { found: HashMap::new(), visited: 0, complete: true };
+        scan.scan_tree(&self.root, "/", self.unit_max);
+        self.budget.tokens -= i64::from(scan.visited);
+        if scan.found.contains_key(&id) {
+            return found;
+        }
+        self.elsewhere.remove(&id);
+        CgroupLookup::Unresolved
+    }
+
+    /// Records the cgroups of the units that have started.
+    fn note_starts(&mut self, now: Instant) {
+        let Some(starts) = &self.starts else { return };
+        let Ok(started) = starts.take() else {
+            self.unseen_at = Some(now);
+            return;
+        };
+        if self.paths.len() + started.len() > CGROUPS_KNOWN_MAX {
+            self.paths.clear();
+        }
+        for directory in started {
+            let unit = self.units.iter().find(|unit| directory_of(&self.root, unit) == directory);
+            let found = fs::symlink_metadata(directory).ok().zip(unit);
+            // An id that is known already is that of a later start.
+            if found.is_none_or(|(it, unit)| {
+                self.paths.insert(it.ino(), unit.as_str().into()).is_some()
+            }) {
+                self.unseen_at = Some(now);
+            }
+        }
+    }
+
     /// Rescans the units' cgroups. Returns whether the scan was complete.
     fn refresh(&mut self) -> bool {
         let mut scan = CgroupScan { found: HashMap::new(), visited: 0, complete: true };
         for unit in &self.units {
-            scan.scan_unit(&self.root, unit, self.unit_max);
+            scan.scan_tree(&self.root, unit.as_str(), self.unit_max);
         }
         self.budget.tokens -= i64::from(scan.visited.max(WALK_COST_MIN));
-        self.paths = scan.found;
+        // The last connections of a job may be accepted after its cgroup is gone.
+        if self.paths.len() + scan.found.len() > CGROUPS_KNOWN_MAX {
+            self.paths.clear();
+        }
+        self.paths.extend(scan.found);
         scan.complete
     }
+}
+
+fn directory_of(root: &Path, unit: &UnitPath) -> PathBuf {
+    root.join(unit.as_str().trim_start_matches('/'))
 }
 
 /// A token bucket of directory visits. It starts full.
@@ -128,18 +216,18 @@ struct CgroupScan {
 }
 
 impl CgroupScan {
-    /// Visits the cgroup of `unit` and its descendants, breadth first.
-    fn scan_unit(&mut self, root: &Path, unit: &UnitPath, mut remaining: usize) {
-        let top = root.join(unit.as_str().trim_start_matches('/'));
+    /// Visits the cgroup at the path `unit` and its descendants, breadth first.
+    fn scan_tree(&mut self, root: &Path, unit: &str, mut remaining: usize) {
+        let top = root.join(unit.trim_start_matches('/'));
         let device = match fs::symlink_metadata(&top) {
             Ok(meta) if meta.is_dir() => {
-                self.record_cgroup(meta.ino(), unit.as_str());
+                self.record_cgroup(meta.ino(), unit);
                 meta.dev()
             }
             Ok(_) => return,
             Err(error) => return self.record_error(&error),
         };
-        let mut queue = VecDeque::from([(top, unit.as_str().to_owned())]);
+        let mut queue = VecDeque::from([(top, unit.to_owned())]);
         while let Some((directory, path)) = queue.pop_front() {
             let entries = match fs::read_dir(&directory) {
                 Ok(entries) => entries,
@@ -278,6 +366,32 @@ mod tests {
 
     fn at(path: &str) -> CgroupLookup {
         CgroupLookup::At(path.into())
+    }
+
+    #[test]
+    fn removed_cgroup_is_unresolved_only_after_a_unit_has_run_unseen() {
+        let (tree, now) = (tempfile::tempdir().unwrap(), Instant::now());
+        let [slice, job] =
+            ["system.slice", "system.slice/job.service"].map(|it| tree.path().join(it));
+        fs::create_dir(&slice).unwrap();
+        let mut index =
+            CgroupIndex::new(tree.path().into(), vec!["job.service".parse().unwrap()], now);
+        assert_eq!(index.find_if_seen(u64::MAX, now), CgroupLookup::Elsewhere);
+
+        fs::create_dir(&job).unwrap();
+        let id = fs::metadata(&job).unwrap().ino();
+        index.note_starts(now);
+        fs::remove_dir(&job).unwrap();
+        assert_eq!(
+            index.find_if_seen(id, now),
+            CgroupLookup::At("/system.slice/job.service".into())
+        );
+        assert_eq!(index.find_if_seen(u64::MAX - 1, now), CgroupLookup::Elsewhere);
+
+        fs::create_dir(&job).unwrap();
+        fs::remove_dir(&job).unwrap();
+        assert_eq!(index.find_if_seen(u64::MAX - 2, now), CgroupLookup::Unresolved);
+        assert_eq!(index.find_if_seen(u64::MAX - 2, now + 2 * UNSEEN_FOR), CgroupLookup::Elsewhere);
     }
 
     #[test]

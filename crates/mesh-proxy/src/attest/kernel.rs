@@ -10,8 +10,9 @@ use std::thread::available_parallelism;
 use mesh_net::log_throttle::LogThrottle;
 use mesh_sys::sock_diag::{Diag, DiagError, SocketInfo, TcpState};
 use rustix::net::sockopt::socket_cookie;
-use rustix::net::{getpeername, getsockname};
+use rustix::net::{Shutdown, getpeername, getsockname, shutdown};
 
+use super::closed::release_fin;
 use super::matching::UnknownReason;
 
 const KERNEL_SOCKETS_MAX: usize = 64;
@@ -46,6 +47,17 @@ impl SockDiagPool {
     pub(super) fn owner(
         &self, accepted: BorrowedFd<'_>, original_dst: Option<SocketAddr>,
     ) -> Result<SocketInfo, UnknownReason> {
+        self.look_up_owner(accepted, original_dst).inspect_err(|_| _ = release_fin(accepted))
+    }
+
+    /// Returns the state of the socket from `local` to `remote`, if the kernel knows one.
+    pub(super) fn state(&self, local: SocketAddr, remote: SocketAddr) -> Option<TcpState> {
+        Some(self.query(|diag| diag.lookup(local, remote).map(Ok)).ok()??.state)
+    }
+
+    fn look_up_owner(
+        &self, accepted: BorrowedFd<'_>, original_dst: Option<SocketAddr>,
+    ) -> Result<SocketInfo, UnknownReason> {
         let ended = |_| UnknownReason::Ended;
         let cookie = socket_cookie(accepted).map_err(ended)?;
         let local = address(getsockname(accepted).map(Some))?;
@@ -56,7 +68,7 @@ impl SockDiagPool {
             client,
             original_dst: original_dst.unwrap_or(local),
         };
-        self.query(|diag| connection.owner(diag))
+        self.query(|diag| connection.owner(diag, accepted))
     }
 
     fn query<T>(
@@ -110,8 +122,10 @@ struct AcceptedConnection {
 }
 
 impl AcceptedConnection {
-    fn owner(&self, diag: &mut Diag) -> Result<Result<SocketInfo, UnknownReason>, DiagError> {
-        let Some(first) = live(diag.lookup(self.client, self.original_dst)?) else {
+    fn owner(
+        &self, diag: &mut Diag, accepted: BorrowedFd<'_>,
+    ) -> Result<Result<SocketInfo, UnknownReason>, DiagError> {
+        let Some(first) = diag.lookup(self.client, self.original_dst)?.filter(has_owner) else {
             return Ok(Err(UnknownReason::Gone));
         };
         let own = match diag.lookup(self.local, self.client)? {
@@ -123,9 +137,16 @@ impl AcceptedConnection {
             Some(own) if own.cookie == self.cookie && CAN_SEND.contains(&own.state) => {}
             Some(_) | None => return Ok(Err(UnknownReason::Ended)),
         }
-        Ok(match live(diag.lookup(self.client, self.original_dst)?) {
-            // The client may have shut down its sending side between the two lookups.
-            Some(second) if SocketInfo { state: first.state, ..second } == first => Ok(first),
+        let was_filtered = release_fin(accepted);
+        // The client may have closed since the first lookup, after which only its cookie remains.
+        Ok(match diag.lookup_unacknowledged(self.client, self.original_dst)? {
+            Some((second, unacknowledged)) if second.cookie == first.cookie => {
+                // Only its FIN is missing, which it would send again after 200 ms.
+                if was_filtered && (second.state, unacknowledged) == (TcpState::FIN_WAIT1, 1) {
+                    let _ended = shutdown(accepted, Shutdown::Read);
+                }
+                Ok(first)
+            }
             Some(_) => Err(UnknownReason::Changed),
             None => Err(UnknownReason::Gone),
         })
@@ -144,11 +165,13 @@ const CAN_SEND: [TcpState; 2] = [TcpState::ESTABLISHED, TcpState(8)];
 
 /// The states of a client's socket in which it can still read: `ESTABLISHED`, `FIN_WAIT1`,
 /// `FIN_WAIT2`. A socket that reuses its port reaches none of them without resetting ours.
-const CAN_READ: [TcpState; 3] = [TcpState::ESTABLISHED, TcpState(4), TcpState(5)];
+const CAN_READ: [TcpState; 3] = [TcpState::ESTABLISHED, TcpState::FIN_WAIT1, TcpState(5)];
 
-/// Returns the socket if a process still holds it and can read from it. It may be half-closed.
-fn live(socket: Option<SocketInfo>) -> Option<SocketInfo> {
-    socket.filter(|socket| CAN_READ.contains(&socket.state) && socket.inode != 0)
+/// Returns whether `socket` is connected and whole. The remains of a closed one look like a socket in
+/// `FIN_WAIT2` that belongs to root, but have neither an inode nor a cgroup.
+fn has_owner(socket: &SocketInfo) -> bool {
+    CAN_READ.contains(&socket.state)
+        && (socket.inode != 0 || socket.cgroup_id.is_some() || socket.state == TcpState::FIN_WAIT1)
 }
 
 /// Converts an address of the accepted socket. A reset connection has no peer address.
@@ -177,7 +200,7 @@ mod tests {
         let mut diag = Diag::open().unwrap();
         let mut owner = |cookie| {
             let ends = AcceptedConnection { cookie, local, client: from, original_dst: local };
-            ends.owner(&mut diag).unwrap().map(|found| found.cookie)
+            ends.owner(&mut diag, accepted.as_fd()).unwrap().map(|found| found.cookie)
         };
         let cookie = socket_cookie(&accepted).unwrap();
         assert_eq!(owner(cookie), Ok(socket_cookie(&client).unwrap()));

@@ -73,7 +73,7 @@ pub enum Caller {
 pub enum UnknownReason {
     /// The accepted connection is already closed, or is not TCP over IP.
     Ended,
-    /// The peer is not an established local socket that a process holds.
+    /// The peer is not a local socket, or the kernel has forgotten its owner.
     Gone,
     /// The second lookup found a different socket.
     Changed,
@@ -155,6 +155,20 @@ pub fn resolve(caller: AttestedCaller<'_>, rules: &[CallerRule]) -> Caller {
         BestMatch::NoMatch => Caller::Other { uid: caller.uid },
         BestMatch::One(_, rule) => Caller::Service(rule.service.clone()),
         BestMatch::Ambiguous(_) => unknown(UnknownReason::Ambiguous),
+    }
+}
+
+/// Like `resolve`, for a caller whose user is unknown. It has a service if every user would have that.
+pub(super) fn resolve_any_user(place: CallerCgroup<'_>, rules: &[CallerRule]) -> Caller {
+    let resolve_as = |uid| resolve(AttestedCaller { uid, place }, rules);
+    let as_unlisted_user = resolve_as(u32::MAX);
+    let agrees = |rule: &CallerRule| match rule.uid {
+        Some(Uid::Known(uid)) => resolve_as(uid) == as_unlisted_user,
+        Some(Uid::Unknown) | None => true,
+    };
+    match matches!(as_unlisted_user, Caller::Service(_)) && rules.iter().all(agrees) {
+        true => as_unlisted_user,
+        false => Caller::Unknown { reason: UnknownReason::Gone },
     }
 }
 

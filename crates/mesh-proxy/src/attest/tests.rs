@@ -118,17 +118,36 @@ fn other_user_is_distinguished() {
 }
 
 #[test]
-fn a_client_that_sends_and_closes_is_unknown() {
-    let callers = Callers::new(None, vec![rule("root", None, Some(0))]).unwrap();
+fn a_closed_client_is_identified_until_the_kernel_forgets_it() {
+    let callers = Callers::new(None, vec![rule("me", None, Some(own_uid()))]).unwrap();
     let listener = listen("127.0.0.1:0").unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    client.write_all(b"GET / HTTP/1.1\r\n").unwrap();
-    drop(client);
     let (mut accepted, _) = listener.accept().unwrap();
-    assert_eq!(callers.identify_inline(&accepted), unknown(UnknownReason::Gone));
-    let mut bytes = [0; 3];
-    accepted.read_exact(&mut bytes).unwrap();
-    assert_eq!(&bytes, b"GET", "its bytes were there to be read, under uid 0");
+    client.write_all(b"GET").unwrap();
+    accepted.read_exact(&mut [0; 3]).unwrap();
+    mesh_sys::tcp_info::drop_incoming(&accepted, true).unwrap();
+    drop(client);
+    let expected = if kernel_keeps_users() { service("me") } else { unknown(UnknownReason::Gone) };
+    assert_eq!(callers.identify_inline(&accepted), expected);
+
+    mesh_sys::tcp_info::drop_incoming(&accepted, false).unwrap();
+    callers.set_rules(vec![rule("root", None, Some(0)), rule("me", None, Some(own_uid().max(1)))]);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while callers.identify_inline(&accepted) != unknown(UnknownReason::Gone) {
+        assert!(Instant::now() < deadline, "what remains of it passes for root");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn a_caller_of_unknown_user_needs_a_rule_that_fits_all_users() {
+    let place = CallerCgroup::At("/system.slice/a.service");
+    let mut rules = vec![rule("a", Some("a.service"), None), rule("b", None, Some(7))];
+    assert_eq!(matching::resolve_any_user(place, &rules), service("a"));
+    let gone = unknown(UnknownReason::Gone);
+    assert_eq!(matching::resolve_any_user(CallerCgroup::Elsewhere, &rules), gone);
+    rules.push(rule("c", Some("a.service"), Some(8)));
+    assert_eq!(matching::resolve_any_user(place, &rules), gone);
 }
 
 #[test]

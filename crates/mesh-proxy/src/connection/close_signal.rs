@@ -8,9 +8,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+use mesh_link::LinkControl;
 
 use super::cut::Cut;
 use crate::state::pools::PoolPermit;
+use crate::state::shares::{Account, Role, Seat};
 
 /// How long idle local HTTP/1.1 connections stay open while the agent stops. A client that sends a
 /// request in that window is asked to reconnect, whereas a request sent just as the connection
@@ -32,6 +34,10 @@ struct CloseState {
     port: AtomicU16,
     waiter: AtomicWaker,
     pool_permit: OnceLock<PoolPermit>,
+    /// Its seat of the host, and that of its listener or gateway.
+    seats: [OnceLock<Seat>; 2],
+    /// If it is a link: the local service that reads from it.
+    link: OnceLock<Box<(Role, Box<str>, LinkControl)>>,
 }
 
 impl CloseSignal {
@@ -64,6 +70,29 @@ impl CloseSignal {
     /// Keeps `permit` for as long as the connection lasts.
     pub(crate) fn keep_pool_permit(&self, permit: PoolPermit) {
         self.0.pool_permit.get_or_init(|| permit);
+    }
+
+    /// Keeps `seat` for as long as the connection lasts. That of the host comes first.
+    pub(crate) fn keep_seat(&self, seat: Seat) {
+        let [first, second] = &self.0.seats;
+        drop(first.set(seat).or_else(|seat| second.set(seat)));
+    }
+
+    pub(crate) fn host_account(&self) -> Option<&Arc<Account>> {
+        self.0.seats[0].get().map(|seat| &seat.0)
+    }
+
+    pub(super) fn has_seat_of(&self, account: &Arc<Account>) -> bool {
+        self.0.seats.iter().filter_map(OnceLock::get).any(|seat| Arc::ptr_eq(&seat.0, account))
+    }
+
+    /// Records that the connection is a link, from which the local service `name` reads.
+    pub(crate) fn set_link(&self, (role, name): (Role, &str), control: LinkControl) {
+        self.0.link.get_or_init(|| Box::new((role, name.into(), control)));
+    }
+
+    pub(super) fn link(&self) -> Option<&(Role, Box<str>, LinkControl)> {
+        self.0.link.get().map(Box::as_ref)
     }
 
     /// Returns the application port that the connection reached, or 0 if there is none yet.

@@ -35,6 +35,7 @@ use crate::error::RequestError;
 use crate::http::normalize::Canonical;
 use crate::http::{headers, normalize};
 use crate::state::config_store::ActiveConfig;
+use crate::state::shares::{Account, Role};
 
 /// The open connections of one worker.
 #[derive(Debug)]
@@ -209,6 +210,10 @@ impl ConnectionTracker {
     /// `service` on `port`, or could still be sent there.
     pub(crate) fn in_flight_to(&self, service: &ServiceName, port: u16) -> usize {
         let targets_instance = |entry: &&TrackedConnection| match &entry.check {
+            // The connections among the members of a cluster end only when one of them stops.
+            AuthzCheck::Tcp {
+                peer, pick: InstancePick::Dialed | InstancePick::MemberPort, ..
+            } if peer.id().as_service().is_some_and(|(_, caller)| caller == service) => false,
             AuthzCheck::Tcp { service: destination, .. }
             | AuthzCheck::Http { service: destination, .. } => {
                 destination == service && [0, port].contains(&entry.close.port())
@@ -216,6 +221,25 @@ impl ConnectionTracker {
             AuthzCheck::Opening | AuthzCheck::Link(_) | AuthzCheck::Local(_) => false,
         };
         self.lock().values().filter(targets_instance).count()
+    }
+
+    /// Returns the connections that have a seat of `account`, oldest first, each with its caller if known.
+    pub(crate) fn seated(&self, account: &Arc<Account>) -> Vec<(CloseSignal, Option<Peer>)> {
+        let caller = |check: &AuthzCheck| match check {
+            AuthzCheck::Tcp { peer, .. } | AuthzCheck::Http { peer, .. } => Some(Arc::clone(peer)),
+            AuthzCheck::Opening | AuthzCheck::Link(_) | AuthzCheck::Local(_) => None,
+        };
+        let open = self.lock();
+        let mut all = Vec::from_iter(open.iter().filter(|(_, one)| one.close.has_seat_of(account)));
+        all.sort_unstable_by_key(|(id, _)| **id);
+        all.into_iter().map(|(_, entry)| (entry.close.clone(), caller(&entry.check))).collect()
+    }
+
+    /// Returns for each link the local service that reads from it, and the bytes that wait for that.
+    pub(crate) fn unread_in_links(&self) -> Vec<(Role, Box<str>, usize)> {
+        let links =
+            Vec::from_iter(self.lock().values().filter_map(|one| one.close.link().cloned()));
+        links.into_iter().map(|(role, name, control)| (role, name, control.unread())).collect()
     }
 
     /// Waits until no connection is open. Cancel safe.
@@ -334,6 +358,14 @@ fn reason_to_close(
         }
         AuthzCheck::Tcp { peer, service, pick } => {
             if !allows(config, service, peer.id(), None, *pick == InstancePick::MemberPort) {
+                return Some(Cut::Denied);
+            }
+            // It was opened before its service got an egress gateway.
+            let gateway = config.snapshot.routes.get(service).and_then(|routes| routes.gateway());
+            if peer.transport == PeerTransport::Host
+                && gateway
+                    .is_some_and(|gateway| config.snapshot.instances_of(gateway).next().is_none())
+            {
                 return Some(Cut::Denied);
             }
             let InstancePick::Balanced(instance) = pick else { return None };

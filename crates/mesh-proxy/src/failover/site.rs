@@ -15,6 +15,9 @@ use crate::state::failover::Verdict;
 
 const PROBE_EVERY_MS: u64 = 1_000;
 
+/// How long a service is missed after its last instance has deregistered.
+const MISSED_MS: u64 = 86_400_000;
+
 pub(super) enum ProbeResult {
     Up,
     /// Its agent says that it fails its checks, or is drained.
@@ -32,6 +35,8 @@ pub(super) struct Site {
     has_failure: bool,
     is_up: bool,
     share: Option<DampedShare>,
+    /// When it last had an endpoint in any state, if that was lately.
+    registered_at: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -45,6 +50,8 @@ struct Probed {
     /// Whether the servers count it as usable.
     is_listed: bool,
     is_critical: bool,
+    /// Whether its agent did not respond to the last probe.
+    is_host_lost: bool,
 }
 
 fn key(endpoint: &Endpoint) -> (NodeName, InstanceId) {
@@ -104,6 +111,9 @@ impl Site {
         let (was_down, is_suspect) =
             (matches!(status.result, Some(Err(_))), std::mem::take(&mut status.is_suspect));
         status.is_running = false;
+        if !matches!(result, ProbeResult::Unknown) {
+            status.is_host_lost = matches!(result, ProbeResult::Unreachable(_));
+        }
         let cause = match result {
             ProbeResult::Unknown => return,
             ProbeResult::Up => return status.result = Some(Ok(())),
@@ -139,6 +149,8 @@ impl Site {
             None => f64::from(u8::from(usable > 0)),
         };
         self.is_up = !up.is_empty();
+        let earlier = self.registered_at.filter(|at| now < at + MISSED_MS);
+        self.registered_at = if all.is_empty() { earlier } else { Some(now) };
         let wait = failover.map_or(Failover::RETURN_AFTER_MS, |it| it.return_after_ms);
         let share =
             self.share.get_or_insert(DampedShare::new(possible)).update(possible, now, wait);
@@ -160,6 +172,11 @@ impl Site {
         self.is_up
     }
 
+    /// Returns whether it has had an endpoint lately, in any state.
+    pub(super) fn has_run_lately(&self) -> bool {
+        self.registered_at.is_some()
+    }
+
     /// Returns the endpoints that are down although the servers count them as usable, if any are.
     pub(super) fn failure(&self) -> Option<UnlistedFailure> {
         let mut failure = None;
@@ -169,6 +186,7 @@ impl Site {
             {
                 let first = || UnlistedFailure {
                     count: 0,
+                    is_host_lost: status.is_host_lost,
                     example: format!("{instance} on {node} {cause}"),
                 };
                 failure.get_or_insert_with(first).count += 1;
@@ -183,6 +201,8 @@ pub(super) struct UnlistedFailure {
     pub(super) count: usize,
     /// Names one of them, and says why it is down.
     pub(super) example: String,
+    /// Whether the agent of that one does not respond.
+    pub(super) is_host_lost: bool,
 }
 
 #[cfg(test)]

@@ -20,6 +20,9 @@ use crate::connection::cut::Cut;
 /// The default of `max_connections_per_client`.
 const CONNECTIONS_DEFAULT: u32 = 1_024;
 
+/// A client with more connections floods the gateway. A browser has far fewer.
+const FLOOD: usize = 64;
+
 /// A client's requests in flight, as a multiple of its connection limit or of the default, whichever
 /// is higher. Without it, HTTP/2 would multiply the connection limit by the stream limit.
 const REQUESTS_PER_CONNECTION: u32 = 4;
@@ -73,9 +76,11 @@ impl ClientLimits {
     }
 
     /// Counts a connection, unless its client already has `max`. If the gateway is full, the client
-    /// with the most connections loses its oldest, whose `close` fires.
+    /// with the most connections loses its oldest, whose `close` fires. If no client floods, that is
+    /// left to `make_room`, which returns whether it closes as many connections as it is given.
     pub(super) fn admit(
         &self, address: IpAddr, max: Option<u32>, close: CloseSignal,
+        make_room: impl FnOnce(usize) -> bool,
     ) -> Option<ConnectionPermit> {
         let (client, max) = (network(address), max.unwrap_or(CONNECTIONS_DEFAULT).max(1));
         let mut table = lock(&self.usage);
@@ -86,13 +91,21 @@ impl ClientLimits {
         usage.connections += 1;
         let requests = Arc::clone(&usage.requests);
         drop(table);
+        let shortage = self.pool.shortage();
+        let is_spared = shortage > 0 && self.pool.most_held() <= FLOOD && make_room(shortage);
+        let spared = if is_spared { FLOOD } else { 0 };
         Some(ConnectionPermit {
             usage: Arc::clone(&self.usage),
             client,
             requests,
             requests_max: max.max(CONNECTIONS_DEFAULT).saturating_mul(REQUESTS_PER_CONNECTION),
-            _slot: self.pool.admit_with(client, move || close.close(Cut::Evicted)),
+            _slot: self.pool.admit_sparing(client, spared, move || close.close(Cut::Evicted)),
         })
+    }
+
+    /// Closes a connection of a client that floods. Returns whether it did.
+    pub(super) fn evict_flood(&self) -> bool {
+        self.pool.evict_above(FLOOD)
     }
 
     /// Counts a TLS handshake, and returns whether it is within `per_second`.
@@ -158,7 +171,7 @@ mod tests {
     use super::*;
 
     fn admit(limits: &ClientLimits, address: &str) -> Option<ConnectionPermit> {
-        limits.admit(address.parse().unwrap(), Some(2), CloseSignal::default())
+        limits.admit(address.parse().unwrap(), Some(2), CloseSignal::default(), |_| false)
     }
 
     #[test]
@@ -172,13 +185,18 @@ mod tests {
     }
 
     #[test]
-    fn full_gateway_closes_a_connection_of_the_largest_client() {
-        let limits = ClientLimits::new(3);
-        let held = [1, 2, 2, 3].map(|host| {
-            let close = CloseSignal::default();
-            (limits.admit([192, 0, 2, host].into(), None, close.clone()).unwrap(), close)
-        });
-        assert_eq!(held.map(|(_, close)| close.is_closed()), [false, true, false, false]);
+    fn full_gateway_closes_a_connection_of_the_largest_client_unless_a_site_makes_room() {
+        for makes_room in [false, true] {
+            let limits = ClientLimits::new(3);
+            let held = [1, 2, 2, 3].map(|host| {
+                let (address, close) = ([192, 0, 2, host].into(), CloseSignal::default());
+                (limits.admit(address, None, close.clone(), |_| makes_room).unwrap(), close)
+            });
+            assert_eq!(
+                held.map(|(_, close)| close.is_closed()),
+                [false, !makes_room, false, false]
+            );
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ use crate::connection::cut::Cut;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::listener::virtual_ip::dialed_service;
 use crate::outbound::{LocalConnection, ServeFuture, serve_virtual_ip, set_up_and_serve};
+use crate::shares::LocalCaller;
 use crate::tcp;
 use crate::upstream::pool::configure_client_socket;
 use crate::worker::Worker;
@@ -59,25 +60,30 @@ async fn open(
         if let Err(error) = configure_client_socket(&stream) {
             tracing::debug!(%error, "local connection ended at once");
         }
-        return ServeFuture(Box::pin(serve_virtual_ip(worker, stream, service, registration)));
+        let caller = LocalCaller { registration, listener: None };
+        return ServeFuture(Box::pin(serve_virtual_ip(worker, stream, service, caller)));
     }
     let close = &registration.close;
     let opened = tokio::select! {
         biased;
-        opened = Handshake::new(stream).run(&port.gateway, port.role, &mut address, close) => opened,
+        opened = Handshake::new(stream).run(&port.gateway, port.role, &mut address, close, &worker) => opened,
         () = sleep(HANDSHAKE_TIMEOUT) => Err(Refusal::Timeout),
         () = close.closed() => Err(Refusal::Disconnected),
     };
     ServeFuture(match opened {
-        Ok((client, OpenedConnection::Http(io))) => {
-            Box::pin(serve_http(SiteService::new(worker, client, None), port, io, registration))
-        }
+        Ok((client, OpenedConnection::Http(io))) => Box::pin(serve_http(
+            SiteService::new(worker, client, None, close.clone()),
+            port,
+            io,
+            registration,
+        )),
         Ok((client, OpenedConnection::Https { tls, server_name })) => {
-            let service = SiteService::new(worker, client, Some(server_name));
+            let service = SiteService::new(worker, client, Some(server_name), close.clone());
             Box::pin(serve_http(service, port, tls, registration))
         }
         Ok((client, OpenedConnection::Opaque { io, site, to })) => Box::pin(async move {
             let close = &registration.close;
+            client.gateway.seat(&worker, &site, close);
             let outbound = LocalConnection::for_gateway(worker, &client.gateway.service);
             let relay = Box::pin(outbound.relay(io, to, close));
             relay_until(relay, client.access_withdrawn(site, client.address, None), close).await;

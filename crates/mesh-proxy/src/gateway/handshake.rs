@@ -27,6 +27,7 @@ use super::{Gateway, Refusal};
 use crate::connection::close_signal::CloseSignal;
 use crate::listener::mtls::client_hello::{HELLO_READ_SIZE, HelloReader, alert};
 use crate::upstream::pool::configure_client_socket;
+use crate::worker::Worker;
 
 /// The TLS alert for a server name that has no site (RFC 6066 §3).
 const UNRECOGNIZED_NAME: u8 = 112;
@@ -64,7 +65,7 @@ impl Handshake {
     /// Opens the connection. `address` is the peer's, and becomes the client's once that is known.
     pub(super) async fn run(
         mut self, gateway: &Arc<Gateway>, role: ListenerRole, address: &mut IpAddr,
-        close: &CloseSignal,
+        close: &CloseSignal, worker: &Worker,
     ) -> Result<(GatewayClient, OpenedConnection), Refusal> {
         let (settings, limits) = (gateway.settings.load_full(), &gateway.limits);
         let (mut is_tls_at_proxy, mut chain) = (false, None);
@@ -75,8 +76,9 @@ impl Handshake {
         }
         // A trusted proxy carries the requests of many clients.
         let (address, unlimited) = (*address, gateway.trusts(*address).then_some(u32::MAX));
-        let permit =
-            limits.admit(address, unlimited.or(settings.max_connections_per_client), close.clone());
+        let max = unlimited.or(settings.max_connections_per_client);
+        let make_room = |count| worker.evict_from_dominant_site(&gateway.shares, count);
+        let permit = limits.admit(address, max, close.clone(), make_room);
         let permit = permit.ok_or(Refusal::Connections)?;
         let opened = match role {
             ListenerRole::Http => OpenedConnection::Http(self.into_io()),

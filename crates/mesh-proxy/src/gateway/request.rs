@@ -22,6 +22,7 @@ use super::response::{
 };
 use super::sites::{ServedSite, SiteTable};
 use crate::body::{ProxyBody, body_may_take_long};
+use crate::connection::close_signal::CloseSignal;
 use crate::connection::expiry;
 use crate::error::RequestError;
 use crate::http::headers::accepts_html;
@@ -40,6 +41,7 @@ pub(super) struct SiteService {
     forwarded_for: String,
     /// The name that selected the certificate, or `None` without TLS.
     server_name: Option<String>,
+    close: CloseSignal,
 }
 
 /// A request that its site has admitted, apart from the login.
@@ -52,10 +54,10 @@ struct AdmittedRequest<'a> {
 
 impl SiteService {
     pub(super) fn new(
-        worker: Arc<Worker>, client: GatewayClient, server_name: Option<String>,
+        worker: Arc<Worker>, client: GatewayClient, server_name: Option<String>, close: CloseSignal,
     ) -> Self {
         let outbound = LocalConnection::for_gateway(worker, &client.gateway.service);
-        Self { outbound, forwarded_for: client.address.to_string(), client, server_name }
+        Self { outbound, forwarded_for: client.address.to_string(), client, server_name, close }
     }
 
     /// Finds the client and the site of `request`, and gives it the headers that describe them.
@@ -153,6 +155,14 @@ impl SiteService {
         &self, admitted: AdmittedRequest<'_>, mut request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Response<GatewayBody> {
         let AdmittedRequest { site, origin, target, permit } = admitted;
+        let worker = &self.outbound.worker;
+        if self.close.host_account().is_none() {
+            self.client.gateway.seat(worker, &site.policy.name, &self.close);
+        }
+        if let Some(turn) = self.close.host_account().and_then(|own| own.turn(worker.links.worker))
+        {
+            turn.await;
+        }
         let (mut session, mut admission) = (None, SiteAdmission::Admitted);
         if site.policy.login.is_some() {
             // Boxed, so that other sites do not carry this future's state.

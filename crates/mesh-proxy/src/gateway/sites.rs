@@ -109,6 +109,10 @@ impl SiteTable {
         self.by_name.get(name).map(|site| &**site)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.by_name.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }

@@ -15,13 +15,19 @@ use mesh_net::local_app::connect_unix;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::attest::Callers;
 use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
-use crate::state::members::MemberState;
+use crate::state::members::{MemberState, is_listening};
 use crate::worker::Worker;
+use crate::{container_sockets, published_port};
 
-/// The timeout for a connection that is not a plain one. It may have to wait for a new rule.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long Docker's port forwarder gets to find out that nothing listens behind it.
+const FORWARDER_PATIENCE: Duration = Duration::from_millis(10);
+
+/// The timeout for a connection that is not a plain one. It may have to wait for a new rule. It ends
+/// before the caller's agent gives up, which so learns that only the application is slow.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long status shows that a caller was refused for its address.
 const FAULT_SHOWN: Duration = Duration::from_secs(60);
@@ -36,11 +42,17 @@ pub(crate) struct AppDialer {
     pub(crate) address: SocketAddr,
     /// `None` for a plain TCP connection.
     route: Option<Arc<AppRoute>>,
+    /// Whether a connection from the caller's address gets a source port below 1024.
+    pub(super) is_privileged: bool,
+    /// The port under which a drain counts its requests.
+    pub(super) counted_port: u16,
 }
 
 #[derive(Debug)]
 enum AppRoute {
     Socket(PathBuf),
+    /// The key of a container's network.
+    Container(Box<str>),
     From(SourceAddress, Arc<MemberState>),
 }
 
@@ -54,6 +66,7 @@ impl AppDialer {
         let Some(route) = &self.route else { return self.address };
         let text = match &**route {
             AppRoute::Socket(path) => format!("{path:?}"),
+            AppRoute::Container(key) => format!("{key} {}", self.address),
             AppRoute::From((source, _), _) => format!("{source} {}", self.address),
         };
         let (hash, mut bytes) =
@@ -63,13 +76,22 @@ impl AppDialer {
     }
 
     pub(crate) async fn connect(self) -> Result<TcpStream, SendError> {
-        let Self { address, route } = self;
-        let Some(route) = route else { return http1::connect(address).await };
+        let Self { address, route, is_privileged, .. } = self;
+        let Some(route) = route else {
+            let stream = http1::connect(address).await?;
+            if published_port::is_forwarded(address) {
+                let confirmed =
+                    Box::pin(published_port::confirm(&stream, FORWARDER_PATIENCE)).await;
+                confirmed.map_err(|source| SendError::Connect { address, source })?;
+            }
+            return Ok(stream);
+        };
         let connecting = async {
             match &*route {
                 AppRoute::Socket(path) => connect_unix(path).await,
+                AppRoute::Container(key) => container_sockets::connect(key, address.port()).await,
                 AppRoute::From(source, members) => {
-                    let stream = members.connect_from(*source, address).await?;
+                    let stream = members.connect_from(*source, address, is_privileged).await?;
                     stream.set_nodelay(true).map(|()| stream)
                 }
             }
@@ -80,11 +102,18 @@ impl AppDialer {
         connected.map_err(|source| SendError::Connect { address, source })
     }
 
-    /// Returns whether the application listens.
-    pub(crate) async fn is_open(&self, members: &MemberState) -> bool {
+    /// Returns whether the application listens now.
+    pub(crate) async fn is_open(&self, callers: &Callers) -> bool {
         match self.route.as_deref() {
             Some(AppRoute::Socket(_)) => self.clone().connect().await.is_ok(),
-            Some(AppRoute::From(..)) | None => members.is_open(self.address).await,
+            Some(AppRoute::Container(key)) => {
+                let probe = container_sockets::probe(key, self.address.port());
+                matches!(timeout(CONNECT_TIMEOUT, probe).await, Ok(Ok(())))
+            }
+            // A published port has no listener on this host.
+            Some(AppRoute::From(..)) | None => {
+                callers.has_listener(self.address) || is_listening(self.address).await
+            }
         }
     }
 }
@@ -111,6 +140,7 @@ impl Worker {
     ) -> Result<AppDialer, RequestError> {
         let listeners = self.shared.config.app_listeners();
         let listeners = listeners.get(&instance.id);
+        let counted_port = listeners.map_or(address.port(), |of| of.counted_port(address.port()));
         if port != 0 && port != address.port() {
             if !listeners.is_some_and(|of| of.attributes.has_port(port)) {
                 return Err(RequestError::NoEndpoint(format!(
@@ -121,17 +151,23 @@ impl Worker {
             address.set_port(port);
         }
         let socket = listeners.and_then(|of| of.socket.as_ref());
+        let network = listeners.and_then(|of| of.network());
         if !options.preserves_source_address() {
-            let route = socket.map(|path| Arc::new(AppRoute::Socket(path.clone())));
-            return Ok(AppDialer { address, route });
+            let route = socket.map(|path| AppRoute::Socket(path.clone()));
+            let route = route.or_else(|| network.map(|key| AppRoute::Container(key.into())));
+            let route = route.map(Arc::new);
+            return Ok(AppDialer { address, route, is_privileged: false, counted_port });
         }
-        let found = match socket {
-            Some(_) => Err(("listens on a Unix socket".to_owned(), "give it a TCP port")),
-            None => source_route(&self.load(), instance, address, peer),
+        let found = match (socket, network) {
+            (Some(_), _) => Err(("listens on a Unix socket".to_owned(), "give it a TCP port")),
+            (None, Some(_)) => {
+                Err(("is in a container's network".to_owned(), "run it on the host's network"))
+            }
+            (None, None) => source_route(&self.load(), instance, address, peer),
         };
         let (source, address) = found.map_err(|fault| self.refuse_source(instance, fault))?;
         let route = AppRoute::From(source, Arc::clone(&self.shared.members));
-        Ok(AppDialer { address, route: Some(Arc::new(route)) })
+        Ok(AppDialer { address, route: Some(Arc::new(route)), is_privileged: false, counted_port })
     }
 
     #[cold]

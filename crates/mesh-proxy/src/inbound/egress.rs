@@ -98,10 +98,12 @@ impl Worker {
             .ok_or_else(|| RequestError::NoEndpoint(format!("{gateway} on this host")))
     }
 
-    /// Resolves the host that `instance` names, or else one of the service's own.
+    /// Resolves the host that `instance` names, or else one of the service's own. If that has the
+    /// address that the client has `dialed`, it is the only one.
     pub(super) async fn resolve_egress_host(
         &self, (service, external): (&ServiceName, &ExternalService),
-        egress: Option<&EgressOptions>, instance: &str, peer: &Peer,
+        egress: Option<&EgressOptions>, (instance, dialed): (&str, Option<SocketAddr>),
+        peer: &Peer,
     ) -> Result<ResolvedHost, RequestError> {
         let denied = |rule: String| RequestError::Denied {
             rule,
@@ -120,6 +122,10 @@ impl Worker {
             }
             None => {
                 let mut hosts: Vec<_> = external.hosts.iter().map(HostPattern::from).collect();
+                let dialed = dialed.and_then(|address| address.to_string().parse().ok());
+                if let Some(dialed) = dialed.filter(|dialed| hosts.contains(dialed)) {
+                    hosts = vec![dialed];
+                }
                 let first = self.balancer.draw() as usize % hosts.len().max(1);
                 hosts.rotate_left(first);
                 hosts.sort_by_cached_key(|host| names.is_failing(host));
@@ -137,7 +143,11 @@ impl Worker {
             };
             let exact = find_exact(&external.hosts, &host);
             let is_permitted = |address: &SocketAddr| permits(egress, (&host, exact), *address);
-            let (addresses, refused): (Vec<_>, Vec<_>) = all.into_iter().partition(is_permitted);
+            let (mut addresses, refused): (Vec<_>, Vec<_>) =
+                all.into_iter().partition(is_permitted);
+            if let Some(dialed) = dialed.filter(|dialed| addresses.contains(dialed)) {
+                addresses = vec![dialed];
+            }
             if !addresses.is_empty() {
                 return Ok(ResolvedHost { host, addresses });
             }
@@ -235,7 +245,7 @@ async fn connect_first(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let (mut waiting, mut attempts) = (addresses.iter(), FuturesUnordered::new());
     let mut error = io::ErrorKind::NotFound.into();
     loop {
-        attempts.extend(waiting.next().map(|address| TcpStream::connect(*address)));
+        attempts.extend(waiting.next().map(|address| mesh_http::dial(None, *address)));
         tokio::select! {
             result = attempts.next() => match result {
                 Some(Ok(stream)) => return Ok(stream),

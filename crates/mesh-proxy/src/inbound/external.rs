@@ -13,7 +13,6 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::{SendError, Sent};
 use mesh_http::http2;
 use mesh_http::message::{Fields, Request, name};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::AppSendParams;
@@ -64,7 +63,8 @@ impl Worker {
         let egress = params.options.egress.as_deref();
         let (address, host, resolved) = if lacks_address(&self.load(), service, instance) {
             let peer = params.context.peer;
-            let resolved = self.resolve_egress_host((service, external), egress, "", peer).await?;
+            let resolved =
+                self.resolve_egress_host((service, external), egress, ("", None), peer).await?;
             let mut hosts = external.hosts.iter().enumerate();
             let found = hosts.find(|(_, host)| HostPattern::from(*host) == resolved.host);
             let (number, host) =
@@ -119,11 +119,13 @@ impl Worker {
     /// Connects to an address of an external service for an authorized caller.
     pub(crate) async fn dial_external(
         &self, config: &ActiveConfig, service: &ServiceName,
-        (external, instance): (&ExternalService, &str), peer: &Peer,
+        (external, instance, dialed): (&ExternalService, &str, Option<SocketAddr>), peer: &Peer,
     ) -> Result<AppConnection, RequestError> {
         if lacks_address(&config.snapshot, service, instance) {
             let egress = config.options.of(service).egress.as_deref();
-            let to = self.resolve_egress_host((service, external), egress, instance, peer).await?;
+            let to = self
+                .resolve_egress_host((service, external), egress, (instance, dialed), peer)
+                .await?;
             let is_by_name = EgressTarget::decode(instance).host.is_some();
             let connected = self.connect_egress(external, &to, is_by_name).await;
             return connected.map_err(|error| unreachable(service, &error));
@@ -159,7 +161,7 @@ impl Worker {
                 let reason = "the address is local to this host, and comes from a registry source";
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
             }
-            let stream = TcpStream::connect(address).await?;
+            let stream = mesh_http::dial(None, address).await?;
             stream.set_nodelay(true)?;
             // Nothing else would notice that the host of an idle connection has gone.
             crate::upstream::pool::configure_client_socket(&stream)?;

@@ -9,11 +9,12 @@ use tokio::time::{Instant, sleep};
 
 use super::dialer::DialTarget;
 use crate::connection::peer::VerifiedPeer;
-use crate::state::members::PROBE_REUSE;
 use crate::worker::Worker;
 
-/// How long the response to a waiting probe is held back while the port is closed.
-pub(crate) const PROBE_WAIT: Duration = Duration::from_secs(5);
+/// How long the response to a waiting probe is held back while the port is closed. Only agents of
+/// 0.1.2 send those.
+const PROBE_WAIT: Duration = Duration::from_secs(5);
+const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
 impl Worker {
     /// Returns whether `target` passes its checks and is in service, or is a pool that starts on demand.
@@ -46,12 +47,12 @@ impl Worker {
             }
             let dialed = DialTarget { instance, address: instance.address, port: target.port };
             let Ok(dialer) = self.app_dialer(dialed, peer, options) else { return false };
-            let is_open = dialer.is_open(&self.shared.members).await;
+            let is_open = dialer.is_open(&self.shared.callers).await;
             if is_open || !waits || Instant::now() >= deadline || self.shared.closing.is_cancelled()
             {
                 return is_open;
             }
-            sleep(PROBE_REUSE).await;
+            sleep(PROBE_PAUSE).await;
         }
     }
 }

@@ -204,6 +204,7 @@ impl InboundRecorder<'_> {
         let agents_us = us(time_to_headers).saturating_sub(app_us);
         let node = worker.load().host.node.clone();
         let hop = HopInfo {
+            failover_from: None,
             side: Side::Inbound,
             src: peer.name.as_str().into(),
             dst: service.clone(),

@@ -24,6 +24,8 @@ use crate::connection::peer::{Peer, PeerTransport};
 use crate::connection::tracker::{AuthzCheck, InstancePick, Registration};
 use crate::error::RequestError;
 use crate::http::headers;
+use crate::state::shares::Role;
+use crate::tcp::hints::DialHints;
 use crate::tcp::tunnel::AppStream;
 use crate::tcp::{self, StreamTimeouts};
 use crate::telemetry::flow::{Flow, InboundOutcome};
@@ -70,8 +72,8 @@ impl Worker {
             };
             return incoming.responder.reset(if is_open { Code::DONE } else { Code::UNAVAILABLE });
         }
-        let is_for_member = fields.contains(headers::MEMBER);
-        match self.accept_inbound_tcp(peer, service, (&target, is_for_member)).await {
+        let hints = DialHints::of(fields);
+        match self.accept_inbound_tcp(peer, service, (&target, hints)).await {
             Ok(app_stream) => match incoming.accept_tcp() {
                 Ok(stream) => self.spawn_inbound_relay(app_stream, stream),
                 Err(error) => tracing::debug!(%error, "stream ended before relaying started"),
@@ -82,10 +84,9 @@ impl Worker {
 
     /// Authorizes a TCP connection and connects it to the application.
     pub(crate) async fn accept_inbound_tcp(
-        self: &Arc<Self>, peer: &Peer, service: &ServiceName,
-        (target, is_for_member): (&Target, bool),
+        self: &Arc<Self>, peer: &Peer, service: &ServiceName, (target, hints): (&Target, DialHints),
     ) -> Result<AppStream, RequestError> {
-        let started_at = Instant::now();
+        let (started_at, is_for_member) = (Instant::now(), hints.is_for_member);
         let (traffic, pick) = match target.instance.parse() {
             _ if self.is_member_port(target) => (Traffic::MemberPort, InstancePick::MemberPort),
             Ok(instance) if !is_for_member => (Traffic::Tcp, InstancePick::Balanced(instance)),
@@ -103,6 +104,8 @@ impl Worker {
                 traffic,
                 Ok(()),
             )?;
+            let account = self.shared.shares.host.account(Role::Callee, service.as_str());
+            self.seat_callee(account, &peer.name, config.options.of(service), &registration)?;
             let destination = self.resolve_open_target(snapshot, service, target, is_for_member)?;
             let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
             let usage = config.options.of(service).metering.as_ref().map(|metering| {
@@ -127,13 +130,14 @@ impl Worker {
                             Box::pin(super::pool_gate::pass(gate, instance, &registration)).await?
                         }
                     };
-                    registration.close.set_port(address.port());
                     let (dialed, options) = (
                         DialTarget { instance, address, port: target.port },
                         config.options.of(service),
                     );
                     async {
-                        let dialer = self.app_dialer(dialed, Some(peer), options)?;
+                        let mut dialer = self.app_dialer(dialed, Some(peer), options)?;
+                        registration.close.set_port(dialer.counted_port);
+                        dialer.is_privileged = hints.is_privileged;
                         let app = connect(dialer, options.proxy_protocol.then_some(peer)).await;
                         app.map(AppConnection::Plain)
                             .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
@@ -141,8 +145,13 @@ impl Worker {
                     .await
                 }
                 LocalTarget::External(external, address_name) => {
-                    Box::pin(self.dial_external(&config, service, (external, address_name), peer))
-                        .await
+                    Box::pin(self.dial_external(
+                        &config,
+                        service,
+                        (external, address_name, hints.address),
+                        peer,
+                    ))
+                    .await
                 }
             };
             if app.is_err() && rate_limit.is_some() {
@@ -255,11 +264,13 @@ impl Worker {
             // not close the stream.
             let app_stream = &mut app_stream;
             let flow_counters = app_stream.flow_counters.take();
+            let is_outside = app_stream.peer.transport == PeerTransport::Host
+                && matches!(app_stream.verdict_and_wire, Some((_, mesh_core::flow::Wire::Outside)));
             let (copied, ended) = tcp::copy_metered(
                 caller,
                 &mut app_stream.app,
                 app_stream.usage.take(),
-                (StreamTimeouts::half_closed(INBOUND_IDLE_TIMEOUT), flow_counters),
+                (StreamTimeouts::half_closed(INBOUND_IDLE_TIMEOUT, is_outside), flow_counters),
                 &close,
             )
             .await;

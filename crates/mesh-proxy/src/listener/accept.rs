@@ -8,11 +8,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use mesh_core::wording::or_none;
 use mesh_net::log_throttle::LogThrottle;
+use mesh_traffic::fair_share;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use crate::attest::release_fin;
+use crate::connection::tracker::AuthzCheck;
+use crate::shares::LocalCaller;
 use crate::state::overload::ACCEPT_PAUSE;
+use crate::state::shares::Shares;
 use crate::worker::Worker;
 
 /// How evenly a listener's connections are spread over the workers.
@@ -48,24 +53,50 @@ pub(crate) fn accept<F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    accept_at(workers, 0..workers.len(), listener, spread, stop, serve)
+    let max = workers.first().map_or(0, |first| first.shared.limits.connections_max);
+    start(workers, (0..workers.len(), max), (listener, false), spread, stop, serve)
 }
 
-/// Like `accept`, but only the workers in `acceptors` accept, because each of them needs a file descriptor
-/// and a task. All workers still serve the connections.
+/// Like `accept`, for local callers, whose services share the connection limit. Only the workers in
+/// `acceptors` accept, because each of them needs a file descriptor and a task. If the listener
+/// `identifies` its callers, `serve` must do that or call `release_fin`.
 ///
 /// # Errors
 /// Fails if the listener cannot be shared between the workers.
-pub(crate) fn accept_at<F>(
-    workers: &[Arc<Worker>], acceptors: Range<usize>, listener: &std::net::TcpListener,
-    spread: ConnectionSpread, stop: &CancellationToken,
-    serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
+pub(crate) fn accept_callers<F>(
+    workers: &[Arc<Worker>], acceptors: Range<usize>,
+    (listener, identifies): (&std::net::TcpListener, bool), stop: &CancellationToken,
+    serve: impl Fn(Arc<Worker>, TcpStream, LocalCaller) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
     let Some(first) = workers.first() else { return Ok(()) };
-    let max = first.shared.limits.connections_max;
+    let capacity = first.shared.limits.connections_max;
+    let shares = Arc::new(Shares::new(capacity, 0));
+    let serve = move |worker: Arc<Worker>, stream, _| {
+        let registration = worker.connections.register(AuthzCheck::Opening);
+        serve(worker, stream, LocalCaller { registration, listener: Some(Arc::clone(&shares)) })
+    };
+    if !identifies {
+        release_fin(listener);
+    }
+    // A full listener still accepts, to find out whose connection it is.
+    let max = capacity + 2 * fair_share::margin(capacity);
+    start(workers, (acceptors, max), (listener, identifies), ConnectionSpread::Near, stop, serve)
+}
+
+fn start<F>(
+    workers: &[Arc<Worker>], (acceptors, max): (Range<usize>, usize),
+    (listener, identifies): (&std::net::TcpListener, bool), spread: ConnectionSpread,
+    stop: &CancellationToken,
+    serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
+) -> io::Result<()>
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    // Accepted sockets inherit this. Without it, the kernel takes urgent bytes out of the stream.
+    rustix::net::sockopt::set_socket_oobinline(listener, true)?;
     let permits = Arc::new(Semaphore::new(max));
     let limit_warnings = Arc::new(LogThrottle::per_minute(1));
     let open: Arc<[AtomicUsize]> = workers.iter().map(|_| AtomicUsize::new(0)).collect();
@@ -83,10 +114,15 @@ where
             limit_warnings: Arc::clone(&limit_warnings),
         };
         let (stop, serve) = (stop.clone(), serve.clone());
+        let registry =
+            (identifies && own_index == acceptors.start).then(|| Arc::clone(&worker.shared));
         worker.spawn_accepting(async move {
             // Register the listener here, so that this worker's runtime polls it.
-            match TcpListener::from_std(listener) {
-                Ok(listener) => accepting.run(&listener, &stop, serve).await,
+            match TcpListener::from_std(listener).map(Arc::new) {
+                Ok(listener) => {
+                    registry.iter().for_each(|shared| shared.caller_listeners.add(&listener));
+                    accepting.run(&listener, &stop, serve).await;
+                }
                 Err(error) => tracing::error!(fix = "run `systemctl reload mesh-agent` there", %error, "cannot listen"),
             }
         });

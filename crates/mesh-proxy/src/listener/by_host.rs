@@ -4,10 +4,7 @@ use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
-
-use super::accept::{self, ConnectionSpread};
-use crate::connection::tracker::AuthzCheck;
+use super::accept::accept_callers;
 use crate::outbound::serve_by_host;
 use crate::worker::Worker;
 
@@ -18,9 +15,6 @@ use crate::worker::Worker;
 pub(crate) fn serve_http_listener(
     workers: &[Arc<Worker>], listener: &TcpListener,
 ) -> io::Result<()> {
-    let serve = |worker: Arc<Worker>, stream: TcpStream, _| {
-        let registration = worker.connections.register(AuthzCheck::Opening);
-        serve_by_host(worker, stream, registration)
-    };
-    accept::accept(workers, listener, ConnectionSpread::Near, &workers[0].shared.closing, serve)
+    let stop = &workers[0].shared.closing;
+    accept_callers(workers, 0..workers.len(), (listener, true), stop, serve_by_host)
 }

@@ -11,19 +11,20 @@ use mesh_core::hostfile::Bridge;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::accept;
-use super::accept::ConnectionSpread;
-use crate::connection::tracker::AuthzCheck;
+use super::accept::accept_callers;
+use super::transparent::TransparentShared;
 use crate::outbound;
 use crate::outbound::{ExplicitUpstream, bridge};
 use crate::worker::Worker;
 
 /// The delay before retrying a failed bind.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
+
+/// The same on a host with bridges. Podman creates one with its first container.
+const BRIDGE_PAUSE: Duration = Duration::from_millis(250);
 
 /// An explicit port or a port of a gateway, and whether it is bound.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -38,6 +39,9 @@ pub struct ListenerState {
     pub error: Option<String>,
 }
 
+/// The port to which nftables redirects the containers on bridges that call a name, and what serves them.
+pub(crate) type BridgeNames = (u16, Arc<TransparentShared>);
+
 struct RunningListener {
     upstream: ExplicitUpstream,
     stop: CancellationToken,
@@ -46,18 +50,19 @@ struct RunningListener {
 
 /// Keeps the explicit ports in sync with the snapshot until the proxy stops.
 pub(crate) async fn reconcile_listeners(
-    workers: Arc<[Arc<Worker>]>, listeners: Listeners, states: watch::Sender<Vec<ListenerState>>,
+    workers: Arc<[Arc<Worker>]>, listeners: Listeners, names: Option<BridgeNames>,
+    states: watch::Sender<Vec<ListenerState>>,
 ) {
     let worker = &workers[0];
     let mut changed = worker.shared.config.changed();
     let mut running: BTreeMap<SocketAddr, RunningListener> = BTreeMap::new();
     loop {
-        let failed = reconcile(&workers, &listeners, &mut running, &states);
+        let failed = reconcile(&workers, &listeners, names.as_ref(), &mut running, &states);
         // A container runtime may recreate a bridge at any time.
-        let has_bridge = running.values().any(|listener| listener.upstream.bridge.is_some());
+        let has_bridge = !worker.shared.config.bridges().is_empty();
         let retry = async {
             if failed || has_bridge {
-                tokio::time::sleep(REBIND_PAUSE).await;
+                tokio::time::sleep(if has_bridge { BRIDGE_PAUSE } else { REBIND_PAUSE }).await;
             } else {
                 std::future::pending::<()>().await;
             }
@@ -75,11 +80,19 @@ pub(crate) async fn reconcile_listeners(
 
 /// Starts and stops listeners. Returns whether any port could not be bound.
 fn reconcile(
-    workers: &[Arc<Worker>], listeners: &Listeners,
+    workers: &[Arc<Worker>], listeners: &Listeners, names: Option<&BridgeNames>,
     running: &mut BTreeMap<SocketAddr, RunningListener>,
     states: &watch::Sender<Vec<ListenerState>>,
 ) -> bool {
-    let wanted = desired_listeners(&workers[0].load(), &workers[0].shared.config.bridges());
+    let mut wanted = desired_listeners(&workers[0].load(), &workers[0].shared.config.bridges());
+    let mut of_names = BTreeMap::new();
+    for (address, upstream) in wanted.iter().filter(|(_, upstream)| upstream.bridge.is_some()) {
+        let address = names.map(|(port, _)| SocketAddr::new(address.ip(), *port));
+        of_names
+            .extend(address.filter(|it| !wanted.contains_key(it)).map(|it| (it, upstream.clone())));
+    }
+    wanted.extend(of_names.clone());
+    let before = states.borrow().clone();
     running.retain(|_, listener| {
         let is_bound = |network: &Bridge| bridge::is_bound(&*listener.socket, network);
         let has_interface = listener.upstream.bridge.as_ref().is_none_or(is_bound);
@@ -103,19 +116,27 @@ fn reconcile(
     }
     let mut report = Vec::with_capacity(wanted.len());
     for (address, upstream) in wanted {
+        let redirected =
+            names.filter(|_| of_names.contains_key(&address)).map(|(_, shared)| shared);
         let error = match running.entry(address) {
             Entry::Occupied(_) => None,
             Entry::Vacant(entry) => match free
                 .remove(&address)
                 .map_or_else(|| listeners.tcp(address), Ok)
-                .and_then(|socket| start(workers, socket, upstream.clone()))
+                .and_then(|socket| start(workers, socket, upstream.clone(), redirected.cloned()))
             {
                 Ok(started) => {
                     entry.insert(started);
                     None
                 }
                 Err(error) => {
-                    tracing::warn!(%address, instance = %upstream.instance, %error, "cannot bind an upstream's port, trying again; is another process on it?");
+                    if redirected.is_some() && error.kind() == io::ErrorKind::AddrNotAvailable {
+                        continue;
+                    }
+                    if !before.iter().any(|state| state.address == address && state.error.is_some())
+                    {
+                        tracing::warn!(%address, instance = %upstream.instance, %error, "cannot bind an upstream's port, trying again; is another process on it?");
+                    }
                     let hint = upstream.bridge.as_ref().map(|network| {
                         format!("; check that {} exists and has this address", network.interface)
                     });
@@ -124,7 +145,9 @@ fn reconcile(
             },
         };
         let (instance, service) = (upstream.instance, upstream.target);
-        report.push(ListenerState { address, instance, service, error });
+        if redirected.is_none() || error.is_some() {
+            report.push(ListenerState { address, instance, service, error });
+        }
     }
     let failed = report.iter().any(|state| state.error.is_some());
     states.send_replace(report);
@@ -158,16 +181,26 @@ fn desired_listeners(
 
 fn start(
     workers: &[Arc<Worker>], socket: Listening<TcpListener>, upstream: ExplicitUpstream,
+    redirected: Option<Arc<TransparentShared>>,
 ) -> io::Result<RunningListener> {
     if let Some(network) = &upstream.bridge {
         bridge::bind(&socket, network)?;
     }
     let stop = workers[0].shared.closing.child_token();
+    if let Some(redirected) = redirected {
+        let serve = move |worker, stream, caller| {
+            outbound::set_up_and_serve(Box::pin(
+                redirected.clone().serve_bridged(worker, stream, caller),
+            ))
+        };
+        accept_callers(workers, 0..workers.len(), (&socket, false), &stop, serve)?;
+        return Ok(RunningListener { upstream, stop, socket });
+    }
     let shared = Arc::new(upstream.clone());
-    let serve = move |worker: Arc<Worker>, stream: TcpStream, _| {
-        let registration = worker.connections.register(AuthzCheck::Opening);
-        outbound::serve_explicit(worker, stream, Arc::clone(&shared), registration)
+    let serve = move |worker, stream, caller| {
+        outbound::serve_explicit(worker, stream, Arc::clone(&shared), caller)
     };
-    accept::accept(workers, &socket, ConnectionSpread::Near, &stop, serve)?;
+    let identifies = upstream.exclusive && upstream.bridge.is_none();
+    accept_callers(workers, 0..workers.len(), (&socket, identifies), &stop, serve)?;
     Ok(RunningListener { upstream, stop, socket })
 }

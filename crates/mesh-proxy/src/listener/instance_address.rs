@@ -8,8 +8,8 @@ use std::sync::Arc;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use super::accept::{self, ConnectionSpread};
-use crate::connection::tracker::AuthzCheck;
+use super::accept::accept_callers;
+use crate::attest::release_fin;
 pub use crate::outbound::instance::InstanceTarget;
 use crate::outbound::{instance, set_up_and_serve};
 use crate::worker::Worker;
@@ -28,18 +28,20 @@ pub fn serve(
     if socket.device()?.is_none() {
         socket.bind_device(Some(b"lo"))?;
     }
-    let serve = move |worker: Arc<Worker>, stream: TcpStream, peer: SocketAddr| {
-        let target = match stream.local_addr() {
-            Ok(SocketAddr::V4(dialed)) if peer.ip().is_loopback() => lookup(*dialed.ip()),
-            Ok(_) | Err(_) => None,
+    let serve = move |worker: Arc<Worker>, stream: TcpStream, caller| {
+        let target = match (stream.local_addr(), stream.peer_addr()) {
+            (Ok(SocketAddr::V4(dialed)), Ok(peer)) if peer.ip().is_loopback() => {
+                lookup(*dialed.ip())
+            }
+            _ => None,
         };
-        let registration = worker.connections.register(AuthzCheck::Opening);
         async move {
             let Some(target) = target else {
-                return tracing::debug!(%peer, "closing a connection to an address of no instance");
+                release_fin(&stream);
+                return tracing::debug!("closing a connection to an address of no instance");
             };
-            set_up_and_serve(Box::pin(instance::serve(worker, stream, target, registration))).await;
+            set_up_and_serve(Box::pin(instance::serve(worker, stream, target, caller))).await;
         }
     };
-    accept::accept(workers, listener, ConnectionSpread::Near, &workers[0].shared.closing, serve)
+    accept_callers(workers, 0..workers.len(), (listener, true), &workers[0].shared.closing, serve)
 }

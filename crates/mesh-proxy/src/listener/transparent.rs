@@ -4,8 +4,10 @@
 
 pub(crate) mod addresses;
 mod external_host;
+mod own_connection;
 mod server_name;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
@@ -13,7 +15,7 @@ use std::time::Duration;
 
 use addresses::AddressIndex;
 use bytes::BytesMut;
-use external_host::{HostMatch, HostMatcher, NAME_WAIT};
+use external_host::{HostMatch, HostMatcher, until_forbidden};
 use mesh_core::intercept::{self, Net, Ports};
 use mesh_core::name::ServiceName;
 use mesh_http::Transport;
@@ -27,15 +29,17 @@ use server_name::NameReader;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::accept::ConnectionSpread;
-use super::{accept, virtual_ip};
-use crate::attest::Caller;
+use super::accept::accept_callers;
+use super::virtual_ip;
+use crate::attest::{Caller, release_fin};
 use crate::config::TransparentSettings;
 use crate::connection::cut::Cut;
 use crate::connection::tracker::{AuthzCheck, Registration};
+use crate::container_sockets::dial_outside;
 use crate::error::{ProxyError, RequestError};
 use crate::outbound::Destination;
-use crate::outbound::{ServeFuture, by_name, serve_target, set_up_and_serve};
+use crate::outbound::{ServeFuture, bridge, by_name, serve_target, set_up_and_serve};
+use crate::shares::LocalCaller;
 use crate::tcp;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
@@ -59,12 +63,11 @@ pub(crate) struct TransparentListener {
     listeners: Vec<Listening<TcpListener>>,
     /// The port of the first listener.
     first_port: u16,
-    shared: TransparentShared,
 }
 
 /// The state shared by all redirected connections.
 #[derive(Debug)]
-struct TransparentShared {
+pub(crate) struct TransparentShared {
     addresses: AddressIndex,
     /// Whether connections to addresses outside the mesh are passed through.
     passthrough: bool,
@@ -72,8 +75,6 @@ struct TransparentShared {
     passthrough_slots: FairPool<PassthroughOwner>,
     /// The user id of this process.
     own_uid: u32,
-    /// The address that this process probes to detect the redirect rule.
-    probe_address: SocketAddr,
     /// Until when connections that may be passed through wait for the index of hosts.
     index_deadline: OnceLock<Instant>,
 }
@@ -87,7 +88,7 @@ impl TransparentListener {
     pub(crate) fn open(
         settings: TransparentSettings, sockets: &Listeners,
     ) -> Result<Self, ProxyError> {
-        let TransparentSettings { address, passes: passthrough } = settings;
+        let address = settings.address;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
         let mut listeners = Vec::with_capacity(2 * usize::from(intercept::PORTS));
         for ip in [address.ip(), Ipv6Addr::LOCALHOST.into()] {
@@ -108,15 +109,7 @@ impl TransparentListener {
                 }
             }
         }
-        let shared = TransparentShared {
-            addresses: AddressIndex::default(),
-            passthrough,
-            passthrough_slots: FairPool::new("passthrough connections", PASSED_MAX),
-            own_uid: rustix::process::geteuid().as_raw(),
-            index_deadline: OnceLock::new(),
-            probe_address: virtual_ip::rule_probe_address(ports.first()).into(),
-        };
-        Ok(Self { listeners, first_port: ports.first(), shared })
+        Ok(Self { listeners, first_port: ports.first() })
     }
 
     /// Serves connections until the proxy shuts down. The caller must keep the returned listeners
@@ -124,16 +117,16 @@ impl TransparentListener {
     ///
     /// # Errors
     /// Fails if a listener cannot be shared between the workers.
-    pub(crate) fn serve(self, workers: &[Arc<Worker>]) -> io::Result<Vec<Listening<TcpListener>>> {
-        let shared = Arc::new(self.shared);
+    pub(crate) fn serve(
+        self, workers: &[Arc<Worker>], shared: &Arc<TransparentShared>,
+    ) -> io::Result<Vec<Listening<TcpListener>>> {
         for (number, listener) in self.listeners.iter().enumerate() {
-            let shared = Arc::clone(&shared);
-            let serve = move |worker: Arc<Worker>, stream, _| {
-                let registration = worker.connections.register(AuthzCheck::Opening);
+            let shared = Arc::clone(shared);
+            let serve = move |worker: Arc<Worker>, stream, caller| {
                 let shared = Arc::clone(&shared);
-                set_up_and_serve(Box::pin(async move {
-                    shared.serve(worker, stream, registration).await
-                }))
+                set_up_and_serve(Box::pin(
+                    async move { shared.serve(worker, stream, caller).await },
+                ))
             };
             // The kernel picks the first free port, which is almost always the very first.
             let acceptors = match listener.local_addr()?.port() == self.first_port {
@@ -141,7 +134,7 @@ impl TransparentListener {
                 false => number % workers.len()..number % workers.len() + 1,
             };
             let stop = &workers[0].shared.closing;
-            accept::accept_at(workers, acceptors, listener, ConnectionSpread::Near, stop, serve)?;
+            accept_callers(workers, acceptors, (listener, true), stop, serve)?;
         }
         Ok(self.listeners)
     }
@@ -162,6 +155,12 @@ enum RejectReason {
     PassthroughFull,
     /// It could not be told in time whether the destination is a host of an external service.
     Undecided,
+    /// The destination is a host to which the mesh speaks HTTP or TLS itself, under rules.
+    OnlyByName,
+    /// The destination was the address of a host that the caller may not reach directly.
+    FormerAddress,
+    /// The caller holds its share of the agent's connections already.
+    OverShare,
 }
 
 impl RejectReason {
@@ -173,6 +172,9 @@ impl RejectReason {
             Self::PassthroughDisabled => "outside",
             Self::PassthroughFull => "crowded",
             Self::Undecided => "undecided",
+            Self::OnlyByName => "only_by_name",
+            Self::FormerAddress => "former_address",
+            Self::OverShare => "shed",
         }
     }
 
@@ -191,6 +193,15 @@ impl RejectReason {
             Self::PassthroughFull => {
                 "too many passthrough connections; narrow `to` and `ports` in intercept.toml"
             }
+            Self::OnlyByName => {
+                "that host belongs to an external service with `tls` or an HTTP protocol, whose rules or egress gateway a direct connection would bypass; call it as http://SERVICE.mesh"
+            }
+            Self::FormerAddress => {
+                "a host of an external service had that address within the last hour; make the client resolve its name again"
+            }
+            Self::OverShare => {
+                "the caller holds its share of the agent's connections; see `mesh status`"
+            }
             Self::Undecided => {
                 "an external service has a host on this port, and the client, its server or this host's resolver did not answer in time"
             }
@@ -199,6 +210,17 @@ impl RejectReason {
 }
 
 impl TransparentShared {
+    /// Without `settings`, only containers have redirected connections.
+    pub(crate) fn new(settings: Option<TransparentSettings>) -> Self {
+        Self {
+            addresses: AddressIndex::default(),
+            passthrough: settings.is_none_or(|settings| settings.passes),
+            passthrough_slots: FairPool::new("passthrough connections", PASSED_MAX),
+            own_uid: rustix::process::geteuid().as_raw(),
+            index_deadline: OnceLock::new(),
+        }
+    }
+
     /// Returns what is at `address`, and records which ports of names are used.
     fn find(&self, worker: &Worker, address: SocketAddr) -> Option<Destination> {
         let (config, ports) = (worker.shared.config.load_active(), &worker.shared.name_ports);
@@ -218,38 +240,84 @@ impl TransparentShared {
     }
 
     async fn serve(
-        &self, worker: Arc<Worker>, stream: TcpStream, registration: Registration,
+        &self, worker: Arc<Worker>, stream: TcpStream, local: LocalCaller,
     ) -> ServeFuture {
-        let Some(destination) = original_destination(&stream) else {
+        let Some(dialed) = dialed_address(&stream) else {
+            release_fin(&stream);
             return refuse(&worker, &stream, None, RejectReason::Direct);
         };
-        if destination == self.probe_address {
+        let destination = SocketAddr::new(intercept::without_alias(dialed.ip()), dialed.port());
+        if destination.ip() == virtual_ip::PROBE_IP {
+            release_fin(&stream);
+            // A probe that has gone needs no reply.
+            let _sent = rustix::io::write(&stream, virtual_ip::PROBE_REPLY);
             return ServeFuture(Box::pin(std::future::ready(())));
         }
         // Identify the caller before reading or waiting for anything.
-        let caller = worker.shared.callers.identify_redirected_inline(&stream, destination);
+        let caller = worker.shared.callers.identify_redirected_inline(&stream, dialed);
         if matches!(caller, Caller::Other { uid } if uid == self.own_uid) {
-            return refuse(&worker, &stream, Some(destination), RejectReason::Loop);
+            if Net::NAMES.contains(destination.ip()) || own_connection::is_loop(&stream) {
+                return refuse(&worker, &stream, Some(destination), RejectReason::Loop);
+            }
+            local.registration.set_check(AuthzCheck::Local(None));
+            return ServeFuture(Box::pin(own_connection::relay(
+                stream,
+                destination,
+                local.registration,
+            )));
         }
+        self.serve_caller(worker, stream, local, destination, caller, None).await
+    }
+
+    /// Serves a call by name from a bridge. Exactly one service must have declared its origin.
+    pub(super) async fn serve_bridged(
+        self: Arc<Self>, worker: Arc<Worker>, stream: TcpStream, local: LocalCaller,
+    ) -> ServeFuture {
+        let to = original_destination(&stream).filter(|to| Net::NAMES.contains(to.ip()));
+        let (bridges, snapshot) = (worker.shared.config.bridges(), worker.load());
+        let own = bridges.iter().filter(|(_, network)| bridge::is_from_container(&stream, network));
+        let services = own.filter_map(|(id, _)| Some(snapshot.hosted.get(id)?.service.clone()));
+        let mut services = BTreeSet::from_iter(services);
+        drop(snapshot);
+        let (Some(to), Some(service), true) = (to, services.pop_first(), services.is_empty())
+        else {
+            return refuse(&worker, &stream, to, RejectReason::Direct);
+        };
+        self.serve_caller(worker, stream, local, to, Caller::Service(service), None).await
+    }
+
+    /// Serves the connection of an identified `caller`, which may be in the container `network`.
+    pub(super) async fn serve_caller(
+        &self, worker: Arc<Worker>, stream: TcpStream, local: LocalCaller, destination: SocketAddr,
+        caller: Caller, network: Option<Arc<str>>,
+    ) -> ServeFuture {
+        let service = service_of(&caller);
+        if worker.seat_caller(&local, service.as_ref()).is_err() {
+            return refuse(&worker, &stream, Some(destination), RejectReason::OverShare);
+        }
+        let registration = local.registration;
         if let Some(target) = self.find(&worker, destination) {
             worker.shared.non_service_limit.count(&caller, &registration);
             let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
             return serve_target(worker, stream, source, target, registration).await;
         }
         // Passing it through would only redirect it back here.
-        if Net::NAMES.contains(destination.ip()) {
+        if destination.ip().is_loopback() {
             return refuse(&worker, &stream, Some(destination), RejectReason::UnknownVirtualIp);
         }
-        Box::pin(self.serve_outside(worker, stream, destination, caller, registration)).await
+        let outside = OutsideAddress { destination, network };
+        Box::pin(self.serve_outside(worker, stream, outside, caller, registration)).await
     }
 
     /// Serves a connection to an address that no service has.
     async fn serve_outside(
-        &self, worker: Arc<Worker>, mut stream: TcpStream, destination: SocketAddr, caller: Caller,
+        &self, worker: Arc<Worker>, mut stream: TcpStream, outside: OutsideAddress, caller: Caller,
         registration: Registration,
     ) -> ServeFuture {
+        let destination = outside.destination;
         let (mut found, mut sent) = (HostMatch::Unknown, BytesMut::new());
-        let (mut slot, mut callee) = (None, None);
+        let (mut slot, mut callee, mut name) = (None, None, None);
+        let changes = worker.shared.config.changed();
         let take_slot = || admit(&self.passthrough_slots, &caller, &registration);
         if let Some(mut matcher) = self.host_matcher(&worker, &caller, destination).await {
             found = matcher.decide(&mut stream).await;
@@ -257,10 +325,11 @@ impl TransparentShared {
             if slot.is_some() {
                 registration.set_check(AuthzCheck::Local(service_of(&caller)));
                 found = tokio::select! {
-                    found = matcher.decide_by_first_speaker(&mut stream, &mut callee) => found,
+                    found = matcher.decide_by_first_speaker(&mut stream, &outside, &mut callee) => found,
                     () = registration.close.closed() => HostMatch::Undecided,
                 };
             }
+            name = matcher.reader.name();
             sent = matcher.reader.sent;
         }
         let admitted = match found {
@@ -268,12 +337,16 @@ impl TransparentShared {
                 worker.shared.non_service_limit.count(&caller, &registration);
                 let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
                 let stream = Raw::with_buffered(stream, sent);
-                return by_name::serve(worker, stream, source, (service, host), registration);
+                let host = Some(Box::new(host));
+                let target = Destination { host, address: Some(destination), ..service.into() };
+                return by_name::serve(worker, stream, source, target, registration);
             }
             HostMatch::Unknown if self.passthrough => {
                 slot.or_else(take_slot).ok_or(RejectReason::PassthroughFull)
             }
             HostMatch::Unknown => Err(RejectReason::PassthroughDisabled),
+            HostMatch::OnlyByName => Err(RejectReason::OnlyByName),
+            HostMatch::FormerAddress => Err(RejectReason::FormerAddress),
             HostMatch::Silent => Err(RejectReason::PassthroughFull),
             HostMatch::Undecided => Err(RejectReason::Undecided),
         };
@@ -284,26 +357,42 @@ impl TransparentShared {
         let service = service_of(&caller);
         let src = service.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string);
         registration.set_check(AuthzCheck::Local(service));
-        let ends = PassthroughEnds { caller: stream, sent, destination, callee };
-        ServeFuture(Box::pin(pass_through(worker, ends, src, (slot, registration))))
+        let ends = PassthroughEnds { caller: stream, sent, outside, callee };
+        let (source, close) =
+            (worker.identity_of_caller(caller, None).ok(), registration.close.clone());
+        let forbidden = until_forbidden(Arc::clone(&worker), source, destination, name, changes);
+        let guard = async move {
+            forbidden.await;
+            close.close(Cut::Denied);
+            std::future::pending::<()>().await;
+        };
+        ServeFuture(Box::pin(async move {
+            tokio::select! {
+                () = pass_through(worker, ends, src, (slot, registration)) => {}
+                () = guard => {}
+            }
+        }))
     }
 
     /// Returns a matcher, if an external service may have a host at the port of `destination`.
     async fn host_matcher(
         &self, worker: &Arc<Worker>, caller: &Caller, destination: SocketAddr,
     ) -> Option<HostMatcher> {
-        let wait = if self.passthrough { NAME_WAIT } else { worker.shared.limits.first_use };
+        let wait = worker.shared.limits.first_use;
         // Without servers, only the very first connections wait.
         let deadline = *self.index_deadline.get_or_init(|| Instant::now() + wait);
         let index = worker.host_index(deadline).await?;
-        index.inspects_port(destination.port(), false).then(|| HostMatcher {
-            worker: Arc::clone(worker),
-            index,
-            source: worker.identity_of_caller(caller.clone(), None).ok(),
-            destination,
-            may_pass: self.passthrough,
-            reader: NameReader::new(),
-        })
+        let port = destination.port();
+        (index.inspects_port(port, false) || index.names_at_port(port).next().is_some()).then(
+            || HostMatcher {
+                worker: Arc::clone(worker),
+                index,
+                source: worker.identity_of_caller(caller.clone(), None).ok(),
+                destination,
+                may_pass: self.passthrough,
+                reader: NameReader::new(),
+            },
+        )
     }
 }
 
@@ -336,8 +425,14 @@ fn admit(
     slots.try_admit_with(owner, move || close.close(Cut::Evicted))
 }
 
-/// Returns the connection's original destination, or `None` if that is the listener itself.
-fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
+/// Returns the connection's original destination, or `None` if that is the listener itself. The alias
+/// of a virtual IP counts as that IP.
+pub(super) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
+    let destination = dialed_address(stream)?;
+    Some(SocketAddr::new(intercept::without_alias(destination.ip()), destination.port()))
+}
+
+fn dialed_address(stream: &TcpStream) -> Option<SocketAddr> {
     let local = stream.local_addr().ok()?;
     let destination = original_dst(stream).ok().flatten()?;
     let destination = SocketAddr::new(destination.ip().to_canonical(), destination.port());
@@ -378,12 +473,19 @@ fn refuse(
     ServeFuture(Box::pin(std::future::ready(())))
 }
 
+/// A destination outside the mesh.
+struct OutsideAddress {
+    destination: SocketAddr,
+    /// The container from whose network it is dialed, so that the engine's isolation still applies.
+    network: Option<Arc<str>>,
+}
+
 /// The two ends of a connection that is passed through.
 struct PassthroughEnds {
     caller: TcpStream,
     /// What has been read from the caller.
     sent: BytesMut,
-    destination: SocketAddr,
+    outside: OutsideAddress,
     /// The connection to the destination, if it is open already.
     callee: Option<TcpStream>,
 }
@@ -393,11 +495,11 @@ async fn pass_through(
     worker: Arc<Worker>, ends: PassthroughEnds, src: String,
     (slot, registration): (Slot<PassthroughOwner>, Registration),
 ) {
-    let PassthroughEnds { caller, sent, destination, callee } = ends;
-    let started_at = Instant::now();
+    let PassthroughEnds { caller, sent, outside, callee } = ends;
+    let (destination, started_at) = (outside.destination, Instant::now());
     let connected = match callee {
         Some(callee) => Some(Ok(callee)),
-        None => slot.run(connect(&caller, destination)).await,
+        None => slot.run(connect(&caller, &outside)).await,
     };
     let connected = connected.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
     let mut caller = Raw::with_buffered(caller, sent);
@@ -410,7 +512,7 @@ async fn pass_through(
             let (copied, ended) = tcp::copy(
                 &mut caller,
                 &mut callee,
-                (tcp::StreamTimeouts::half_closed(PASSED_IDLE), None),
+                (tcp::StreamTimeouts::half_closed(PASSED_IDLE, true), None),
                 &registration.close,
             )
             .await;
@@ -442,9 +544,15 @@ async fn pass_through(
 
 /// Connects to the original destination of `caller`. Enables TCP keepalive on both sides, because
 /// the connection may be idle for a long time.
-async fn connect(caller: &TcpStream, destination: SocketAddr) -> io::Result<TcpStream> {
-    let connecting = timeout(PASSED_CONNECT, TcpStream::connect(destination));
-    let callee = connecting.await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+async fn connect(caller: &TcpStream, outside: &OutsideAddress) -> io::Result<TcpStream> {
+    let mut dialing = std::pin::pin!(dial_outside(outside.network.as_deref(), outside.destination));
+    let callee = match timeout(PASSED_CONNECT, &mut dialing).await {
+        Err(_) if tcp::patience::has_closed(caller) => {
+            timeout(tcp::patience::CONNECT_MAX, dialing).await
+        }
+        dialed => dialed,
+    };
+    let callee = callee.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     for stream in [caller, &callee] {
         stream.set_nodelay(true)?;
         set_socket_keepalive(stream, true)?;

@@ -25,15 +25,14 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{ExternalHost, ProxyOptions, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
-pub(crate) use rule::rule_probe_address;
+use rule::rule_probe_address;
+pub(crate) use rule::{PROBE_IP, PROBE_REPLY};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::accept;
-use super::accept::ConnectionSpread;
-use crate::connection::tracker::AuthzCheck;
+use super::accept::accept_callers;
 use crate::listener::explicit::REBIND_PAUSE;
 use crate::outbound;
 use crate::state::config_store::{ActiveConfig, AppListeners, Gateways};
@@ -97,7 +96,7 @@ pub(crate) fn dialed_service(worker: &Worker, stream: &TcpStream) -> Option<(Ser
 }
 
 /// Returns the ports of the name of `service`, if that has an instance or is external.
-pub(crate) fn current_ports(config: &ActiveConfig, service: &ServiceName) -> Option<Vec<u16>> {
+pub fn current_ports(config: &ActiveConfig, service: &ServiceName) -> Option<Vec<u16>> {
     let (endpoints, routes) =
         (config.snapshot.endpoints.get(service)?, config.snapshot.routes.get(service)?);
     let exists =
@@ -120,6 +119,7 @@ pub(crate) async fn reconcile_virtual_ips(
         running,
         busy_ports,
         redirected: false,
+        probes: rule::PortProbes::default(),
         gateway_ports: BTreeSet::new(),
     };
     let mut last_in_use: BTreeMap<u16, Instant> = BTreeMap::new();
@@ -143,6 +143,9 @@ pub(crate) async fn reconcile_virtual_ips(
             Some(first) => rule::is_rule_active(rule_probe_address(first)).await,
             None => false,
         };
+        let probed = socket_addresses(&wanted).map(|address| address.port());
+        let probed = probed.filter(|port| listeners.redirected && *port != SSH_PORT).collect();
+        listeners.probes.refresh(probed).await;
         let in_use = match is_settled || listeners.redirected {
             true => BTreeSet::new(),
             false => ports_in_use(listeners.bound_addresses()).await,
@@ -227,6 +230,9 @@ fn own_ports(snapshot: &ProxySnapshot, listeners: &AppListeners) -> BTreeMap<u16
     let mut all = BTreeMap::new();
     for own in snapshot.hosted.values() {
         let attributes = listeners.get(&own.id).map(|of| &of.attributes);
+        if attributes.is_some_and(|of| of.container.is_some()) {
+            continue;
+        }
         let main = attributes.is_none_or(|of| !of.unix_socket).then_some(own.address.port());
         let ports = attributes.into_iter().flat_map(|of| of.further_ports()).chain(main);
         all.extend(ports.map(|port| (port, own.id.clone())));
@@ -330,6 +336,7 @@ struct VirtualIpListeners {
     busy_ports: BTreeSet<u16>,
     /// Whether nftables redirects the connections, which makes listeners unnecessary.
     redirected: bool,
+    probes: rule::PortProbes,
     /// Ports on which a gateway receives the connections.
     gateway_ports: BTreeSet<u16>,
 }
@@ -380,6 +387,10 @@ impl VirtualIpListeners {
         for (service, (address, ports)) in wanted {
             let (mut open, mut problems) = (Vec::new(), Vec::new());
             for port in ports {
+                if self.probes.taken.contains(port) {
+                    problems.push((*port, NameStatus::PORT_TAKEN.to_owned()));
+                    continue;
+                }
                 if is_redirected(*port) {
                     open.push(*port);
                     continue;
@@ -456,25 +467,12 @@ fn start(
     service: &ServiceName,
 ) -> io::Result<VirtualIpListener> {
     let (stop, service) = (workers[0].shared.closing.child_token(), service.clone());
-    let serve = move |worker: Arc<Worker>, stream: TcpStream, _| {
-        let registration = worker.connections.register(AuthzCheck::Opening);
-        outbound::serve_virtual_ip(
-            worker,
-            stream,
-            (service.clone(), socket_addr.port()),
-            registration,
-        )
+    let serve = move |worker, stream, caller| {
+        outbound::serve_virtual_ip(worker, stream, (service.clone(), socket_addr.port()), caller)
     };
     // There can be many of these listeners, so only one worker accepts on each.
     let worker_index = socket_addr.ip().to_bits() as usize % workers.len();
-    accept::accept_at(
-        workers,
-        worker_index..worker_index + 1,
-        &socket,
-        ConnectionSpread::Near,
-        &stop,
-        serve,
-    )?;
+    accept_callers(workers, worker_index..worker_index + 1, (&socket, true), &stop, serve)?;
     Ok(VirtualIpListener { stop, _socket: socket })
 }
 

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::intercept::MemberRules;
+use mesh_core::remedy;
 use mesh_core::resource::ProxyOptions;
 use mesh_core::snapshot::HostedInstance;
 use tokio::time::sleep;
 
-use super::down::{clustered, endpoints};
+use super::addresses::endpoints;
 use crate::inbound::dialer::{DialTarget, OPT_OUT};
 use crate::state::config_store::ActiveConfig;
+use crate::state::members::is_listening;
 use crate::worker::Worker;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,9 +38,7 @@ pub(crate) async fn run(worker: Arc<Worker>) {
 
 /// Returns whether there was anything to check.
 async fn check(worker: &Worker, config: &ActiveConfig) -> bool {
-    let mut members = clustered(config).flat_map(|service| endpoints(config, service));
-    let mut needs_firewall = members.any(|one| !one.address.ip().is_loopback());
-    let mut has_instances = false;
+    let (mut needs_firewall, mut has_instances) = (false, false);
     let served =
         config.options.by_service().filter(|(_, options)| options.preserves_source_address());
     for (service, options) in served {
@@ -65,9 +65,9 @@ async fn check_firewall(worker: &Worker) {
     }
     if let Err(reason) = members.firewall.apply(MemberRules::default()).await {
         let message = format!(
-            "cannot change nftables rules, so remote callers are refused where their real addresses are required, and connections to members that are down are accepted: {reason}"
+            "cannot change nftables rules, so remote callers are refused where their real addresses are required: {reason}"
         );
-        let fix = "install nftables there, and run `systemctl start mesh-firewall.socket`";
+        let fix = &remedy::start_helper().to_string();
         members.report_fault("firewall", FAULT_LASTS, None, (message, fix));
     }
 }
@@ -83,8 +83,10 @@ async fn check_instance(worker: &Worker, instance: &HostedInstance, options: &Pr
             return;
         };
         let (declared, needed) = (SocketAddr::new(address.ip(), port), dialer.address);
-        let is_only_declared =
-            async || members.is_open(declared).await && !members.is_open(needed).await;
+        let is_open = async |address| {
+            worker.shared.callers.has_listener(address) || is_listening(address).await
+        };
+        let is_only_declared = async || is_open(declared).await && !is_open(needed).await;
         // Twice, because the application may be starting or stopping.
         if declared != needed && is_only_declared().await && sleep_then(is_only_declared()).await {
             let message = format!(

@@ -23,6 +23,8 @@ pub(super) struct AttemptLog {
     pub(super) flags: RequestFlags,
     /// Whether the last attempt went to a peer, whose flows this mesh does not get.
     pub(super) is_of_peer: bool,
+    /// The service that was called, if a standby has responded.
+    pub(super) failover_from: Option<mesh_core::name::ServiceName>,
     /// The attempts that were retried. Policy limits their number.
     retries: Vec<(Instant, Outcome, AttemptedEndpoint)>,
 }

@@ -6,13 +6,14 @@ use mesh_core::access::{AccessRequest, RequestContext, decide_with_options};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::{HostIndex, HostPattern, RecordedHost, index_service};
 use mesh_core::recording::{DecisionStage, Matchers};
+use mesh_core::resource::ServiceRoutes;
 use mesh_core::revision::Revision;
 use mesh_http::http1::Raw;
 use mesh_telemetry::kind_table::KindSample;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::{CallerIdentity, ServeFuture, local_caller_check, stream};
+use super::{CallerIdentity, Destination, ServeFuture, local_caller_check, stream};
 use crate::connection::tracker::Registration;
 use crate::error::RequestError;
 use crate::state::config_store::ActiveConfig;
@@ -36,19 +37,25 @@ impl Worker {
             self.record_host(source, host, may_pass);
             for rule in candidates.iter().filter(|_| candidates.len() > 1) {
                 let Ok((_, routes)) = self.wait_for_routes(&rule.service).await else { break };
-                let request = AccessRequest { caller: &source.id, http: None };
-                let config = self.shared.config.load_active();
-                let options = config.options.of(&rule.service);
-                let allows = |access| {
-                    decide_with_options(access, options, &request, RequestContext::default())
-                        .allowed
-                };
-                if routes.outside.as_ref().is_some_and(|external| allows(&external.access)) {
+                if self.allows_connection(source, &routes) {
                     return Some(rule.service.clone());
                 }
             }
         }
         candidates.first().map(|rule| rule.service.clone())
+    }
+
+    /// Returns whether the rules of the external service with `routes` allow `source` a connection.
+    pub(crate) fn allows_connection(
+        &self, source: &CallerIdentity, routes: &ServiceRoutes,
+    ) -> bool {
+        let (request, config) =
+            (AccessRequest { caller: &source.id, http: None }, self.shared.config.load_active());
+        routes.outside.as_ref().is_some_and(|external| {
+            let options = config.options.of(&routes.service);
+            decide_with_options(&external.access, options, &request, RequestContext::default())
+                .allowed
+        })
     }
 
     /// Returns whether `source` has `service` among its upstreams.
@@ -88,15 +95,16 @@ impl Worker {
     }
 }
 
-/// Serves an intercepted connection to `host` of `service`.
+/// Serves an intercepted connection to a host of an external service.
 pub(crate) fn serve(
     worker: Arc<Worker>, caller: Raw<TcpStream>, source: Result<CallerIdentity, RequestError>,
-    (service, host): (ServiceName, HostPattern), registration: Registration,
+    destination: Destination, registration: Registration,
 ) -> ServeFuture {
     registration.set_check(local_caller_check(&source));
     ServeFuture(Box::pin(async move {
-        let (routes, close) = (worker.wait_for_routes(&service).await, &registration.close);
-        let destination = (service.into(), Some(Box::new(host)), false);
+        let (routes, close) =
+            (worker.wait_for_routes(&destination.service).await, &registration.close);
+        let destination = (destination, false);
         Box::pin(stream::serve(&worker, caller, source, destination, routes, close)).await;
     }))
 }

@@ -2,14 +2,15 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mesh_core::evidence::AttemptOutcome;
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::egress::HostPattern;
 use mesh_core::resource::{Endpoint, Fallback, Protocol, Resilience, Retry, ServiceRoutes};
 use mesh_core::route::{RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_http::message::Fields;
 use mesh_link::{Code, LinkClient, LinkError, LinkStream, Target, TcpOpen};
 use mesh_traffic::low_discrepancy::Draw;
 use mesh_traffic::retry;
@@ -23,9 +24,11 @@ use super::sticky::SessionAffinity;
 use super::{CallerIdentity, backend_routes, failover, fallback, link_identity, route_resilience};
 use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
-use crate::http::headers;
+use crate::exchanges::{ExchangeLabels, TurnTimer};
 use crate::outbound::exchange::FIRST_USES;
 use crate::state::canaries::GateProbe;
+use crate::tcp::hints::DialHints;
+use crate::tcp::patience::UNANSWERED_AFTER;
 use crate::tcp::tunnel::UpstreamStream;
 use crate::telemetry::flags::RequestFlags;
 use crate::upstream::endpoints::{InFlight, PickParams, balance_of};
@@ -33,12 +36,16 @@ use crate::upstream::pool::LinkKey;
 use crate::upstream::resilience::Permit;
 use crate::worker::Worker;
 
+/// The least `connect_timeout` for a member of a cluster, because no other could take its place.
+const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// An established upstream connection.
 pub(super) struct EstablishedStream {
     pub(super) stream: UpstreamStream,
     /// The endpoint's name, for the access log.
     pub(super) endpoint: String,
     pub(super) in_flight: InFlight,
+    pub(super) turns: Box<TurnTimer>,
     /// The concurrency permit, held until the connection ends.
     pub(super) permit: Option<Permit>,
     /// The policy actions that were applied.
@@ -51,6 +58,8 @@ pub(super) struct EstablishedStream {
 pub(super) struct TcpRouteDecision {
     /// Counts the attempts, if a rollout chose the subset.
     gate_probe: Option<Arc<GateProbe>>,
+    /// Set when an instance's agent has responded, but its application has not accepted in time.
+    pub(super) met_full_backlog: AtomicBool,
     snapshot: Arc<ProxySnapshot>,
     /// The routes of the requested service.
     routes: Arc<ServiceRoutes>,
@@ -59,10 +68,11 @@ pub(super) struct TcpRouteDecision {
     /// The backend service.
     pub(super) service: ServiceName,
     subset: Option<SubsetName>,
+    /// The subset before a rollout split the connection.
+    routed_subset: Option<SubsetName>,
     /// The instance whose address the client dialed.
     instance: Option<Arc<InstanceTarget>>,
-    /// Whether that is a member of a cluster, whose health does not matter.
-    is_for_member: bool,
+    hints: DialHints,
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
     connect_timeout: Duration,
@@ -76,30 +86,38 @@ impl TcpRouteDecision {
         worker: &Worker, destination: &Destination,
         (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
     ) -> Self {
-        let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
-        let Destination { service, instance, port } = destination.clone();
+        let Destination { service, instance, port, .. } = destination.clone();
         let is_for_member = instance.is_some()
             && worker.shared.config.read_options(|all| {
                 all.of(&service).clustered || destination.is_member_port(all.of(&service))
             });
+        let least = if is_for_member { MEMBER_CONNECT_TIMEOUT } else { Duration::ZERO };
+        let connect_timeout = Duration::from_millis(routes.connect_timeout_ms).max(least);
         Self {
-            is_for_member,
+            hints: DialHints { is_for_member, ..DialHints::default() },
             port,
             snapshot,
             routes,
             route: None,
             service,
             subset: None,
+            routed_subset: None,
             instance,
             connect_timeout,
             gate_probe: None,
+            met_full_backlog: AtomicBool::new(false),
             host: None,
         }
     }
 
-    /// Sends the connection to `host`, unless a route has chosen another service.
-    pub(super) fn for_host(mut self, host: Option<Box<HostPattern>>) -> Self {
-        self.host = host.filter(|_| self.service == self.routes.service);
+    /// Keeps the external host and the kind of port that the client has chosen, unless a route has
+    /// chosen another service.
+    pub(super) fn with_dialed(mut self, destination: &mut Destination) -> Self {
+        if self.service == self.routes.service {
+            self.host = destination.host.take();
+            self.hints.address = destination.address;
+            self.hints.is_privileged = destination.is_privileged;
+        }
         self
     }
 
@@ -138,20 +156,22 @@ pub(super) async fn route_tcp(
         };
         if service == *target || snapshot.endpoints.contains_key(&service) {
             let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
-            let canaries = worker.shared.config.canaries();
+            let (canaries, routed_subset) = (worker.shared.config.canaries(), subset.clone());
             let split = || {
                 canaries.split(&snapshot, &service, &mut subset, None, || worker.balancer.draw())
             };
             let gate_probe = canaries.is_used().then(split).flatten();
             return Ok(TcpRouteDecision {
                 gate_probe,
+                met_full_backlog: AtomicBool::new(false),
                 snapshot,
                 routes,
                 route,
                 service,
                 subset,
+                routed_subset,
                 instance: None,
-                is_for_member: false,
+                hints: DialHints::default(),
                 port: 0,
                 host: None,
                 connect_timeout,
@@ -169,7 +189,7 @@ pub(super) async fn connect(
 ) -> Result<EstablishedStream, RequestError> {
     let canaries = worker.shared.config.canaries();
     let started_at = canaries.is_used().then(Instant::now);
-    let sites = failover::sites(worker, &decision.service, None);
+    let sites = failover::sites(worker, source, &decision.service, None);
     let connected = match sites.filter(|_| decision.instance.is_none() && decision.port == 0) {
         Some(sites) => Box::pin(connect_to_first(worker, source, decision, sites)).await,
         None => connect_with_permit(worker, source, decision).await,
@@ -193,7 +213,7 @@ pub(super) async fn connect(
         return Err(error);
     };
     worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
-    Box::pin(connect_to_other(worker, source, other, Some(decision.connect_timeout))).await
+    Box::pin(connect_to_other(worker, source, other, None, Some(decision.connect_timeout))).await
 }
 
 /// Connects to the first of `sites` that accepts. If none does, returns the error of the backend itself.
@@ -206,11 +226,13 @@ async fn connect_to_first(
         let is_own = site == decision.service;
         let connected = match is_own {
             true => connect_with_permit(worker, source, decision).await,
-            false => connect_to_other(worker, source, &site, None).await,
+            false => {
+                connect_to_other(worker, source, &site, decision.routed_subset.as_ref(), None).await
+            }
         };
         match connected {
             Err(error) if failover::may_move_on(&error) => {
-                worker.shared.failover.doubt(&site);
+                worker.shared.config.failover.doubt(&site);
                 own_error = is_own.then_some(error).or(own_error);
             }
             connected => {
@@ -227,24 +249,26 @@ async fn connect_to_first(
 /// Connects to a fallback or a standby, within `connect_timeout` or else its own.
 async fn connect_to_other(
     worker: &Arc<Worker>, source: &CallerIdentity, other: &ServiceName,
-    connect_timeout: Option<Duration>,
+    routed: Option<&SubsetName>, connect_timeout: Option<Duration>,
 ) -> Result<EstablishedStream, RequestError> {
     let (snapshot, routes) = worker.wait_for_routes(other).await?;
     let connect_timeout =
         connect_timeout.unwrap_or(Duration::from_millis(routes.connect_timeout_ms));
-    let (service, mut subset) = (other.clone(), None);
+    let (service, mut subset) = (other.clone(), failover::subset_in(worker, other, routed));
     let canaries = worker.shared.config.canaries();
     let gate_probe =
         canaries.split(&snapshot, &service, &mut subset, None, || worker.balancer.draw());
     let other = TcpRouteDecision {
         gate_probe,
+        met_full_backlog: AtomicBool::new(false),
         snapshot,
         routes,
         route: None,
         service,
         subset,
+        routed_subset: None,
         instance: None,
-        is_for_member: false,
+        hints: DialHints::default(),
         port: 0,
         host: None,
         connect_timeout,
@@ -320,7 +344,12 @@ async fn connect_with_retries(
     let pick_params =
         PickParams::for_service(snapshot, (service, callee_routes), subset.as_ref(), session.key);
     let pick_params = pick_params.ok_or_else(no_endpoint)?.with_external(external.as_ref());
-    let policy = decision.resilience().retry.as_deref().filter(|_| decision.instance.is_none());
+    let dialed = external
+        .as_ref()
+        .zip(decision.hints.address)
+        .and_then(|(all, address)| all.endpoints.iter().find(|one| one.address == address));
+    let may_choose = decision.instance.is_none() && dialed.is_none();
+    let policy = decision.resilience().retry.as_deref().filter(|_| may_choose);
     let outlier = decision.backend_resilience().and_then(|policy| policy.outlier.as_deref());
     let max_attempts = policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1);
     if let Some(policy) = policy {
@@ -352,11 +381,12 @@ async fn connect_with_retries(
                 break;
             }
         }
-        let mut endpoint = match &decision.instance {
-            Some(target) => {
-                target.pick(worker, &pick_params, decision.is_for_member).filter(|_| number == 0)
-            }
-            None => pick(&tried),
+        let mut endpoint = match (&decision.instance, dialed) {
+            (Some(target), _) => target
+                .pick(worker, &pick_params, decision.hints.is_for_member)
+                .filter(|_| number == 0),
+            (None, Some(_)) => dialed.filter(|_| number == 0),
+            (None, None) => pick(&tried),
         };
         if let (None, Some(policy)) = (endpoint, policy) {
             // All endpoints have been tried. Back off, then allow them again.
@@ -372,24 +402,29 @@ async fn connect_with_retries(
         let attempt = outlier
             .map(|policy| worker.shared.resilience.get_or_create(service).begin(endpoint, *policy));
         let mut in_flight = worker.balancer.begin(service, endpoint);
-        in_flight.set_gate_probe(decision.gate_probe.as_ref());
+        let gate = in_flight.set_gate_probe(decision.gate_probe.as_ref(), endpoint);
         let outcome =
             connect_to(worker, source, decision, endpoint, Instant::now() + *connect_timeout).await;
         let health_outcome = outcome_of(outcome.as_ref().err().map(|(error, _)| error));
+        let series = worker.recorder.exchanges.series(ExchangeLabels {
+            endpoint: Some(endpoint),
+            ..ExchangeLabels::of_connection(&source.name, service.as_str())
+        });
         // How quickly an endpoint's rules reject a connection says nothing about its latency.
         if outcome.is_ok() {
             in_flight.done(true);
             worker.record_reached(endpoint);
         } else if health_outcome == Some(Outcome::Unseen) {
             in_flight.record_not_sent();
+            series.record(AttemptOutcome::Unreachable);
         } else if health_outcome.is_some() {
             in_flight.count_denied();
+            series.record(AttemptOutcome::Denied);
         } else {
             in_flight.count_failed();
         }
         if outcome.is_err() && health_outcome == Some(Outcome::Unseen) {
             worker.avoid_unreachable(&in_flight, endpoint, external.is_some());
-            worker.suspect_member(service, endpoint, decision.port);
         }
         if let (Some(attempt), Some(health_outcome)) = (attempt, health_outcome) {
             attempt.finish(health_outcome);
@@ -411,6 +446,7 @@ async fn connect_with_retries(
                     stream,
                     endpoint,
                     in_flight,
+                    turns: TurnTimer::open(series, gate),
                     permit,
                     flags,
                     fallback_service,
@@ -441,13 +477,18 @@ async fn connect_to(
         None => endpoint.instance.to_string(),
     };
     let target = Target { instance, port: decision.port };
+    let note_unavailable = || {
+        let waited = (deadline - decision.connect_timeout).elapsed();
+        let is_busy = waited >= UNANSWERED_AFTER && snapshot.outside(callee).is_none();
+        decision.met_full_backlog.fetch_or(is_busy, Ordering::Relaxed);
+    };
     if snapshot.is_local(callee, endpoint) {
         let peer = worker
             .check_local_certificates(source, callee, snapshot)
             .map_err(|cause| (cause, Some(Outcome::Unseen)))?;
-        let app_stream =
-            worker.accept_inbound_tcp(&peer, callee, (&target, decision.is_for_member)).await;
+        let app_stream = worker.accept_inbound_tcp(&peer, callee, (&target, decision.hints)).await;
         let app_stream = app_stream.map_err(|error| {
+            note_unavailable();
             let retry_outcome = (!is_policy_rejection(&error)).then_some(Outcome::Unseen);
             (error, retry_outcome)
         })?;
@@ -459,10 +500,7 @@ async fn connect_to(
         destination: link_identity(snapshot, decision.backend_routes(), callee),
         address: endpoint.address,
     };
-    let mut open = TcpOpen { target, fields: Fields::new() };
-    if decision.is_for_member {
-        open.fields.set(headers::MEMBER, b"1");
-    }
+    let open = TcpOpen { target, fields: decision.hints.fields() };
     let mut retried_stale_link = false;
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -482,6 +520,9 @@ async fn connect_to(
                 return Err((RequestError::handshake_rejected(callee), Some(Outcome::Unseen)));
             }
             Ok(Err(cause)) => {
+                if matches!(cause, LinkError::Reset(Code::UNAVAILABLE)) {
+                    note_unavailable();
+                }
                 let (error, outcome) = classify_link_error(&cause, callee, &source.id);
                 return Err((blame_gateway(error, &cause, decision.backend_routes()), outcome));
             }

@@ -132,6 +132,12 @@ impl NormalizedRequest {
 #[derive(Debug)]
 pub(super) struct AttemptedEndpoint(pub(super) NodeName, pub(super) InstanceId);
 
+impl AttemptedEndpoint {
+    pub(super) fn of(endpoint: &mesh_core::resource::Endpoint) -> Self {
+        Self(endpoint.node.clone(), endpoint.instance.clone())
+    }
+}
+
 impl LogValue for AttemptedEndpoint {
     fn append_to(&self, line: &mut String) {
         [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| put_short(line, part));
@@ -163,12 +169,16 @@ pub(super) struct RouteDecision {
     /// Whether `routes` belong to the backend service.
     pub(super) is_same_service: bool,
     pub(super) subset: Option<SubsetName>,
+    /// The subset before a rollout split the request.
+    pub(super) routed_subset: Option<SubsetName>,
     /// The instance whose address the client dialed.
     pub(super) instance: Option<Arc<InstanceTarget>>,
     pub(super) timeout: Duration,
     /// Whether the caller's deadline or an injected fault shortened the timeout. A timeout then
     /// does not count against the endpoint.
     pub(super) is_timeout_shortened: bool,
+    /// The delay that policy has injected.
+    pub(super) delay: Duration,
     pub(super) connect_timeout: Duration,
     /// The actions of the matched route. Once they are applied, only those that have added a secret
     /// remain, which a fallback must check.
@@ -196,6 +206,7 @@ impl RouteDecision {
             subset,
             timeout: Duration::from_millis(routes.timeout_ms),
             is_timeout_shortened: false,
+            delay: Duration::ZERO,
             connect_timeout: Duration::from_millis(routes.connect_timeout_ms),
             routes,
             actions: None,
@@ -203,6 +214,7 @@ impl RouteDecision {
             site_scheme: None,
             site_resilience: None,
             gate_probe: None,
+            routed_subset: None,
             instance: None,
         }
     }
@@ -220,12 +232,14 @@ impl RouteDecision {
             subset,
             timeout,
             is_timeout_shortened,
+            delay: Duration::ZERO,
             connect_timeout,
             actions: None,
             session: None,
             site_scheme: self.site_scheme,
             site_resilience: None,
             gate_probe: None,
+            routed_subset: None,
             instance: None,
         }
     }
@@ -266,8 +280,11 @@ pub(super) async fn serve(
     local: &LocalConnection, site: Option<&mut SiteRequest<'_>>, request: Request<RecvBody>,
     interim: &dyn Interim,
 ) -> Response<ProxyBody> {
-    let LocalConnection { worker, source, target_mode, .. } = local;
+    let LocalConnection { worker, source, target_mode, account, .. } = local;
     let started_at = Instant::now();
+    if let Some(turn) = account.as_ref().and_then(|account| account.turn(worker.links.worker)) {
+        turn.await;
+    }
     let info = RequestInfo::new(TraceContext::extract_or_new(&request.fields, &worker.ids));
     let (request_size, fate) = (request.body.length(), request.body.fate());
     let is_grpc = grpc::is_grpc_request(&request);
@@ -413,7 +430,7 @@ async fn exchange(
         ));
     }
     let grpc_timeout = grpc_timeout.map(|timeout| (started_at, timeout));
-    let routed = (&decision, ClientContext { interim, bound, grpc_timeout });
+    let routed = (&decision, ClientContext { interim, bound, grpc_timeout, is_mirror: false });
     let recorded = (&mut info.service, &mut info.attempts, &mut info.fallback_cause);
     let message = (&mut normalized.head, body);
     let response = send_or_fall_back(worker, source, routed, message, recorded).await?;
@@ -530,6 +547,7 @@ async fn select_route(
     if let Some(site) = site {
         site.apply_to_decision(&mut decision);
     }
+    decision.routed_subset.clone_from(&decision.subset);
     if worker.shared.config.canaries().is_used() {
         super::canary::split(worker, source, &mut decision, &normalized.head.fields, bound);
     }
@@ -589,7 +607,7 @@ async fn send_or_fall_back(
     let request = OutboundRequest::new(worker, source, decision, session.key, client);
     let mut retryable_body = RetryableBody::new(body, decision.resilience());
     let key = session.key.or(client.bound.map(|bound| bound.id as u64));
-    let sent = match super::failover::sites(worker, &decision.service, key)
+    let sent = match super::failover::sites(worker, source, &decision.service, key)
         .filter(|_| decision.instance.is_none() && head.target.port == 0)
     {
         // Boxed, so that most requests do not carry this future's state.
@@ -736,12 +754,14 @@ fn decide_route(
         subset,
         timeout,
         is_timeout_shortened: false,
+        delay: Duration::ZERO,
         connect_timeout,
         actions,
         session: None,
         site_scheme: None,
         site_resilience: None,
         gate_probe: None,
+        routed_subset: None,
         instance: None,
     })
 }

@@ -2,13 +2,15 @@
 //!
 //! A standby never fails over itself, and a callee delivers only to its own host, so there are no loops.
 
-use mesh_core::name::ServiceName;
+use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::resource::ProxyOptions;
 use mesh_http::message::Response;
 use mesh_link::RequestHead;
 use mesh_traffic::balance::{split_mix, unit};
 
+use super::CallerIdentity;
 use super::attempt_log::AttemptLog;
+use super::exchange::RouteDecision;
 use super::fallback::{self, fallback_decision};
 use super::retry::{OutboundRequest, RetryableBody};
 use crate::body::ProxyBody;
@@ -21,18 +23,29 @@ use crate::worker::Worker;
 pub(super) const REASON: &str = "failover";
 
 /// Returns the services to try in order, if `service` fails over or is an import. Requests with the
-/// same `key` stay together.
+/// same `key` stay together. A standby that would admit more of `source` is left out.
 pub(super) fn sites(
-    worker: &Worker, service: &ServiceName, key: Option<u64>,
+    worker: &Worker, source: &CallerIdentity, service: &ServiceName, key: Option<u64>,
 ) -> Option<Vec<ServiceName>> {
     worker.shared.config.read_options(|all| {
-        let options @ ProxyOptions { failover, import, .. } = all.of(service);
+        let options @ ProxyOptions { failover, import, failover_bars, .. } = all.of(service);
         (failover.is_some() || import.is_some()).then(|| {
             let draw =
                 key.map_or_else(|| worker.balancer.draw(), |key| split_mix(key.rotate_left(17)));
-            worker.shared.failover.order(service, options.standbys(), unit(draw))
+            let mut sites =
+                worker.shared.config.failover.order(service, options.standbys(), unit(draw));
+            sites.retain(|site| !failover_bars.iter().any(|bar| bar.applies_to(&source.id, site)));
+            sites
         })
     })
+}
+
+/// Returns the subset of the standby `site` for a call that was routed to `routed`. Only the same service
+/// in another member of the group has the same subsets.
+pub(super) fn subset_in(
+    worker: &Worker, site: &ServiceName, routed: Option<&SubsetName>,
+) -> Option<SubsetName> {
+    routed.filter(|_| worker.shared.config.read_options(|all| all.of(site).is_counterpart)).cloned()
 }
 
 /// Returns whether another site may be tried after `error`, which no application has seen.
@@ -65,7 +78,9 @@ pub(super) async fn send(
             request.send(head, body, attempts).await
         } else {
             let Ok(routes) = worker.wait_for_routes(&site).await else { continue };
-            let mut decision = fallback_decision(decision, &site, routes);
+            let subset = subset_in(worker, &site, decision.routed_subset.as_ref());
+            let mut decision =
+                RouteDecision { subset, ..fallback_decision(decision, &site, routes) };
             if worker.shared.config.canaries().is_used() {
                 super::canary::split(worker, source, &mut decision, &head.fields, client.bound);
             }
@@ -80,7 +95,7 @@ pub(super) async fn send(
         };
         match sent {
             Err(error) if body.is_sendable() && (may_move_on(&error) || is_repeatable(&error)) => {
-                worker.shared.failover.doubt(&site);
+                worker.shared.config.failover.doubt(&site);
                 if !may_move_on(&error) {
                     head.fields.set(headers::RETRY, b"1");
                 }
@@ -94,6 +109,7 @@ pub(super) async fn send(
                 if !is_own {
                     worker.shared.resilience.metrics.fell_back(&decision.service, REASON);
                     attempts.flags.add(RequestFlags::FALLBACK);
+                    attempts.failover_from = Some(decision.service.clone());
                     *recorded_service = Some(site);
                 }
                 return sent;

@@ -4,14 +4,16 @@
 //! They skip routes, retries, hedging and fallbacks, so that no other instance ever responds. The
 //! callee authorizes them like any other.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
+use mesh_core::policy::egress::HostPattern;
 use mesh_core::resource::{Endpoint, EndpointState, ProxyOptions};
 use tokio::net::TcpStream;
 
 use super::{ServeFuture, serve_target};
-use crate::connection::tracker::Registration;
+use crate::shares::LocalCaller;
 pub use crate::state::members::InstanceTarget;
 use crate::upstream::endpoints::PickParams;
 use crate::worker::Worker;
@@ -24,11 +26,17 @@ pub(crate) struct Destination {
     pub(crate) instance: Option<Arc<InstanceTarget>>,
     /// One of the instances' further ports, or 0 for their main one.
     pub(crate) port: u16,
+    /// The host of an external service that the client has named.
+    pub(crate) host: Option<Box<HostPattern>>,
+    /// The address of an external service that the client has dialed.
+    pub(crate) address: Option<SocketAddr>,
+    /// Whether the application is to see a source port below 1024, as the client has one.
+    pub(crate) is_privileged: bool,
 }
 
 impl From<ServiceName> for Destination {
     fn from(service: ServiceName) -> Self {
-        Self { service, instance: None, port: 0 }
+        Self { service, instance: None, port: 0, host: None, address: None, is_privileged: false }
     }
 }
 
@@ -39,8 +47,8 @@ impl Destination {
             && match &self.instance {
                 Some(target) => options
                     .attributes(&target.node, &target.instance)
-                    .is_some_and(|of| of.member_ports.contains(&self.port)),
-                None => options.all_attributes().any(|of| of.member_ports.contains(&self.port)),
+                    .is_some_and(|of| of.has_member_port(self.port)),
+                None => options.all_attributes().any(|of| of.has_member_port(self.port)),
             }
     }
 }
@@ -66,10 +74,9 @@ impl InstanceTarget {
 
 /// Serves one local connection to `target`, using the protocol of its service.
 pub(crate) async fn serve(
-    worker: Arc<Worker>, caller: TcpStream, target: Arc<InstanceTarget>, registration: Registration,
+    worker: Arc<Worker>, stream: TcpStream, target: Arc<InstanceTarget>, caller: LocalCaller,
 ) -> ServeFuture {
-    let source = worker.identify(&caller, None, &registration);
-    let destination =
-        Destination { service: target.service.clone(), instance: Some(target), port: 0 };
-    serve_target(worker, caller, source, destination, registration).await
+    let (source, service) = (worker.identify(&stream, None, &caller), target.service.clone());
+    let destination = Destination { instance: Some(target), ..service.into() };
+    serve_target(worker, stream, source, destination, caller.registration).await
 }

@@ -130,7 +130,7 @@ impl MirrorTask {
         endpoint.instance.as_str().clone_into(&mut head.target.instance);
         let request_timeout = decision.timeout;
         let deadline = AttemptDeadline::new(Instant::now() + request_timeout, request_timeout);
-        let request = OutboundRequest::new(worker, source, decision, None, ClientContext::NONE);
+        let request = OutboundRequest::new(worker, source, decision, None, ClientContext::MIRROR);
         // Do not mirror to a service that is at its concurrency limit, but do not hold a permit
         // that real requests need either.
         drop(request.try_acquire_permit().map_err(|error| permit_error(error, &decision.service))?);

@@ -15,6 +15,7 @@ use super::request_info::RequestInfo;
 use super::{CallerIdentity, TargetMode, caller_name};
 use crate::body::ProxyBody;
 use crate::error::RequestError;
+use crate::exchanges::ExchangeLabels;
 use crate::http::grpc;
 use crate::telemetry::client::ClientSource;
 use crate::telemetry::deferred_record::DeferredRecord;
@@ -92,6 +93,17 @@ impl OutboundRecorder<'_> {
             ..RequestRecord::new(Side::Outbound, (caller_name(source), dst), code.as_str())
         };
         worker.recorder.observe_with_flags(&record, info.flags);
+        if let (Ok(source), Some(service), Err(error)) = (source, &info.service, outcome) {
+            let snapshot = worker.load();
+            let labels = ExchangeLabels {
+                src: &source.name,
+                dst,
+                endpoint: None,
+                request: record.request.filter(|(method, _)| *method != Method::CONNECT),
+                routes: snapshot.routes.get(service).map(|routes| &**routes),
+            };
+            worker.recorder.exchanges.count_error(labels, error);
+        }
         let grpc_status = grpc_status.map(|grpc_status| {
             grpc_status.with_deferred_record(DeferredRecord::new(
                 &worker.recorder,

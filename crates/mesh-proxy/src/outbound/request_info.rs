@@ -83,6 +83,7 @@ impl RequestInfo {
             side: Side::Outbound,
             src: src.into(),
             dst: self.service.take()?,
+            failover_from: self.attempts.failover_from.take(),
             method: normalized.head.method.clone(),
             path: normalized.path().into(),
             status: outcome.as_ref().map_or_else(RequestError::status, |response| response.status),

@@ -37,7 +37,7 @@ use crate::worker::Worker;
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// For a request body larger than this, the caller's timeout starts when the body ends.
-const SHORT_REQUEST_BYTES: u64 = 64 << 10;
+pub(super) const SHORT_REQUEST_BYTES: u64 = 64 << 10;
 
 /// The first attempt of a gRPC call keeps its client's timeout unless it was delayed this long.
 const NOTABLE_DELAY: Duration = Duration::from_millis(20);
@@ -50,11 +50,13 @@ pub(super) struct ClientContext<'a> {
     pub(super) bound: Option<&'a BoundConnection>,
     /// When a gRPC client sent the call, and the timeout that it set.
     pub(super) grpc_timeout: Option<(Instant, Duration)>,
+    pub(super) is_mirror: bool,
 }
 
 impl ClientContext<'_> {
     /// The context for a request whose response goes to no client.
-    pub(super) const NONE: Self = Self { interim: &NoInterim, bound: None, grpc_timeout: None };
+    pub(super) const MIRROR: Self =
+        Self { interim: &NoInterim, bound: None, grpc_timeout: None, is_mirror: true };
 }
 
 /// One outbound request, across all of its attempts.
@@ -282,16 +284,19 @@ impl<'a> OutboundRequest<'a> {
             // Send.
             metered.iter_mut().for_each(|metered| metered.note_attempt(head, endpoint));
             let (body, deadline) = self.start_attempt(number, (head, body), &upload);
+            // The caller may give up, and its log must still name the endpoint.
+            attempts.upstream = Some(AttemptedEndpoint::of(endpoint));
             let (endpoint, sent) = if let Some(hedge) = self.hedge_policy(head, endpoint) {
                 let (request, first) = ((&*head, &*retryable_body), (endpoint, body, deadline));
                 let candidates = (pick_params, &mut tried);
-                Box::pin(self.send_hedged(hedge, request, first, candidates, attempts)).await
+                let won = Box::pin(self.send_hedged(hedge, request, first, candidates, attempts));
+                let (winner, sent) = won.await;
+                attempts.upstream = Some(AttemptedEndpoint::of(winner));
+                (winner, sent)
             } else {
                 head.target.instance = endpoint.instance.as_str().to_owned();
                 (endpoint, self.send_to(endpoint, head, body, deadline).await)
             };
-            attempts.upstream =
-                Some(AttemptedEndpoint(endpoint.node.clone(), endpoint.instance.clone()));
 
             // Decide whether to retry.
             let outcome = match sent {

@@ -127,6 +127,7 @@ impl MatchedRouteActions {
             let (remaining, bandwidth) =
                 inject_fault(worker, source, dst, fault, decision.timeout, flags).await?;
             decision.is_timeout_shortened |= remaining < decision.timeout || bandwidth.is_some();
+            decision.delay = decision.timeout - remaining;
             (decision.timeout, self.bandwidth) = (remaining, bandwidth);
             if let Some(bandwidth) = bandwidth {
                 body = body.with_bandwidth_limit(bandwidth);

@@ -2,10 +2,12 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use mesh_core::evidence::AttemptOutcome;
 use mesh_core::resource::{Endpoint, Protocol};
 use mesh_http::http1::Upgrade;
 use mesh_http::message::{Body, Part, Request, Response, name};
@@ -18,15 +20,17 @@ use tokio::time::Instant;
 
 use super::downgrade;
 use super::exchange::RouteDecision;
-use super::retry::OutboundRequest;
+use super::retry::{OutboundRequest, SHORT_REQUEST_BYTES};
 use super::upload_timeout::{
     ContinueObserver, PAUSED_TOO_LONG, TimeoutCause, Upload, pause_max, within_deadline,
 };
 use crate::body::{BodyFailure, ProxyBody};
 use crate::error::{ERROR_HEADER, RequestError, is_auth_failure};
+use crate::exchanges::{ExchangeLabels, RequestTimer};
 use crate::http::{grpc, headers};
 use crate::inbound;
 use crate::inbound::{InboundContext, InboundResponse};
+use crate::state::canaries::GateAttempt;
 use crate::tcp::StreamTimeouts;
 use crate::tcp::tunnel::{UpgradedStream, UpstreamStream};
 use crate::upstream::endpoints::InFlight;
@@ -103,14 +107,65 @@ fn attribute_upload_failure(
     }
 }
 
+/// Tells `timer` how an attempt has failed, or how its response begins.
+fn note_result(
+    timer: &mut RequestTimer, sent: &mut Result<Response<ProxyBody>, FailedAttempt>,
+    is_rejected: bool,
+) {
+    let outcome = match sent {
+        Ok(_) if is_rejected => return timer.set_outcome(Some((AttemptOutcome::Denied, 0))),
+        Ok(response) => {
+            timer.observe_head(response.status.as_u16(), &response.fields);
+            if response.status == StatusCode::SWITCHING_PROTOCOLS {
+                response.body.time_turns(timer.first_turn());
+            }
+            Some(outcome_of(response))
+        }
+        Err(failed) => failed.outcome,
+    };
+    timer.set_outcome(match outcome {
+        Some(Outcome::Answered(429, _)) => Some(AttemptOutcome::TOO_MANY_REQUESTS),
+        Some(Outcome::Answered(status, grpc)) => AttemptOutcome::of_response(status, grpc),
+        Some(Outcome::Broken | Outcome::TooSlow) => Some((AttemptOutcome::NoResponse, 0)),
+        Some(Outcome::Unseen | Outcome::Crowded) => Some((AttemptOutcome::Unreachable, 0)),
+        // The request itself is at fault.
+        None => Some((AttemptOutcome::ClientError, 0)),
+    });
+}
+
 impl OutboundRequest<'_> {
+    fn start_timer(
+        &self, endpoint: &Endpoint, head: &RequestHead, body: &ProxyBody,
+        gate: Option<Arc<GateAttempt>>,
+    ) -> RequestTimer {
+        let series = self.worker.recorder.exchanges.series(ExchangeLabels {
+            src: &self.source.name,
+            dst: self.decision.service.as_str(),
+            endpoint: Some(endpoint),
+            request: Some((head.method.as_str(), head.path.as_deref().unwrap_or_default())),
+            routes: self.decision.backend_routes(),
+        });
+        let is_hedged = self.decision.resilience().hedge.is_some();
+        let mut timer = RequestTimer::start(series, self.decision.delay, is_hedged, gate);
+        // An upload takes as long as its client likes.
+        if body.length().is_none_or(|length| length > SHORT_REQUEST_BYTES)
+            && !body.is_fully_received()
+            && !grpc::is_grpc_content_type(&head.fields)
+        {
+            timer.ignore_time();
+        }
+        timer
+    }
+
     /// Sends one attempt to `endpoint`, which must respond within `deadline`.
     pub(super) async fn send_to(
         &self, endpoint: &Endpoint, head: &RequestHead, mut body: ProxyBody,
         deadline: AttemptDeadline,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
         let mut in_flight = self.worker.balancer.begin(&self.decision.service, endpoint);
-        in_flight.set_gate_probe(self.decision.gate_probe.as_ref());
+        let gate = in_flight.set_gate_probe(self.decision.gate_probe.as_ref(), endpoint);
+        let mut timer =
+            (!self.client.is_mirror).then(|| self.start_timer(endpoint, head, &body, gate));
         let attempt = self.begin_outlier_attempt(endpoint);
         let local = self.decision.snapshot.is_local(&self.decision.service, endpoint);
         let upload =
@@ -160,7 +215,6 @@ impl OutboundRequest<'_> {
         if let Err(FailedAttempt { outcome: Some(Outcome::Unseen), .. }) = &sent {
             let is_external = self.decision.snapshot.outside(&self.decision.service).is_some();
             self.worker.avoid_unreachable(&in_flight, endpoint, is_external);
-            self.worker.suspect_member(&self.decision.service, endpoint, head.target.port);
         } else if sent.is_ok() {
             self.worker.record_reached(endpoint);
         }
@@ -177,15 +231,15 @@ impl OutboundRequest<'_> {
             |outcome| deadline.expires_at >= self.deadline && self.is_caller_deadline(outcome);
         let outcome =
             outcome.filter(|outcome| !is_caller_timeout(*outcome) && !is_shortened(*outcome));
+        let is_rejected = sent.as_ref().is_ok_and(|Response { status, fields, .. }| {
+            status.is_client_error() && fields.contains(ERROR_HEADER) || is_auth_failure(fields)
+        });
+        timer.iter_mut().for_each(|timer| note_result(timer, &mut sent, is_rejected));
+        in_flight.time_body(timer);
         match &sent {
             // How quickly the mesh rejects this caller says nothing about the endpoint's latency
             // for others.
-            Ok(Response { status, fields, .. })
-                if status.is_client_error() && fields.contains(ERROR_HEADER)
-                    || is_auth_failure(fields) =>
-            {
-                in_flight.record_rejected();
-            }
+            Ok(_) if is_rejected => in_flight.record_rejected(),
             Ok(response) => {
                 if let Some(gate) = in_flight.gate()
                     && let Outcome::Answered(status, grpc) = outcome_of(response)
@@ -425,6 +479,7 @@ impl OutboundRequest<'_> {
             timeouts,
             bandwidth: None,
             permit: None,
+            turns: None,
         })
     }
 

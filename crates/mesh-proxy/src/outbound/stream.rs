@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::HostPattern;
 use mesh_core::resource::ServiceRoutes;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::Transport;
@@ -20,7 +19,9 @@ use super::{CallerIdentity, caller_name};
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
 use crate::error::RequestError;
+use crate::exchanges::{Closer, ExchangeLabels, TurnTimer};
 use crate::tcp;
+use crate::tcp::patience::{CONNECT_MAX, UNANSWERED_AFTER, has_closed};
 use crate::tcp::throttle::ThrottledIo;
 pub(crate) use crate::tcp::tunnel::{UpgradedStream, UpstreamStream};
 use crate::tcp::{RelayedBytes, StreamEnd, StreamTimeouts};
@@ -37,21 +38,27 @@ const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Relays an upgraded connection from `src`. It counts as in flight until it ends.
 pub(super) async fn relay_upgraded(
     worker: &Arc<Worker>, caller: impl Transport,
-    (upgraded, in_flight): (Box<UpgradedStream>, Option<InFlight>), src: String,
+    (upgraded, in_flight): (Box<UpgradedStream>, Option<Box<InFlight>>), src: String,
     close: &CloseSignal,
 ) {
     let started_at = Instant::now();
-    let UpgradedStream { stream, service, timeouts, bandwidth, permit: _permit } = *upgraded;
+    let UpgradedStream { stream, service, timeouts, bandwidth, permit: _permit, turns } = *upgraded;
     let _open = worker.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
     // Unless the relay finishes, the caller gets a reset.
     caller.abort();
     let (ended, copied) = match bandwidth {
-        None => relay(worker, caller, stream, (timeouts, close)).await,
+        None => relay(worker, caller, (stream, turns), (timeouts, close)).await,
         Some(rate) => {
-            Box::pin(relay(worker, ThrottledIo::new(caller, rate), stream, (timeouts, close))).await
+            Box::pin(relay(
+                worker,
+                ThrottledIo::new(caller, rate),
+                (stream, turns),
+                (timeouts, close),
+            ))
+            .await
         }
     };
-    if let Some(gate) = in_flight.as_ref().and_then(InFlight::gate) {
+    if let Some(gate) = in_flight.as_deref().and_then(InFlight::gate) {
         gate.count_stream_end(started_at.elapsed(), ended == StreamEnd::Broken, None);
     }
     worker.recorder.observe(&RequestRecord {
@@ -62,11 +69,10 @@ pub(super) async fn relay_upgraded(
     });
 }
 
-/// Serves one TCP connection to `destination`, or resets it if it is rejected. `host` is the external
-/// host that the client has named, if any.
+/// Serves one TCP connection to `destination`, or resets it if it is rejected.
 pub(super) async fn serve(
-    worker: &Arc<Worker>, caller: impl Transport, source: Result<CallerIdentity, RequestError>,
-    (mut destination, host, is_from_gateway): (Destination, Option<Box<HostPattern>>, bool),
+    worker: &Arc<Worker>, mut caller: impl Transport, source: Result<CallerIdentity, RequestError>,
+    (mut destination, is_from_gateway): (Destination, bool),
     routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
 ) {
     let started_at = Instant::now();
@@ -88,33 +94,36 @@ pub(super) async fn serve(
             connect::TcpRouteDecision::without_route(worker, &destination, (snapshot, routes))
         } else {
             super::recording::record_connection(worker, &source, &routes);
-            connect::route_tcp(worker, &destination.service, (snapshot, routes))
-                .await?
-                .for_host(host)
+            connect::route_tcp(worker, &destination.service, (snapshot, routes)).await?
         };
+        let decision = decision.with_dialed(&mut destination);
         destination.service = decision.service.clone();
         let idle = worker.shared.limits.idle;
         let timeouts = StreamTimeouts::of_stream(decision.resilience(), idle, is_from_gateway);
-        Ok((connect::connect(worker, &source, &decision).await?, bandwidth, timeouts))
+        let connected = connect_patiently(worker, &source, &decision, &mut caller, close).await?;
+        Ok((connected, bandwidth, timeouts))
     };
     // Boxed, so that this state is freed once relaying starts.
     let connected = Box::pin(stream).await;
-    let Destination { mut service, instance, port } = destination;
+    let Destination { mut service, instance, .. } = destination;
     let mut refusal = None;
     let (ended, copied, error): (_, _, Option<RequestError>) = match connected {
         Ok((connected, bandwidth, timeouts)) => {
             let EstablishedStream { stream, endpoint, fallback_service, .. } = connected;
             // Held until the connection ends.
             let (in_flight, _permit) = (connected.in_flight, connected.permit);
+            let mut turns = connected.turns;
+            turns.set_accepted(started_at.into_std());
+            let turns = Some(turns);
             flags.add(connected.flags);
             service = fallback_service.unwrap_or(service);
             let _open = worker.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
             tracing::debug!(dst = %service, endpoint, "relaying connection");
             let (ended, copied) = match bandwidth {
-                None => relay(worker, caller, stream, (timeouts, close)).await,
+                None => relay(worker, caller, (stream, turns), (timeouts, close)).await,
                 Some(rate) => {
                     let throttled = ThrottledIo::new(caller, rate);
-                    Box::pin(relay(worker, throttled, stream, (timeouts, close))).await
+                    Box::pin(relay(worker, throttled, (stream, turns), (timeouts, close))).await
                 }
             };
             if let Some(gate) = in_flight.gate() {
@@ -124,14 +133,14 @@ pub(super) async fn serve(
             (Some(ended), copied, None)
         }
         Err(error) => {
+            let labels = ExchangeLabels::of_connection(&src, service.as_str());
+            worker.recorder.exchanges.count_error(labels, &error);
             // The client of a member should try its next host as soon as possible.
-            refusal = instance.is_none().then(|| Box::pin(reset_once_connected(caller)));
+            refusal = (instance.is_none() && !close.is_closed())
+                .then(|| Box::pin(reset_once_connected(caller)));
             (None, None, Some(error))
         }
     };
-    if let Some(member) = instance.filter(|_| ended.is_some_and(|ended| ended != StreamEnd::Done)) {
-        worker.shared.members.suspect(&member, port);
-    }
     {
         // The callee's agent has already counted what its rules rejected, unless it is a peer's.
         let (is_of_peer, ends) =
@@ -160,6 +169,33 @@ pub(super) async fn serve(
     }
 }
 
+/// Connects, and keeps trying where a direct connection would: while the application's backlog is full,
+/// and after any timeout if the caller has written and left.
+async fn connect_patiently(
+    worker: &Arc<Worker>, source: &CallerIdentity, decision: &connect::TcpRouteDecision,
+    caller: &mut impl Transport, close: &CloseSignal,
+) -> Result<EstablishedStream, RequestError> {
+    const PAUSE: Duration = Duration::from_millis(200);
+    let (started_at, mut has_left) = (Instant::now(), None);
+    loop {
+        let error = match connect::connect(worker, source, decision).await {
+            Err(error @ (RequestError::Connect(_) | RequestError::NoEndpoint(_))) => error,
+            connected => return connected,
+        };
+        let waited = started_at.elapsed();
+        // A caller that closes later has given up.
+        let has_left =
+            *has_left.get_or_insert_with(|| waited >= UNANSWERED_AFTER && has_closed(caller));
+        let is_busy = decision.met_full_backlog.swap(false, std::sync::atomic::Ordering::Relaxed);
+        if !(is_busy || has_left)
+            || waited >= CONNECT_MAX
+            || timeout(PAUSE, close.closed()).await.is_ok()
+        {
+            return Err(error);
+        }
+    }
+}
+
 /// Resets the connection once `caller` has sent something, or has had time to. An earlier reset
 /// would sometimes fail its `connect`, which scripts that wait for a port take for a closed one.
 async fn reset_once_connected(mut caller: impl Transport) {
@@ -167,11 +203,12 @@ async fn reset_once_connected(mut caller: impl Transport) {
 }
 
 fn relay<T: Transport>(
-    worker: &Arc<Worker>, caller: T, carried: UpstreamStream,
+    worker: &Arc<Worker>, caller: T, (carried, turns): (UpstreamStream, Option<Box<TurnTimer>>),
     (timeouts, close): (StreamTimeouts, &CloseSignal),
 ) -> impl Future<Output = (StreamEnd, Option<RelayedBytes>)> {
     // This is not an `async fn`, because that would store its arguments twice.
     let (mut caller, activity) = tcp::counted(caller);
+    caller.turns = turns;
     async move {
         let (copied, ended) = match carried {
             // The inbound side counts the bytes.
@@ -190,8 +227,11 @@ fn relay<T: Transport>(
                 (Some(copied), ended)
             }
         };
-        if ended == StreamEnd::Done {
-            caller.cancel_abort();
+        match ended {
+            StreamEnd::Done => caller.cancel_abort(),
+            // If the caller had failed, it would have closed first.
+            StreamEnd::Broken | StreamEnd::Lost(_) => caller.note_close(Closer::CalleeReset),
+            StreamEnd::Idle | StreamEnd::MaxDuration | StreamEnd::Closed(_) => {}
         }
         (ended, copied)
     }
@@ -285,7 +325,7 @@ mod tests {
         type Caller = Raw<tcp::CountedIo<tokio::net::TcpStream>>;
         // This is what each hop holds for an idle connection. It must include no buffer and no
         // per-request state.
-        type Far = (Box<UpgradedStream>, Option<InFlight>);
+        type Far = (Box<UpgradedStream>, Option<Box<InFlight>>);
         let there =
             size_of_five::<&Arc<Worker>, Caller, Far, String, &CloseSignal, _>(relay_upgraded);
         let here =

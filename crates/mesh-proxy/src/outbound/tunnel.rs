@@ -54,7 +54,8 @@ pub(super) async fn open(
     }
     let bandwidth = inject_connection_fault(worker, source, &routes, flags).await?;
     super::recording::record_connection(worker, source, &routes);
-    let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?.for_host(host);
+    let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
+    let decision = decision.with_dialed(&mut super::Destination { host, ..service.into() });
     let connected = connect::connect(worker, source, &decision).await?;
     let EstablishedStream { stream, in_flight, permit, fallback_service, .. } = connected;
     flags.add(connected.flags);
@@ -62,6 +63,8 @@ pub(super) async fn open(
         StreamTimeouts::of_stream(decision.resilience(), worker.shared.limits.idle, false);
     let service = fallback_service.unwrap_or(decision.service);
     *recorded_service = Some(service.clone());
-    let body = ProxyBody::switched(UpgradedStream { stream, service, timeouts, bandwidth, permit });
+    let turns = Some(connected.turns);
+    let body =
+        ProxyBody::switched(UpgradedStream { stream, service, timeouts, bandwidth, permit, turns });
     Ok(Response::new(StatusCode::OK, body.with_in_flight(in_flight)))
 }

@@ -10,10 +10,11 @@ use std::time::Duration;
 use mesh_core::wording::words;
 use mesh_sys::process;
 use mesh_traffic::idle_trim::{Clocks, IdleTrim};
-use mesh_traffic::overload::{LoadShedder, ResourceUsage};
+use mesh_traffic::overload::{AdmissionLevel, LoadShedder, ResourceUsage};
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, sleep};
 
+use crate::shares::ShareMonitor;
 use crate::worker::Worker;
 
 /// The minimum interval between measurements of the process's memory and file descriptor use.
@@ -23,7 +24,13 @@ const OVERLOAD_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn monitor_overload(workers: Arc<[Arc<Worker>]>) {
     let state = &workers[0].shared.overload;
     let limits = memory_limits(Path::new(CGROUPS));
-    let mut shedder = LoadShedder::default().step(resource_usage(&limits), 0);
+    let measure = || {
+        let files = file_usage();
+        files.into_iter().for_each(|files| ShareMonitor::set_files(&workers[0], files));
+        files.into_iter().chain(memory_usage(&limits))
+    };
+    let (mut shedder, mut shares) =
+        (LoadShedder::default().step(measure(), 0), ShareMonitor::default());
     // The steps since the last measurement, and the number of connections that were open then.
     let (mut steps, mut last_open) = (0, 0);
     let (started_at, mut idle_trim) = (Instant::now(), IdleTrim::default());
@@ -32,13 +39,14 @@ pub(crate) async fn monitor_overload(workers: Arc<[Arc<Worker>]>) {
             workers.iter().map(|worker| worker.connections.open_without_links()).sum();
         steps += 1;
         if shedder.is_due(steps, open.saturating_sub(last_open)) {
-            shedder = shedder.step(resource_usage(&limits), open);
+            shedder = shedder.step(measure(), open);
             (steps, last_open) = (0, open);
         }
         let level = shedder.takes(open);
         if state.set_level(level) {
             tracing::warn!(takes = %words(&level), open, "overload protection changed the admission level");
         }
+        shares.step(&workers[0], level != AdmissionLevel::All);
         idle_trim = idle_trim.step(clocks(started_at));
         if idle_trim.is_due() {
             workers.iter().for_each(|worker| worker.connections.shrink());
@@ -53,11 +61,17 @@ fn clocks(started_at: Instant) -> Clocks {
     Clocks { wall: started_at.elapsed(), cpu: process::cpu_time() }
 }
 
-/// Returns this process's usage of each limited resource.
-fn resource_usage(memory_limits: &[PathBuf]) -> Vec<ResourceUsage> {
-    let mut usage = Vec::with_capacity(3);
-    let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX);
-    usage.extend(open_files().map(|now| ResourceUsage { now, max: limit(Resource::Nofile) }));
+fn limit(resource: Resource) -> u64 {
+    getrlimit(resource).current.unwrap_or(u64::MAX)
+}
+
+fn file_usage() -> Option<ResourceUsage> {
+    open_files().map(|now| ResourceUsage { now, max: limit(Resource::Nofile) })
+}
+
+/// Returns this process's usage of each limit on its memory.
+fn memory_usage(memory_limits: &[PathBuf]) -> Vec<ResourceUsage> {
+    let mut usage = Vec::with_capacity(2);
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     usage.extend(
         status_bytes(&status, "VmSize:").map(|now| ResourceUsage { now, max: limit(Resource::As) }),
@@ -104,7 +118,7 @@ mod tests {
         let files = open_files().unwrap();
         let _more: Vec<_> = (0..10).map(|_| fs::File::open("/dev/null").unwrap()).collect();
         assert!(open_files().unwrap() >= files + 5, "other tests may close some");
-        let found = resource_usage(&[]);
+        let found = Vec::from_iter(file_usage().into_iter().chain(memory_usage(&[])));
         assert_eq!(found.len(), 3);
         assert!(found.iter().all(|one| one.now > 0 && one.now <= one.max), "{found:?}");
         assert_eq!(status_bytes("A: 1\nVmSize:\t   10 kB\n", "VmSize:"), Some(10 << 10));

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 pub(crate) use attempt::{GateAttempt, GateProbe};
 use mesh_core::name::{ServiceName, SubsetName};
+use mesh_core::policy::RolloutOptions;
 use mesh_core::resource::ProxyOptions;
 use mesh_core::rollout::{
     BRAKE_EVIDENCE, Breach, CanarySplit, Comparison, Counts, GateReport, GateSet, GateVerdict,
@@ -33,6 +34,7 @@ struct GatedService {
     split: Option<Box<CanarySplit>>,
     rollout: Option<Arc<GateCounter>>,
     trial: Option<Arc<GateCounter>>,
+    keys: RolloutOptions,
 }
 
 impl Canaries {
@@ -81,7 +83,8 @@ impl Canaries {
             let rollout = counter(gates, old.and_then(|old| old.rollout.clone()));
             let trial =
                 counter(options.trial_gates.as_deref(), old.and_then(|old| old.trial.clone()));
-            services.insert(name.clone(), GatedService { split, rollout, trial });
+            let keys = options.rollout_keys.unwrap_or_default();
+            services.insert(name.clone(), GatedService { split, rollout, trial, keys });
         }
         let is_used = !services.is_empty();
         self.services.store(Arc::new(services));
@@ -96,7 +99,7 @@ impl Canaries {
         session: Option<u64>, draw: impl FnOnce() -> u64,
     ) -> Option<Arc<GateProbe>> {
         let services = self.services.load();
-        let GatedService { split, rollout, .. } = services.get(service)?;
+        let GatedService { split, rollout, keys, .. } = services.get(service)?;
         let split = split.as_ref().filter(|split| split.covers(subset.as_ref()))?;
         let endpoints = &snapshot.endpoints.get(service)?.endpoints;
         let has_instance = |subset: &SubsetName| {
@@ -105,8 +108,23 @@ impl Canaries {
         let is_braked = rollout.as_ref().is_some_and(|counter| counter.brake.get().is_some());
         let is_canary = split.share.takes(draw()) && !(is_braked && has_instance(&split.stable));
         *subset = split.destination(subset.as_ref(), is_canary, has_instance).cloned();
+        // While stable is down, the canary is all that there is, and its gates should apply.
+        let mut usable = endpoints.iter().filter(|endpoint| endpoint.state.usable());
+        if rollout.is_some()
+            && usable.all(|endpoint| endpoint.subsets.contains(&split.canary))
+            && has_instance(&split.canary)
+        {
+            *subset = Some(split.canary.clone());
+        }
         let is_canary = *subset.as_ref()? == split.canary;
-        Some(Arc::new(GateProbe { counter: rollout.clone()?, is_canary, session }))
+        Some(Arc::new(GateProbe { counter: rollout.clone()?, is_canary, session, keys: *keys }))
+    }
+
+    /// Returns the rollouts that are being judged.
+    pub(crate) fn judged(&self) -> BTreeMap<ServiceName, CanarySplit> {
+        let services = self.services.load();
+        let judged = services.iter().filter(|(_, service)| service.rollout.is_some());
+        judged.filter_map(|(name, service)| Some((name.clone(), *service.split.clone()?))).collect()
     }
 
     /// Counts a request to `service` for the gates of the unconfirmed policy version.

@@ -46,7 +46,7 @@ pub type Gateways = BTreeMap<InstanceId, (ServiceName, GatewayListeners)>;
 /// The further keys of each gateway instance, and whether it is drained or in maintenance.
 pub type GatewayStates = BTreeMap<InstanceId, (GatewayOptions, bool)>;
 
-/// The options of the instances on this host that have further ports or a Unix socket.
+/// The options of the instances on this host that have further ports, a Unix socket or a container.
 pub(crate) type AppListeners = BTreeMap<InstanceId, InstanceOptions>;
 
 /// The updates that the servers sent for one revision.
@@ -141,6 +141,7 @@ pub struct ConfigStore {
     meters: Arc<super::meters::Meters>,
     pools: PoolGates,
     canaries: Canaries,
+    pub(crate) failover: super::failover::FailoverState,
     drain_fences: DrainFences,
 }
 
@@ -212,6 +213,7 @@ impl ConfigStore {
             app_listeners: ArcSwap::default(),
             declared_upstreams: ArcSwap::default(),
             meters: Arc::default(),
+            failover: Default::default(),
             pools: PoolGates::default(),
             canaries: Canaries::default(),
             drain_fences: DrainFences::default(),
@@ -337,7 +339,8 @@ impl ConfigStore {
         }
     }
 
-    pub(crate) fn bridges(&self) -> Arc<BTreeMap<InstanceId, Bridge>> {
+    /// Returns what `publish_bridges` was given.
+    pub fn bridges(&self) -> Arc<BTreeMap<InstanceId, Bridge>> {
         self.bridges.load_full()
     }
 

@@ -1,9 +1,14 @@
 //! The proxy's requests to change nftables rules, which the agent carries out.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mesh_core::intercept::MemberRules;
+use mesh_core::intercept::{HelperEvent, HelperRequest, MemberRules};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -12,6 +17,51 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change to the rules, and where to send its result or the reason why it failed.
 pub type FirewallRequest = (MemberRules, oneshot::Sender<Result<(), String>>);
+
+/// Opens a connection to the firewall helper.
+pub type HelperConnector =
+    Arc<dyn Fn() -> io::Result<std::os::unix::net::UnixStream> + Send + Sync>;
+
+/// A connection of its own to the firewall helper.
+#[derive(Debug)]
+pub(crate) struct HelperSession {
+    events: Lines<BufReader<OwnedReadHalf>>,
+    requests: OwnedWriteHalf,
+}
+
+impl HelperSession {
+    /// Connects. With `listeners`, at most `FDS_MAX`, asks the helper to hold back their FINs.
+    pub(crate) fn open(
+        connect: &HelperConnector, listeners: &[BorrowedFd<'_>],
+    ) -> io::Result<Self> {
+        let stream = connect()?;
+        if !listeners.is_empty() {
+            mesh_sys::fd_pass::send_fds(&stream, b"\n", listeners)?;
+        }
+        stream.set_nonblocking(true)?;
+        let (events, requests) = UnixStream::from_std(stream)?.into_split();
+        Ok(Self { events: BufReader::new(events).lines(), requests })
+    }
+
+    pub(crate) async fn send(&mut self, request: &HelperRequest) -> io::Result<()> {
+        let line = serde_json::to_string(request)? + "\n";
+        timeout(APPLY_TIMEOUT, self.requests.write_all(line.as_bytes())).await?
+    }
+
+    /// Cancel safe.
+    pub(crate) async fn next_event(&mut self) -> io::Result<HelperEvent> {
+        let line = self.events.next_line().await?;
+        Ok(serde_json::from_str(&line.ok_or_else(|| io::Error::other("the helper has exited"))?)?)
+    }
+
+    /// Waits for the result of the only request.
+    pub(crate) async fn result(mut self) -> io::Result<()> {
+        match timeout(APPLY_TIMEOUT, self.next_event()).await?? {
+            HelperEvent::Done(result) => result.map_err(io::Error::other),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+}
 
 /// The queue of requests, and the result of the last.
 #[derive(Debug)]

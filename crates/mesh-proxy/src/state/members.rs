@@ -1,8 +1,10 @@
 //! What the workers share for clustered services. State kind: *ephemeral*.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,8 +13,7 @@ use mesh_core::diagnosis::ProblemKind;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_net::local_app::probe_port;
 use serde::{Deserialize, Serialize};
-use tokio::net::{TcpSocket, TcpStream};
-use tokio::sync::Notify;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::firewall::Firewall;
@@ -21,15 +22,15 @@ use super::source_nat::SourceNat;
 /// Maximum number of entries in each table.
 const ENTRIES_MAX: usize = 4_096;
 
-/// How long the result of probing a local port is reused.
-pub(crate) const PROBE_REUSE: Duration = Duration::from_millis(40);
-
 /// A local port that does not respond within this time has a full backlog, and counts as open.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a connection is tried while its rule keeps disappearing. Two processes replace each
 /// other's rules for a moment during a hot restart.
 const NAT_ATTEMPTS: usize = 3;
+
+/// The source ports that Linux's own NFS client uses. Lower ones are the last resort.
+const PRIVILEGED_PORTS: Range<u16> = 665..1024;
 
 /// Identifies an instance in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,70 +43,38 @@ pub struct InstanceTarget {
     pub instance: InstanceId,
 }
 
-/// A port of a member: one of its further ports, or 0 for its main one.
-pub(crate) type MemberPort = (InstanceTarget, u16);
-
 /// The state for clustered services.
 #[derive(Debug, Default)]
 pub(crate) struct MemberState {
     pub(crate) firewall: Firewall,
     nat: SourceNat,
-    /// The members to which a connection has just failed.
-    suspects: Mutex<BTreeSet<MemberPort>>,
-    pub(crate) suspected: Notify,
-    probed: Mutex<BTreeMap<SocketAddr, (Instant, bool)>>,
     /// By what they are about, the promises that this host cannot keep, and until when they count.
     faults: Mutex<BTreeMap<String, (Instant, Condition)>>,
 }
 
 impl MemberState {
-    /// Asks for `port` of `member` to be probed, if its service is clustered.
-    pub(crate) fn suspect(&self, member: &InstanceTarget, port: u16) {
-        let mut suspects = lock(&self.suspects);
-        if suspects.len() < ENTRIES_MAX && suspects.insert((member.clone(), port)) {
-            self.suspected.notify_one();
-        }
-    }
-
-    pub(crate) fn take_suspects(&self) -> BTreeSet<MemberPort> {
-        std::mem::take(&mut *lock(&self.suspects))
-    }
-
-    /// Returns whether something listens on the local `address`. The application sees no connection.
-    pub(crate) async fn is_open(&self, address: SocketAddr) -> bool {
-        let now = Instant::now();
-        let known = lock(&self.probed).get(&address).copied();
-        if let Some((_, is_open)) = known.filter(|(at, _)| now - *at < PROBE_REUSE) {
-            return is_open;
-        }
-        let is_open = is_listening(address).await;
-        let mut probed = lock(&self.probed);
-        probed.retain(|_, (at, _)| now.saturating_duration_since(*at) < PROBE_REUSE);
-        probed.insert(address, (now, is_open));
-        is_open
-    }
-
     /// Connects to `destination` from `source`, which `is_local` to this host or else belongs to a
     /// caller on another. The caller must apply a timeout.
     ///
     /// # Errors
     /// Fails rather than connect from another address.
     pub(crate) async fn connect_from(
-        &self, (source, is_local): (IpAddr, bool), destination: SocketAddr,
+        &self, (source, is_local): (IpAddr, bool), destination: SocketAddr, is_privileged: bool,
     ) -> io::Result<TcpStream> {
         if is_local {
-            let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
             // The kernel chooses the source itself if it is the destination, and then has more ports.
-            if source != destination.ip() {
-                socket.bind(SocketAddr::new(source, 0))?;
-            }
-            return socket.connect(destination).await;
+            return connect(
+                (source != destination.ip()).then_some(source),
+                destination,
+                is_privileged,
+            )
+            .await;
         }
         let (mut lost_at, mut attempts) = (None, 0);
         loop {
             let port = self.nat.port_for(&self.firewall, (source, destination), lost_at).await?;
             attempts += 1;
-            match TcpStream::connect(port.address).await {
+            match connect(None, port.address, is_privileged).await {
                 // The application is there, so the rule was flushed.
                 Err(error)
                     if error.kind() == io::ErrorKind::ConnectionRefused
@@ -125,13 +94,21 @@ impl MemberState {
         (message, fix): (String, &str),
     ) {
         let kind = ProblemKind::ClusterUnsupported.as_str();
-        let fault = Condition::outage(kind, service.cloned(), message, fix.to_owned());
+        self.report(
+            subject,
+            lasting,
+            Condition::outage(kind, service.cloned(), message, fix.to_owned()),
+        );
+    }
+
+    /// Like `report_fault`, for any condition.
+    pub(crate) fn report(&self, subject: &str, lasting: Duration, fault: Condition) {
         let mut faults = self.current_faults();
         if !faults.contains_key(subject) {
             if faults.len() >= ENTRIES_MAX {
                 return;
             }
-            tracing::error!(reported = true, "{}; {fix}", fault.message);
+            tracing::error!(reported = true, "{}; {}", fault.message, fault.fix);
         }
         faults.insert(subject.to_owned(), (Instant::now() + lasting, fault));
     }
@@ -147,7 +124,32 @@ impl MemberState {
     }
 }
 
-async fn is_listening(address: SocketAddr) -> bool {
+/// Connects from the local address `source`, and from a free one of `PRIVILEGED_PORTS` if `is_privileged`.
+async fn connect(
+    source: Option<IpAddr>, to: SocketAddr, is_privileged: bool,
+) -> io::Result<TcpStream> {
+    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    if !is_privileged {
+        return mesh_http::dial(source.map(|ip| SocketAddr::new(ip, 0)), to).await;
+    }
+    let any = if to.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
+    let count = PRIVILEGED_PORTS.len();
+    let usual = PRIVILEGED_PORTS.cycle().skip(NEXT.fetch_add(1, Ordering::Relaxed) % count);
+    for port in usual.take(count).chain((1..PRIVILEGED_PORTS.start).rev()) {
+        match mesh_http::dial(Some(SocketAddr::new(source.unwrap_or(any), port)), to).await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
+                ) => {}
+            connected => return connected,
+        }
+    }
+    Err(io::Error::other("no source port below 1024 is free"))
+}
+
+/// Returns whether something listens on the local `address`. The application sees no connection.
+pub(crate) async fn is_listening(address: SocketAddr) -> bool {
     !matches!(timeout(PROBE_TIMEOUT, probe_port(address)).await, Ok(Err(_)))
 }
 

@@ -31,6 +31,24 @@ pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
         4 * FRAME
     }
 
+    /// Returns whether this end is a link whose other agent has stopped responding.
+    fn poll_stalled(&self, _cx: &Context<'_>) -> bool {
+        false
+    }
+
+    /// See [`Transport::plain_socket`].
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+
+    /// See [`Transport::set_silent`].
+    fn silence(&self, _is_silent: bool) {}
+
+    /// See [`Transport::probe_silence`].
+    fn is_cut_off(&self) -> bool {
+        false
+    }
+
     /// Writes some of the non-empty `parts`, and returns the number of bytes written.
     fn poll_write_parts(
         &mut self, cx: &mut Context<'_>, parts: &mut Slices,
@@ -43,13 +61,48 @@ pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
     }
 }
 
-impl RelayEnd for TcpStream {}
-impl<T: Transport> RelayEnd for Raw<T> {}
-impl<T: Transport> RelayEnd for CountedIo<T> {}
+impl RelayEnd for TcpStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.probe_silence()
+    }
+}
+
+impl<T: Transport> RelayEnd for Raw<T> {
+    fn socket(&self) -> Option<&TcpStream> {
+        self.plain_socket()
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.probe_silence()
+    }
+
+    fn silence(&self, is_silent: bool) {
+        self.set_silent(is_silent);
+    }
+}
+
+impl<T: Transport> RelayEnd for CountedIo<T> {
+    fn socket(&self) -> Option<&TcpStream> {
+        self.plain_socket()
+    }
+
+    fn silence(&self, is_silent: bool) {
+        self.set_silent(is_silent);
+    }
+}
+
 #[cfg(test)]
 impl RelayEnd for tokio::io::DuplexStream {}
 
 impl RelayEnd for LinkStream {
+    fn poll_stalled(&self, cx: &Context<'_>) -> bool {
+        LinkStream::poll_stalled(self, cx)
+    }
+
     fn preferred_write_size(&self) -> usize {
         LinkStream::appetite(self)
     }
@@ -68,6 +121,22 @@ impl RelayEnd for LinkStream {
 }
 
 impl<T: RelayEnd> RelayEnd for &mut T {
+    fn socket(&self) -> Option<&TcpStream> {
+        T::socket(self)
+    }
+
+    fn poll_stalled(&self, cx: &Context<'_>) -> bool {
+        T::poll_stalled(self, cx)
+    }
+
+    fn silence(&self, is_silent: bool) {
+        T::silence(self, is_silent);
+    }
+
+    fn is_cut_off(&self) -> bool {
+        T::is_cut_off(self)
+    }
+
     fn preferred_write_size(&self) -> usize {
         T::preferred_write_size(self)
     }

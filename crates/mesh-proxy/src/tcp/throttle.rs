@@ -71,6 +71,14 @@ impl<T: Transport> Transport for ThrottledIo<T> {
         self.io.abort();
     }
 
+    fn plain_socket(&self) -> Option<&tokio::net::TcpStream> {
+        self.io.plain_socket()
+    }
+
+    fn set_silent(&self, is_silent: bool) {
+        self.io.set_silent(is_silent);
+    }
+
     fn cancel_abort(&self) {
         self.io.cancel_abort();
     }

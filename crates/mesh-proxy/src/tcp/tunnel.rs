@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::StreamTimeouts;
 use crate::connection::peer::Peer;
 use crate::connection::tracker::Registration;
+use crate::exchanges::TurnTimer;
 use crate::state::meters::MeteredRequest;
 use crate::telemetry::metrics::OpenGuard;
 use crate::upstream::external::AppConnection;
@@ -57,4 +58,6 @@ pub(crate) struct UpgradedStream {
     pub(crate) bandwidth: Option<Bandwidth>,
     /// The concurrency permit.
     pub(crate) permit: Option<Permit>,
+    /// Times the turns of a tunnel.
+    pub(crate) turns: Option<Box<TurnTimer>>,
 }

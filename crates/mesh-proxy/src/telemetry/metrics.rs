@@ -33,6 +33,7 @@ use super::site_metrics::SiteMetrics;
 use crate::connection::cut::Cut;
 use crate::connection::cut_log::CutLog;
 use crate::error::RequestError;
+use crate::exchanges::ExchangeMetrics;
 use crate::http::grpc;
 use crate::telemetry::grpc_status::GrpcMetrics;
 use crate::upstream::pool::LinkMetrics;
@@ -88,6 +89,12 @@ struct ReasonLabels {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ShareLabels {
+    service: String,
+    role: &'static str,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CredentialLabels {
     dst: String,
     reason: &'static str,
@@ -112,11 +119,13 @@ pub struct ProxyMetrics {
     audited: BoundedFamily<RuleLabels, Counter>,
     limited: BoundedFamily<RuleLabels, Counter>,
     callers_refused: Family<ReasonLabels, Counter>,
+    over_share: Family<ShareLabels, Counter>,
     handshakes_refused: Family<ReasonLabels, Counter>,
     credentials_rejected: Family<CredentialLabels, Counter>,
     authz_checks: Family<AuthzLabels, Counter>,
     links: LinkMetrics,
     pub(crate) cuts: CutLog,
+    pub(crate) exchanges: ExchangeMetrics,
     pub(crate) sites: SiteMetrics,
     route_actions: RouteActionMetrics,
     resilience: ResilienceMetrics,
@@ -141,11 +150,13 @@ impl ProxyMetrics {
             audited: BoundedFamily::default(),
             limited: BoundedFamily::default(),
             callers_refused: Family::default(),
+            over_share: Family::default(),
             handshakes_refused: Family::default(),
             credentials_rejected: Family::default(),
             authz_checks: Family::default(),
             links: LinkMetrics::register(registry),
             cuts: CutLog::register(registry),
+            exchanges: ExchangeMetrics::register(registry),
             sites: SiteMetrics::register(registry),
             route_actions: RouteActionMetrics::register(registry),
             resilience: ResilienceMetrics::register(registry),
@@ -182,6 +193,11 @@ impl ProxyMetrics {
             m.callers_refused,
         );
         registry.register(
+            "mesh_over_share",
+            "Connections and requests refused or closed because a service exceeded its share of the agent",
+            m.over_share,
+        );
+        registry.register(
             "mesh_handshakes_refused",
             "Inbound TLS handshakes that failed, by reason",
             m.handshakes_refused,
@@ -207,6 +223,11 @@ impl ProxyMetrics {
     /// Counts a local connection that was rejected for `reason`.
     pub(crate) fn caller_refused(&self, reason: &'static str) {
         self.callers_refused.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    pub(crate) fn over_share(&self, service: &str, role: &'static str, count: usize) {
+        let labels = ShareLabels { service: service.to_owned(), role };
+        self.over_share.get_or_create(&labels).inc_by(count as u64);
     }
 
     /// Counts an end user's credential that the local service `dst` did not accept.

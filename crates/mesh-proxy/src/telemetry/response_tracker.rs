@@ -34,6 +34,8 @@ pub(crate) struct HopInfo {
     pub(crate) side: Side,
     pub(crate) src: SmolStr,
     pub(crate) dst: ServiceName,
+    /// The service that was called, if `dst` is its standby.
+    pub(crate) failover_from: Option<ServiceName>,
     pub(crate) method: Method,
     /// The canonical path, without the query.
     pub(crate) path: SmolStr,
@@ -278,6 +280,7 @@ impl HopInfo {
             ("mesh.src", Some(&*self.src)),
             ("mesh.dst", Some(self.dst.as_str())),
             ("server.address", Some(self.dst.as_str())),
+            ("mesh.failover_from", self.failover_from.as_ref().map(ServiceName::as_str)),
             ("mesh.route", route.as_deref()),
             ("mesh.rule", self.rule.as_deref()),
             ("mesh.node", node),

@@ -161,10 +161,12 @@ async fn abandoned_request_is_counted_as_failed() {
             Arc::make_mut(hosted).address = app.local_addr().unwrap();
         });
     }
+    // If one were closed, the callee's agent could see that before it learns that the caller has gone.
+    let mut asked = Vec::new();
     for port in [world.to_orders, world.to_local] {
         let mut client = Client::open(port).await;
         client.send("GET / HTTP/1.1\r\nHost: orders\r\n\r\n").await;
-        let _asked = app.accept().await.unwrap();
+        asked.push(app.accept().await.unwrap());
         drop(client);
         let mut found = Flows::new();
         super::world::until("its flow", || {

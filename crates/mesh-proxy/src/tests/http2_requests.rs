@@ -271,6 +271,24 @@ async fn services_accept_http1_and_http2_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn caller_that_connects_before_its_certificate_is_told_to_reconnect() {
+    let (peers, mut tasks, web) = (Http2World::new().await, JoinSet::new(), service("web"));
+    let World { n1, ca, .. } = &peers.world;
+    n1.identities.remove(&web);
+    let mut early = client(peers.to_feed, &mut tasks).await;
+    let refused = early.send_request(call("/a.B/C", GRPC, Bytes::new())).await.unwrap();
+    assert_eq!(header(&refused, "mesh-error"), "no_identity");
+    drop(refused);
+    n1.identities.put(&web, ca.svid(&ca.service_id("web")));
+    until("the connection has ended", || early.is_closed()).await;
+    let mut again = client(peers.to_feed, &mut tasks).await;
+    let served = again.send_request(call("/a.B/C", GRPC, Bytes::new())).await.unwrap();
+    assert!(!served.headers().contains_key("mesh-error"), "{served:?}");
+    drop((served, again, tasks));
+    peers.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_closes_http2_connections_after_their_requests() {
     let peers = Http2World::new().await;
     let mut tasks = JoinSet::new();

@@ -21,7 +21,7 @@ use mesh_core::resource::{ExternalHost, ExternalService, ExternalTls};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{PoolKey, Transport, http1, http2};
 pub(crate) use resolver::{CacheLookup, ExternalResolver};
-pub(crate) use server_name::GuardedStream;
+pub(crate) use server_name::{GuardedStream, begins_hello};
 pub(crate) use tls::ExternalTrust;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -115,6 +115,28 @@ impl Transport for AppConnection {
             Self::Plain(stream) => stream.abort(),
             Self::Tls(stream) => stream.get_ref().0.abort(),
             Self::Guarded(guarded) => guarded.stream.abort(),
+        }
+    }
+
+    fn plain_socket(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Plain(stream) => Some(stream),
+            Self::Tls(_) => None,
+            Self::Guarded(guarded) => Some(&guarded.stream),
+        }
+    }
+
+    fn set_silent(&self, is_silent: bool) {
+        if let Self::Plain(stream) = self {
+            stream.set_silent(is_silent);
+        }
+    }
+
+    fn probe_silence(&self) -> bool {
+        match self {
+            Self::Plain(stream) => stream.probe_silence(),
+            Self::Tls(stream) => stream.get_ref().0.probe_silence(),
+            Self::Guarded(guarded) => guarded.stream.probe_silence(),
         }
     }
 

@@ -210,8 +210,7 @@ impl WorkerLinks {
         };
         let limit = self.handshake_timeout;
         let linked = get_or_connect(&slot.connecting, &self.runtime, limit, find, connect);
-        let timed_out = |_| RequestError::Connect(format!("{}: connection timed out", key.address));
-        timeout(within, linked).await.map_err(timed_out)?
+        timeout(within, linked).await.map_err(|_| host.suspects.timed_out(key))?
     }
 
     /// Opens a link in the background, unless an attempt is in progress or has just failed. The
@@ -257,7 +256,9 @@ pub(crate) fn start_link<H>(
 ) -> (H, Driver<Session<TcpStream>>) {
     let round_trip = mesh_sys::tcp_info::round_trip(session.get_ref()).ok().flatten();
     if round_trip.is_none_or(|time| time < LONG_ROUND_TRIP) {
-        return start(session, Config::default());
+        let (handle, mut driver) = start(session, Config::default());
+        driver.adapt_to_round_trip();
+        return (handle, driver);
     }
     let (handle, mut driver) =
         start(session, Config { limits: Limits::long_distance(), ..Config::default() });

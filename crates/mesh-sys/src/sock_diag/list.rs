@@ -1,4 +1,4 @@
-//! Lists all TCP sockets in this network namespace.
+//! Lists all TCP or UDP sockets in this network namespace.
 
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
@@ -30,6 +30,18 @@ impl Diag {
     /// # Errors
     /// The same as `lookup`.
     pub fn list(&mut self, state: TcpState) -> Result<Vec<Socket>, DiagError> {
+        self.dump(Some(state))
+    }
+
+    /// Lists the IPv4 and IPv6 UDP sockets. The remote port of one that is not connected is 0.
+    ///
+    /// # Errors
+    /// The same as `lookup`. The kernel refuses if it lacks the module `udp_diag`.
+    pub fn list_udp(&mut self) -> Result<Vec<Socket>, DiagError> {
+        self.dump(None)
+    }
+
+    fn dump(&mut self, state: Option<TcpState>) -> Result<Vec<Socket>, DiagError> {
         let mut found = Vec::new();
         let mut buffer = vec![MaybeUninit::uninit(); DATAGRAM_LEN_MAX];
         for family in FAMILIES {

@@ -141,13 +141,16 @@ fn sample_query() -> SocketQuery {
 
 #[test]
 fn responses_are_parsed_exactly() {
-    let found = Reply::Found(SocketInfo {
-        state: TcpState::ESTABLISHED,
-        uid: 1000,
-        inode: 77,
-        cookie: if cfg!(target_endian = "little") { 0x1_0000_0002 } else { 0x2_0000_0001 },
-        cgroup_id: Some(4242),
-    });
+    let found = Reply::Found(
+        SocketInfo {
+            state: TcpState::ESTABLISHED,
+            uid: 1000,
+            inode: 77,
+            cookie: if cfg!(target_endian = "little") { 0x1_0000_0002 } else { 0x2_0000_0001 },
+            cgroup_id: Some(4242),
+        },
+        0,
+    );
     let other =
         SocketQuery::new("127.0.0.1:4097".parse().unwrap(), "127.0.0.2:8192".parse().unwrap());
     assert_eq!(parse(&sample_response(7), 7, &sample_query()).unwrap(), found);

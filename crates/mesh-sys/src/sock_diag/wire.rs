@@ -21,7 +21,8 @@ pub(super) struct SocketQuery {
 /// The result of matching a datagram against a query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    Found(SocketInfo),
+    /// The socket, and how many of its bytes are unacknowledged. A FIN counts as one.
+    Found(SocketInfo, u32),
     Missing,
     /// A late response to an earlier query.
     NotOurs,
@@ -65,13 +66,16 @@ pub(super) fn request(query: &SocketQuery, sequence: u32) -> [u8; REQUEST_LEN] {
     bytes
 }
 
-/// Encodes the request for all sockets of `family` in `state`.
-pub(super) fn list_request(family: u8, state: TcpState, sequence: u32) -> [u8; REQUEST_LEN] {
+/// Encodes the request for all TCP sockets of `family` in `state`, or else for all UDP sockets.
+pub(super) fn list_request(
+    family: u8, state: Option<TcpState>, sequence: u32,
+) -> [u8; REQUEST_LEN] {
     let any = (Ipv4Addr::UNSPECIFIED.into(), 0);
     let mut bytes = request(&SocketQuery { local: any, remote: any, scope: 0 }, sequence);
     bytes[6..8].copy_from_slice(&(NLM_F_REQUEST | NLM_F_DUMP).to_ne_bytes());
     bytes[HEADER_LEN] = family;
-    let states = 1_u32.checked_shl(state.0.into()).unwrap_or(0);
+    bytes[HEADER_LEN + 1] = if state.is_some() { IPPROTO_TCP } else { IPPROTO_UDP };
+    let states = state.map_or(u32::MAX, |state| 1_u32.checked_shl(state.0.into()).unwrap_or(0));
     bytes[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&states.to_ne_bytes());
     bytes
 }
@@ -147,7 +151,11 @@ fn parse_socket(body: &[u8], query: &SocketQuery) -> Result<Reply, DiagError> {
     let Socket { local, remote, info } = read_socket(body)?;
     // If no connection matches, the kernel returns a listener on that address instead.
     let ends = ((local.ip(), local.port()), (remote.ip(), remote.port()));
-    Ok(if ends == (query.local, query.remote) { Reply::Found(info) } else { Reply::Missing })
+    let is_wanted_listener = query.remote.1 == 0 && info.state == TcpState::LISTEN;
+    if ends != (query.local, query.remote) && !is_wanted_listener {
+        return Ok(Reply::Missing);
+    }
+    Ok(Reply::Found(info, u32::from_ne_bytes(field(body, 60)?)))
 }
 
 fn read_socket(body: &[u8]) -> Result<Socket, DiagError> {
@@ -227,4 +235,5 @@ pub(super) const FAMILIES: [u8; 2] = [AF_INET, AF_INET6];
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
 const ENOENT: i32 = -2;

@@ -476,9 +476,10 @@ impl EntryBatch {
         self.len() == 0
     }
 
-    /// Returns whether the batch has reached the queue limit.
-    pub(super) fn is_full(&self) -> bool {
-        self.len() >= QUEUE_MAX || self.bytes() >= QUEUE_BYTES_MAX
+    /// Returns whether the batch has reached the queue limit, or an eighth more `with_reserve`.
+    pub(super) fn is_full(&self, with_reserve: bool) -> bool {
+        let eighths = 8 + usize::from(with_reserve);
+        self.len() >= QUEUE_MAX / 8 * eighths || self.bytes() >= QUEUE_BYTES_MAX / 8 * eighths
     }
 
     /// Returns whether the batch is large enough to be written without waiting for more.

@@ -31,12 +31,13 @@ impl SinkQueue {
         self.mode
     }
 
-    /// Enqueues a record. Returns `false` if the queue is full.
+    /// Enqueues a record. Returns `false` if the queue is full. A service that `is_quiet` gets more room.
     pub(super) fn put(
-        &self, at: UnixMillis, record: &AccessRecord<'_>, client: Option<&ClientRecord<'_>>,
+        &self, at: UnixMillis, (record, client): (&AccessRecord<'_>, Option<&ClientRecord<'_>>),
+        is_quiet: bool,
     ) -> bool {
         let mut pending = self.lock();
-        if pending.is_full() {
+        if pending.is_full(is_quiet) {
             return false;
         }
         let was_flushable = pending.should_flush();
@@ -102,7 +103,7 @@ mod tests {
         let mut count = 0;
         while (&mut ripe).now_or_never().is_none() {
             assert!(
-                queue.put(UnixMillis(0), &sample_record("/"), None),
+                queue.put(UnixMillis(0), (&sample_record("/"), None), false),
                 "the queue filled up without waking the writer"
             );
             count += 1;

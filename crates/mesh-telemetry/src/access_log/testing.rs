@@ -54,7 +54,13 @@ impl CapturedLog {
         let counters = AccessMetrics::register(&mut Registry::default()).for_sink("kept");
         let queue = Arc::<SinkQueue>::default();
         let filter = Some(filter.parse().unwrap());
-        let sinks = vec![SinkHandle { filter, rate: None, queue: Arc::clone(&queue), counters }];
+        let sinks = vec![SinkHandle {
+            reserve: super::Reserve::new(None),
+            filter,
+            rate: None,
+            queue: Arc::clone(&queue),
+            counters,
+        }];
         let log = Arc::new(AccessLog { node: "test".parse().unwrap(), sinks });
         Self { log, queue }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::name::NodeName;
+use mesh_core::name::{Datacenter, NodeName};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
 use opentelemetry_proto::tonic::resource::v1::Resource;
@@ -16,7 +16,7 @@ use super::Span;
 /// recorded for.
 ///
 /// Concatenated protobuf messages are parsed as one message, with the repeated fields of both.
-pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
+pub(super) fn request(node: &NodeName, datacenter: Option<&Datacenter>, spans: &[Span]) -> Vec<u8> {
     let mut services: BTreeMap<&[u8], Vec<u8>> = BTreeMap::new();
     for (service, span) in spans.iter().map(Span::parts) {
         append(SPANS, span, services.entry(service).or_insert_with(scope));
@@ -24,10 +24,12 @@ pub(super) fn request(node: &NodeName, spans: &[Span]) -> Vec<u8> {
     let mut request = Vec::new();
     for (service, spans) in services {
         let service = String::from_utf8_lossy(service);
-        let attributes = vec![
+        let mut attributes = vec![
             string_attribute("service.name", &service),
             string_attribute("host.name", node.as_str()),
         ];
+        attributes
+            .extend(datacenter.map(|name| string_attribute("mesh.datacenter", name.as_str())));
         let resource = Some(Resource { attributes, ..Resource::default() });
         let mut resource_spans =
             ResourceSpans { resource, ..ResourceSpans::default() }.encode_to_vec();

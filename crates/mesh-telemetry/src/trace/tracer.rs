@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mesh_core::name::NodeName;
+use mesh_core::name::{Datacenter, NodeName};
 use mesh_core::resource::Percent;
 use mesh_net::otlp::{Collector, Exporter, TRACES};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -131,8 +131,15 @@ impl Tracer {
 impl SpanExporter {
     /// Exports the spans of `node` until `stop` is cancelled.
     pub async fn run(self, node: NodeName, stop: CancellationToken) {
+        self.run_in(None, node, stop).await;
+    }
+
+    /// Like `run`, and names the `datacenter`, because a peer may have a node of the same name.
+    pub async fn run_in(
+        self, datacenter: Option<Datacenter>, node: NodeName, stop: CancellationToken,
+    ) {
         let Self { spans, collector, metrics } = self;
-        let encode = |spans: Vec<Span>| encode::request(&node, &spans);
+        let encode = |spans: Vec<Span>| encode::request(&node, datacenter.as_ref(), &spans);
         let lost = |count| metrics.count("undelivered", count);
         Exporter::new(collector).run(TRACES, spans, encode, lost, stop.cancelled()).await;
     }

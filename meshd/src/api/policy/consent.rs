@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::{
     External, Origin, PolicyFile, PolicyObject, ProxyOptions, Route, ServiceOptions, ServicePolicy,
-    Site,
+    Site, text,
 };
 use mesh_core::state::MeshState;
 use mesh_core::trust::{Principal, may_write};
@@ -172,12 +172,32 @@ fn check_gateway(
 /// An import under the operator's own name would lead to a service whose owner has not consented.
 fn check_import(state: &MeshState, table: &ServiceOptions) -> Result<(), Failure> {
     match &table.options.import {
-        Some(import) if state.import(&table.service) != Some(import) => Err(forbidden(format!(
-            "{}: service.{} imports {import}: only an admin can add or change an import",
-            table.origin, table.service
-        ))),
+        Some(import)
+            if state.import(&table.service) != Some(import)
+                && !was_removed_by_operator(state, table) =>
+        {
+            Err(forbidden(format!(
+                "{}: service.{} imports {import}: only an admin can add or change an import",
+                table.origin, table.service
+            )))
+        }
         Some(_) | None => Ok(()),
     }
+}
+
+/// Returns whether the import of `table` was active until an operator removed it, so that an admin has
+/// approved it and has not taken that back.
+fn was_removed_by_operator(state: &MeshState, table: &ServiceOptions) -> bool {
+    let import_in = |(name, text): (&String, &Option<String>)| {
+        let file = text::parse(name, text.as_ref().filter(|text| text.contains("import"))?).ok()?;
+        let mut tables = file.objects.iter().filter_map(PolicyObject::service_options);
+        tables.find(|old| old.service == table.service)?.options.import.clone()
+    };
+    let mut versions = state.policy.versions.values().rev();
+    let last = versions.find_map(|version| {
+        Some((version.operators, version.replaced.iter().find_map(import_in)?))
+    });
+    last.is_some_and(|(by_operator, import)| by_operator && Some(import) == table.options.import)
 }
 
 fn check_hook(

@@ -4,10 +4,10 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::name::{Datacenter, NodeName, ServiceName};
-use mesh_core::policy::PeerPolicy;
 use mesh_core::policy::{
     ExtensionKind, PatternRule, PolicyFile, PolicyObject, Source, TableScope, lint, text,
 };
+use mesh_core::policy::{PeerPolicy, SamenessGroup};
 use mesh_core::state::MeshState;
 
 pub(super) const DIFF_WARNINGS_MAX: usize = 50;
@@ -64,12 +64,16 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         names.sort();
         names
     });
+    let new_group = files.iter().flat_map(PolicyFile::shared_objects).find_map(SamenessGroup::of);
+    let group = new_group.or_else(|| state.sameness_group());
     let describe_unknown = |name: ReferencedName<'_>| match name {
         ReferencedName::Service(name) => {
             let entry = state.policy.services.get(name);
             let is_known = declared.contains(name)
                 || entry.is_some_and(|entry| entry.service.is_some() || entry.external.is_some())
-                || state.instances(name).next().is_some();
+                || state.instances(name).next().is_some()
+                // A service gets an address when a member of the group first lists it.
+                || group.is_some_and(|group| group.shares(name)) && state.addresses.by_service.contains_key(name);
             (!is_known).then(|| format!("service {name}, which is not registered"))
         }
         ReferencedName::Prefix(prefix) => {
@@ -84,7 +88,8 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
         }
         ReferencedName::Datacenter(name) => {
             let new = files.iter().flat_map(|file| &file.objects).filter_map(PeerPolicy::of);
-            let is_peer = new.chain(state.tables::<PeerPolicy>()).any(|table| table.name == *name);
+            let is_peer = new.chain(state.tables::<PeerPolicy>()).any(|table| table.name == *name)
+                || group.is_some_and(|group| group.members.contains(name));
             let other =
                 local_datacenter.filter(|local_datacenter| *local_datacenter != name && !is_peer);
             other.map(|local_datacenter| {

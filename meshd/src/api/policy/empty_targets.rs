@@ -40,6 +40,7 @@ pub(super) fn warnings(state: &MeshState, files: &[PolicyFile]) -> Vec<String> {
 struct ProposedPolicy<'a> {
     state: &'a MeshState,
     services: BTreeMap<&'a ServiceName, &'a ServicePolicy>,
+    /// The external services and the imports, which have no instances here.
     external: BTreeSet<&'a ServiceName>,
 }
 
@@ -51,6 +52,8 @@ impl<'a> ProposedPolicy<'a> {
                 services.insert(&policy.service, policy);
             } else if let PolicyObject::External(one) = object {
                 external.insert(&one.service);
+            } else if let Some(table) = object.service_options() {
+                external.extend(table.options.import.as_ref().map(|_| &table.service));
             }
         }
         Self { state, services, external }
@@ -64,6 +67,12 @@ impl<'a> ProposedPolicy<'a> {
         }
         let stored = self.state.policy.services.get(service);
         if self.external.contains(service) || stored.is_some_and(|entry| entry.external.is_some()) {
+            return None;
+        }
+        let is_shared = self.state.sameness_group().is_some_and(|group| group.shares(service));
+        if self.state.import(service).is_some() && !self.services.contains_key(service)
+            || is_shared && self.state.instances(service).next().is_none()
+        {
             return None;
         }
         let policy = self.services.get(service).copied();

@@ -11,6 +11,7 @@ use mesh_core::api::{
     PolicyWatchRequest, PolicyWatchResponse, ShareChange,
 };
 use mesh_core::command::CommandKind;
+use mesh_core::feature::Feature;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::plan::{self, Observations, PolicyComparison, ReplayOptions};
@@ -51,6 +52,7 @@ pub(in crate::api) async fn plan(request: &ApiRequest) -> Result<HandlerResponse
     let (principal, level) = (planning_principal(&request.principal), request.client_level);
     let (live, [minutes, ten_seconds]) =
         (request.server.node.cluster_state(), request.server.flows.slots(clock::now()));
+    let exchanges = Arc::clone(&request.server.exchanges);
     let work = move || {
         let is_visible = &|target: &RecordTarget, caller: &SpiffeId| {
             may_write(&principal, &target.service)
@@ -61,7 +63,10 @@ pub(in crate::api) async fn plan(request: &ApiRequest) -> Result<HandlerResponse
             plan::replay(&comparison, &history, &options)
         })?;
         let seen = Observations::new(&live, &history, &coverage).with_flows(&minutes, &ten_seconds);
+        let seen = seen.with_instances(exchanges.served());
         let mut extras = PlanExtras::default();
+        extras.gains =
+            Feature::AccessGains.is_supported_at(level).then(|| plan::gains(&comparison));
         (extras.findings, extras.shares) = (plan::review(&comparison, &seen), shares);
         let not_replayed =
             extras.findings.iter().map(|one| format!("{} ({})", one.id, one.message)).collect();
@@ -141,7 +146,8 @@ async fn prepare(request: &ApiRequest, planned: PlannedChange) -> Result<Candida
             warnings,
             confirm_until: None,
         };
-        let mut comparison = PolicyComparison::new(MeshState::clone(&state), next);
+        let mut comparison =
+            PolicyComparison::with_peers(MeshState::clone(&state), next, live.peers());
         comparison.add_tables(&changes);
         Ok(Candidate { state, dry_run, changes, comparison, shares })
     };

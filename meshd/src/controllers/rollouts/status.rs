@@ -2,15 +2,15 @@
 
 use mesh_core::api::{RolloutStatus, RolloutSubset};
 use mesh_core::name::SubsetName;
-use mesh_core::rollout::{
-    Capacity, Comparison, Counts, NextMove, RolloutRecord, WEIGHT_MAX, WaitReason,
-};
+use mesh_core::rollout::{Capacity, Comparison, Counts, RolloutAction, RolloutRecord, WEIGHT_MAX};
+use mesh_core::rollout_analysis::RolloutDecision;
 
-/// Returns the status of `record`. `next` is `None` if the rollout has ended.
+/// Returns the status of `record`, whose canary gets `weight`. `next` is `None` if the rollout has ended.
 pub(super) fn describe(
-    record: &RolloutRecord, capacity: Capacity, counts: &Comparison, next: Option<NextMove>,
+    record: &RolloutRecord, capacity: Capacity, counts: &Comparison, weight: u32,
+    next: Option<RolloutDecision>,
 ) -> RolloutStatus {
-    let (spec, weight) = (&record.spec, record.shares().weight);
+    let spec = &record.spec;
     let subset = |name: &SubsetName, weight: u32, instances, counts: &Counts| RolloutSubset {
         name: name.clone(),
         percent: f64::from(weight) / 100.0,
@@ -22,12 +22,12 @@ pub(super) fn describe(
     RolloutStatus {
         service: spec.service.clone(),
         phase: record.phase,
-        needs_approval: matches!(next, Some(NextMove::Wait(WaitReason::Approval(_)))),
-        message: match next {
+        needs_approval: next.as_ref().is_some_and(|next| next.needs_approval),
+        message: match next.map(|next| (next.action, next.message)) {
             None => record.reason.clone(),
-            Some(NextMove::Wait(wait)) => wait.to_string(),
-            Some(NextMove::Advance) => "taking the next step".to_owned(),
-            Some(NextMove::RollBack(reason)) => format!("rolling back: {reason}"),
+            Some((None, wait)) => wait,
+            Some((Some(RolloutAction::Abort), reason)) => format!("rolling back: {reason}"),
+            Some((Some(_), _)) => "taking the next step".to_owned(),
         },
         steps: spec.steps.iter().map(|step| f64::from(u32::from(*step)) / 10_000.0).collect(),
         step: record.step,

@@ -23,7 +23,7 @@ interface Props {
 
 export function ProblemList({ services, status }: Props) {
   const [expanded, setExpanded] = useState(false);
-  const omitted = useStore(live.problems)?.omitted ?? 0;
+  const omitted = useStore(live.incidents)?.omitted ?? 0;
   const query = useProblems({ services, status });
   const total = (query.data?.length ?? 0) + omitted;
   return (
@@ -62,9 +62,8 @@ function problemKey(problems: Problem[], index: number): string {
 }
 
 function useProblems({ services, status }: Props): Query<Problem[]> {
-  const diagnosed = useStore(live.problems)?.problems;
+  const diagnosed = useStore(live.incidents)?.incidents;
   const events = useStore(live.events) ?? [];
-  const topology = useApi('/v1/topology', { since: '1m' }, 'traffic');
   const nodes = useApi('/v1/nodes', {}, 'state');
   const agents = useApi('/v1/agents', {}, 'traffic');
   const servers = useApi('/v1/servers', {}, 'traffic');
@@ -72,13 +71,12 @@ function useProblems({ services, status }: Props): Query<Problem[]> {
   const groups = useApi('/v1/groups', {}, 'state');
   // An older server has no such route.
   const knowsGroups = Boolean(groups.data ?? groups.error);
-  const queries = [services, topology, nodes, agents, servers, ca];
+  const queries = [services, nodes, agents, servers, ca];
   const failed = queries.find((query) => query.error);
   const problems = findProblems({
     now: now(),
     diagnosed: diagnosed ?? [],
     services: services.data ?? [],
-    edges: topology.data?.edges ?? [],
     nodes: (knowsGroups ? nodes.data : undefined) ?? [],
     groups: groupsByHost(groups.data),
     agents: agents.data ?? [],
@@ -93,7 +91,7 @@ function useProblems({ services, status }: Props): Query<Problem[]> {
   return { data, error: failed?.error, loadedAt: failed?.loadedAt };
 }
 
-function ProblemItem({ tone, title, detail, since, url }: Problem) {
+function ProblemItem({ tone, title, context, detail, since, url }: Problem) {
   return (
     <li>
       <span class={tone} role="img" aria-label={tone === 'bad' ? 'Critical' : 'Warning'}>
@@ -103,6 +101,11 @@ function ProblemItem({ tone, title, detail, since, url }: Problem) {
         <a href={url}>
           <Prose text={title} />
         </a>
+        {context?.map((line) => (
+          <p key={line} class="small">
+            {line}
+          </p>
+        ))}
         {detail && (
           <p class="muted small">
             <Prose text={detail} />

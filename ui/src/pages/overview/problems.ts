@@ -2,15 +2,18 @@
 // certificates.
 
 import type { Schema } from '../../api/types';
-import { percent, plural } from '../../lib/format';
-import { PEER_PROBLEMS, isAbsent, problemTone } from '../../lib/health';
+import { plural } from '../../lib/format';
+import { PEER_PROBLEMS, isAbsent } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
-import { URGENCY, failedShare, isNotable } from '../../lib/traffic';
+import { URGENCY } from '../../lib/traffic';
 
 export interface Problem {
   tone: 'bad' | 'warn';
   title: string;
+  /** What else is known about it, and whom it affects. */
+  context?: string[];
+  isObserved?: boolean;
   detail?: string;
   since?: number | null;
   /** The view in which to investigate it. */
@@ -19,9 +22,8 @@ export interface Problem {
 
 export interface Inputs {
   now: number;
-  diagnosed: Schema['TrafficProblem'][];
+  diagnosed: Schema['Incident'][];
   services: Schema['ServiceSummary'][];
-  edges: Schema['TopologyEdge'][];
   nodes: Schema['Node'][];
   /** The group of each host that has one. */
   groups?: Map<string, string>;
@@ -32,8 +34,16 @@ export interface Inputs {
   ca?: Schema['CaStatus'];
 }
 
-/** An edge needs this many failed or denied requests to be a problem, and not a test by hand. */
-const CALLS_MIN = 3;
+const AFFECTED_SHOWN_MAX = 12;
+
+/** The tab of a service's page on which a kind of problem shows. */
+const TABS: Record<string, string> = {
+  failing_requests: 'requests',
+  elevated_errors: 'requests',
+  slow_responses: '',
+  traffic_surge: '',
+  traffic_stopped: '',
+};
 
 /** The warnings of agents that the server already reports as a traffic problem. */
 const DIAGNOSED_WARNING =
@@ -44,29 +54,40 @@ export function findProblems(inputs: Inputs): Problem[] {
     ...inputs.nodes.flatMap((node) => hostProblems(node, inputs)),
     ...inputs.diagnosed.map(diagnosedProblem),
     ...inputs.servers.flatMap((server) => serverProblems(server, inputs.now)),
-    ...edgeProblems(inputs),
     ...inputs.services.flatMap((service) => instanceProblems(service, inputs)),
     ...(inputs.ca?.warnings ?? []).map((text) => warning(text, href(['certificates']))),
     ...(inputs.status?.warnings ?? []).map((text) => warning(text, href(['cluster']))),
-  ].sort((a, b) => URGENCY[a.tone] - URGENCY[b.tone]);
+  ].sort(
+    (a, b) => Number(!a.isObserved) - Number(!b.isObserved) || URGENCY[a.tone] - URGENCY[b.tone],
+  );
 }
 
 function warning(title: string, url: string, more?: Partial<Problem>): Problem {
   return { tone: 'warn', title, url, ...more };
 }
 
-function diagnosedProblem(problem: Schema['TrafficProblem']): Problem {
-  const { kind, service, node, message, fix, since } = problem;
-  const tab = kind === 'failing_requests' ? 'requests' : 'instances';
+function diagnosedProblem(incident: Schema['Incident']): Problem {
+  const { kind, service, node, message, fix, since } = incident.problem;
+  const tab = TABS[kind] ?? 'instances';
   const url = service ? links.service(service, tab) : node ? links.host(node) : href(['events']);
   const isOfSite = kind.startsWith('site_') || message.startsWith('site ');
   return {
-    tone: problemTone(kind),
+    tone: incident.severity === 'outage' ? 'bad' : 'warn',
+    context: [...incident.context, ...affectedLine(incident.affected)],
+    isObserved: incident.is_observed,
     title: message,
     detail: fix,
     since,
     url: isOfSite ? href(['sites']) : PEER_PROBLEMS.includes(kind) ? href(['peers']) : url,
   };
+}
+
+function affectedLine(all: Schema['Affected'][]): string[] {
+  const names = all.slice(0, AFFECTED_SHOWN_MAX).map(({ name, is_site, effect }) => {
+    return is_site ? `site ${name}` : effect ? `${name} (${effect})` : name;
+  });
+  const more = all.length > names.length ? `, and ${all.length - names.length} more` : '';
+  return names.length ? [`Affected: ${names.join(', ')}${more}`] : [];
 }
 
 function hostProblems(node: Schema['Node'], { agents, groups, now }: Inputs): Problem[] {
@@ -115,40 +136,21 @@ function serverProblems({ name, health }: Schema['ServerInfo'], now: number): Pr
   return [warning(`Server ${name} is unhealthy`, url, { since: now - health.for_ms })];
 }
 
-/** The server reports a service when most requests fail. This adds the lesser cases. */
-function edgeProblems({ edges, diagnosed }: Inputs): Problem[] {
-  const reported = new Set(diagnosed.map((problem) => problem.service));
-  return edges.flatMap(({ src, dst, stats }) => {
-    if (reported.has(dst)) return [];
-    const problem = (calls: number, outcome: string) =>
-      warning(
-        `${percent(calls / stats.calls)} of requests from ${src} to ${dst} ${outcome} in the last minute`,
-        links.edge(src, dst),
-      );
-    const problems = [];
-    if (stats.failed >= CALLS_MIN && isNotable(failedShare(stats))) {
-      problems.push(problem(stats.failed, 'failed'));
-    }
-    if (stats.denied >= CALLS_MIN) problems.push(problem(stats.denied, 'were denied'));
-    return problems;
-  });
-}
-
 function instanceProblems(summary: Schema['ServiceSummary'], inputs: Inputs): Problem[] {
   const { service, instances, healthy, out = [] } = summary;
   const unhealthy = instances - healthy - out.length;
   if (unhealthy <= 0) return [];
-  const isReported = (problem: Schema['TrafficProblem']) =>
+  const isReported = ({ problem }: Schema['Incident']) =>
     problem.service === service && problem.kind === 'no_endpoint';
   if (inputs.diagnosed.some(isReported)) return [];
   const event = inputs.events.findLast(
-    ({ what, text }) => what === 'instance_critical' && text.startsWith(`of service ${service};`),
+    ({ what, text }) => what === 'instance_critical' && text.includes(` service ${service} is `),
   );
   const title = `Service ${service} has ${plural(unhealthy, 'unhealthy instance')} of ${instances}`;
   return [
     warning(title, links.service(service, 'instances'), {
       since: event?.at,
-      detail: event && `${event.subject} ${event.text}`,
+      detail: event && `${event.subject}: ${event.text}`,
     }),
   ];
 }

@@ -8,7 +8,7 @@ import { Ago } from '../../components/Time';
 import { count, duration, plural } from '../../lib/format';
 import type { Tone } from '../../lib/traffic';
 
-type PlanResponse = Schema['PlanResponse'];
+type PlanResponse = Schema['PlanResponse'] & Partial<Schema['PlanExtras']>;
 type Flip = Schema['RequestFlip'];
 
 const NAMES_MAX = 10;
@@ -65,6 +65,15 @@ export function Plan({ plan }: { plan: PlanResponse }) {
           {plan.not_replayed.map((finding) => (
             <li key={finding} class="wrap">
               {finding}
+            </li>
+          ))}
+        </ul>
+      )}
+      {!!plan.gains?.length && (
+        <ul class="stack tight" aria-label="Wider access">
+          {plan.gains.map(({ message }) => (
+            <li key={message} class="wrap">
+              <Badge tone="warn">Wider access</Badge> {message}
             </li>
           ))}
         </ul>

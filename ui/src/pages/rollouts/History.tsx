@@ -8,7 +8,11 @@ import type { Tone } from '../../lib/traffic';
 
 export type Release = Schema['ReleaseInfo'];
 
-const TONES: Partial<Record<Release['state'], Tone>> = { serving: 'good', rejected: 'bad' };
+const TONES: Partial<Record<Release['state'], Tone>> = {
+  serving: 'good',
+  rejected: 'bad',
+  failed: 'bad',
+};
 
 /** Returns the releases of all services. A mesh below feature level 5 has none. */
 export function useReleases(): Release[] {

@@ -15,7 +15,7 @@ import { Comparison } from './Comparison';
 import { History, type Release, useReleases } from './History';
 import './rollouts.css';
 
-type Rollout = Schema['RolloutStatus'];
+type Rollout = Schema['RolloutStatus'] & Partial<Schema['RolloutDetail']>;
 
 const TONES: Record<Rollout['phase'], Tone> = {
   progressing: 'neutral',
@@ -37,13 +37,17 @@ export function Rollouts() {
       actions={<Filter label="Filter rollouts" />}
     >
       <Loaded query={query}>
-        {({ rollouts }) => {
+        {({ rollouts, details }: Schema['RolloutList'] & Partial<Schema['RolloutExtras']>) => {
           const shown = rollouts.filter(({ service, phase }) => matches(service, words(phase)));
           if (shown.length) {
             return shown
               .toSorted((a, b) => isDone(a) - isDone(b))
               .map((rollout) => (
-                <RolloutCard key={rollout.service} rollout={rollout} releases={releases} />
+                <RolloutCard
+                  key={rollout.service}
+                  rollout={{ ...rollout, ...details?.[rollout.service] }}
+                  releases={releases}
+                />
               ));
           }
           return (
@@ -58,11 +62,13 @@ export function Rollouts() {
 }
 
 function RolloutCard({ rollout, releases }: { rollout: Rollout; releases: Release[] }) {
-  const { service, phase, message, steps, step } = rollout;
+  const { service, phase, message, steps, step, unseen, failed_to_start } = rollout;
   return (
     <Card
       title={service}
-      hint={<Status tone={TONES[phase]} label={words(phase)} />}
+      hint={
+        <Status tone={TONES[phase]} label={words(failed_to_start ? 'failed_to_start' : phase)} />
+      }
       actions={<Actions {...rollout} />}
     >
       <div class="stack padded">
@@ -78,6 +84,9 @@ function RolloutCard({ rollout, releases }: { rollout: Rollout; releases: Releas
           ))}
         </ol>
         <p class="wrap">{message}</p>
+        {!!unseen?.length && (
+          <p class="muted wrap">Not yet seen by the canary: {unseen.join(', ')}</p>
+        )}
       </div>
       <Comparison {...rollout} />
       <History service={service} releases={releases} />

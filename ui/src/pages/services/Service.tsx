@@ -1,5 +1,6 @@
 import type { ComponentType } from 'preact';
 import { useGatewayHosts } from '../../api/gateways';
+import { useServiceHealth } from '../../api/health';
 import { useImports } from '../../api/peers';
 import { useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
@@ -11,10 +12,9 @@ import { Page, Tabs } from '../../components/Page';
 import { type Range, TimeRange, useRange } from '../../components/TimeRange';
 import { mesh } from '../../lib/command';
 import { plural } from '../../lib/format';
-import { type GatewayHosts, type Import, endpointHealth, serviceHealth } from '../../lib/health';
+import { type GatewayHosts, type Import, endpointHealth } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
-import { NO_TRAFFIC } from '../../lib/traffic';
 import { Instances } from './Instances';
 import { Requests } from './Requests';
 import { Rules } from './Rules';
@@ -73,12 +73,12 @@ export function Service({ name, tab: path }: { name: string; tab: string }) {
   const service = useApi('/v1/services/{service}', { service: name }, 'state');
   const topology = useApi('/v1/topology', { service: name, since }, 'traffic');
   const gateways = useGatewayHosts();
+  const healthOf = useServiceHealth(topology.data);
   const imported = useImports().get(name);
   const tab = TABS.find((tab) => tab.path === path);
   if (!tab) return <NotFound />;
 
-  const stats = topology.data?.services.find((one) => one.name === name)?.stats ?? NO_TRAFFIC;
-  const overall = service.data && serviceHealth(service.data.summary, stats, gateways, imported);
+  const overall = service.data && healthOf(name, service.data.summary);
   const idlePool = service.data?.endpoints.find(({ port }) => port === 0);
   const health = idlePool && overall?.tone === 'neutral' ? endpointHealth(idlePool) : overall;
   const tabs = TABS.map(({ label, path }) => ({

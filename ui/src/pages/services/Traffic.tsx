@@ -8,6 +8,7 @@ import { Table } from '../../components/Table';
 import { percent } from '../../lib/format';
 import { sumStats } from '../../lib/traffic';
 import { EdgeTable } from '../../widgets/EdgeTable';
+import { ExchangeTables } from '../../widgets/ExchangeTables';
 import { HostLink } from '../../widgets/names';
 import { TrafficCharts } from '../../widgets/TrafficCharts';
 import { trafficColumns } from '../../widgets/trafficColumns';
@@ -50,6 +51,7 @@ export function Traffic(props: TabProps) {
         {edges('Callers', 'dst')}
         {edges('Dependencies', 'src')}
       </div>
+      <ExchangeTables service={name} since={since} />
     </>
   );
 }

@@ -83,7 +83,7 @@ function Node(props: { node: GraphNode; at: Point; window: Window; isSelected: b
         aria-label={
           isRemoteCaller
             ? `${id}, ${detail}`
-            : `${id}${peer ? ` in ${peer}` : ''}, ${health.label}, ${calls}`
+            : `${id}${peer ? ` in ${peer}` : ''}, ${health.label}${health.isCause ? ', the cause' : ''}, ${calls}`
         }
         transform={`translate(${at.x - NODE.width / 2} ${at.y - NODE.height / 2})`}
       >
@@ -93,6 +93,11 @@ function Node(props: { node: GraphNode; at: Point; window: Window; isSelected: b
         {peer && (
           <text class="peer" x={NODE.width - 10} y={3.5}>
             {abbreviate(peer)}
+          </text>
+        )}
+        {health.isCause && (
+          <text class="cause" x={10} y={3.5}>
+            Cause
           </text>
         )}
         <circle cx={15} cy={16} r={4} />

@@ -1,7 +1,7 @@
 // The details of the selected service or connection.
 
 import { useEffect, useRef } from 'preact/hooks';
-import { useGatewayHosts } from '../../api/gateways';
+import { useServiceHealth } from '../../api/health';
 import { useImports } from '../../api/peers';
 import { useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
@@ -12,7 +12,6 @@ import { Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
 import { type Range, atMostOneHour } from '../../components/TimeRange';
 import { count, latency, rate } from '../../lib/format';
-import { serviceHealth } from '../../lib/health';
 import { isService, links, splitPeer } from '../../lib/links';
 import { href, navigate, withParams } from '../../lib/router';
 import {
@@ -50,7 +49,7 @@ interface Props {
 
 export function Inspector({ selection: { node, from, to }, topology, services, since }: Props) {
   const title = node || `${from} → ${to}`;
-  const gateways = useGatewayHosts();
+  const healthOf = useServiceHealth(topology);
   const imported = useImports().get(node);
   const peer = imported?.peer ?? splitPeer(node)?.peer;
   const ref = useRef<HTMLDivElement>(null);
@@ -76,7 +75,7 @@ export function Inspector({ selection: { node, from, to }, topology, services, s
     >
       <Card
         title={title}
-        hint={summary && <Status {...serviceHealth(summary, stats, gateways, imported)} />}
+        hint={summary && <Status {...healthOf(node, summary)} />}
         actions={<IconButton icon="close" label="Close details" onClick={close} />}
       >
         <Facts

@@ -1,5 +1,5 @@
 import { useMemo, useState } from 'preact/hooks';
-import { useGatewayHosts } from '../../api/gateways';
+import { useServiceHealth } from '../../api/health';
 import { useImports } from '../../api/peers';
 import { useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
@@ -15,6 +15,7 @@ import { plural } from '../../lib/format';
 import { isService } from '../../lib/links';
 import { navigate, useParam, withParams } from '../../lib/router';
 import { EdgeTable } from '../../widgets/EdgeTable';
+import { ExchangeTables } from '../../widgets/ExchangeTables';
 import { ServiceSuggestions } from '../../widgets/names';
 import { NoServices } from '../../widgets/ServiceTable';
 import { GraphView, METRICS, type Selection } from './GraphView';
@@ -78,6 +79,9 @@ export function Topology() {
           />
         )}
       </div>
+      {view === 'table' && (
+        <ExchangeTables service={isService(focus) ? focus : undefined} since={since} />
+      )}
     </Page>
   );
 }
@@ -112,11 +116,11 @@ interface DrawingProps {
 }
 
 function Drawing({ services, topology, focus, ...view }: DrawingProps) {
-  const gateways = useGatewayHosts();
+  const healthOf = useServiceHealth(topology);
   const imports = useImports();
   const graph = useMemo(
-    () => buildGraph(services, topology, focus, gateways, imports),
-    [services, topology, focus, gateways, imports],
+    () => buildGraph(services, topology, focus, healthOf, imports),
+    [services, topology, focus, healthOf, imports],
   );
   if (!graph.nodes.length) {
     return focus ? <Empty icon="search" title="No service has that name" /> : <NoServices />;

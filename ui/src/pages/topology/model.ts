@@ -1,7 +1,8 @@
 // Turns services and their traffic into a graph of bounded size.
 
+import type { HealthOf } from '../../api/health';
 import type { Schema } from '../../api/types';
-import { type GatewayHosts, type Health, type Import, serviceHealth } from '../../lib/health';
+import type { Health, Import } from '../../lib/health';
 import { splitPeer } from '../../lib/links';
 import {
   NO_TRAFFIC,
@@ -57,7 +58,7 @@ export function buildGraph(
   services: Schema['ServiceSummary'][],
   topology: Schema['TopologyResponse'],
   focus: string,
-  gateways: GatewayHosts,
+  healthOf: HealthOf,
   imports: ReadonlyMap<string, Import>,
 ): Graph {
   const edges = edgesInFocus(topology.edges, focus);
@@ -70,10 +71,8 @@ export function buildGraph(
   const toNode = ({ id, members }: Group, isNeighbor: boolean): GraphNode => {
     const stats = members.map((name) => inbound.get(name) ?? NO_TRAFFIC);
     const health = members
-      .map((name, index) =>
-        serviceHealth(summaries.get(name), stats[index] ?? NO_TRAFFIC, gateways, imports.get(name)),
-      )
-      .reduce((a, b) => (URGENCY[b.tone] < URGENCY[a.tone] ? b : a));
+      .map((name) => healthOf(name, summaries.get(name)))
+      .reduce((a, b) => (urgency(b) < urgency(a) ? b : a));
     const peers = new Set(members.map((name) => imports.get(name)?.peer ?? splitPeer(name)?.peer));
     const peer = peers.size === 1 ? [...peers][0] : undefined;
     return { id, members, stats: sumStats(stats), health, isNeighbor, peer };
@@ -89,6 +88,10 @@ export function buildGraph(
   // The order by name keeps the layout the same while rates change.
   const kept = links.slice(0, LINKS_MAX).sort((a, b) => linkId(a).localeCompare(linkId(b)));
   return { nodes, links: kept, omitted: links.length - kept.length };
+}
+
+function urgency({ tone, isCause }: Health): number {
+  return URGENCY[tone] - (isCause ? 2 : 0);
 }
 
 export function linkId({ from, to }: { from: string; to: string }): string {

@@ -21,15 +21,13 @@ pub(super) struct Operation {
     pub(super) calls: &'static [Call],
 }
 
-/// A call that an operation makes to another service.
+/// A call that an operation makes to another service. If it fails, so does the operation.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Call {
     /// The operation that is called.
     pub(super) to: &'static Operation,
     /// The share of requests that make this call.
     pub(super) percent: u32,
-    /// Whether the caller fails if this call fails.
-    pub(super) required: bool,
 }
 
 /// A stream of requests that no other request causes.
@@ -95,13 +93,12 @@ const LIST_ORDERS: Operation =
     operation("orders", "GET", "/v2/orders", 12, &[sometimes(40, &SQL_SELECT)]);
 const EXPORT_ORDERS: Operation =
     operation("orders", "GET", "/v2/orders/export", 200, &[always(&SQL_SELECT)]);
-// Without a quote, orders charges a flat rate, so the failures of shipping do not spread.
 const CREATE_ORDER: Operation = operation(
     "orders",
     "POST",
     "/v2/orders",
     15,
-    &[Call { to: &QUOTE, percent: 100, required: false }, always(&CHARGE), always(&SQL_INSERT)],
+    &[always(&QUOTE), always(&CHARGE), always(&SQL_INSERT)],
 );
 const CHARGE: Operation = operation("payments", "POST", "/v1/charges", 45, &[always(&SQL_INSERT)]);
 const QUOTE: Operation = operation("shipping", "POST", "/v1/quotes", 20, &[]);
@@ -146,7 +143,7 @@ const fn always(to: &'static Operation) -> Call {
 }
 
 const fn sometimes(percent: u32, to: &'static Operation) -> Call {
-    Call { to, percent, required: true }
+    Call { to, percent }
 }
 
 /// Returns the operation of `service` that handles a request.

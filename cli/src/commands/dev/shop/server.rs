@@ -102,7 +102,9 @@ impl Instance {
             None => "unknown command".to_owned(),
         };
         let line = format!("{reply}\n");
-        stream.write_all(line.as_bytes()).await
+        stream.write_all(line.as_bytes()).await?;
+        // Like a real database, it leaves closing to the client.
+        read_line(&mut stream).await.map(drop)
     }
 
     /// Does the work of `operation`, and returns the status and text of its response.
@@ -115,7 +117,6 @@ impl Instance {
         for call in operation.calls {
             if happens(call.percent)
                 && let Err(error) = self.call(call.to).await
-                && call.required
             {
                 return (StatusCode::BAD_GATEWAY, error);
             }

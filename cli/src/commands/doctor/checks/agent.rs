@@ -134,6 +134,10 @@ fn check_services(findings: &mut Findings, status: &Status) {
 format!("check that this host has the address, and that `ss -ltnp 'sport = :{port}'` shows no other process"));
             continue;
         }
+        if line.awaits_bridge() {
+            findings.skip("services", &format!("{instance} has no containers yet: {reason}"));
+            continue;
+        }
         findings.fail(
             "services",
             format!("{instance} cannot call {} at {address}: {reason}", line.service),
@@ -173,7 +177,7 @@ fn unreachable_peers(peers: &[(String, Observed<()>)]) -> Vec<String> {
 fn check_other_agents(findings: &mut Findings, agent: &AgentFacts) {
     let (total, unreachable) =
         (agent.upstream_agents.len(), unreachable_peers(&agent.upstream_agents));
-    let fix = "check that mesh-agent is running there and that the firewall allows this host to reach its port";
+    let fix = "check that mesh-agent is running there and that the firewall allows this host to reach its port; if TCP connects, compare the MTUs on the path";
     match unreachable.len() {
         0 if total == 0 => {}
         0 => findings.ok("other agents", format!("{total} of {total} are reachable")),

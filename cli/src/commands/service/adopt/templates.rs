@@ -25,10 +25,10 @@ pub(super) struct AdoptedUnit {
 const DRAIN_S: u64 = 30;
 const STOP_S: u64 = DRAIN_S + 5;
 
-/// Generates the host file for an instance of `service` that listens on `port`.
+/// Generates the host file for an instance of `service` that listens on `port`, with `further_keys`.
 pub(super) fn host_file(
-    adopted: &AdoptedUnit, id: &InstanceId, service: &ServiceName, port: u16,
-    meta: &[(String, String)],
+    adopted: &AdoptedUnit, id: &InstanceId, service: &ServiceName,
+    (port, further_keys): (u16, &str), meta: &[(String, String)],
 ) -> String {
     let pairs = meta.iter().map(|(name, value)| (name.clone(), value.as_str().into()));
     let meta = match meta {
@@ -37,7 +37,7 @@ pub(super) fn host_file(
     };
     let key = toml::Value::from(adopted.key.as_str());
     let body = format!(
-        "[instance.{id}]\nservice = \"{service}\"\nport = {port}\nunit = {key}\n{meta}\n\
+        "[instance.{id}]\nservice = \"{service}\"\nport = {port}\n{further_keys}unit = {key}\n{meta}\n\
          # It is out of service as soon as the unit stops ...\n[[instance.{id}.check]]\nunit = true\n\n\
          # ... and in service once it takes connections.\n[[instance.{id}.check]]\ntcp = true\n"
     );
@@ -272,7 +272,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     #[test]
     fn generated_host_file_is_valid() {
         let (id, service) = ("nginx".parse().unwrap(), "web".parse().unwrap());
-        let text = host_file(&nginx(&[]), &id, &service, 80, &[]);
+        let text = host_file(&nginx(&[]), &id, &service, (80, ""), &[]);
         let instances = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
         assert_eq!((instances[0].port, instances[0].checks.len()), (80, 2));
         assert_eq!(instances[0].unit.as_deref(), Some("nginx.service"));
@@ -330,7 +330,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     fn metadata_reaches_the_instance_as_text() {
         let meta = [("version".to_owned(), "2\"\\".to_owned())];
         let (id, service) = ("nginx".parse().unwrap(), "web".parse().unwrap());
-        let text = host_file(&nginx(&[]), &id, &service, 80, &meta);
+        let text = host_file(&nginx(&[]), &id, &service, (80, ""), &meta);
         let files = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
         assert_eq!(files[0].meta, meta.into());
         assert_eq!(file_origin(&text, "nginx.service"), FileOrigin::Generated);

@@ -13,7 +13,7 @@ pub(super) struct AttributesPart;
 impl AgentPart for AttributesPart {
     fn feature(&self, state: &ClusterState, key: &ResourceKey) -> Option<Feature> {
         let ResourceKey::Routes(service) = key else { return None };
-        (!state.attributes_of(service).is_empty()).then_some(Feature::InstanceAttributes)
+        Feature::newest(state.attributes_of(service).iter().map(|(_, one)| one.feature()))
     }
 
     /// `state::attributes` marks the service whenever they change.
@@ -31,7 +31,14 @@ impl AgentPart for AttributesPart {
         }
     }
 
-    fn lower(&self, input: &PartInput<'_>, _level: u32, config: &mut AgentConfig) {
-        config.options_mut(input.service).instances.clear();
+    fn lower(&self, input: &PartInput<'_>, level: u32, config: &mut AgentConfig) {
+        let instances = &mut config.options_mut(input.service).instances;
+        if !Feature::InstanceAttributes.is_supported_at(level) {
+            instances.clear();
+        }
+        for one in instances.values_mut().flat_map(|of_node| of_node.values_mut()) {
+            one.port_ranges.clear();
+            one.member_port_ranges.clear();
+        }
     }
 }

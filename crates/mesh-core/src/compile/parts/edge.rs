@@ -2,7 +2,7 @@
 
 use super::{AgentPart, PartInput};
 use crate::compile::AgentConfig;
-use crate::compile::edge::{add_secrets, edge};
+use crate::compile::edge::{add_peer_users, add_secrets, edge};
 use crate::feature::Feature;
 use crate::resource::{ResourceKey, ServiceEdge};
 use crate::revision::Revision;
@@ -26,7 +26,7 @@ impl AgentPart for EdgePart {
     }
 
     /// `mark_edge_dependents` marks the services that use a changed object, and `state::secrets`
-    /// those that get a changed secret or key.
+    /// and `state::peers` those that get a changed secret or key.
     fn revision(&self, _: PolicyView<'_>, _: &ResourceKey) -> Option<Revision> {
         None
     }
@@ -36,6 +36,7 @@ impl AgentPart for EdgePart {
         let view = input.state.view();
         let mut all = edge(view, service).unwrap_or_else(|| ServiceEdge::empty(service.clone()));
         add_secrets(&mut all, view, input.state.secrets(), input.open);
+        add_peer_users(&mut all, input.state, input.open.is_some());
         config.edge = (!all.is_empty()).then(|| Box::new(all));
     }
 

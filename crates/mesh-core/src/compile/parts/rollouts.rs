@@ -13,6 +13,9 @@ pub(super) struct RolloutsPart;
 impl AgentPart for RolloutsPart {
     fn feature(&self, state: &ClusterState, key: &ResourceKey) -> Option<Feature> {
         let ResourceKey::Routes(service) = key else { return None };
+        if state.rollout_keys(service).is_some() {
+            return Some(Feature::CanaryStarts);
+        }
         let is_gated = state.trial_gates().is_some_and(|trial| trial.services.contains(service));
         let has_rollout = state.rollouts().contains_key(service)
             || state.rollouts_behind(service).next().is_some();
@@ -30,8 +33,14 @@ impl AgentPart for RolloutsPart {
         }
     }
 
-    /// An older agent follows the weights, but has no counts and no brake.
-    fn lower(&self, input: &PartInput<'_>, _level: u32, config: &mut AgentConfig) {
+    /// An agent from before rollouts follows the weights, but has no counts and no brake.
+    fn lower(&self, input: &PartInput<'_>, level: u32, config: &mut AgentConfig) {
+        config.edit_options(|table| {
+            table.iter_mut().for_each(|table| table.options.rollout_keys = None)
+        });
+        if Feature::Rollouts.is_supported_at(level) {
+            return;
+        }
         let weighted = input.state.with_rollout_weights([input.service]);
         let view = PolicyView::new(&weighted, &input.state.extensions.policy_index);
         if let Resource::Routes(routes) = &mut config.resource

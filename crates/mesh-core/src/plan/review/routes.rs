@@ -39,10 +39,10 @@ const ESSENTIAL_HEADERS: [&str; 10] = [
 type RouteTable<'a> = (&'a ServiceRoutes, Option<&'a ServiceName>, &'a OptionsByRoute);
 
 /// An old and a new route that may apply to the same requests.
-struct RoutePair<'a> {
-    check: TableCheck<'a>,
-    old: &'a CompiledRoute,
-    new: &'a CompiledRoute,
+pub(super) struct RoutePair<'a> {
+    pub(super) check: TableCheck<'a>,
+    pub(super) old: &'a CompiledRoute,
+    pub(super) new: &'a CompiledRoute,
     /// The further keys of both.
     keys: [&'a RouteOptions; 2],
     /// The settings that the new route inherits, unless it belongs to a site.
@@ -106,7 +106,7 @@ impl Review<'_> {
 }
 
 /// Returns the routes and the default route, each with the fault that applies to it.
-fn with_default(
+pub(super) fn with_default(
     state: &crate::state::ClusterState, (table, default, _): RouteTable<'_>,
 ) -> Vec<CompiledRoute> {
     let mut routes = table.routes.clone();
@@ -154,7 +154,7 @@ fn may_overlap(one: &RouteMatch, other: &RouteMatch) -> bool {
 
 impl RoutePair<'_> {
     /// Returns the name of `key` on the route, or on the service if the route `inherits` it.
-    fn key(&self, key: &str, inherits: impl FnOnce(&ServiceRoutes) -> bool) -> String {
+    pub(super) fn key(&self, key: &str, inherits: impl FnOnce(&ServiceRoutes) -> bool) -> String {
         if self.new.index == DEFAULT_ROUTE || self.service.is_some_and(inherits) {
             return key.to_owned();
         }
@@ -183,6 +183,7 @@ impl RoutePair<'_> {
             return self.check_answer(answer);
         }
         self.check_resilience();
+        self.check_repeats();
         self.check_headers(headers);
         fault.iter().for_each(|fault| self.check_fault(fault));
         let is_moved = rewrite.is_some() && self.old.matches.path != self.new.matches.path;
@@ -197,6 +198,7 @@ impl RoutePair<'_> {
             let is_limited = after.access(service).is_some_and(|access| !access.limits.is_empty())
                 || mirror.service.is_some()
                     && after.tables_of::<UsageQuota>(service).next().is_some();
+            self.check_mirrored_writes(mirror, service);
             let why = format!("the copies count against the limits of {service}");
             check.unknown(&self.own_key("mirror"), is_limited, &why);
         }
@@ -272,7 +274,9 @@ impl RoutePair<'_> {
             "browsers would allow fewer requests",
         );
         let is_lower = max_body_bytes.unwrap_or(u64::MAX) < old.max_body_bytes.unwrap_or(u64::MAX);
-        unknown("max_body_size", is_lower, "the size of single bodies is not measured");
+        self.check.judge(&self.own_key("max_body_size"), is_lower, |traffic| {
+            judge::body_size(traffic, *max_body_bytes)
+        });
         let is_changed = *forwarded_prefix != old.forwarded_prefix;
         unknown("forwarded_prefix", is_changed, "the application would build other links");
     }
@@ -283,7 +287,9 @@ impl RoutePair<'_> {
             // An error status is replayed.
             DirectResponse::Respond(with) => self.check.unknown(
                 &self.own_key("respond"),
-                with.status < 400 && !matches!(old, Some(DirectResponse::Respond(_))),
+                with.status < 400
+                    && old != Some(answer)
+                    && !matches!(old, Some(DirectResponse::Respond(old)) if old.status >= 400),
                 "callers would get a fixed response",
             ),
             DirectResponse::Redirect(Redirect { scheme, host, path, status: _ }) => {
@@ -373,6 +379,14 @@ impl RoutePair<'_> {
         }
         if let Some(delay) = delay {
             let is_new = old.is_none_or(|old| old.delay.as_ref() != Some(delay));
+            let old_ms = old
+                .and_then(|old| old.delay.as_ref())
+                .filter(|old| old.percent >= delay.percent)
+                .map_or(0, |old| old.time_ms);
+            let is_longer = delay.time_ms > old_ms && u32::from(delay.percent) > 0;
+            check.judge(&format!("{key}.delay"), is_longer, |traffic| {
+                check.review.delay(&check.requests.target, traffic, delay.time_ms - old_ms)
+            });
             let left_ms = self.new.timeout_ms.saturating_sub(delay.time_ms);
             check.judge(
                 &format!("{key}.delay"),

@@ -3,7 +3,7 @@
 use super::{Review, TableCheck, loses};
 use crate::compile;
 use crate::name::{ServiceName, SubsetName};
-use crate::plan::decider::options;
+use crate::plan::decider::{Decider, options};
 use crate::plan::judge;
 use crate::policy::egress::EgressOptions;
 use crate::policy::{
@@ -82,6 +82,9 @@ impl Review<'_> {
             (&old, Some(name), &old_options.routes),
             (&new, Some(name), &new_options.routes),
         );
+        let [old_decider, decider] =
+            [self.before, self.after].map(|state| Decider::for_routes(state, name));
+        self.moves(&table, &target, &[old_decider?, decider?]);
         self.subsets(name);
         limits.iter().for_each(|limit| self.rate_limit(&old_access.limits, limit));
         let (old, ExternalService { hosts, tls, connect_timeout_ms: _, access: _ }) =
@@ -240,10 +243,12 @@ fn check_options(
         upgrades,
         preserve_header_case,
         max_header_kib: _,
+        host_connection_limit,
         // Judged for each route, site and table.
         routes: _,
         sites: _,
         acme: _,
+        rollout_keys: _,
         // Replayed, or compared in `widening`.
         issuers: _,
         rules,
@@ -258,6 +263,9 @@ fn check_options(
         // Judged in `peers`.
         import: _,
         failover: _,
+        failover_bars: _,
+        is_counterpart: _,
+        remote_members: _,
         exported_to: _,
         peer_trust: _,
     } = new;
@@ -265,12 +273,15 @@ fn check_options(
         && (!limits_upgrades(old_access) || loses(&old.upgrades, upgrades));
     check.judge("upgrades", loses_upgrades, |traffic| {
         judge::unknown("connections were upgraded, perhaps to a protocol other than WebSocket")
-            .filter(|_| traffic.has_streams)
+            .filter(|_| traffic.has_upgrades)
     });
     let loses_case = old.preserve_header_case && !preserve_header_case;
     check.unknown("preserve_header_case", loses_case, "an application may depend on it");
     let is_lower = new.max_header_bytes() < old.max_header_bytes();
     check.unknown("max_header_size", is_lower, "the size of headers is not measured");
+    let limit_or_none = |limit: Option<u32>| limit.unwrap_or(u32::MAX);
+    let is_lower = limit_or_none(*host_connection_limit) < limit_or_none(old.host_connection_limit);
+    check.unknown("host_connection_limit", is_lower, "open connections are not measured");
     // As in `headers`, a further one is harmless.
     let is_lost =
         old.claim_headers.iter().any(|(name, claim)| claim_headers.get(name) != Some(claim));

@@ -6,6 +6,7 @@ use super::routes::check_header_changes;
 use super::{Review, TableCheck};
 use crate::compile::site_routes;
 use crate::name::ServiceName;
+use crate::plan::decider::Decider;
 use crate::plan::judge;
 use crate::plan::observed::Requests;
 use crate::policy::{Site, SiteOptions};
@@ -78,6 +79,8 @@ impl Review<'_> {
             });
         }
         check_further_keys(&check, old_keys, keys);
+        let deciders = [Decider::for_site(self.before, old)?, Decider::for_site(self.after, new)?];
+        self.moves(&check.table, &check.requests.target, &deciders);
         let (old_routes, new_routes) =
             (site_routes(self.before.view(), old)?, site_routes(self.after.view(), new)?);
         self.routes(
@@ -126,7 +129,7 @@ fn check_further_keys(check: &TableCheck<'_>, old: &SiteOptions, new: &SiteOptio
     let why = "the scheme of requests is not recorded";
     check.unknown("require_https", *require_https != old.require_https, why);
     let is_lower = max_body_bytes.unwrap_or(u64::MAX) < old.max_body_bytes.unwrap_or(u64::MAX);
-    check.unknown("max_body_size", is_lower, "the size of single bodies is not measured");
+    check.judge("max_body_size", is_lower, |traffic| judge::body_size(traffic, *max_body_bytes));
     let [old_headers, headers] = [&old.headers, headers].map(|all| all.clone().unwrap_or_default());
     check_header_changes(check, "headers", &old_headers, &headers);
     let is_changed = *client_certificates != old.client_certificates;

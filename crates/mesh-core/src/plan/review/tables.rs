@@ -133,7 +133,8 @@ impl Review<'_> {
     ) {
         let takes_away = match table {
             // Judged with each service.
-            AddedTable::Peer(PeerPolicy { name: _, export: _, origin: _ }) => false,
+            AddedTable::Peer(PeerPolicy { name: _, export: _, trust_users: _, origin: _ })
+            | AddedTable::Sameness(_) => false,
             AddedTable::KvPrefix(table) => self.narrows_kv(table, new.is_some()),
             AddedTable::Registrar(RegistrarGrant {
                 by: _,

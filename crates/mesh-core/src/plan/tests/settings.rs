@@ -87,6 +87,18 @@ fn settings_are_judged_by_the_requests_that_they_apply_to() {
         (String::new(), limit("5/s"), Some(("limit.orders/l/rate", Breaks))),
         (String::new(), limit("20/s"), Some(("limit.orders/l/rate", MayBreak))),
         (String::new(), limit("200/s"), None),
+        (String::new(), "fault.delay.time = '100ms'".to_owned(), None),
+        (
+            String::new(),
+            "fault.delay.time = '2s'".to_owned(),
+            Some(("service.orders/fault.delay", Unknown)),
+        ),
+        (
+            String::new(),
+            "fault.delay.time = '300ms'\n[service.web]\nprotocol = 'http'\ntimeout = '200ms'"
+                .to_owned(),
+            Some(("service.orders/fault.delay", MayBreak)),
+        ),
         (limit("5/s"), limit("6/s"), None),
         (claims("x-a = 'sub'"), claims("x-a = 'sub', x-b = 'plan'"), None),
         (

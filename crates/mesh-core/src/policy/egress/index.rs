@@ -111,6 +111,15 @@ impl HostIndex {
         self.hosts.get(host)?.iter().find(|rule| !rule.is_opaque).map(|rule| &rule.service)
     }
 
+    /// Like `originating`, for a service whose host an admin has added or that the caller `declares`.
+    pub fn binding_origin(
+        &self, host: &HostPattern, declares: impl Fn(&ServiceName) -> bool,
+    ) -> Option<&ServiceName> {
+        let all = self.hosts.get(host)?.iter().filter(|rule| !rule.is_opaque);
+        let declared = all.clone().find(|rule| declares(&rule.service));
+        declared.or_else(|| all.clone().find(|rule| rule.is_by_admin)).map(|rule| &rule.service)
+    }
+
     /// Explains why `host` has no candidate, and what to do.
     pub fn explain_miss(&self, host: &HostPattern, caller: &str) -> String {
         match self.originating(host) {

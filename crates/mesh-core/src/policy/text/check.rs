@@ -25,7 +25,7 @@ use crate::policy::{
     CheckContext, Defaults, DirectResponse, Extension, ExtensionKind, External, Fallback,
     HeaderChanges, HeaderMatch, Limit, Mirror, Origin, PathMatch, PolicyFile, PolicyObject,
     Protocol, QueryMatch, Resilience, Respond, Route, RouteActions, RouteMatch, Rule, RuleKind,
-    ServiceOptions, ServicePolicy, Target, ValueMatch,
+    SamenessGroup, ServiceOptions, ServicePolicy, Target, ValueMatch,
 };
 
 /// An error in a policy as a whole.
@@ -116,6 +116,7 @@ pub(crate) fn run_checks(
     let in_scope = |object: &&PolicyObject| scope.is_none_or(|all| all.contains(object.service()));
     let index = PolicyIndex::new(files.iter().flat_map(|file| &file.objects));
     let defaults = files.iter().flat_map(|file| file.shared_objects()).find_map(Defaults::of);
+    let group = files.iter().flat_map(|file| file.shared_objects()).find_map(SamenessGroup::of);
     let mut checker = Checker {
         findings: Vec::new(),
         services: BTreeMap::new(),
@@ -128,6 +129,7 @@ pub(crate) fn run_checks(
     checker.ids(files);
     for (file_index, file) in files.iter().enumerate() {
         for object in file.objects.iter().filter(in_scope) {
+            group.into_iter().for_each(|group| checker.not_of_member(file_index, object, group));
             match object {
                 PolicyObject::Service(policy) => {
                     checker.balance(file_index, policy);
@@ -344,7 +346,7 @@ impl<'a> Checker<'a> {
                     "it speaks HTTP, where every request already goes to a healthy instance: remove the key"
                         .to_owned()
                 }
-                ("clustered" | "preserve_source_address" | "on_unhealthy" | "peer_timeout", _) => continue,
+                ("clustered" | "preserve_source_address" | "on_unhealthy" | "peer_timeout" | "host_connection_limit", _) => continue,
                 ("proxy_protocol", None) => {
                     "it speaks HTTP: remove the key, and read the caller from x-mesh-caller"
                         .to_owned()

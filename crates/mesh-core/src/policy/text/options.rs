@@ -88,6 +88,12 @@ pub(in crate::policy) fn streams(
     reader.integer(key, value, ProxyOptions::STREAMS_MIN..=ProxyOptions::STREAMS_MAX)
 }
 
+pub(in crate::policy) fn connection_limit(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<u32> {
+    reader.integer(key, value, 1..=1_000_000)
+}
+
 pub(in crate::policy) fn on_unhealthy(
     reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
 ) -> Option<OnUnhealthy> {

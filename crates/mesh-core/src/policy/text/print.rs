@@ -35,7 +35,10 @@ pub fn print(objects: &[PolicyObject]) -> String {
                 provider::print_issuer(&mut out, issuer);
                 print_keys(&mut out, options.issuers.get(&issuer.name));
             }
-            PolicyObject::Extension(extension) => extension.table().print(&mut out),
+            PolicyObject::Extension(extension) => {
+                extension.table().print(&mut out);
+                print_keys(&mut out, options.rollout_keys.as_ref());
+            }
             PolicyObject::Acme(acme) => {
                 provider::print_acme(&mut out, acme);
                 print_keys(&mut out, options.acme.get(&acme.name));
@@ -60,6 +63,7 @@ pub fn print(objects: &[PolicyObject]) -> String {
                 print_keys(&mut out, sites.values().next());
                 print_keys(&mut out, issuers.values().next());
                 print_keys(&mut out, acme.values().next());
+                print_keys(&mut out, one.options.rollout_keys.as_ref());
                 if let Some(egress) = &one.options.egress {
                     pair(&mut out, "wildcards", Some(strings(&egress.wildcards)));
                     print_egress(&mut out, egress);
@@ -208,7 +212,7 @@ fn print_egress(out: &mut String, egress: &EgressOptions) {
     pair(out, "allow_networks", (!allow_networks.is_empty()).then(|| strings(allow_networks)));
 }
 
-fn print_match(methods: &[Method], path: &PathMatch, headers: &[HeaderMatch]) -> String {
+pub(crate) fn print_match(methods: &[Method], path: &PathMatch, headers: &[HeaderMatch]) -> String {
     inline(match_pairs(methods, path, headers))
 }
 

@@ -25,6 +25,8 @@ const ALGORITHMS: [&str; 9] =
     ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"];
 const CHALLENGES: [(&str, AcmeChallenge); 2] =
     [("http-01", AcmeChallenge::Http01), ("tls-alpn-01", AcmeChallenge::TlsAlpn01)];
+const CLIENT_AUTH: [(&str, bool); 2] =
+    [("client_secret_basic", false), ("client_secret_post", true)];
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 const URL_BYTES_MAX: usize = 2048;
 const EMAIL_BYTES_MAX: usize = 254;
@@ -36,6 +38,16 @@ pub(super) fn read_issuer(
     let (issuer, keys) = read_provider(reader, (table_name, "url"), table, name)?;
     let issuers = keys.has_keys().then(|| (issuer.name.clone(), keys)).into_iter().collect();
     Some((PolicyObject::Issuer(issuer), ProxyOptions { issuers, ..ProxyOptions::DEFAULT }))
+}
+
+pub(in crate::policy) fn client_auth(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<bool> {
+    reader.choice(key, value, &CLIENT_AUTH)
+}
+
+pub(in crate::policy) fn print_client_auth(is_in_body: &bool) -> String {
+    choice_name(&CLIENT_AUTH, is_in_body).unwrap_or_default()
 }
 
 /// Reads the settings of an identity provider whose URL is in `url_key`. The caller reports unknown

@@ -2,8 +2,10 @@
 
 use super::values::percent;
 use crate::name::{ServiceName, SubsetName};
+use crate::policy::keys::KeyTable;
 use crate::policy::{
-    CheckContext, Gate, Origin, Percent, PolicyObject, PolicyTable, Rollout, TableScope,
+    CheckContext, Gate, Origin, Percent, PolicyObject, PolicyTable, ProxyOptions, Rollout,
+    RolloutOptions, TableScope,
 };
 use crate::tomltext::{Keys, Table, TomlReader, Value, format_duration, list, string, strings};
 
@@ -13,19 +15,20 @@ const STEPS_MAX: usize = 100;
 const STEPS_DEFAULT: [&str; 5] = ["1", "5", "25", "50", "100"];
 const GATE_DEFAULT: &str = "errors < 1%";
 const EVERY_MS_DEFAULT: u64 = 300_000;
-const EVERY_MS_MAX: u64 = 7 * 86_400_000;
+const PERIOD_MS_MAX: u64 = 7 * 86_400_000;
 
 pub(super) fn read(
     reader: &mut TomlReader<'_>, table_name: &str, table: &Table<'_, '_>,
     service: Option<ServiceName>,
-) -> Option<PolicyObject> {
-    reader.keys(table, &ROLLOUT);
+) -> Option<(PolicyObject, ProxyOptions)> {
+    reader.keys_and(table, &ROLLOUT, RolloutOptions::names());
+    let rollout_keys = Some(RolloutOptions::read(reader, table)).filter(KeyTable::has_keys);
     let from: Option<SubsetName> = reader.required_name(table_name, table, "from", "v1");
     let to: Option<SubsetName> = reader.required_name(table_name, table, "to", "v2");
     if let Some(value) = table.get("to").filter(|_| to.is_some() && to == from) {
         reader.mismatch::<()>("to", value, "a subset other than from");
     }
-    let every = table.get("every").and_then(|v| reader.duration("every", v, 1_000..=EVERY_MS_MAX));
+    let every = table.get("every").and_then(|value| period(reader, "every", value));
     let mut gates: Vec<Gate> =
         reader.list_of(table, "gates", GATE_DEFAULT, Gate::COUNT_MAX, |reader, value| {
             reader.parsed("gate", value, "a string such as \"errors < 1%\" or \"p99 < 300ms\"")
@@ -46,7 +49,7 @@ pub(super) fn read(
             reader.mismatch("approve", value, &expected)
         }
     });
-    Some(PolicyObject::from(Rollout {
+    let rollout = Rollout {
         service: service?,
         from: from?,
         to: to?,
@@ -55,7 +58,14 @@ pub(super) fn read(
         gates,
         approve,
         origin: reader.origin(&table.span),
-    }))
+    };
+    Some((rollout.into(), ProxyOptions { rollout_keys, ..ProxyOptions::DEFAULT }))
+}
+
+pub(in crate::policy) fn period(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<u64> {
+    reader.duration(key, value, 1_000..=PERIOD_MS_MAX)
 }
 
 fn steps(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Option<Vec<Percent>> {

@@ -1,4 +1,4 @@
-//! Tracks `[defaults]` and the rules for patterns, which the per-service index does not store.
+//! Tracks `[defaults]`, `[sameness_group]` and the rules for patterns, which the per-service index does not store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ impl MeshState {
         }
         self.services_forgotten = Some(self.revision);
         for name in self.policy.services.clone().keys() {
-            if changed.iter().any(|table| table.exports(name)) {
+            if changed.iter().any(|table| table.trust_users || table.exports(name)) {
                 self.mark_policy_modified(name);
             }
         }

@@ -10,8 +10,9 @@ use std::ops::Deref;
 
 use crate::name::{Datacenter, ServiceName, SiteName};
 use crate::policy::{
-    AcmeProvider, Defaults, ExtensionKind, Issuer, PatternRule, PeerPolicy, PolicyObject, Protocol,
-    ProxyOptions, Rule, ServiceOptions, ServicePolicy, Site, SiteMode, SiteOptions, UserSource,
+    AcmeProvider, Defaults, ExtensionKind, Issuer, PatternRule, PeerPolicy, PeerService,
+    PolicyObject, Protocol, ProxyOptions, Rule, SamenessGroup, ServiceOptions, ServicePolicy, Site,
+    SiteMode, SiteOptions, UserSource, may_be_implicit_import,
 };
 use crate::replicated::policy_index::{PolicyIndex, Position, is_found};
 use crate::state::{ClusterState, MeshState};
@@ -109,10 +110,25 @@ impl<'a> PolicyView<'a> {
     /// Returns the peers that `service` is exported to.
     pub(crate) fn exported_to(self, service: &ServiceName) -> BTreeSet<Datacenter> {
         let tables = self.tables::<PeerPolicy>(None).filter(|table| table.exports(service));
-        tables
-            .filter(|_| self.state.is_exportable(service))
-            .map(|table| table.name.clone())
-            .collect()
+        let named = tables.filter(|_| self.state.is_exportable(service)).map(|table| &table.name);
+        let members = self.group_sharing(service).into_iter().flat_map(|group| &group.members);
+        let is_other = |name: &&_| self.state.mesh.iter().all(|mesh| mesh.datacenter != **name);
+        named.chain(members.filter(is_other)).cloned().collect()
+    }
+
+    pub(crate) fn sameness_group(self) -> Option<&'a SamenessGroup> {
+        let found = self.shared::<SamenessGroup>(std::iter::once(None));
+        found.into_iter().find_map(|position| SamenessGroup::of(object_at(position)?))
+    }
+
+    /// Returns the group, if `service` is one of its services.
+    pub(crate) fn group_sharing(self, service: &ServiceName) -> Option<&'a SamenessGroup> {
+        self.sameness_group().filter(|it| it.shares(service) && self.state.is_exportable(service))
+    }
+
+    /// Returns the service of a member of the group that `name` stands for.
+    pub(crate) fn implicit_import(self, name: &ServiceName) -> Option<PeerService> {
+        may_be_implicit_import(name).then(|| self.sameness_group()?.import(name)).flatten()
     }
 
     /// Returns the further keys of `site`.

@@ -113,6 +113,17 @@ pub(super) fn check_growth(
     at_most("bytes in all secrets and API keys", total, store_max)
 }
 
+/// Checks `entry` after the logout of `subject`. Logouts leave a quarter of the room to operators.
+pub(super) fn check_logout(subject: &str, entry: &ServiceSecrets) -> Result<(), Rejected> {
+    at_most("bytes in the subject", subject.len(), SUBJECT_BYTES_MAX)?;
+    at_most("bytes in the users who logged out", revoked_bytes(entry), REVOKED_BYTES_MAX / 4 * 3)
+}
+
+/// Returns whether `entry` is within the limit after it has got the revocations of peers.
+pub(in crate::state) fn has_room_for_revocations(entry: &ServiceSecrets) -> bool {
+    revoked_bytes(entry) <= 4 * REVOKED_BYTES_MAX
+}
+
 fn revoked_bytes(entry: &ServiceSecrets) -> usize {
     entry.revoked_users.values().map(|users| 72 + 9 * users.len() + text_bytes(users.keys())).sum()
 }

@@ -17,17 +17,20 @@ const UNUSED_KEPT_MS: u64 = 7 * DAY_MS;
 /// How long an expired API key stays listed.
 const EXPIRED_KEY_KEPT_MS: u64 = 30 * DAY_MS;
 /// A revocation outlasts the longest session that any policy can have allowed.
-const REVOCATION_KEPT_MS: u64 = SiteLogin::SESSION_MS_MAX + DAY_MS;
+pub(in crate::state) const REVOCATION_KEPT_MS: u64 = SiteLogin::SESSION_MS_MAX + DAY_MS;
 
 impl ClusterState {
     /// Records which managed secrets the policy uses, and removes what has expired at `now`.
-    pub(super) fn clean_up_secrets(&mut self, now: UnixMillis) {
+    pub(in crate::state) fn clean_up_secrets(&mut self, now: UnixMillis) {
         if self.secrets().is_empty() {
             return;
         }
         let mut used: BTreeMap<ServiceName, BTreeSet<SecretId>> = BTreeMap::new();
         for site in self.sites() {
             used.entry(site.gateway.clone()).or_default().extend(managed_secrets(site));
+        }
+        for (gateway, id) in self.peer_login_secrets() {
+            used.entry(gateway.clone()).or_default().insert(id);
         }
         let store = self.secrets().clone();
         let mut changed_sites = BTreeSet::new();

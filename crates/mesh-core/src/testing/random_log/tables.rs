@@ -38,14 +38,18 @@ pub(super) fn any_change(rng: &mut TestRng, state: &ClusterState) -> Proposal {
     }
 }
 
-pub(super) fn any_table_change(rng: &mut TestRng) -> LogEntry {
+pub(super) fn any_table_change(rng: &mut TestRng, state: &ClusterState) -> LogEntry {
+    let has_ranges = state.supports(Feature::PortRanges) && rng.below(2) == 0;
     let (host, service) = (rng.pick(&HOSTS), rng.pick(&HOSTED));
     let upsert = vec![spec(service, service, &[("v", rng.pick(&["1", "2"]))])];
     let instances = SyncInstances1 { node: name(host), upsert, remove: Vec::new() };
     let attributes = InstanceAttributes {
         ports: (0..rng.byte(2)).map(|n| 9000 + u16::from(n)).collect(),
         egress_gateway: rng.byte(4) == 0,
+        container: has_ranges.then_some(crate::catalog::ContainerPlatform::Docker),
         member_ports: (0..rng.byte(3)).map(|n| 9100 + u16::from(n)).collect(),
+        port_ranges: has_ranges.then_some((9200, 9299)).into_iter().collect(),
+        member_port_ranges: has_ranges.then_some((9300, 9399)).into_iter().collect(),
         unix_socket: rng.below(4) == 0,
         consul: (rng.below(2) == 0).then(consul_service),
     };

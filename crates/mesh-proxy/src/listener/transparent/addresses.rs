@@ -2,6 +2,7 @@
 //! instances and not to services.
 
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
@@ -22,7 +23,23 @@ pub(crate) struct AddressIndex(ArcSwapOption<CachedAddresses>);
 struct CachedAddresses {
     /// Held so that no other config can be allocated at the same address.
     config: Weak<ActiveConfig>,
-    destinations: HashMap<SocketAddr, Destination>,
+    destinations: Destinations,
+}
+
+#[derive(Debug, Default)]
+struct Destinations {
+    exact: HashMap<SocketAddr, Destination>,
+    ranges: HashMap<IpAddr, Vec<(RangeInclusive<u16>, Destination)>>,
+}
+
+impl Destinations {
+    fn get(&self, address: SocketAddr) -> Option<Destination> {
+        self.exact.get(&address).cloned().or_else(|| {
+            let (port, mut ranges) = (address.port(), self.ranges.get(&address.ip())?.iter());
+            let (_, destination) = ranges.find(|(range, _)| range.contains(&port))?;
+            Some(Destination { port, ..destination.clone() })
+        })
+    }
 }
 
 impl AddressIndex {
@@ -33,10 +50,10 @@ impl AddressIndex {
         if let Some(cached) = &*self.0.load()
             && cached.config.as_ptr() == Arc::as_ptr(config)
         {
-            return cached.destinations.get(&address).cloned();
+            return cached.destinations.get(address);
         }
         let destinations = build_index(config);
-        let found = destinations.get(&address).cloned();
+        let found = destinations.get(address);
         self.0.store(Some(Arc::new(CachedAddresses {
             config: Arc::downgrade(config),
             destinations,
@@ -49,7 +66,7 @@ impl AddressIndex {
 /// services' virtual IPs, the addresses that instances listen on, and external services that policy
 /// specifies by IP address. If two instances share an address, a usable one wins, then the first by
 /// name.
-fn build_index(config: &ActiveConfig) -> HashMap<SocketAddr, Destination> {
+fn build_index(config: &ActiveConfig) -> Destinations {
     let (snapshot, mut found) = (&config.snapshot, HashMap::new());
     let mut add = |ip: IpAddr, port, destination: Destination| {
         found.entry(SocketAddr::new(ip.to_canonical(), port)).or_insert(destination);
@@ -63,11 +80,10 @@ fn build_index(config: &ActiveConfig) -> HashMap<SocketAddr, Destination> {
         };
         for dialed in virtual_ip::ports(endpoints, routes, config.options.of(service)) {
             let port = config.further_port(service, dialed);
-            add(ip.into(), dialed, Destination { service: service.clone(), instance: None, port });
+            add(ip.into(), dialed, Destination { port, ..service.clone().into() });
         }
     }
     for usable in [true, false] {
-        // An address in a peer may be another host's here.
         for (service, endpoints) in
             snapshot.endpoints.iter().filter(|(name, _)| !snapshot.is_import(name))
         {
@@ -88,7 +104,40 @@ fn build_index(config: &ActiveConfig) -> HashMap<SocketAddr, Destination> {
     for (service, routes) in &snapshot.routes {
         for host in routes.outside.iter().flat_map(|outside| ExternalHost::expand(&outside.hosts)) {
             if let Ok(ip) = host.name().parse() {
-                add(ip, host.port(), service.clone().into());
+                let address = Some(SocketAddr::new(ip, host.port()));
+                add(ip, host.port(), Destination { address, ..service.clone().into() });
+            }
+        }
+    }
+    // An address in a peer may be another host's here, so policy must vouch for it, and it comes last.
+    for (service, options) in config.options.by_service() {
+        let is_routed = options.import.is_some() && (options.clustered || options.is_counterpart);
+        let endpoints = snapshot.endpoints.get(service).filter(|_| is_routed);
+        for one in endpoints.into_iter().flat_map(|all| &all.endpoints) {
+            let ports = instance_ports(config, (service, &one.node, &one.instance), one.port);
+            ports.for_each(|(port, destination)| add(one.address.ip(), port, destination));
+        }
+    }
+    Destinations { exact: found, ranges: port_ranges(config) }
+}
+
+/// Returns the ranges of ports. An application announces such a port for one connection, so at its
+/// own address it always means that instance.
+fn port_ranges(config: &ActiveConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16>, Destination)>> {
+    let mut found = HashMap::<_, Vec<_>>::new();
+    for (service, options) in config.options.by_service() {
+        let Some(all) = config.snapshot.endpoints.get(service) else { continue };
+        for one in all.endpoints.iter().filter(|_| !options.instances.is_empty()) {
+            let Some(attributes) = options.attributes(&one.node, &one.instance) else { continue };
+            for range in attributes.ranges() {
+                let (node, instance) = (one.node.clone(), one.instance.clone());
+                let target = Arc::new(InstanceTarget { service: service.clone(), node, instance });
+                let name = all.address.map(|ip| (ip.into(), None));
+                let node = (!attributes.unix_socket).then(|| (one.address.ip(), Some(target)));
+                for (ip, instance) in name.into_iter().chain(node) {
+                    let destination = Destination { instance, ..service.clone().into() };
+                    found.entry(ip).or_default().push((range.clone(), destination));
+                }
             }
         }
     }
@@ -103,7 +152,8 @@ fn instance_ports<'a>(
 ) -> impl Iterator<Item = (u16, Destination)> + 'a {
     let options = config.options.of(service);
     let attributes = options.attributes(node, instance);
-    let further = attributes.into_iter().flat_map(|of| of.further_ports()).map(|port| (port, port));
+    let on_node = attributes.filter(|of| !of.unix_socket);
+    let further = on_node.into_iter().flat_map(|of| of.further_ports()).map(|port| (port, port));
     let main =
         attributes.is_none_or(|of| !of.unix_socket && !of.egress_gateway).then_some((main, 0));
     main.into_iter().chain(further).map(move |(dialed, port)| {
@@ -117,9 +167,9 @@ fn instance_ports<'a>(
         (
             dialed,
             Destination {
-                service: service.clone(),
                 instance: is_member.then(|| Arc::new(target())),
                 port,
+                ..service.clone().into()
             },
         )
     })

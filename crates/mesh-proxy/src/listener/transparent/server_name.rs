@@ -7,6 +7,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 use crate::listener::mtls::client_hello::{HELLO_READ_SIZE, HelloReader};
+use crate::upstream::external::begins_hello;
 
 const HANDSHAKE_RECORD: u8 = 22;
 /// How much of a request is searched for its `Host`.
@@ -35,9 +36,22 @@ impl NameReader {
         Self { hello: HelloReader::new(), opening: Opening::Unclear, sent: BytesMut::new() }
     }
 
+    /// Returns the host that the client has named.
+    pub(super) fn name(&self) -> Option<String> {
+        match &self.opening {
+            Opening::Complete(name) => name.clone(),
+            Opening::Unclear | Opening::Begun => None,
+        }
+    }
+
     /// Returns whether the client speaks TLS or HTTP, and has not named its host yet.
     pub(super) fn has_begun(&self) -> bool {
         self.opening == Opening::Begun
+    }
+
+    /// Returns whether the client has sent too little to tell TLS from a binary protocol.
+    pub(super) fn may_be_binary(&self) -> bool {
+        self.sent.first() == Some(&HANDSHAKE_RECORD) && begins_hello(&self.sent).is_none()
     }
 
     /// Reads until the client has named a host, or is known to name none. Cancel safe.
@@ -56,7 +70,10 @@ impl NameReader {
         self.sent.extend_from_slice(bytes);
         self.opening = match *self.sent {
             [HANDSHAKE_RECORD] | [HANDSHAKE_RECORD, 3, ..] => match self.hello.feed(bytes) {
-                Ok(None) => Opening::Begun,
+                Ok(None) => match begins_hello(&self.sent) {
+                    Some(true) | None => Opening::Begun,
+                    Some(false) => Opening::Complete(None),
+                },
                 Ok(Some(hello)) => {
                     Opening::Complete(hello.client_hello().server_name().map(str::to_owned))
                 }

@@ -1,10 +1,14 @@
 //! Counts one attempt for the gates of a rollout, and for the comparison of its outcomes.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use mesh_core::flow::Latency;
+use mesh_core::name::{InstanceId, NodeName};
+use mesh_core::policy::RolloutOptions;
+use mesh_core::resource::Endpoint;
 use mesh_core::rollout::{
     AttemptOutcome, ClientShares, Comparison, Counts, RunOutcomes, SubsetOutcomes,
 };
@@ -17,6 +21,8 @@ const HANGING_MS: u64 = 10_000;
 const EARLY_CLOSE: Duration = Duration::from_secs(1);
 /// The reset of an older stream says more about its caller than about the release.
 const RESET_WITHIN: Duration = Duration::from_secs(60);
+/// The most instances of a canary that get time to warm up.
+const INSTANCES_MAX: usize = 4_096;
 
 /// The side that one request was sent to.
 #[derive(Debug)]
@@ -24,6 +30,7 @@ pub(crate) struct GateProbe {
     pub(super) counter: Arc<GateCounter>,
     pub(super) is_canary: bool,
     pub(super) session: Option<u64>,
+    pub(super) keys: RolloutOptions,
 }
 
 /// The outcomes of one run that have not been reported.
@@ -34,6 +41,16 @@ pub(super) struct Outcomes {
     waiting: BTreeMap<u64, (u64, bool, Option<u64>)>,
     last_number: u64,
     clients: ClientShares,
+    /// The same for whole exchanges, by their time, in classes of about a factor of three.
+    exchange_clients: [ClientShares; Latency::BUCKETS / 3],
+    instances: BTreeMap<(NodeName, InstanceId), Arc<InstanceUse>>,
+}
+
+/// How much this host has used an instance of the canary.
+#[derive(Debug)]
+struct InstanceUse {
+    first_at: u64,
+    exchanges: AtomicU64,
 }
 
 impl Outcomes {
@@ -76,10 +93,15 @@ pub(crate) struct GateAttempt {
     /// Whether it counts if it is bad for a gate. That is decided once.
     is_admitted: OnceLock<bool>,
     has_outcome: AtomicBool,
+    instance: Option<Arc<InstanceUse>>,
+    /// Whether the time of its current exchange is not judged.
+    is_warming_up: AtomicBool,
+    /// The time that the gates have counted, in nanoseconds, or `u64::MAX` if none.
+    counted_ns: AtomicU64,
 }
 
 impl GateAttempt {
-    pub(crate) fn begin(probe: &Arc<GateProbe>) -> Box<Self> {
+    pub(crate) fn begin(probe: &Arc<GateProbe>, endpoint: &Endpoint) -> Arc<Self> {
         let (now, mut sums) = (probe.counter.now(), probe.counter.lock());
         let outcomes = &mut sums.outcomes;
         outcomes.last_number += 1;
@@ -87,19 +109,67 @@ impl GateAttempt {
         outcomes.waiting.insert(outcomes.last_number, (now, probe.is_canary, probe.session));
         if let Some(session) = probe.session.filter(|_| probe.is_canary) {
             outcomes.clients.note(session);
+            outcomes.exchange_clients.iter_mut().for_each(|clients| clients.note(session));
         }
+        let instance = (probe.is_canary && outcomes.instances.len() < INSTANCES_MAX).then(|| {
+            let entry =
+                outcomes.instances.entry((endpoint.node.clone(), endpoint.instance.clone()));
+            Arc::clone(entry.or_insert_with(|| {
+                Arc::new(InstanceUse { first_at: now, exchanges: AtomicU64::new(0) })
+            }))
+        });
         let (probe, number) = (Arc::clone(probe), outcomes.last_number);
-        Box::new(Self {
+        let attempt = Self {
             probe,
             number,
             is_admitted: OnceLock::new(),
             has_outcome: AtomicBool::new(false),
-        })
+            instance,
+            is_warming_up: AtomicBool::new(false),
+            counted_ns: AtomicU64::new(u64::MAX),
+        };
+        attempt.begin_exchange();
+        Arc::new(attempt)
+    }
+
+    /// Notes a request, or a further turn of a TCP connection.
+    pub(crate) fn begin_exchange(&self) {
+        let Some(InstanceUse { first_at, exchanges }) = self.instance.as_deref() else { return };
+        let age_ms = self.probe.counter.now().saturating_sub(*first_at);
+        let is_warming_up =
+            self.probe.keys.is_warming_up(age_ms, exchanges.fetch_add(1, Ordering::Relaxed));
+        self.is_warming_up.store(is_warming_up, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_warming_up(&self) -> bool {
+        self.is_warming_up.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether an exchange is compared. It is not if one session has most of those like it.
+    pub(crate) fn admits(&self, outcome: Option<AttemptOutcome>, time_us: Option<u64>) -> bool {
+        let GateProbe { counter, is_canary: true, session: session @ Some(_), .. } = &*self.probe
+        else {
+            return true;
+        };
+        let class = time_us.map_or(0, Latency::bucket) / 3;
+        counter.lock().outcomes.exchange_clients[class].admit(outcome, *session, counter.now())
+    }
+
+    /// Counts a response for the gates that only its body has made it too slow for.
+    pub(crate) fn count_body(&self, took: Duration) {
+        let head_ns = self.counted_ns.load(Ordering::Relaxed);
+        let whole_ns = head_ns.saturating_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+        let [head, whole] = [head_ns, whole_ns].map(|ns| self.counts(ns, false).bad);
+        if head != whole {
+            let bad = std::array::from_fn(|gate| whole[gate].saturating_sub(head[gate]));
+            self.add(Counts { bad, ..Counts::default() });
+        }
     }
 
     /// Counts an attempt whose response started, or that failed, after `took_ns`.
     pub(crate) fn count(&self, took_ns: u64, has_failed: bool) {
         self.stop_waiting();
+        self.counted_ns.store(took_ns, Ordering::Relaxed);
         self.add(self.counts(took_ns, has_failed));
     }
 
@@ -139,14 +209,14 @@ impl GateAttempt {
 
     /// Counts `outcome`, unless the attempt has one.
     pub(crate) fn count_outcome(&self, outcome: (AttemptOutcome, u8)) {
-        let GateProbe { counter, is_canary, session } = &*self.probe;
+        let GateProbe { counter, is_canary, session, .. } = &*self.probe;
         if !self.has_outcome.swap(true, Ordering::Relaxed) {
             counter.lock().outcomes.record(outcome, (*is_canary, *session), counter.now());
         }
     }
 
     fn is_admitted(&self) -> bool {
-        let GateProbe { counter, is_canary, session } = &*self.probe;
+        let GateProbe { counter, is_canary, session, .. } = &*self.probe;
         !is_canary
             || *self.is_admitted.get_or_init(|| {
                 counter.lock().outcomes.clients.admit(None, *session, counter.now())
@@ -158,7 +228,12 @@ impl GateAttempt {
     }
 
     fn counts(&self, took_ns: u64, has_failed: bool) -> Counts {
-        Counts::of_attempt(&self.probe.counter.gates.gates, took_ns / 1000, has_failed)
+        let latency_us = took_ns / 1000;
+        let judged_us = if self.is_warming_up() { 0 } else { latency_us };
+        Counts {
+            latency_us,
+            ..Counts::of_attempt(&self.probe.counter.gates.gates, judged_us, has_failed)
+        }
     }
 
     fn add(&self, counts: Counts) {

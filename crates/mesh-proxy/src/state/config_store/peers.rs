@@ -18,20 +18,34 @@ impl ActiveConfig {
 }
 
 impl ConfigStore {
-    /// Returns the further names that the subscribed services need: their standbys, and the trust of
-    /// the peers that they are imported from or exported to.
+    /// Returns the further names that the subscribed services need: their standbys, their members in
+    /// peers, and the trust of the peers that they are imported from or exported to.
     pub fn peer_dependencies(
         &self, is_subscribed: impl Fn(&ServiceName) -> bool,
     ) -> BTreeSet<ServiceName> {
         let (config, mut needed) = (self.load_active(), BTreeSet::new());
         for (_, options) in config.options.by_service().filter(|(name, _)| is_subscribed(name)) {
-            let standbys = options.standbys();
-            let all = standbys.iter().map(|name| config.options.of(name)).chain([options]);
+            let others = options.standbys().iter().chain(&options.remote_members);
+            let all = others.clone().map(|name| config.options.of(name)).chain([options]);
             let imported = all.filter_map(|one| Some(&one.import.as_ref()?.peer));
             needed.extend(imported.chain(&options.exported_to).filter_map(trust_service));
-            needed.extend(standbys.iter().cloned());
+            needed.extend(others.cloned());
         }
         needed
+    }
+
+    /// Returns `service` and its standbys in the order in which a client without an identity should try
+    /// them. Those that this host's probes find down come last.
+    pub fn failover_order(&self, service: &ServiceName) -> Vec<ServiceName> {
+        self.read_options(|all| {
+            let options = all.of(service);
+            if options.failover.is_none() {
+                return vec![service.clone()];
+            }
+            let mut order = self.failover.order(service, options.standbys(), 0.0);
+            order.retain(|to| !options.failover_bars.iter().any(|bar| bar.takes_away(to)));
+            order
+        })
     }
 
     /// Returns, for each declared upstream, a service on this host that declares it.

@@ -127,12 +127,15 @@ async fn thousand_messages_are_echoed_intact() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_streams_stay_intact_under_any_chunking() {
     let (world, _apps) = Apps::start_with_world().await;
-    let mut callers = JoinSet::new();
+    let (mut upgraded, mut callers) = (Vec::new(), JoinSet::new());
     for seed in 0..12 {
         // Most of the connections share one link.
         let port = remote_and_local_ports(&world)[usize::from(seed % 3 == 2)];
+        upgraded.push((seed, Caller::upgraded(port, "/echo").await));
+    }
+    // Streams that are busy already could delay an upgrade beyond its timeout.
+    for (seed, caller) in upgraded {
         callers.spawn(async move {
-            let caller = Caller::upgraded(port, "/echo").await;
             let (mut read, mut write) = caller.0.into_split();
             let sent = TestRng(seed).bytes(1 << 20);
             let sending = sent.clone();

@@ -12,6 +12,7 @@ use mesh_traffic::retry::Outcome;
 use prometheus_client::metrics::counter::Counter;
 
 use super::counters::AttemptCounters;
+use crate::exchanges::RequestTimer;
 use crate::http::grpc;
 use crate::state::canaries::{GateAttempt, GateProbe};
 use crate::upstream::resilience::{Permit, ResponseObserver};
@@ -160,7 +161,9 @@ pub(crate) struct InFlight {
     /// Observes the rest of the response, if policy tracks endpoint health.
     observer: Option<ResponseObserver>,
     /// Counts the attempt for the gates of a rollout.
-    gate: Option<Box<GateAttempt>>,
+    gate: Option<Arc<GateAttempt>>,
+    /// Times a request until its response ends.
+    timer: Option<RequestTimer>,
 }
 
 impl InFlight {
@@ -177,6 +180,7 @@ impl InFlight {
             permit: None,
             observer: None,
             gate: None,
+            timer: None,
         }
     }
 
@@ -185,16 +189,32 @@ impl InFlight {
         self.permit = Some(permit);
     }
 
-    /// Makes the attempt count for the gates of a rollout, if there is one.
-    pub(crate) fn set_gate_probe(&mut self, probe: Option<&Arc<GateProbe>>) {
-        if let Some(probe) = probe {
-            self.gate = Some(GateAttempt::begin(probe));
-        }
+    /// Makes the attempt on `endpoint` count for a rollout, if there is one, and returns what counts it.
+    pub(crate) fn set_gate_probe(
+        &mut self, probe: Option<&Arc<GateProbe>>, endpoint: &mesh_core::resource::Endpoint,
+    ) -> Option<Arc<GateAttempt>> {
+        self.gate = Some(GateAttempt::begin(probe?, endpoint));
+        self.gate.clone()
     }
 
     /// Returns what counts the attempt for a rollout, if there is one.
     pub(crate) fn gate(&self) -> Option<&GateAttempt> {
         self.gate.as_deref()
+    }
+
+    /// Makes `timer` follow the rest of the response.
+    pub(crate) fn time_body(&mut self, timer: Option<RequestTimer>) {
+        self.timer = timer;
+    }
+
+    /// Records that the response has ended, or was cut through no fault of the endpoint.
+    pub(crate) fn record_end(&mut self) {
+        self.timer.take().into_iter().for_each(RequestTimer::finish);
+    }
+
+    fn record_outcome(&mut self, outcome: Option<(AttemptOutcome, u8)>) {
+        self.gate.iter().zip(outcome).for_each(|(gate, outcome)| gate.count_outcome(outcome));
+        self.timer.iter_mut().for_each(|timer| timer.set_outcome(outcome));
     }
 
     /// Sets the observer for the rest of the response.
@@ -204,16 +224,19 @@ impl InFlight {
 
     /// Observes a part of the response. A gRPC call whose status was still pending is classified by
     /// the first part, and the status in its trailers may count against the endpoint.
-    pub(crate) fn observe_part(&mut self, part: &Part) {
+    pub(crate) fn observe_part(&mut self, part: &Part, is_end: bool) {
         let outcome = match part {
-            Part::Data(_) => None,
+            Part::Data(data) => {
+                self.timer.iter_mut().for_each(|timer| timer.observe_data(data.len(), is_end));
+                None
+            }
             Part::Trailers(fields) => grpc::outcome_in(fields),
         };
         if let Some(permit) = &mut self.permit {
             permit.record_outcome(outcome.unwrap_or(Outcome::Answered(200, None)));
         }
-        if let (Some(gate), Some(Outcome::Answered(status, grpc))) = (&self.gate, outcome) {
-            gate.count_response(status, grpc);
+        if let Some(Outcome::Answered(status, grpc)) = outcome {
+            self.record_outcome(AttemptOutcome::of_response(status, grpc));
         }
         let failed = outcome.filter(|outcome| !outcome.is_good());
         if failed.is_some() {
@@ -223,11 +246,14 @@ impl InFlight {
         if let Some(observer) = &mut self.observer {
             observer.observe(failed);
         }
+        if is_end {
+            self.record_end();
+        }
     }
 
     /// Records that policy ended the response, which counts neither for nor against the endpoint.
     pub(crate) fn record_timeout(&mut self) {
-        self.gate.iter().for_each(|gate| gate.count_outcome((AttemptOutcome::NoResponse, 0)));
+        self.record_outcome(Some((AttemptOutcome::NoResponse, 0)));
         if let Some(observer) = self.observer.take() {
             observer.discard();
         }
@@ -236,7 +262,7 @@ impl InFlight {
     /// Records that the response was aborted after it started, which is as bad as no response.
     pub(crate) fn record_aborted(&mut self) {
         self.load.aborted_responses.inc();
-        self.gate.iter().for_each(|gate| gate.count_outcome((AttemptOutcome::Reset, 0)));
+        self.record_outcome(Some((AttemptOutcome::Reset, 0)));
         self.count_failed();
         self.observe(FAILURE_NS);
         if let Some(permit) = &mut self.permit {

@@ -16,6 +16,9 @@ use super::resolver::{RESOLVE_INTERVAL, RESOLVE_RETRY_DELAY, RESOLVE_TIMEOUT, lo
 const NAMES_MAX: usize = 8_192;
 /// How long an unused name stays cached, for the time when the resolver fails.
 const UNUSED_MAX: Duration = Duration::from_secs(600);
+/// Clients cache addresses, so a name's last ones are remembered this long.
+const FORMER_FOR: Duration = Duration::from_secs(3_600);
+const FORMER_MAX: usize = 64;
 
 /// State kind: *ephemeral*.
 #[derive(Debug, Default)]
@@ -31,6 +34,10 @@ struct Entry {
 #[derive(Clone, Debug, Default)]
 struct Resolved {
     addresses: Vec<SocketAddr>,
+    /// The addresses that it no longer has, and since when, oldest first.
+    former: Vec<(SocketAddr, Instant)>,
+    /// Whether an address has come back, as when each answer lists only some of them.
+    rotates: bool,
     /// Why the latest lookup failed.
     error: String,
     is_timed_out: bool,
@@ -87,9 +94,20 @@ impl NameCache {
             }
         }
         match self.addresses(host).await {
-            Ok(addresses) => Some(addresses.contains(&address)),
+            Ok(addresses) => {
+                let rotates = || entry().is_some_and(|entry| lock(&entry.state).rotates);
+                Some(addresses.contains(&address) || rotates() && self.had_address(host, address))
+            }
             Err(_) => entry().is_none_or(|entry| !lock(&entry.state).is_timed_out).then_some(false),
         }
+    }
+
+    /// Returns whether `host` has lost `address` recently.
+    pub(crate) fn had_address(&self, host: &HostPattern, address: SocketAddr) -> bool {
+        let is_it = |(former, since): &(SocketAddr, Instant)| {
+            *former == address && since.elapsed() < FORMER_FOR
+        };
+        lock(&self.0).get(host).is_some_and(|entry| lock(&entry.state).former.iter().any(is_it))
     }
 
     /// Returns whether the latest attempt to connect to `host` failed.
@@ -124,7 +142,16 @@ impl Resolved {
         self.is_timed_out =
             found.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
         match found {
-            Ok(addresses) => (self.addresses, self.is_failing) = (addresses, false),
+            Ok(addresses) => {
+                self.former.retain(|(_, since)| since.elapsed() < FORMER_FOR);
+                let has_returned = |(former, _): &(SocketAddr, Instant)| addresses.contains(former);
+                self.rotates =
+                    self.rotates && !self.former.is_empty() || self.former.iter().any(has_returned);
+                self.former.extend(self.addresses.iter().map(|address| (*address, Instant::now())));
+                self.former.retain(|former| !has_returned(former));
+                self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
+                (self.addresses, self.is_failing) = (addresses, false);
+            }
             Err(error) => self.error = error.to_string(),
         }
     }

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 
 use super::lifetime::{LinkLifetime, LinkStage};
 use super::metrics::{OpenReason, RetireReason};
+use super::reachability::ConnectStage;
 use super::slots::{LinkPool, LinkSlot, PooledLink};
 use super::{
     LinkCredentials, LinkKey, LinkSession, LocalCertificate, WorkerLinks, configure_link_socket,
@@ -46,8 +47,10 @@ impl WorkerLinks {
             RequestError::Connect(format!("{}: {error}", key.address))
         };
         let pool = &self.pool;
-        let permit =
-            pool.acquire_permit().await.ok_or_else(|| failed("too many links".to_owned()))?;
+        let permit = pool
+            .acquire_permit(&key.source)
+            .await
+            .ok_or_else(|| failed("too many links".to_owned()))?;
         let now = mesh_net::clock::now();
         let (snapshot, trust) = (self.config.load(), self.identities.trust());
         let expected = match snapshot.host.owns(&key.destination) {
@@ -71,12 +74,16 @@ impl WorkerLinks {
         let config =
             tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
                 .map_err(|error| failed(error.to_string()))?;
-        pool.suspects.insert(key);
+        pool.suspects.insert(key, ConnectStage::Tcp);
         let mut tcp =
             TcpStream::connect(key.address).await.map_err(|error| failed(error.to_string()))?;
         configure_link_socket(&tcp).map_err(|error| failed(error.to_string()))?;
+        pool.suspects.insert(key, ConnectStage::Handshake);
         let handshake = mesh_link::tls::connect(&mut tcp, config, sni).await;
-        let handshake = handshake.map_err(|error| failed(tls::describe(&error)))?;
+        let handshake = handshake.map_err(|error| match error.kind() {
+            std::io::ErrorKind::TimedOut => pool.suspects.timed_out(key),
+            _ => failed(tls::describe(&error)),
+        })?;
         pool.suspects.remove(key);
         let peer = tls::peer_identity(handshake.chain.as_deref())
             .map_err(|error| failed(error.to_string()))?

@@ -18,6 +18,7 @@ use super::WorkerLinks;
 use super::renewal::LinkCredentials;
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
+use crate::state::shares;
 
 /// How long a link that is cut may take to tell its peer why.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,6 +46,11 @@ impl WorkerLinks {
         let LinkSession { driver, credentials, src, dst } = &mut *session;
         self.survive_outages(driver, dst.clone());
         let (control, trust) = (driver.control(), self.identities.trust());
+        let reader = match credentials.role {
+            Role::Client => (shares::Role::Caller, src.as_str()),
+            Role::Server => (shares::Role::Callee, dst.as_str()),
+        };
+        close.set_link(reader, control.clone());
         let ended = tokio::select! {
             ended = &mut *driver => Ok(ended),
             () = close.closed() => Err(close.cut()),

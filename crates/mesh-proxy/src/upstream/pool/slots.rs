@@ -45,6 +45,8 @@ pub(crate) struct LinkPool {
     tables: Box<[SlotTable]>,
     /// One permit for each link that may be open.
     permits: Arc<Semaphore>,
+    /// For callers that have few links, while those of others fill the pool.
+    reserve: Arc<Semaphore>,
     max: usize,
     /// The number of requests waiting for a permit.
     waiting: AtomicUsize,
@@ -138,6 +140,7 @@ impl LinkPool {
         Arc::new(Self {
             tables: (0..workers.max(1)).map(|_| SlotTable::default()).collect(),
             permits: Arc::new(Semaphore::new(max)),
+            reserve: Arc::new(Semaphore::new(max / 8)),
             max,
             waiting: AtomicUsize::new(0),
             eviction: Mutex::default(),
@@ -178,9 +181,9 @@ impl LinkPool {
         best
     }
 
-    /// Acquires a permit for one more link, evicting idle links if necessary. Waits if all links
+    /// Acquires a permit for one more link of `source`, evicting idle links if necessary. Waits if all links
     /// are busy, so the caller must apply a timeout. Cancel safe.
-    pub(super) async fn acquire_permit(&self) -> Option<LinkPermit> {
+    pub(super) async fn acquire_permit(&self, source: &SpiffeId) -> Option<LinkPermit> {
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
             return Some(Arc::new(permit));
         }
@@ -193,7 +196,22 @@ impl LinkPool {
             if let Ok(permit) = timeout(POOL_SLOT_POLL_INTERVAL, acquiring.as_mut()).await {
                 return permit.ok().map(Arc::new);
             }
+            if let Ok(permit) = Arc::clone(&self.reserve).try_acquire_owned()
+                && self.links_of(source) < self.max / 16
+            {
+                return Some(Arc::new(permit));
+            }
         }
+    }
+
+    fn links_of(&self, source: &SpiffeId) -> usize {
+        let mut count = 0;
+        for table in &self.tables {
+            let table = lock(table);
+            let own = table.iter().filter(|(key, _)| key.source == *source);
+            count += own.map(|(_, slot)| slot.state().links.len()).sum::<usize>();
+        }
+        count
     }
 
     /// Retires idle links if more requests are waiting than permits are about to be released. It

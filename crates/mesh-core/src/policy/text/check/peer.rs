@@ -3,14 +3,14 @@
 use super::Checker;
 use crate::name::ServiceName;
 use crate::policy::text::option_keys;
-use crate::policy::{Origin, ServiceOptions};
+use crate::policy::{Origin, PolicyObject, SamenessGroup, ServiceOptions};
 
 /// The keys that only the hosts of a service act on.
 const KEYS_OF_HOSTS: [&str; 7] = [
+    "host_connection_limit",
     "users",
     "authorize",
     "claim_headers",
-    "clustered",
     "preserve_source_address",
     "on_unhealthy",
     "proxy_protocol",
@@ -51,6 +51,20 @@ impl Checker<'_> {
                 import.peer
             );
             self.error(file, origin.line, message);
+        }
+    }
+
+    /// Rejects `object` if it is about a name that `group` uses for the service of a member.
+    pub(super) fn not_of_member(
+        &mut self, file: usize, object: &PolicyObject, group: &SamenessGroup,
+    ) {
+        if let Some(import) = group.import(object.service()).filter(|_| !object.is_companion()) {
+            let message = format!(
+                "{} has a name that stands for {import} of [sameness_group] ({}): rename the service",
+                object.id(),
+                group.origin
+            );
+            self.error(file, object.origin().line, message);
         }
     }
 

@@ -18,6 +18,8 @@ fn key(at: u8) -> LinkKey {
     }
 }
 
+static SOURCE: std::sync::LazyLock<SpiffeId> = std::sync::LazyLock::new(|| key(0).source);
+
 /// A pool of links over in-memory pipes, whose drivers hold permits as real ones do.
 struct PoolFixture {
     host: Arc<LinkPool>,
@@ -32,8 +34,10 @@ impl PoolFixture {
     }
 
     async fn add_link(&mut self, worker: usize, at: u8) -> (Arc<LinkSlot>, Arc<PooledLink>) {
-        let place =
-            timeout(Duration::from_secs(5), self.host.acquire_permit()).await.unwrap().unwrap();
+        let place = timeout(Duration::from_secs(5), self.host.acquire_permit(&SOURCE))
+            .await
+            .unwrap()
+            .unwrap();
         let (near, far): (DuplexStream, DuplexStream) = tokio::io::duplex(1 << 16);
         let (client, driver) = mesh_link::client(BufReader::new(near), Config::default());
         let (server, other) = mesh_link::server(BufReader::new(far), Config::default());
@@ -79,7 +83,7 @@ async fn pool_of_busy_links_blocks_until_one_is_idle() {
     let mut world = PoolFixture::new(1, 2);
     let (one, two) = (world.add_link(0, 0).await, world.add_link(0, 1).await);
     let busy = [open_stream(&one.1), open_stream(&two.1)];
-    let full = timeout(Duration::from_millis(50), world.host.acquire_permit()).await;
+    let full = timeout(Duration::from_millis(50), world.host.acquire_permit(&SOURCE)).await;
     assert!(full.is_err(), "no third permit");
     assert!(one.1.link.is_open() && two.1.link.is_open());
     drop(busy);
@@ -94,10 +98,10 @@ async fn concurrent_cold_keys_evict_only_what_they_need() {
         links.push(world.add_link(0, at).await.1);
     }
     let open = || links.iter().filter(|kept| kept.link.is_open()).count();
-    let asking = join_all((0..16).map(|_| world.host.acquire_permit()));
+    let asking = join_all((0..16).map(|_| world.host.acquire_permit(&SOURCE)));
     let places = timeout(Duration::from_secs(5), asking).await.unwrap();
     assert_eq!((places.iter().flatten().count(), open()), (16, 48));
-    let more = timeout(Duration::from_secs(5), world.host.acquire_permit()).await.unwrap();
+    let more = timeout(Duration::from_secs(5), world.host.acquire_permit(&SOURCE)).await.unwrap();
     assert!(more.is_some(), "links that have already closed are not waited for");
     assert_eq!(open(), 44, "a sixteenth of all at once");
 }
@@ -112,7 +116,7 @@ async fn waiting_request_evicts_link_that_becomes_idle() {
         drop(busy);
     };
     let (place, ()) =
-        tokio::join!(timeout(Duration::from_secs(5), world.host.acquire_permit()), rests);
+        tokio::join!(timeout(Duration::from_secs(5), world.host.acquire_permit(&SOURCE)), rests);
     assert!(place.is_ok_and(|place| place.is_some()), "both links are idle");
     assert_eq!([one, two].iter().filter(|kept| kept.link.is_open()).count(), 1);
 }

@@ -1,42 +1,52 @@
-//! Loads the operator's certificate for the `[ui]` listener, and reloads it when its files change.
+//! Loads an operator's certificate for clients outside the mesh, and reloads it when its files change.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_net::log_throttle::LogThrottle;
-use mesh_net::tls::{describe, provider};
-use mesh_net::{files, hash};
 use rustls::ServerConfig;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
-use crate::http_limits::{H2, HTTP1};
+use super::{describe, provider};
+use crate::log_throttle::LogThrottle;
+use crate::{files, hash};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const RELOAD_EVERY: Duration = Duration::from_secs(2);
 
 /// The PEM files of a certificate chain and its key.
-#[derive(Clone)]
-pub(super) struct CertificateFiles {
-    pub(super) chain: PathBuf,
-    pub(super) key: PathBuf,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateFiles {
+    chain: PathBuf,
+    key: PathBuf,
+    alpn: &'static [&'static [u8]],
 }
 
 /// A certificate that is ready for handshakes.
-pub(super) struct LoadedCertificate {
-    pub(super) acceptor: TlsAcceptor,
+#[non_exhaustive]
+pub struct LoadedCertificate {
+    /// Performs them.
+    pub acceptor: TlsAcceptor,
     /// The SHA-256 of the chain's file.
-    pub(super) digest: [u8; 32],
+    pub digest: [u8; 32],
 }
 
 impl CertificateFiles {
-    /// Reads both files. The error names the file and the cause.
-    pub(super) async fn load(&self) -> Result<LoadedCertificate, String> {
+    /// Describes the certificate of a server that offers the protocols `alpn`.
+    pub fn new(chain: PathBuf, key: PathBuf, alpn: &'static [&'static [u8]]) -> Self {
+        Self { chain, key, alpn }
+    }
+
+    /// Reads both files.
+    ///
+    /// # Errors
+    /// Names the file and the cause.
+    pub async fn load(&self) -> Result<LoadedCertificate, String> {
         let files = self.clone();
         let loaded = tokio::task::spawn_blocking(move || files.load_blocking()).await;
         loaded.map_err(|error| describe(&error))?
@@ -44,7 +54,7 @@ impl CertificateFiles {
 
     /// Publishes the certificate whenever it differs from the one with `digest`. Files that are
     /// invalid, as they are between the two writes of a renewal, leave the current one in use.
-    pub(super) async fn watch(
+    pub async fn watch(
         &self, mut digest: [u8; 32], current: watch::Sender<TlsAcceptor>,
     ) -> Infallible {
         let failures = LogThrottle::per_minute(1);
@@ -55,11 +65,11 @@ impl CertificateFiles {
                 Ok(loaded) => {
                     digest = loaded.digest;
                     current.send_replace(loaded.acceptor);
-                    tracing::info!("reloaded the dashboard's certificate");
+                    tracing::info!(file = %self.chain.display(), "reloaded a certificate");
                 }
                 Err(error) => {
                     if failures.allow().is_some() {
-                        tracing::warn!(%error, "the dashboard keeps its previous certificate");
+                        tracing::warn!(%error, "keeping the previous certificate");
                     }
                 }
             }
@@ -81,7 +91,7 @@ impl CertificateFiles {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| format!("{key_path} is not a usable key for {chain_path}: {error}"))?;
-        config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
+        config.alpn_protocols = self.alpn.iter().map(|name| name.to_vec()).collect();
         let acceptor = TlsAcceptor::from(Arc::new(config));
         Ok(LoadedCertificate { acceptor, digest: hash::sha256(&chain_pem) })
     }

@@ -1,0 +1,161 @@
+//! Does things inside the network namespace of a container.
+
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_net::listeners::Listeners;
+use mesh_proxy::container_sockets::SocketPurpose;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::containers::rules::{ListenerPorts, mark};
+
+const NFT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The kernel picks a port at random, and rarely one that the application has declared.
+const BIND_ATTEMPTS: usize = 64;
+
+/// An open network namespace. It lives for as long as this does.
+#[derive(Clone, Debug)]
+pub(super) struct Network {
+    file: Arc<File>,
+    host: Arc<File>,
+    pub(super) inode: u64,
+}
+
+/// The agent's sockets in a container.
+#[derive(Debug)]
+pub(super) struct ContainerSockets {
+    pub(super) ports: Vec<ListenerPorts>,
+    /// A TCP listener and a UDP socket for each of `ports`.
+    pub(super) fds: Vec<OwnedFd>,
+}
+
+/// Returns the number of the namespace at `path`, if that still exists.
+pub(super) fn inode_at(path: &Path) -> Option<u64> {
+    std::fs::metadata(path).ok().map(|found| found.ino())
+}
+
+impl Network {
+    pub(super) fn of_host() -> io::Result<Self> {
+        let host = Arc::new(File::open("/proc/self/ns/net")?);
+        Ok(Self { inode: host.metadata()?.ino(), file: host.clone(), host })
+    }
+
+    /// Opens another namespace.
+    pub(super) fn open(&self, path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        Ok(Self { inode: file.metadata()?.ino(), file: Arc::new(file), host: self.host.clone() })
+    }
+
+    /// Runs `work` inside. It aborts if it cannot return, because all else would go to the container.
+    fn inside<T>(&self, work: impl FnOnce() -> io::Result<T>) -> Result<T, String> {
+        let enter =
+            |file: &File| move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network));
+        enter(&self.file).map_err(|error| format!("cannot enter its network: {error}"))?;
+        let result = work();
+        enter(&self.host).unwrap_or_else(|_| std::process::abort());
+        result.map_err(|error| error.to_string())
+    }
+
+    /// Returns a new TCP socket, and the container's own address.
+    pub(super) fn socket(&self, purpose: SocketPurpose) -> Result<(OwnedFd, Ipv4Addr), String> {
+        self.inside(|| {
+            let is_ipv6 = purpose == SocketPurpose::Outside6;
+            let family = if is_ipv6 { AddressFamily::INET6 } else { AddressFamily::INET };
+            let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+            let socket = socket_with(family, SocketType::STREAM, flags, None)?;
+            socket2::SockRef::from(&socket).set_mark(mark(purpose))?;
+            Ok((socket, own_address().unwrap_or(Ipv4Addr::LOCALHOST)))
+        })
+    }
+
+    /// Opens the agent's sockets on loopback, at ports that are not `is_taken`.
+    pub(super) fn listen(
+        &self, is_taken: impl Fn(u16) -> bool,
+    ) -> Result<ContainerSockets, String> {
+        let bind = |ip: IpAddr| -> io::Result<(ListenerPorts, [OwnedFd; 2])> {
+            for _ in 0..BIND_ATTEMPTS {
+                let (sockets, address) = (Listeners::default(), SocketAddr::new(ip, 0));
+                let tcp: TcpListener = sockets.tcp(address)?.try_clone()?;
+                let udp: UdpSocket = sockets.udp(address)?.try_clone()?;
+                let ports = ListenerPorts {
+                    ip,
+                    tcp: tcp.local_addr()?.port(),
+                    dns: udp.local_addr()?.port(),
+                };
+                if !is_taken(ports.tcp) && !is_taken(ports.dns) {
+                    return Ok((ports, [tcp.into(), udp.into()]));
+                }
+            }
+            Err(io::ErrorKind::AddrInUse.into())
+        };
+        let bound = self.inside(|| {
+            // Many containers have no IPv6.
+            let both =
+                [Some(bind(Ipv4Addr::LOCALHOST.into())?), bind(Ipv6Addr::LOCALHOST.into()).ok()];
+            let (ports, fds): (_, Vec<_>) = both.into_iter().flatten().unzip();
+            Ok(ContainerSockets { ports, fds: fds.into_iter().flatten().collect() })
+        });
+        bound.map_err(|error| format!("cannot listen on its loopback address: {error}"))
+    }
+
+    /// Runs the nftables `script` inside.
+    pub(super) async fn load(&self, script: &str) -> Result<(), String> {
+        let mut command = Command::new("nft");
+        command
+            .args(["-f", "-"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let child = self.inside(|| command.kill_on_drop(true).spawn());
+        let mut child =
+            child.map_err(|error| format!("cannot run nft: {error}; install nftables"))?;
+        let running = async {
+            if let Some(mut input) = child.stdin.take() {
+                // If it exits before it has read everything, its status tells why.
+                let _written = input.write_all(script.as_bytes()).await;
+            }
+            child.wait_with_output().await
+        };
+        let output =
+            timeout(NFT_TIMEOUT, running).await.map_err(|_| "nft did not finish in time")?;
+        let output = output.map_err(|error| format!("cannot run nft: {error}"))?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let failed = || format!("nft failed: {}", errors.lines().next().unwrap_or_default());
+        output.status.success().then_some(()).ok_or_else(failed)
+    }
+}
+
+/// Returns the address from which this thread reaches `destination`. No packet is sent.
+pub(super) fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+    let any = if destination.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        IpAddr::from(Ipv6Addr::UNSPECIFIED)
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((destination, 1)).and_then(|()| socket.local_addr()).ok().map(|local| local.ip())
+}
+
+/// Returns the address of the default route, or else of any other.
+fn own_address() -> Option<Ipv4Addr> {
+    let on_other_route = || {
+        let routes = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
+        let network = u32::from_str_radix(routes.lines().nth(1)?.split('\t').nth(1)?, 16).ok()?;
+        source_towards(Ipv4Addr::from_bits(u32::from_be(network) | 1).into())
+    };
+    match source_towards(Ipv4Addr::new(192, 0, 2, 1).into()).or_else(on_other_route)? {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    }
+}

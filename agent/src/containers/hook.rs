@@ -1,0 +1,145 @@
+//! `mesh-agent container-hook PLATFORM RUNTIME ARGUMENT...`, which runs before the OCI runtime does.
+//!
+//! Before `start`, it has the helper attach the container, and fails if that cannot. Before `kill`, it
+//! has the container drained, and never fails. An OCI hook could do neither: Docker sets up the network
+//! after those have run.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mesh_core::catalog::ContainerPlatform;
+use mesh_net::files::read_bounded;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep};
+
+use super::engine::{Engine, Event, Inspected, signal_number, stop_signal};
+use super::grant::{Grant, grant_path};
+use super::protocol::{self, Container, RECORDS_DIR, Request, mesh_labels};
+
+const FILE_BYTES_MAX: u64 = 16 << 20;
+/// How long Podman's log of events may lag.
+const EVENT_WAIT: Duration = Duration::from_secs(5);
+const EVENT_POLL: Duration = Duration::from_millis(20);
+
+/// The output of the runtime's command `state`.
+#[derive(Deserialize)]
+struct RuntimeState {
+    pid: u32,
+    bundle: PathBuf,
+    created: String,
+    #[serde(default)]
+    annotations: BTreeMap<String, String>,
+}
+
+pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
+    let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy().into_owned()));
+    let [platform, runtime, arguments @ ..] = &words[..] else {
+        return Err("`mesh agent containers install` sets this command up".to_owned());
+    };
+    let is_id =
+        |word: &String| word.len() == 64 && word.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let verb = arguments.iter().position(|word| word == "start" || word == "kill");
+    let Some((options, [verb, rest @ ..])) = verb.map(|at| arguments.split_at(at)) else {
+        return Ok(());
+    };
+    let mut operands = rest.iter().filter(|word| !word.starts_with('-'));
+    let Some(id) = operands.next().filter(|id| is_id(id) && !is_rootless()) else { return Ok(()) };
+    if verb == "kill" {
+        let signal = signal_number(operands.next().map_or("TERM", String::as_str));
+        if let Some(signal) = signal.filter(|_| Path::new(RECORDS_DIR).join(id).exists()) {
+            let _undrained =
+                protocol::call::<()>(&Request::Signal { id: id.clone(), signal }).await;
+        }
+        return Ok(());
+    }
+    let output = Command::new(runtime).args(options).args(["state", id]).output().await;
+    // The runtime itself then says what is wrong.
+    let Ok(state) = serde_json::from_slice(&output.map(|it| it.stdout).unwrap_or_default()) else {
+        return Ok(());
+    };
+    let found = match platform.as_str() {
+        "docker" => docker_container(id, &state),
+        _ => podman_container(id, &state).await?,
+    };
+    let Some((container, image)) = found.filter(|(container, _)| !container.labels.is_empty())
+    else {
+        return Ok(());
+    };
+    let name = container.to_string();
+    let attached = protocol::call(&Request::Attach { container: Box::new(container), image }).await;
+    attached.map_err(|error| format!("{name} cannot join the mesh: {error}"))
+}
+
+/// Rootless Podman reads the same configuration, and is root only in its user namespace.
+fn is_rootless() -> bool {
+    !rustix::process::geteuid().is_root()
+        || std::env::var_os("_CONTAINERS_ROOTLESS_UID").is_some_and(|uid| uid != "0")
+}
+
+/// Reads Docker's own file, because its API does not respond while it starts containers at boot. The
+/// image needs no second check once the container has run.
+fn docker_container(id: &str, state: &RuntimeState) -> Option<(Container, Option<String>)> {
+    let spec: serde_json::Value = read_json(&state.bundle.join("config.json"))?;
+    let sources = spec["mounts"].as_array()?.iter().filter_map(|mount| mount["source"].as_str());
+    // Docker mounts /etc/hostname and its relatives from the directory of a container.
+    let dirs = sources.filter_map(|source| Path::new(source).parent()?.parent());
+    let mut dirs = dirs.filter(|dir| dir.ends_with("containers"));
+    let stored: Inspected = dirs.find_map(|dir| read_json(&dir.join(id).join("config.v2.json")))?;
+    let image = (!stored.has_been_started_before).then(|| stored.image.clone());
+    Some((stored.container(ContainerPlatform::Docker, state.pid), image))
+}
+
+/// Reads the labels from Podman's events, because all else waits for the lock that our caller holds.
+async fn podman_container(
+    id: &str, state: &RuntimeState,
+) -> Result<Option<(Container, Option<String>)>, String> {
+    let platform = ContainerPlatform::Podman;
+    let services_dir = super::helper::agent_config().map(|(config, _)| config.services_dir);
+    let path =
+        grant_path(&services_dir.unwrap_or_else(|_| "/etc/mesh/services.d".into()), platform);
+    let grant = Grant::parse(platform, &read_bounded(&path, FILE_BYTES_MAX).unwrap_or_default());
+    let engine = Engine::new(&grant.unwrap_or_default().engine_socket(platform))?;
+    let (filters, deadline) =
+        (format!("{{\"container\":[\"{id}\"]}}"), Instant::now() + EVENT_WAIT);
+    let unknown = |cause: String| {
+        format!(
+            "cannot read the container's labels: {cause}; check `systemctl status podman.socket` and that events_logger is not none, or run `mesh agent containers uninstall podman`"
+        )
+    };
+    let actor = 'found: loop {
+        let parameters = [("stream", "false"), ("since", &state.created), ("filters", &filters)];
+        let mut events = engine.events(&parameters).await.map_err(unknown)?;
+        // Not all kinds of events have the labels.
+        while let Ok(Some(Event { action, actor })) = events.json_line().await {
+            if action == "init" && actor.id == id {
+                break 'found actor;
+            }
+        }
+        if Instant::now() >= deadline {
+            return Err(unknown("Podman has logged no event of it".to_owned()));
+        }
+        sleep(EVENT_POLL).await;
+    };
+    let signal = state.annotations.get("org.opencontainers.image.stopSignal");
+    let (name, image) =
+        (actor.attributes.get("name").cloned(), actor.attributes.get("image").cloned());
+    let container = Container {
+        platform,
+        id: id.to_owned(),
+        name: name.unwrap_or_default(),
+        namespace: None,
+        labels: mesh_labels(actor.attributes),
+        network: format!("/proc/{}/ns/net", state.pid).into(),
+        stop_signal: Some(stop_signal(signal.map_or("", String::as_str))),
+        pod: None,
+    };
+    Ok(Some((container, image.filter(|image| !image.is_empty()))))
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&read_bounded(path, FILE_BYTES_MAX).ok()?).ok()
+}

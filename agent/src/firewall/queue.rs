@@ -1,0 +1,193 @@
+//! The netfilter queue in which handshakes wait for the agent (linux/netfilter/nfnetlink_queue.h).
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use mesh_core::intercept::{HOLD_QUEUE, Handshake};
+use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+
+/// Maximum number of held handshakes. Further ones complete at once.
+const HELD_MAX: u32 = 8_192;
+
+/// How long the helper of the previous agent process may keep the queue.
+const BIND_WITHIN: Duration = Duration::from_secs(20);
+const BIND_PAUSE: Duration = Duration::from_millis(10);
+
+/// How often the reader checks whether it is to stop.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A queued packet's ID and bytes.
+type Packet = (u32, Vec<u8>);
+
+#[derive(Debug)]
+pub(super) struct HandshakeQueue {
+    socket: OwnedFd,
+    held: Mutex<BTreeMap<Handshake, Packet>>,
+    is_closed: AtomicBool,
+}
+
+impl HandshakeQueue {
+    pub(super) fn open() -> io::Result<Self> {
+        let (family, kind) = (AddressFamily::NETLINK, SocketType::RAW);
+        let socket =
+            rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::NETFILTER))?;
+        set_socket_timeout(&socket, Timeout::Recv, Some(READ_TIMEOUT))?;
+        // With a smaller buffer, a part of a large burst would not be held.
+        let _unprivileged = set_socket_recv_buffer_size_force(&socket, 4 << 20);
+        Ok(Self { socket, held: Mutex::default(), is_closed: false.into() })
+    }
+
+    /// Takes the queue, once no other process has it.
+    pub(super) fn bind(&self) -> io::Result<()> {
+        let settings = [
+            attribute(CONFIG_COMMAND, &[BIND, 0, 0, 0]),
+            attribute(CONFIG_COPY, &[0, 0, 0, COPIED_BYTES, COPY_PACKET]),
+            attribute(CONFIG_LENGTH, &HELD_MAX.to_be_bytes()),
+            attribute(CONFIG_MASK, &FAIL_OPEN.to_be_bytes()),
+            attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
+        ];
+        let (deadline, mut buffer) = (Instant::now() + BIND_WITHIN, [0; 4096]);
+        loop {
+            self.send(CONFIG, WANTS_ACK, &settings.concat())?;
+            // A packet may precede the acknowledgment.
+            let code = loop {
+                let (len, _) =
+                    rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())?;
+                match parse_packet(&buffer[..len]) {
+                    Some((id, _)) => self.send_verdict(id, ACCEPT, None),
+                    None => {
+                        break i32::from_ne_bytes([buffer[16], buffer[17], buffer[18], buffer[19]]);
+                    }
+                }
+            };
+            let error = io::Error::from_raw_os_error(code.saturating_neg());
+            let is_taken = matches!(Errno::from_io_error(&error), Some(Errno::PERM | Errno::BUSY));
+            match code {
+                0 => return Ok(()),
+                _ if is_taken && Instant::now() < deadline && !self.is_closed() => {
+                    std::thread::sleep(BIND_PAUSE)
+                }
+                _ => return Err(error),
+            }
+        }
+    }
+
+    /// Calls `report` for each new handshake, until the queue is closed.
+    pub(super) fn run(&self, report: impl Fn(Handshake) -> io::Result<()>) {
+        let mut buffer = [0; 4096];
+        while !self.is_closed() {
+            let Ok((len, _)) = rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())
+            else {
+                continue;
+            };
+            let Some((id, packet)) = parse_packet(&buffer[..len]) else { continue };
+            let Some(handshake) = Handshake::of_reply(packet) else {
+                self.send_verdict(id, ACCEPT, None);
+                continue;
+            };
+            let earlier = self.held().insert(handshake, (id, packet.to_vec()));
+            match earlier {
+                Some((id, _)) => self.send_verdict(id, DROP, None),
+                None if report(handshake).is_err() => self.release(handshake, true),
+                None => {}
+            }
+        }
+        self.close();
+    }
+
+    /// Lets `handshake` complete if it `is_accepted`, and otherwise resets it.
+    pub(super) fn release(&self, handshake: Handshake, is_accepted: bool) {
+        let Some((id, packet)) = self.held().remove(&handshake) else { return };
+        self.send_verdict(id, ACCEPT, Handshake::refusal(packet).filter(|_| !is_accepted));
+    }
+
+    /// Lets all held handshakes complete, and gives up the queue.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+        for (id, _) in std::mem::take(&mut *self.held()).into_values() {
+            self.send_verdict(id, ACCEPT, None);
+        }
+        // Its acknowledgment wakes the reader.
+        let _unbound = self.send(CONFIG, WANTS_ACK, &attribute(CONFIG_COMMAND, &[UNBIND, 0, 0, 0]));
+    }
+
+    fn send_verdict(&self, id: u32, verdict: u32, replacement: Option<Vec<u8>>) {
+        let mut body =
+            attribute(VERDICT_HEADER, [verdict, id].map(u32::to_be_bytes).as_flattened());
+        body.extend(replacement.iter().flat_map(|packet| attribute(PAYLOAD, packet)));
+        // The listener repeats a packet that is lost.
+        let _lost = self.send(VERDICT, 0, &body);
+    }
+
+    fn send(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
+        let len = ((HEADER_LEN + body.len()) as u32).to_ne_bytes();
+        let (kind, flags) = (kind.to_ne_bytes(), (REQUEST | flags).to_ne_bytes());
+        let message = [&len[..], &kind, &flags, &[0; 10], &HOLD_QUEUE.to_be_bytes(), body].concat();
+        Ok(rustix::net::send(&self.socket, &message, SendFlags::empty()).map(drop)?)
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    fn held(&self) -> MutexGuard<'_, BTreeMap<Handshake, Packet>> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let mut bytes =
+        [&(4 + value.len() as u16).to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
+
+/// Returns the ID and the bytes of the packet in `message`, if it has one.
+fn parse_packet(message: &[u8]) -> Option<(u32, &[u8])> {
+    let mut rest = message.get(HEADER_LEN..).filter(|_| message[4..6] == PACKET.to_ne_bytes())?;
+    let (mut id, mut packet) = (None, &[][..]);
+    while let Some(&[a, b, c, d]) = rest.first_chunk() {
+        let len = usize::from(u16::from_ne_bytes([a, b]));
+        let value = rest.get(4..len)?;
+        match u16::from_ne_bytes([c, d]) {
+            PACKET_HEADER => id = Some(u32::from_be_bytes(*value.first_chunk()?)),
+            PAYLOAD => packet = value,
+            _ => {}
+        }
+        rest = rest.get(len.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Some((id?, packet))
+}
+
+/// The size of `nlmsghdr` and `nfgenmsg`.
+const HEADER_LEN: usize = 20;
+const REQUEST: u16 = 1;
+const WANTS_ACK: u16 = 4;
+
+const PACKET: u16 = 0x300;
+const VERDICT: u16 = 0x301;
+const CONFIG: u16 = 0x302;
+
+const PACKET_HEADER: u16 = 1;
+const VERDICT_HEADER: u16 = 2;
+const PAYLOAD: u16 = 10;
+const CONFIG_COMMAND: u16 = 1;
+const CONFIG_COPY: u16 = 2;
+const CONFIG_LENGTH: u16 = 3;
+const CONFIG_MASK: u16 = 4;
+const CONFIG_FLAGS: u16 = 5;
+
+const BIND: u8 = 1;
+const UNBIND: u8 = 2;
+const COPY_PACKET: u8 = 2;
+/// More than the headers of any SYN-ACK.
+const COPIED_BYTES: u8 = 200;
+const FAIL_OPEN: u32 = 1;
+const DROP: u32 = 0;
+const ACCEPT: u32 = 1;

@@ -1,0 +1,201 @@
+//! Follows symptoms along the calls between services, to the services where they begin.
+//!
+//! A service is *affected*, and no cause, if something that it calls got worse no later than it did, by
+//! enough to explain it. In doubt it is affected: a fault of its own shows once the other is fixed.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::evidence::{AttemptOutcome, Change, Symptom};
+
+/// What a symptom must affect of the exchanges, or of the time, that it is to explain.
+const EXPLAINED_PART: f64 = 0.25;
+/// A callee's symptom can be seen this much later than its caller's.
+const LAG_MS: u64 = 25_000;
+/// Waits that have done no harm for this long explain none.
+const HARMLESS_MS: u64 = 60_000;
+/// A callee this slow, in microseconds, can make its caller fail.
+const HARMFUL_US: u64 = 200_000;
+
+/// The symptoms of a mesh, by the services that they are about and by their callers.
+pub(super) struct SymptomGraph<'a> {
+    inbound: BTreeMap<&'a str, Vec<&'a Symptom>>,
+    outbound: BTreeMap<&'a str, Vec<&'a Symptom>>,
+}
+
+/// The way from the symptoms of one service to their causes.
+#[derive(Default)]
+pub(super) struct Chain<'a> {
+    /// The symptoms that nothing else explains.
+    pub(super) roots: Vec<&'a Symptom>,
+    /// The others, each of which a symptom further on explains.
+    pub(super) links: Vec<&'a Symptom>,
+}
+
+impl<'a> Chain<'a> {
+    /// Returns the links that lead to `root`, the nearest first.
+    pub(super) fn links_to(&self, root: &Symptom) -> Vec<&'a Symptom> {
+        let (mut found, mut services) = (Vec::new(), vec![root.dst.as_str(), &root.src]);
+        let mut rest = self.links.clone();
+        while let Some(at) = rest.iter().rposition(|link| services.contains(&link.dst.as_str())) {
+            let link = rest.remove(at);
+            services.push(&link.src);
+            found.push(link);
+        }
+        found
+    }
+}
+
+/// What the callers of one service suffer together.
+struct Trouble {
+    change: Change,
+    since_ms: u64,
+    rate: f64,
+}
+
+impl<'a> SymptomGraph<'a> {
+    pub(super) fn new(symptoms: &'a [Symptom]) -> Self {
+        let mut graph = Self { inbound: BTreeMap::new(), outbound: BTreeMap::new() };
+        for symptom in symptoms {
+            graph.inbound.entry(symptom.dst.as_str()).or_default().push(symptom);
+            graph.outbound.entry(&symptom.src).or_default().push(symptom);
+        }
+        graph
+    }
+
+    /// Returns the symptoms of the calls to `service`.
+    pub(super) fn of(&self, service: &str) -> impl Iterator<Item = &'a Symptom> + Clone {
+        self.inbound.get(service).into_iter().flatten().copied()
+    }
+
+    /// Returns the symptoms of the calls from `caller`.
+    pub(super) fn from(&self, caller: &str) -> impl Iterator<Item = &'a Symptom> + Clone {
+        self.outbound.get(caller).into_iter().flatten().copied()
+    }
+
+    /// Follows `first` to its causes.
+    pub(super) fn follow(&self, first: &'a Symptom) -> Chain<'a> {
+        let (mut chain, mut seen) = (Chain::default(), BTreeSet::new());
+        let mut next = VecDeque::from([first]);
+        while let Some(symptom) = next.pop_front() {
+            let reasons = self.reasons(symptom);
+            if reasons.is_empty() {
+                chain.roots.push(symptom);
+                continue;
+            }
+            chain.links.push(symptom);
+            if seen.insert(symptom.dst.as_str()) {
+                next.extend(reasons);
+            }
+        }
+        // In a cycle, each blames another. Where it began first and is worst, it is least likely passed on.
+        if chain.roots.is_empty() {
+            let members = chain.links.iter().copied().skip(usize::from(chain.links.len() > 1));
+            let order = |a: &&Symptom, b: &&Symptom| {
+                (a.since.cmp(&b.since)).then(b.rate.total_cmp(&a.rate)).then(a.dst.cmp(&b.dst))
+            };
+            chain.roots.extend(members.min_by(order));
+        }
+        chain
+    }
+
+    /// Returns the symptoms that explain `symptom`.
+    fn reasons(&self, symptom: &'a Symptom) -> Vec<&'a Symptom> {
+        let service = symptom.dst.as_str();
+        if let Change::Surge { .. } = symptom.change {
+            // A caller that gets more requests, or has lost its cache, only passes the load on.
+            let inbound = self.of(&symptom.src).filter(|other| !other.is_harm());
+            let lost =
+                self.from(&symptom.src).filter(|it| it.mostly_fails() && it.dst != symptom.dst);
+            return inbound.filter(|other| other.change != Change::Silent).chain(lost).collect();
+        }
+        if !may_be_passed_on(symptom) {
+            return Vec::new();
+        }
+        let trouble = self.trouble(symptom);
+        let calls = self.from(service).filter(|call| call.dst != symptom.dst);
+        let explaining = |trouble: &Trouble| {
+            Vec::from_iter(calls.clone().filter(|call| self.explains(call, trouble)))
+        };
+        let mut reasons = explaining(&trouble);
+        if reasons.is_empty() {
+            // Several callees may explain it together, as when they share a database.
+            let callees = BTreeSet::from_iter(
+                calls.clone().filter(|call| call.is_harm()).map(|call| &call.dst),
+            );
+            reasons = explaining(&Trouble {
+                rate: trouble.rate / callees.len().max(1) as f64,
+                ..trouble
+            });
+        }
+        let is_flood = |surge: &&Symptom| {
+            matches!(surge.change, Change::Surge { .. })
+                && surge.is_firm
+                && surge.since.0 <= trouble.since_ms + 5_000
+                // Calls that fail are repeated, so their rate follows from the fault.
+                && !self.of(service).any(|other| {
+                    other.src == surge.src && other.outcome().is_some() && other.rate > surge.rate / 4.0
+                })
+        };
+        // A flood that makes the callee's own callees slow is found from those.
+        if reasons.is_empty() { self.of(service).filter(is_flood).collect() } else { reasons }
+    }
+
+    /// Sums up what the callers of the service of `symptom` suffer. Errors matter more than slowness.
+    fn trouble(&self, symptom: &'a Symptom) -> Trouble {
+        let all = self.of(symptom.dst.as_str());
+        let all = all.filter(|other| may_be_passed_on(other) && other.is_firm >= symptom.is_firm);
+        let is_error = |other: &&Symptom| other.outcome().is_some();
+        let has_errors = all.clone().any(|other| is_error(&other));
+        let same = all.filter(|other| is_error(other) == has_errors);
+        // Flows and exchanges may both show one edge, and an instance counts all edges again.
+        let mut by_caller = BTreeMap::<&str, f64>::new();
+        for other in same.clone() {
+            let rate = by_caller.entry(&other.src).or_default();
+            *rate = rate.max(other.rate);
+        }
+        let of_instances = by_caller.remove("").unwrap_or_default();
+        let worst = same.max_by(|a, b| a.rate.total_cmp(&b.rate)).unwrap_or(symptom);
+        Trouble {
+            change: worst.change,
+            since_ms: symptom.since.0,
+            rate: by_caller.values().sum::<f64>().max(of_instances),
+        }
+    }
+
+    /// Returns whether `call`, which a service makes, is bad enough to cause that service's `trouble`.
+    fn explains(&self, call: &Symptom, trouble: &Trouble) -> bool {
+        let on_edge = self.from(&call.src).filter(|other| other.dst == call.dst && other.is_harm());
+        let is_later = on_edge.map(|other| other.since.0).all(|it| it > trouble.since_ms + LAG_MS);
+        let is_old_habit = !call.is_firm
+            && call.outcome().is_none()
+            && call.since.0 + HARMLESS_MS < trouble.since_ms;
+        if is_later && !call.mostly_fails() || is_old_habit {
+            return false;
+        }
+        let enough = trouble.rate * EXPLAINED_PART;
+        // A caller with a pool, a circuit breaker or a backoff makes few calls that fail.
+        let is_needed = call.is_tcp || call.rate.max(call.usual_rate) >= enough;
+        match (call.change, trouble.change) {
+            (Change::Surge { .. } | Change::Silent, _) => false,
+            (Change::Stuck { .. }, _) => is_needed || call.usual_rate == 0.0,
+            (
+                Change::Outcomes { .. },
+                Change::Outcomes { outcome: AttemptOutcome::NoEndpoint, .. },
+            ) => call.mostly_fails(),
+            (Change::Outcomes { .. }, _) => call.rate >= enough || call.mostly_fails() && is_needed,
+            (Change::Slow { us, .. }, Change::Slow { us: own_us, .. }) => {
+                call.rate * us as f64 >= enough * own_us as f64
+                    || is_needed && us >= HARMFUL_US.max(own_us / 20)
+            }
+            (Change::Slow { us, .. }, _) => is_needed && us >= HARMFUL_US,
+        }
+    }
+}
+
+/// Returns whether a service can cause `symptom` by passing on what its own callees do.
+pub(super) fn may_be_passed_on(symptom: &Symptom) -> bool {
+    use AttemptOutcome::{ConnectFailed, Denied, InjectedFault, Unknown, Unreachable};
+    let is_own =
+        |outcome| [ConnectFailed, Unreachable, Denied, InjectedFault, Unknown].contains(&outcome);
+    symptom.is_harm() && !symptom.outcome().is_some_and(is_own)
+}

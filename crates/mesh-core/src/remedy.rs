@@ -1,0 +1,154 @@
+//! Every next step that a problem or a condition prints, if it has a command or comes from a server.
+//!
+//! A command is complete. A word in capitals stands only for what the mesh cannot know, such as a file.
+//! The CLI's tests parse each command, and `tests/compat/clusters/test_incidents.py` runs those that
+//! its incidents print.
+
+use std::fmt::{self, Display};
+
+/// What to do about a problem.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Remedy(String);
+
+impl Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl From<Remedy> for String {
+    fn from(remedy: Remedy) -> Self {
+        remedy.0
+    }
+}
+
+macro_rules! remedies {
+    ($($name:ident($($field:ident),*) $text:literal;)*) => {
+        $(
+            #[doc = concat!("```text\n", $text, "\n```")]
+            pub fn $name($($field: impl Display),*) -> Remedy {
+                Remedy(format!($text $(, $field = $field)*))
+            }
+        )*
+
+        /// The name of every remedy, and its text with `{FIELD}` for each value.
+        pub const ALL: &[(&str, &str)] = &[$((stringify!($name), $text)),*];
+    };
+}
+
+remedies! {
+    // Requests and connections
+    read_log(service, hosts, tap) "read the log of {service}{hosts}; `mesh traffic tap {tap} --duration 10s` shows the requests";
+    check_server(service, hosts) "read the log of {service}{hosts}, and check its limits; `mesh traffic edges {service}` shows its waits and connections";
+    see_slow(service) "`mesh traffic slow {service} --since 1m` shows the slow requests, their instances and where the time goes";
+    see_error(tap) "`mesh traffic tap {tap} --duration 10s` shows the error";
+    check_port(service, tap) "check that {service} listens on its declared port and speaks its declared protocol; `mesh traffic tap {tap} --duration 10s` shows the error";
+    explain_denial(caller, service, request) "policy rejects them: see `mesh why {caller} {service}{request}` and `mesh policy log`";
+    see_rejections(service) "policy rejects them: `mesh traffic denied {service} --since 5m` shows the rule or the rate limit";
+    identify_client(service) "the client does not run as a service: check `unit` or `user` in its service file; `mesh status` has a note with its host, user and unit, and `mesh traffic denied {service} --since 5m` has the reason";
+    remove_fault(service) "policy injects this fault: see `mesh policy get service.{service}`";
+    match_protocol(service) "the client does not speak the service's `protocol`: see `mesh service show {service}`";
+    fetch_keys(service) "the agents of {service} cannot fetch an issuer's keys: see `journalctl -u mesh-agent -n 50` on its hosts";
+    check_authorizer(service) "its authorization service fails: see `mesh traffic tap {service} --duration 10s`";
+    list_secrets(caller) "a header rule cannot use its secret: see `mesh service secret list --service {caller}`";
+    check_caller(caller) "check whether that is intended; `mesh traffic stat {caller} --since 15m` shows what it calls";
+    await_cause() "run `mesh status` again in 15 seconds";
+    ask_team(service) "ask the team of {service}, whose status has the details";
+
+    // Endpoints
+    see_service(service) "see `mesh service show {service}`";
+    register_instance(service) "run `mesh service add {service} --port PORT` on its host, or remove it from its callers' upstreams";
+    see_scaling(service) "see `mesh scale why {service}`";
+    fill_subset(subset, service) "add an instance to the subset, or remove {subset} from the route; `mesh service show {service}` lists the instances and routes";
+    start_member(node) "start that member, or run `mesh node drain {node}` if its host is meant to be down";
+    raise_max(service) "raise max or target in [scale.{service}]; see `mesh scale why {service}`";
+    add_slots(service) "add ports to its pools, or hosts; see `mesh scale why {service}`";
+    see_sources() "see `mesh service sources`";
+    reduce_hosts() "replace hosts by wildcards, or remove unused external services";
+    start_egress_gateway(gateway) "see `mesh service show {gateway}`; an instance needs `egress = true` in its `gateway`, and must not be drained";
+
+    // Hosts
+    allow_on_node(node, service) "allow it with `mesh node allow {node} {service}`";
+    list_instances(node) "`mesh service list` on {node} shows the instance and its file";
+    open_path(node, from) "check the firewall, and `address` and `inbound` in agent.toml on {node}; `mesh doctor agent` on {from} tests the link";
+    check_mtu(address, from) "TCP connects, so compare the MTUs on the path with `ping -c 1 -W 2 -M do -s 1400 {address}` on {from}, and check that its agent is not stopped; `mesh doctor agent` there tests the link";
+    start_agent(node) "run `systemctl restart mesh-agent` on {node}; if it was running, `journalctl -u mesh-agent -n 50` there shows what stopped it";
+    synchronize_clock(node) "check `timedatectl` on {node}, and run chrony or systemd-timesyncd";
+    rejoin_clone() "on the clone, stop the agent, delete its data directory, and join it with a token for a new node";
+    upgrade_agent(node) "upgrade the agent on {node}";
+    repair_disk(node) "free space or repair the disk on {node} before its agent stops";
+    free_disk(path) "free space there; `du -xh -d 2 {path}` shows what uses it";
+    run_doctor() "run `mesh doctor` there";
+    reload_agent() "correct the cause there, and run `systemctl reload mesh-agent`";
+    read_errors(unit) "`journalctl -u {unit} -p err -n 50` there has the details";
+    start_helper() "install nftables there, and iptables if the kernel lacks nft_queue; then run `systemctl start mesh-firewall.socket`";
+    name_users() "a unit that a service file there names came and went while the agent was stalled; identify that service by a `user` of its own, in place of `unit`";
+    intercept_caller(node) "list the caller's unit or user in intercept.toml on {node}, and run `mesh agent intercept apply` there";
+    redirect_names() "run `systemctl enable mesh-virtual-ips && systemctl restart mesh-virtual-ips` there, give any other NAT rule for that port a priority above -110, or list the port in dns_left_ports in agent.toml if no caller uses it";
+    start_names() "run `systemctl enable --now mesh-names` there, or `systemctl reload mesh-agent` if that is intended";
+    restart_resolver() "run `systemctl restart systemd-resolved mesh-names` there";
+    repair_resolver() "restore the name server in /etc/resolv.conf there; `mesh doctor dns` tests it";
+
+    // Containers
+    route_aliases() "run `systemctl enable mesh-virtual-ips` and `systemctl restart mesh-virtual-ips` there";
+    start_container_helper() "run `systemctl restart mesh-containers.socket mesh-containers` there; `journalctl -u mesh-containers -n 50` shows what stopped it";
+    start_engine(platform) "check `systemctl status {platform}.socket` there, and `socket` in /etc/mesh/containers.d/{platform}.toml";
+    list_containers() "correct its labels or the grant; `mesh agent containers list` there shows all claims";
+    unpublish_port(port) "stop publishing it, or add the label mesh.direct_ports={port} if clients outside the mesh must reach it";
+    chain_plugin() "check the cluster's network plugin there, and run `mesh agent containers install kubernetes`";
+    watch_pods() "let that source in agent.toml list and watch pods, and run `systemctl reload mesh-agent` there";
+    recreate_pod() "delete the pod, so that its replacement is attached";
+
+    // Sites and secrets
+    start_gateway(gateway) "check `mesh node list`, or declare an instance of {gateway} with a `gateway` key and run `mesh service add -f FILE` on its host";
+    set_secret(secret, service) "run `mesh service secret set {secret} --service {service} --file FILE`";
+    set_certificate(secret, service) "run `mesh service secret set {secret} --service {service} --file CHAIN --file KEY`";
+    share_secret(secret, caller, service) "run `mesh service secret set {secret} --service {caller} --send-to {service} --file FILE`";
+    retry_order(site) "fix the cause, then run `mesh gateway site renew {site}` to retry at once";
+    await_order(site) "wait for the gateway's order, or run `mesh gateway site renew {site}`";
+    change_user_source(origin) "change or remove that user source in {origin}, and apply it";
+    quote_claim(file) "for a pattern, apply {file} again; otherwise put that name in quotes";
+
+    // Releases, usage and the KV store
+    retire_release(service) "remove its instances and pools, declare the next release, or run `mesh rollout retry {service}`";
+    see_rollout(service) "`mesh rollout status {service}` shows what it waits for; run `mesh rollout pause {service}` if that is intended";
+    raise_quota(service, quota, amount, keys) "see `mesh service quota list {service}`; raise the quota, or run `mesh service quota grant {service}/{quota} {amount}{keys}`";
+    purge_usage(service) "remove the keys that have many values, export the usage, and have an admin run `mesh service purge-usage {service}`";
+    trim_prefix(prefix) "list its keys with `mesh consul kv list {prefix}`, and delete some, or raise max_size in its [[consul.kv]] table";
+    trim_store() "find the largest prefixes with `mesh consul kv status`, and delete keys";
+    await_holders() "wait, so that their holders can notice";
+
+    // Peers
+    await_return(service) "see `mesh service show {service}`; traffic returns by itself";
+    reach_peer(peer) "check its servers and the network to them; if they have moved, run `mesh peer move {peer} --api-address HOST:PORT`; if it is gone for good, run `mesh peer remove {peer}`";
+    check_peer() "run `mesh status` there; its servers must reach the API port of these";
+    synchronize_peer() "synchronize the clocks of both meshes with NTP";
+    peer_again(peer) "run `mesh peer remove {peer}` here too, and then `mesh peer token {peer}` to peer again";
+    add_peer(peer) "see `mesh peer list`, and add it with `mesh peer token {peer}`";
+    name_peer_service(service, peer, origin) "write {service}@{peer} at {origin}";
+    remove_export(origin) "remove it from export at {origin}";
+    rename_import() "give the import or the instance another name";
+    export_service(peer) "add it to export in the [peer] table of {peer}";
+    set_protocol(protocol, service) "set protocol = \"{protocol}\" in [service.{service}]";
+    see_remote_service(service, peer) "run `mesh service show {service}` in {peer}";
+    allow_remote_callers(peer, service) "in {peer}, allow the callers of {service} as SERVICE@PEER, with its name for this mesh and the conditions that they have here";
+    upgrade_peer(peer) "upgrade all servers of {peer}, so that they describe its rules";
+    match_remote_rules(peer, standby, service) "in {peer}, give {standby} the users, authorize and rules that {service} has for those callers";
+    match_rules(standby, service) "give {standby} the users, authorize and rules that {service} has for those callers";
+    trust_users(peer) "give both meshes the same peers and the same trust_users, in [sameness_group] or in [peer.{peer}] and its counterpart there";
+    reach_peer_hosts(peer) "check the hosts of {peer}, and that this mesh's hosts can connect to their agents' port";
+    upgrade_peer_mesh(peer) "upgrade the servers and agents of {peer}";
+    apply_same_policy(peer) "apply the same policy files here and in {peer}";
+    share_callers(peer, service) "add those callers to services in [sameness_group], allow them to call {service}, and apply the same files in {peer}";
+    rename_shared_service() "give the service a shorter name, or leave it out of [sameness_group] and import it";
+    import_members(import, service) "set clustered = true in [service.{import}], and list {import} in the upstreams of the instances of {service}";
+
+    // Servers
+    repair_provider(method) "repair the provider, or correct the method with `mesh auth set {method} --file FILE`; `ca_bundle` and `outbound_proxy` in meshd.toml say how it is reached";
+    add_kek() "run `mesh server kek add FILE` with another server's key file, and `systemctl restart meshd` there";
+    repair_upstream() "repair the command of [ca.upstream] in meshd.toml there, or the CA; `mesh ca renew` tries again at once";
+    configure_upstream() "add [ca.upstream] to meshd.toml there and restart meshd, or leave your CA with `mesh ca rotate --self-signed`";
+    verify_upstream() "set root in [ca.upstream], or have the command print the issuers, and use a CA without DNS name constraints; check an exported certificate with `openssl verify`";
+    renew_upstream() "renew that CA's certificate, and run `mesh ca renew`";
+    import_upstream() "renew that CA's certificate, and run `mesh ca import FILE` with the new issuers";
+}

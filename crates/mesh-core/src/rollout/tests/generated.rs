@@ -1,0 +1,282 @@
+//! Whole rollouts of generated canaries, request by request.
+
+use super::*;
+use crate::evidence::AttemptOutcome::{
+    Abandoned, ClientError, Dropped, GrpcStatus, Hanging, Reset, ServerError,
+};
+use crate::policy::RolloutOptions;
+use crate::rollout_analysis::CanaryAnalysis;
+
+const KEYS: &str = "steps = [10, 50, 100]\nevery = '60s'\n";
+const REPORT_MS: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    at_ms: u64,
+    is_canary: bool,
+    /// The route, the caller and the instance. Higher numbers are rarer.
+    labels: [u64; 3],
+    /// How many the instance has served.
+    number: u64,
+    chance: f64,
+}
+
+/// How a request ends, and the factor on its usual time.
+type Behavior = (Option<(AttemptOutcome, u8)>, f64);
+
+#[derive(Clone, Copy, Debug)]
+struct Traffic {
+    rate: u64,
+    /// None means TCP.
+    routes: u64,
+    /// Times vary by this factor in both directions.
+    spread: f64,
+}
+
+struct Simulation {
+    state: ClusterState,
+    record: RolloutRecord,
+    analysis: CanaryAnalysis,
+    now: u64,
+    message: String,
+}
+
+impl Simulation {
+    fn new(state: &ClusterState) -> Self {
+        let (record, message) = (record(state), String::new());
+        Self {
+            state: state.clone(),
+            analysis: CanaryAnalysis::new(&record, 0),
+            record,
+            now: 0,
+            message,
+        }
+    }
+
+    fn report(&mut self, counts: Comparison, rows: Vec<SliceRow>) {
+        self.now += REPORT_MS;
+        let Self { state, record, analysis, now, .. } = self;
+        let own = |row| SliceRow { service: "orders".to_owned(), run: record.run, ..row };
+        let report = OutcomeReport {
+            slices: rows.into_iter().map(own).collect(),
+            ..OutcomeReport::default()
+        };
+        analysis.add_counts(
+            record,
+            &name("a"),
+            &GateReport { id: record.run, counts, brake: None },
+            *now,
+        );
+        analysis.add_outcomes(record, &name("a"), &report, *now);
+        let next = analysis.decide(state, record, HEALTHY, *now);
+        next.action.into_iter().for_each(|action| record.act(action, UnixMillis(0)).unwrap());
+        self.message = next.message;
+    }
+
+    fn run(
+        mut self, rng: &mut TestRng, traffic: Traffic, mut behave: impl FnMut(Request) -> Behavior,
+    ) -> Self {
+        self.record.act(Promote, UnixMillis(0)).unwrap();
+        let mut served = [0; 3];
+        while !self.record.phase.is_final() && self.now < 1_800_000 {
+            let (mut counts, mut rows) = (Comparison::default(), Vec::new());
+            for _ in 0..traffic.rate * REPORT_MS / 1000 {
+                let mut uniform = || rng.below(1_000_000) as f64 / 1e6;
+                let is_canary = uniform() * 1e6 < f64::from(u32::from(self.record.share()));
+                let labels =
+                    [traffic.routes, 8, 3].map(|count| (uniform().powi(3) * count as f64) as u64);
+                let ([route, caller, instance], mut row) = (labels, SliceRow::default());
+                let number = served[instance as usize];
+                served[instance as usize] += u64::from(is_canary);
+                let (outcome, factor) = behave(Request {
+                    at_ms: self.now,
+                    is_canary,
+                    labels,
+                    number,
+                    chance: uniform(),
+                });
+                let usual_us = 20_000.0
+                    * (1.0 + (route % 7) as f64 / 3.0)
+                    * traffic.spread.powf(uniform() - uniform());
+                row.is_warming_up =
+                    is_canary && RolloutOptions::default().is_warming_up(self.now, number);
+                let us =
+                    (outcome.is_none() && !row.is_warming_up).then_some((usual_us * factor) as u64);
+                us.into_iter().for_each(|us| row.sample.time.record(us));
+                outcome.into_iter().for_each(|outcome| row.sample.record(outcome, 1));
+                (row.sample.count, row.sample.connections) = (1, u64::from(traffic.routes == 0));
+                row.route =
+                    if traffic.routes == 0 { String::new() } else { format!("GET /r{route}") };
+                (row.caller, row.canary) =
+                    (format!("c{caller}"), is_canary.then(|| format!("a/i{instance}")));
+                let attempt = Counts::of_attempt(
+                    &self.record.spec.gates,
+                    us.unwrap_or(0),
+                    row.sample.failed() > 0,
+                );
+                if is_canary { &mut counts.canary } else { &mut counts.stable }.add(&attempt);
+                rows.push(row);
+            }
+            self.report(counts, rows);
+        }
+        self
+    }
+}
+
+fn choose<T: Copy>(rng: &mut TestRng, all: &[T]) -> T {
+    all[rng.below(all.len() as u64) as usize]
+}
+
+fn random_traffic(rng: &mut TestRng, routes: u64) -> Traffic {
+    Traffic { rate: choose(rng, &[2, 4, 10, 30]), routes, spread: choose(rng, &[1.0, 2.0, 5.0]) }
+}
+
+#[test]
+fn fault_in_a_slice_with_thirty_requests_is_never_promoted() {
+    let protocols: [(u64, &[_]); 3] = [
+        (10, &[(ServerError, 0), (ClientError, 0), (Hanging, 0), (Reset, 0)]),
+        (5, &[(GrpcStatus, 13), (GrpcStatus, 5), (Abandoned, 0), (Reset, 0)]),
+        (0, &[(Dropped, 0), (Abandoned, 0), (Hanging, 0)]),
+    ];
+    let (state, mut rolled_back) = (cluster(&format!("{KEYS}gates = ['errors < 50%']")), 0);
+    for seed in 1..=200 {
+        let rng = &mut TestRng(seed);
+        let (routes, outcomes) = choose(rng, &protocols);
+        let (traffic, outcome) = (random_traffic(rng, routes), Some(choose(rng, outcomes)));
+        let (fault, share) = choose(
+            rng,
+            &[
+                ((outcome, 1.0), 1.0),
+                ((outcome, 1.0), 0.5),
+                ((None, 3.0), 1.0),
+                ((None, 50.0), 0.6),
+            ],
+        );
+        let slice =
+            choose(rng, &[None, Some((0, routes.saturating_sub(1))), Some((1, 7)), Some((2, 2))]);
+        let (mut in_slice, mut compared) = (0, 0);
+        let end = Simulation::new(&state).run(rng, traffic, |request| {
+            let is_hit = request.is_canary
+                && slice.is_none_or(|(label, value)| request.labels[label] == value);
+            in_slice += u64::from(is_hit);
+            compared = if request.is_canary { compared } else { in_slice };
+            if is_hit && request.chance < share { fault } else { (None, 1.0) }
+        });
+        assert!(
+            end.record.step < 3 || compared < 30,
+            "{seed}: {traffic:?}, {share} {fault:?} of {compared} in {slice:?}"
+        );
+        rolled_back += u64::from(end.record.phase == RolledBack);
+    }
+    assert!(
+        rolled_back > 150,
+        "only {rolled_back} were rolled back, and not just held or too rare"
+    );
+}
+
+#[test]
+fn good_canaries_with_many_routes_and_a_warmup_are_promoted() {
+    let state = cluster(&format!("{KEYS}gates = ['errors < 2%', 'p99 < 2s']"));
+    let is_stopped = |seed: &u64| {
+        let rng = &mut TestRng(*seed);
+        let traffic = random_traffic(rng, if seed.is_multiple_of(4) { 3 } else { 100 });
+        let end = Simulation::new(&state).run(rng, traffic, |request| match request.chance {
+            _ if request.is_canary && request.number < 8 => (None, 200.0),
+            ..0.002 => (Some((ServerError, 0)), 1.0),
+            ..0.2 if request.labels[0] % 5 == 1 => (Some((ClientError, 0)), 1.0),
+            // A dependency of both slows down.
+            _ => (None, if (90_000..120_000).contains(&request.at_ms) { 5.0 } else { 1.0 }),
+        });
+        let is_stopped = end.record.phase != Promoted;
+        is_stopped.then(|| println!("{seed}: {traffic:?} {}", end.message)).is_some()
+    };
+    assert!((1..=100).filter(is_stopped).count() <= 1);
+}
+
+#[test]
+fn rollback_names_the_slice_and_both_figures() {
+    let traffic = Traffic { rate: 30, routes: 10, spread: 2.0 };
+    for (label, value, slice) in
+        [(0, 9, "GET /r9: "), (1, 7, "caller c7: "), (2, 2, "instance a/i2: ")]
+    {
+        let end = Simulation::new(&cluster(KEYS)).run(&mut TestRng(1), traffic, |request| {
+            ((request.is_canary && request.labels[label] == value).then_some((ClientError, 0)), 1.0)
+        });
+        assert!(
+            end.message.starts_with(slice) && end.message.contains("and on stable 0 of"),
+            "{}",
+            end.message
+        );
+    }
+}
+
+#[test]
+fn fix_may_be_slow_or_redirect_but_not_serve_what_stable_refuses() {
+    let (traffic, to) = (Traffic { rate: 4, routes: 3, spread: 2.0 }, AttemptOutcome::redirect_to);
+    for (stable, canary, phase) in [
+        ((ServerError, 0), (None, 10.0), Promoted),
+        ((ServerError, 0), (Some((AttemptOutcome::Redirect, 0)), 1.0), Promoted),
+        ((ClientError, 5), (None, 10.0), Promoted),
+        ((ClientError, 5), (Some((ClientError, 1)), 1.0), RolledBack),
+        ((ClientError, 2), (None, 1.0), Progressing),
+        ((AttemptOutcome::Redirect, 0), (None, 1.0), Progressing),
+        (to("http://10.0.0.1:81/orders/17?a"), (Some(to("/orders/18#b")), 1.0), Promoted),
+        (to("/orders/17"), (Some(to("/login?next=/orders/17")), 1.0), Progressing),
+        (to("https://shop.test/"), (Some(to("https://staging.test/")), 1.0), Progressing),
+        ((ServerError, 0), (Some((AttemptOutcome::NoContent, 0)), 1.0), Promoted),
+    ] {
+        let end = Simulation::new(&cluster(KEYS)).run(&mut TestRng(1), traffic, |request| {
+            match (request.labels[0], request.is_canary) {
+                (0, true) => canary,
+                (0, false) => (Some(stable), 1.0),
+                _ => (None, 1.0),
+            }
+        });
+        assert_eq!(end.record.phase, phase, "{stable:?} {canary:?}: {}", end.message);
+    }
+}
+
+#[test]
+fn empty_responses_and_a_very_slow_tail_are_not_promoted() {
+    let traffic = Traffic { rate: 4, routes: 1, spread: 2.0 };
+    for (share, fault) in [(1.0, (Some((AttemptOutcome::NoContent, 0)), 1.0)), (0.1, (None, 200.0))]
+    {
+        let end = Simulation::new(&cluster(KEYS)).run(&mut TestRng(1), traffic, |request| {
+            if request.is_canary && request.chance < share { fault } else { (None, 1.0) }
+        });
+        assert_ne!(end.record.phase, Promoted, "{fault:?}: {}", end.message);
+    }
+}
+
+#[test]
+fn canary_need_not_meet_a_gate_that_stable_fails_by_more() {
+    for (errors, promoted) in [((0.03, 0.02), 20), ((0.5, 0.1), 20), ((0.03, 0.05), 0)] {
+        assert_eq!(ended(&simulate(20, 20, |_| errors), Promoted), promoted, "{errors:?}");
+    }
+}
+
+#[test]
+fn pool_holds_back_only_the_last_step_until_one_connection_moves() {
+    let mut simulation = Simulation::new(&cluster(KEYS));
+    let pool = |canary: Option<&str>, open| {
+        let mut row = SliceRow {
+            caller: "web".to_owned(),
+            canary: canary.map(str::to_owned),
+            ..SliceRow::default()
+        };
+        (row.sample.count, row.sample.open) = (50, open);
+        (0..50).for_each(|_| row.sample.time.record(900));
+        row
+    };
+    (0..30).for_each(|_| simulation.report(Comparison::default(), vec![pool(None, 4)]));
+    let Simulation { state, record, analysis, message, .. } = &simulation;
+    assert!(message.starts_with("waiting cannot help"), "{message}");
+    assert_eq!((record.step, analysis.real_weight(state, record)), (2, 0));
+    assert_eq!(analysis.detail().unseen, ["caller web"]);
+    (0..30)
+        .find(|_| {
+            simulation.report(Comparison::default(), vec![pool(None, 3), pool(Some("a/two"), 1)]);
+            simulation.record.phase == Promoted
+        })
+        .unwrap();
+}

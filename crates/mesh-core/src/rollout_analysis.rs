@@ -1,0 +1,383 @@
+//! Combines the gates, the comparison with stable and the deadlines into the leader's decision.
+//! State kind: *ephemeral*. Times are monotonic milliseconds.
+
+use std::collections::BTreeMap;
+
+use crate::api::RolloutDetail;
+use crate::compile;
+use crate::name::NodeName;
+use crate::resource::Endpoint;
+use crate::rollout::history::selects;
+use crate::rollout::judge::WINDOW_MS;
+use crate::rollout::slice_verdict::{Certainty, Sides};
+use crate::rollout::slices::{SliceTally, TIMED_MIN};
+use crate::rollout::{
+    Capacity, Comparison, GateReport, NextMove, OutcomeReport, OutcomeTally, OutcomeVerdict,
+    Percent, Progress, RolloutAction, RolloutPhase, RolloutRecord, WEIGHT_MAX, WaitReason,
+};
+use crate::state::ClusterState;
+use crate::tomltext::format_duration;
+
+const START_TIMEOUT_MS_DEFAULT: u64 = 600_000;
+/// A host's count of open connections holds this long.
+const OPEN_MS: u64 = 5_000;
+/// Connections are pooled if each new one comes with this many exchanges on stable.
+const POOLED_TURNS: u64 = 10;
+const UNSEEN_MAX: usize = 100;
+
+/// What the leader does next about a rollout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RolloutDecision {
+    /// `None` while it waits.
+    pub action: Option<RolloutAction>,
+    /// The reason, or what it waits for.
+    pub message: String,
+    /// Whether only an approval is missing.
+    pub needs_approval: bool,
+}
+
+impl RolloutDecision {
+    fn wait(message: String) -> Self {
+        Self { action: None, message, needs_approval: false }
+    }
+
+    fn act(action: RolloutAction, message: String) -> Self {
+        Self { action: Some(action), ..Self::wait(message) }
+    }
+}
+
+/// All that the leader knows of one run of a rollout.
+#[derive(Clone, Debug)]
+pub struct CanaryAnalysis {
+    run: u64,
+    progress: Progress,
+    outcomes: OutcomeTally,
+    slices: SliceTally,
+    /// All exchanges, also those that could not be compared.
+    total: Sides,
+    is_warming_up: bool,
+    has_stable: bool,
+    /// Since when the canary should have started.
+    starting_since: Option<u64>,
+    /// Since when only thin evidence has held back the step to 100%.
+    ready_since: Option<u64>,
+    /// By calling host, the time of its report and its TCP connections to stable and canary.
+    open: BTreeMap<NodeName, (u64, [u64; 2])>,
+}
+
+impl CanaryAnalysis {
+    /// Continues from `record` at `now`.
+    pub fn new(record: &RolloutRecord, now: u64) -> Self {
+        Self {
+            run: record.run,
+            progress: Progress::new(record, now),
+            outcomes: OutcomeTally::default(),
+            slices: SliceTally::default(),
+            total: Sides::default(),
+            is_warming_up: false,
+            has_stable: true,
+            starting_since: None,
+            ready_since: None,
+            open: BTreeMap::new(),
+        }
+    }
+
+    /// Starts over if `record` is of another run.
+    pub fn follow(&mut self, record: &RolloutRecord, now: u64) -> &mut Self {
+        if self.run != record.run {
+            *self = Self::new(record, now);
+        }
+        self
+    }
+
+    /// Returns the counts for the gates.
+    pub fn counts(&self) -> &Comparison {
+        self.progress.counts()
+    }
+
+    /// Returns whether the step is long overdue, and the record does not say so yet.
+    pub fn has_stalled(&self, record: &RolloutRecord, now: u64) -> bool {
+        self.progress.has_stalled(record, now)
+    }
+
+    /// Adds what the host `from` has counted for the gates.
+    pub fn add_counts(
+        &mut self, record: &RolloutRecord, from: &NodeName, report: &GateReport, now: u64,
+    ) {
+        self.progress.add(record, from, report, now);
+    }
+
+    /// Adds what the `report` of the host `from` says about this run.
+    pub fn add_outcomes(
+        &mut self, record: &RolloutRecord, from: &NodeName, report: &OutcomeReport, now: u64,
+    ) {
+        let (service, weight) = (&record.spec.service, record.shares().weight);
+        let rows = report.slices.iter().filter(|row| row.service == service.as_str());
+        let rows = Vec::from_iter(rows.filter(|row| row.run == record.run && row.is_sound()));
+        let mut sums = Sides::default();
+        for row in &rows {
+            if row.canary.is_some() { &mut sums.canary } else { &mut sums.stable }.add(&row.sample);
+        }
+        if self.total.canary.time.calls() == 0 && rows.iter().any(|row| row.is_warming_up) {
+            self.is_warming_up = true;
+            self.progress.restart_step(record, now);
+        }
+        let earlier_turns = self.further_turns();
+        self.total.stable.add(&sums.stable);
+        self.total.canary.add(&sums.canary);
+        self.is_warming_up &= self.total.canary.time.calls() == 0;
+        self.progress.add_turns(record, self.further_turns().saturating_sub(earlier_turns), now);
+        self.open.insert(from.clone(), (now, [sums.stable.open, sums.canary.open]));
+        if self.has_stable && record.is_judged() && weight < WEIGHT_MAX {
+            self.slices.add(&rows, weight, now);
+            report
+                .rollouts
+                .get(service)
+                .into_iter()
+                .for_each(|counts| self.outcomes.add(record, counts, now));
+        }
+    }
+
+    /// Returns what a rollout's status has no field for.
+    pub fn detail(&self) -> RolloutDetail {
+        let mut unseen = self.slices.unseen();
+        unseen.truncate(UNSEEN_MAX);
+        let [stable_connections, canary_connections] = self.open_connections();
+        RolloutDetail { unseen, stable_connections, canary_connections, failed_to_start: false }
+    }
+
+    /// Returns the share that the canary really gets, out of `WEIGHT_MAX`.
+    pub fn real_weight(&self, state: &ClusterState, record: &RolloutRecord) -> u32 {
+        if state.usable_instances(&record.spec.service, &record.spec.to) == 0 {
+            0
+        } else if has_only_canary(state, record) {
+            WEIGHT_MAX
+        } else if self.is_pooled() && !record.phase.is_final() {
+            let [stable, canary] = self.open_connections().map(|count| count as f64);
+            // A hung instance does not close what its callers have left.
+            let canary = if self.has_only_failed() { 0.0 } else { canary };
+            (f64::from(WEIGHT_MAX) * canary / (stable + canary)) as u32
+        } else {
+            record.shares().weight
+        }
+    }
+
+    /// Decides what to do at `now` about a rollout that has not ended.
+    pub fn decide(
+        &mut self, state: &ClusterState, record: &RolloutRecord, mut capacity: Capacity, now: u64,
+    ) -> RolloutDecision {
+        self.has_stable = capacity.stable > 0;
+        self.open.retain(|_, (at, _)| now.saturating_sub(*at) < OPEN_MS);
+        if let Some(reason) = self.missed_start(state, record, capacity, now) {
+            return RolloutDecision::act(RolloutAction::Abort, reason);
+        }
+        // A hotfix gets all requests anyway, so the gates should see them.
+        let is_hotfix = !self.has_stable && has_only_canary(state, record);
+        capacity.stable += usize::from(is_hotfix && record.step == 0);
+        self.progress.skips_idle_steps = self.is_pooled() && !self.has_only_failed();
+        let next = self.progress.decide(record, capacity, now);
+        let mut decision = self.compare(record, next, now);
+        if let (Some(RolloutAction::Abort), [_, open @ (1..)]) =
+            (decision.action, self.open_connections())
+        {
+            decision.message +=
+                &format!("; {open} connections stay on {} until you stop it", record.spec.to);
+        }
+        if is_hotfix && decision.action.is_none() {
+            let (service, stable, canary) =
+                (&record.spec.service, &record.spec.from, &record.spec.to);
+            decision.message += &format!(
+                "; {stable} is down, so {canary} gets all traffic until it returns, or for good after `mesh rollout promote {service} --full`"
+            );
+        }
+        decision
+    }
+
+    /// Lets the comparison with stable overrule the `next` move by the gates.
+    fn compare(&mut self, record: &RolloutRecord, next: NextMove, now: u64) -> RolloutDecision {
+        let of_totals = self.outcomes.judge(record).map(|verdict| match verdict {
+            OutcomeVerdict::Doubtful(text) => (Certainty::Probable, text),
+            OutcomeVerdict::Failed(text) => (Certainty::Clear, text),
+        });
+        let worst = of_totals
+            .into_iter()
+            .chain(self.slices.judge())
+            .max_by_key(|(certainty, _)| *certainty);
+        let wait = match (next, &worst) {
+            (NextMove::RollBack(reason), _) => {
+                return RolloutDecision::act(RolloutAction::Abort, reason);
+            }
+            // A rollback to a subset without instances would fail every request.
+            (_, Some((Certainty::Clear, reason))) if !self.has_stable => {
+                return RolloutDecision::wait(format!(
+                    "{}: {reason}",
+                    WaitReason::Instance(record.spec.from.clone())
+                ));
+            }
+            (_, Some((Certainty::Clear, reason))) => {
+                return RolloutDecision::act(RolloutAction::Abort, reason.clone());
+            }
+            (NextMove::Wait(approval @ WaitReason::Approval(_)), _) => Some(approval),
+            (NextMove::Wait(wait), _) => return RolloutDecision::wait(self.explain(record, &wait)),
+            (NextMove::Advance, _) => None,
+        };
+        match (self.objection(record, worst, now), wait) {
+            (Some(objection), _) => RolloutDecision::wait(objection),
+            (None, Some(approval)) => RolloutDecision {
+                needs_approval: true,
+                ..RolloutDecision::wait(approval.to_string())
+            },
+            (None, None) => {
+                RolloutDecision::act(RolloutAction::Promote, self.reason_to_advance(record))
+            }
+        }
+    }
+
+    /// Returns why a step that the gates allow must wait.
+    fn objection(
+        &mut self, record: &RolloutRecord, worst: Option<(Certainty, String)>, now: u64,
+    ) -> Option<String> {
+        let is_last = record.next_share() == Some(Percent::ALL);
+        let [stable, canary] =
+            [&self.total.stable, &self.total.canary].map(|side| side.time.calls());
+        if canary < TIMED_MIN && (self.is_warming_up || is_last && stable >= TIMED_MIN) {
+            return Some(self.explain(record, &WaitReason::Requests(TIMED_MIN - canary)));
+        }
+        // Without traffic to stable, nothing would settle a doubt.
+        if record.share() == Percent::ALL || !self.has_stable {
+            return None;
+        }
+        let patience_ms = record.spec.every_ms.saturating_mul(2).min(10 * WINDOW_MS);
+        let is_patient =
+            is_last && now.saturating_sub(*self.ready_since.get_or_insert(now)) < patience_ms;
+        let least = match (is_patient, is_last) {
+            (true, _) => Certainty::Hint,
+            (false, true) => Certainty::Apparent,
+            (false, false) => Certainty::Probable,
+        };
+        if let Some((_, text)) = worst.filter(|(certainty, _)| *certainty >= least) {
+            return Some(format!("waiting for more evidence: {text}; {}", override_hint(record)));
+        }
+        let awaited = self.slices.awaited(now).filter(|_| is_patient)?;
+        Some(format!(
+            "waiting up to {} for more traffic to the canary: {awaited}",
+            format_duration(patience_ms)
+        ))
+    }
+
+    /// Says what the rollout waits for, and what will help if waiting does not.
+    fn explain(&self, record: &RolloutRecord, wait: &WaitReason) -> String {
+        let (spec, [on_stable, on_canary]) = (&record.spec, self.open_connections());
+        match wait {
+            WaitReason::Proof(..) | WaitReason::Requests(_)
+                if self.is_pooled() && self.has_only_failed() =>
+            {
+                format!(
+                    "waiting cannot help: all {} exchanges with {} have failed, and callers keep their connections to {}; run `mesh rollout abort {}`",
+                    self.total.canary.count, spec.to, spec.from, spec.service
+                )
+            }
+            WaitReason::Proof(..) | WaitReason::Requests(_)
+                if self.is_pooled() && on_canary == 0 =>
+            {
+                format!(
+                    "waiting cannot help while callers keep their {on_stable} connections to {}: restart a caller or recycle its pool, or run `mesh rollout promote {} --full`",
+                    spec.from, spec.service
+                )
+            }
+            WaitReason::Time(_) | WaitReason::Requests(_) if self.is_warming_up => {
+                format!("{} is warming up: its failures count, but not yet its times", spec.to)
+            }
+            WaitReason::Proof(gate, _) => match self.progress.lasting_breach(record, *gate) {
+                Some(breach) => {
+                    format!("waiting cannot help at this rate: {breach}; {}", override_hint(record))
+                }
+                None => wait.to_string(),
+            },
+            WaitReason::Outage(_) => format!("{wait}; {}", override_hint(record)),
+            _ => wait.to_string(),
+        }
+    }
+
+    fn reason_to_advance(&self, record: &RolloutRecord) -> String {
+        if record.step == 0 {
+            return "the canary is healthy".to_owned();
+        }
+        let (mut reason, [on_stable, _]) = ("the gates passed".to_owned(), self.open_connections());
+        if self.is_pooled() {
+            if self.total.canary.count == 0 {
+                "no new connection has reached the canary".clone_into(&mut reason);
+            }
+            reason +=
+                &format!("; {on_stable} connections stay on {} until they close", record.spec.from);
+        }
+        if let [first, others @ ..] = &*self.slices.unseen() {
+            reason += &format!("; not compared: {first}");
+            reason.extend((!others.is_empty()).then(|| format!(" and {} more", others.len())));
+        }
+        reason
+    }
+
+    /// Returns why the canary has failed, if it should have had a healthy instance by now.
+    fn missed_start(
+        &mut self, state: &ClusterState, record: &RolloutRecord, capacity: Capacity, now: u64,
+    ) -> Option<String> {
+        let service = &record.spec.service;
+        let timeout_ms = state.rollout_keys(service).and_then(|keys| keys.start_timeout_ms);
+        // A rollout may be declared long before its canary.
+        let is_deployed = || {
+            state.instances(service).any(|instance| selects(&record.canary_meta, &instance.spec))
+        };
+        let is_due = (record.phase, record.step, capacity.canary)
+            == (RolloutPhase::Progressing, 0, 0)
+            && (timeout_ms.is_some() || is_deployed());
+        self.starting_since = is_due.then(|| self.starting_since.unwrap_or(now));
+        let timeout_ms = timeout_ms.unwrap_or(START_TIMEOUT_MS_DEFAULT);
+        (now.saturating_sub(self.starting_since?) >= timeout_ms).then(|| {
+            format!(
+                "{} did not start: it had no healthy instance within {}",
+                record.spec.to,
+                format_duration(timeout_ms)
+            )
+        })
+    }
+
+    /// Returns the canary's good TCP exchanges beyond one for each connection, which the gates count.
+    fn further_turns(&self) -> u64 {
+        let canary = &self.total.canary;
+        let good = canary.count - canary.count_where(|_, _| true);
+        if canary.open > 0 || canary.connections > 0 {
+            good.saturating_sub(canary.connections)
+        } else {
+            0
+        }
+    }
+
+    fn open_connections(&self) -> [u64; 2] {
+        [0, 1]
+            .map(|side| self.open.values().map(|(_, open)| open[side]).fold(0, u64::saturating_add))
+    }
+
+    fn has_only_failed(&self) -> bool {
+        let canary = &self.total.canary;
+        canary.count > 0 && canary.count_where(|_, _| true) == canary.count
+    }
+
+    fn is_pooled(&self) -> bool {
+        let stable = &self.total.stable;
+        self.open_connections()[0] > 0 && stable.count / POOLED_TURNS >= stable.connections
+    }
+}
+
+fn override_hint(record: &RolloutRecord) -> String {
+    format!("if that is acceptable, run `mesh rollout promote {} --full`", record.spec.service)
+}
+
+/// Returns whether the service has usable instances, and all belong to the canary.
+fn has_only_canary(state: &ClusterState, record: &RolloutRecord) -> bool {
+    let endpoints = compile::endpoints(state, &record.spec.service).endpoints;
+    let mut usable = endpoints.iter().filter(|endpoint| endpoint.state.usable()).peekable();
+    usable.peek().is_some()
+        && usable.all(|Endpoint { subsets, .. }| subsets.contains(&record.spec.to))
+}

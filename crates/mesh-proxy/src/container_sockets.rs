@@ -1,0 +1,169 @@
+//! Connects inside the network namespace of a container, without any privilege.
+//!
+//! A socket keeps its namespace when it is passed to another process. `mesh-containers.service` makes
+//! one for each request, in a container that it has attached. An address that the engine reuses can
+//! therefore never lead to another container.
+//!
+//! A request is one line of JSON on a new connection. So is its response, which may carry descriptors.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+
+use mesh_net::local_app::probe_port_with;
+use mesh_sys::fd_pass::recv_fds;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
+
+/// The path of `mesh-containers.socket`.
+const DEFAULT_SOCKET: &str = "/run/mesh-containers.sock";
+const RESPONSE_BYTES_MAX: usize = 16 << 10;
+
+/// What a socket in a container is for. The container's nftables rules tell them apart by a mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SocketPurpose {
+    /// It reaches the application, and cannot leave the container.
+    App,
+    /// It stays in the container too, but meets the rules for neighbors.
+    Probe,
+    /// It passes an intercepted connection on to its IPv4 destination.
+    Outside4,
+    /// The same for IPv6.
+    Outside6,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "op", rename = "socket")]
+struct SocketRequest<'a> {
+    key: &'a str,
+    purpose: SocketPurpose,
+}
+
+/// Returns the path of the helper's socket, which `MESH_AGENT_CONTAINERS_SOCKET` overrides.
+pub fn helper_path() -> PathBuf {
+    std::env::var_os("MESH_AGENT_CONTAINERS_SOCKET")
+        .map_or_else(|| DEFAULT_SOCKET.into(), Into::into)
+}
+
+/// Connects to the helper and sends `request`. The caller must apply a timeout.
+///
+/// # Errors
+/// Fails if the helper cannot be reached.
+pub async fn send(request: &impl Serialize) -> io::Result<UnixStream> {
+    let path = helper_path();
+    let mut stream = UnixStream::connect(&path).await.map_err(|error| {
+        let fix = "run `systemctl start mesh-containers.socket`";
+        io::Error::other(format!("cannot connect to {}: {error}; {fix}", path.display()))
+    })?;
+    stream.write_all((serde_json::to_string(request)? + "\n").as_bytes()).await?;
+    Ok(stream)
+}
+
+/// Sends `request` to the helper, and returns its response. The caller must apply a timeout.
+///
+/// # Errors
+/// Fails if the helper cannot be reached, or refuses.
+pub async fn call<T: DeserializeOwned>(request: &impl Serialize) -> io::Result<(T, Vec<OwnedFd>)> {
+    // A helper that is being restarted drops the requests that it has accepted.
+    match call_once(request).await {
+        Err(error) if error.kind() != io::ErrorKind::Other => call_once(request).await,
+        result => result,
+    }
+}
+
+async fn call_once<T: DeserializeOwned>(request: &impl Serialize) -> io::Result<(T, Vec<OwnedFd>)> {
+    let (stream, mut line, mut fds) = (send(request).await?, Vec::new(), Vec::new());
+    while line.last() != Some(&b'\n') {
+        let mut chunk = [0; 256];
+        let received =
+            stream.async_io(Interest::READABLE, || recv_fds(&stream, &mut chunk)).await?;
+        if received.len == 0 || line.len() > RESPONSE_BYTES_MAX {
+            let message = "no response from mesh-containers.service";
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, message));
+        }
+        line.extend(&chunk[..received.len]);
+        fds.extend(received.fds);
+    }
+    Ok((serde_json::from_slice::<Result<T, String>>(&line)?.map_err(io::Error::other)?, fds))
+}
+
+/// Returns a new socket in the container `key`, and that container's own address.
+async fn open(key: &str, purpose: SocketPurpose) -> io::Result<(OwnedFd, Ipv4Addr)> {
+    let (address, mut fds) = call::<Ipv4Addr>(&SocketRequest { key, purpose }).await?;
+    Ok((fds.pop().ok_or(io::ErrorKind::InvalidData)?, address))
+}
+
+/// Runs `attempt` on the container's own address, and on its loopback address if that is refused. Many
+/// images trust clients on loopback more than others.
+async fn reach<T, F: Future<Output = io::Result<T>>>(
+    key: &str, port: u16, attempt: impl Fn(OwnedFd, SocketAddr) -> F,
+) -> io::Result<T> {
+    let (socket, own) = open(key, SocketPurpose::App).await?;
+    match attempt(socket, (own, port).into()).await {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !own.is_loopback() => {
+            attempt(open(key, SocketPurpose::App).await?.0, (Ipv4Addr::LOCALHOST, port).into())
+                .await
+        }
+        result => result,
+    }
+}
+
+/// Connects to `port` of the application in the container `key`. The caller must apply a timeout.
+///
+/// # Errors
+/// Returns the error of the helper or of the connection attempt.
+pub async fn connect(key: &str, port: u16) -> io::Result<TcpStream> {
+    let stream = reach(key, port, mesh_http::dial_with).await?;
+    stream.set_nodelay(true).map(|()| stream)
+}
+
+/// Like [`connect`], without the application seeing a connection.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn probe(key: &str, port: u16) -> io::Result<()> {
+    reach(key, port, half_open).await
+}
+
+/// Returns the address at which a neighbor reaches `port` of the container `key`, if it does.
+///
+/// # Errors
+/// Fails if the attempt is neither accepted nor refused.
+pub async fn probe_as_neighbor(key: &str, port: u16) -> io::Result<Option<SocketAddr>> {
+    let (socket, own) = open(key, SocketPurpose::Probe).await?;
+    match half_open(socket, (own, port).into()).await {
+        Ok(()) => Ok(Some((own, port).into())),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns whether `ip` is an address of the container `key`.
+///
+/// # Errors
+/// Returns the error of the helper.
+pub async fn has_address(key: &str, ip: IpAddr) -> io::Result<bool> {
+    let (socket, _) = open(key, outside(ip)).await?;
+    Ok(rustix::net::bind(&socket, &SocketAddr::new(ip, 0)).is_ok())
+}
+
+fn outside(ip: IpAddr) -> SocketPurpose {
+    if ip.is_ipv4() { SocketPurpose::Outside4 } else { SocketPurpose::Outside6 }
+}
+
+/// Connects to `destination` as a program in the container `key` would, or else from the host.
+pub(crate) async fn dial_outside(
+    key: Option<&str>, destination: SocketAddr,
+) -> io::Result<TcpStream> {
+    let Some(key) = key else { return mesh_http::dial(None, destination).await };
+    mesh_http::dial_with(Box::pin(open(key, outside(destination.ip()))).await?.0, destination).await
+}
+
+async fn half_open(socket: OwnedFd, address: SocketAddr) -> io::Result<()> {
+    probe_port_with(TcpSocket::from_std_stream(socket.into()), address).await
+}

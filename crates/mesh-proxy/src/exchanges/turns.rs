@@ -1,0 +1,213 @@
+//! Times the turns of a TCP connection without parsing them: the wait from the caller's last byte to
+//! the callee's first, or from the opening to a greeting. One-way protocols have odd waits, but an
+//! edge is only compared with itself.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mesh_core::evidence::AttemptOutcome;
+
+use super::{Counts, Period, Series};
+use crate::state::canaries::GateAttempt;
+
+/// A connection that ends sooner was probably refused by the application.
+const EARLY: Duration = Duration::from_secs(1);
+/// A caller that closes sooner after its last bytes expects no reply, or only half-closes.
+const GAVE_UP_AFTER: Duration = Duration::from_millis(250);
+
+/// Who ends a connection, and how.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Closer {
+    Caller,
+    Callee,
+    CalleeReset,
+}
+
+#[derive(Debug)]
+pub(crate) struct TurnTimer(Turns);
+
+#[derive(Debug)]
+enum Turns {
+    All(AllTurns),
+    First(FirstTurn),
+}
+
+impl TurnTimer {
+    pub(crate) fn open(series: Arc<Series>, gate: Option<Arc<GateAttempt>>) -> Box<Self> {
+        Box::new(Self(Turns::All(AllTurns::open(series, gate))))
+    }
+
+    pub(super) fn upgraded(series: Arc<Series>, gate: Arc<GateAttempt>) -> Box<Self> {
+        Box::new(Self(Turns::First(FirstTurn { series, gate: Some(gate), sent_at: None })))
+    }
+
+    /// Notes that the caller had connected `at` that time.
+    pub(crate) fn set_accepted(&mut self, at: Instant) {
+        if let Turns::All(all) = &mut self.0 {
+            all.lead = all.opened_at.saturating_duration_since(at);
+        }
+    }
+
+    /// Notes `bytes` from the caller.
+    pub(crate) fn sent(&mut self, bytes: usize) {
+        match &mut self.0 {
+            Turns::All(all) => all.sent(bytes),
+            Turns::First(first) => first.begin(),
+        }
+    }
+
+    /// Notes `bytes` from the callee.
+    pub(crate) fn received(&mut self, bytes: usize) {
+        match &mut self.0 {
+            Turns::All(all) => all.received(bytes),
+            Turns::First(first) => first.end(),
+        }
+    }
+
+    /// Notes that one side has closed. The first to do so decides the outcome.
+    pub(crate) fn close(&mut self, closer: Closer) {
+        if let Turns::All(all) = &mut self.0 {
+            all.close(closer);
+        }
+    }
+}
+
+/// Times the first message of a WebSocket for a rollout. With later ones, one session would outweigh
+/// all requests.
+#[derive(Debug)]
+struct FirstTurn {
+    series: Arc<Series>,
+    /// `None` once the turn has been counted.
+    gate: Option<Arc<GateAttempt>>,
+    sent_at: Option<Instant>,
+}
+
+impl FirstTurn {
+    fn begin(&mut self) {
+        if self.sent_at.is_none() {
+            let now = *self.sent_at.insert(Instant::now());
+            self.series
+                .counts()
+                .judged
+                .iter_mut()
+                .for_each(|judged| judged.begin_wait(now, self.gate.as_deref()));
+        }
+    }
+
+    fn end(&mut self) {
+        if let Some(sent_at) = self.sent_at
+            && let Some(gate) = self.gate.take()
+            && let Some(judged) = &mut self.series.counts().judged
+        {
+            judged.end_wait(sent_at);
+            judged.end(None, Some(sent_at.elapsed()), Some(&gate));
+        }
+    }
+}
+
+impl Drop for FirstTurn {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Counts a connection as open until it is dropped.
+#[derive(Debug)]
+struct AllTurns {
+    series: Arc<Series>,
+    opened_at: Instant,
+    /// The time that connecting took, which is part of the first wait.
+    lead: Duration,
+    wait: Option<(Period, Instant)>,
+    has_reply: bool,
+    is_closing: bool,
+    gate: Option<Arc<GateAttempt>>,
+}
+
+impl AllTurns {
+    fn open(series: Arc<Series>, gate: Option<Arc<GateAttempt>>) -> Self {
+        let mut counts = series.counts();
+        counts.sample.connections += 1;
+        counts.sample.open += 1;
+        if gate.is_some() || counts.judged.is_some() {
+            counts.judged.get_or_insert_default().sample.connections += 1;
+        }
+        let began = counts.begin_wait();
+        drop(counts);
+        let (opened_at, lead) = (Instant::now(), Duration::ZERO);
+        let wait = Some((began, opened_at));
+        Self { series, opened_at, lead, wait, has_reply: false, is_closing: false, gate }
+    }
+
+    fn sent(&mut self, bytes: usize) {
+        let mut counts = self.series.counts();
+        counts.sample.sent += bytes as u64;
+        let now = Instant::now();
+        if let Some(judged) = &mut counts.judged {
+            self.gate.iter().filter(|_| self.wait.is_none()).for_each(|gate| gate.begin_exchange());
+            judged.begin_wait(now, self.gate.as_deref());
+        }
+        end_wait(&mut counts, self.wait);
+        self.wait = Some((counts.begin_wait(), now));
+    }
+
+    fn received(&mut self, bytes: usize) {
+        let mut counts = self.series.counts();
+        counts.sample.received += bytes as u64;
+        self.has_reply = true;
+        if let Some((_, sent_at)) = self.wait {
+            end_wait(&mut counts, self.wait.take());
+            let waited = sent_at.elapsed();
+            counts.end(None, Some(waited + std::mem::take(&mut self.lead)));
+            counts
+                .judged
+                .iter_mut()
+                .for_each(|judged| judged.end(None, Some(waited), self.gate.as_deref()));
+        }
+    }
+
+    fn close(&mut self, closer: Closer) {
+        if std::mem::replace(&mut self.is_closing, true) {
+            return;
+        }
+        let is_early = self.opened_at.elapsed() < EARLY;
+        let waited = self.wait.map(|(_, sent_at)| sent_at.elapsed());
+        let (outcome, time) = match (closer, waited) {
+            (Closer::Caller, Some(waited)) if waited >= GAVE_UP_AFTER => {
+                (AttemptOutcome::Abandoned, Some(waited))
+            }
+            (Closer::Caller, None) if is_early && self.has_reply => {
+                (AttemptOutcome::ShortLived, None)
+            }
+            (Closer::Callee | Closer::CalleeReset, _) if is_early => {
+                (AttemptOutcome::ClosedEarly, None)
+            }
+            (Closer::Callee, Some(_)) | (Closer::CalleeReset, _) => (AttemptOutcome::Dropped, None),
+            (Closer::Caller | Closer::Callee, _) => return,
+        };
+        let mut counts = self.series.counts();
+        end_wait(&mut counts, self.wait.take());
+        counts.end(Some((outcome, 0)), time);
+        if let Some(judged) = &mut counts.judged {
+            // After a reply, chance decides which side closes first.
+            let is_short = is_early && self.has_reply && closer == Closer::Callee;
+            let outcome = if is_short { AttemptOutcome::ShortLived } else { outcome };
+            judged.end(Some((outcome, 0)), time, self.gate.as_deref());
+        }
+    }
+}
+
+impl Drop for AllTurns {
+    fn drop(&mut self) {
+        let mut counts = self.series.counts();
+        end_wait(&mut counts, self.wait);
+        counts.sample.open -= 1;
+    }
+}
+
+fn end_wait(counts: &mut Counts, wait: Option<(Period, Instant)>) {
+    if let Some((period, began)) = wait {
+        counts.end_wait(period);
+        counts.judged.iter_mut().for_each(|judged| judged.end_wait(began));
+    }
+}

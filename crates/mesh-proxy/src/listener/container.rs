@@ -1,0 +1,146 @@
+//! The listeners inside containers. The listener is the identity: only processes in that network
+//! namespace can reach it, and no address is trusted.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use mesh_core::name::ServiceName;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::accept::accept_callers;
+use super::instance_address::InstanceTarget;
+use super::transparent::{TransparentShared, original_destination};
+use crate::attest::Caller;
+use crate::outbound::{
+    Destination, ServeFuture, TargetMode, serve_http, serve_target, set_up_and_serve,
+};
+use crate::shares::LocalCaller;
+use crate::worker::Worker;
+
+/// How often a new container's first connection looks for its certificate.
+const CERTIFICATE_POLL: Duration = Duration::from_millis(10);
+
+/// What a container means by an address that is no service's own.
+#[non_exhaustive]
+pub enum LocalAddress {
+    /// The `listen` or `at` address of this upstream.
+    Upstream(ServiceName),
+    /// The agent's listener that routes by `Host`.
+    ByHost,
+    /// An address from Consul's API.
+    Instance(Arc<InstanceTarget>),
+    /// Another server of the agent, which takes the connection.
+    Server(Box<dyn FnOnce(std::net::TcpStream) + Send>),
+}
+
+/// A container as a caller.
+pub trait ContainerCaller: Send + Sync + 'static {
+    /// Returns the key of its network.
+    fn key(&self) -> &str;
+    /// Returns the service that it calls as.
+    fn service(&self) -> &ServiceName;
+    /// Returns what it reaches at `address`, if that is special to it.
+    fn resolve(&self, address: SocketAddr) -> Option<LocalAddress>;
+}
+
+/// Starts serving the listeners of containers.
+#[derive(Debug)]
+pub struct ContainerListeners {
+    workers: Arc<[Arc<Worker>]>,
+    redirected: Arc<TransparentShared>,
+    next_worker: AtomicUsize,
+}
+
+impl ContainerListeners {
+    pub(crate) fn new(workers: Arc<[Arc<Worker>]>, redirected: Arc<TransparentShared>) -> Self {
+        Self { workers, redirected, next_worker: 0.into() }
+    }
+
+    /// Serves `listener` for `caller`, until the proxy closes or the returned token is cancelled.
+    ///
+    /// # Errors
+    /// Fails if the process is out of file descriptors.
+    pub fn serve(
+        &self, listener: &TcpListener, caller: Arc<dyn ContainerCaller>,
+    ) -> io::Result<CancellationToken> {
+        let (stop, redirected) =
+            (self.workers[0].shared.closing.child_token(), self.redirected.clone());
+        // One worker accepts, because each would need a descriptor for every container.
+        let acceptor = self.next_worker.fetch_add(1, Ordering::Relaxed) % self.workers.len();
+        let serve = move |worker, stream, local| {
+            set_up_and_serve(Box::pin(open(
+                worker,
+                stream,
+                local,
+                caller.clone(),
+                redirected.clone(),
+            )))
+        };
+        accept_callers(&self.workers, acceptor..acceptor + 1, (listener, false), &stop, serve)?;
+        Ok(stop)
+    }
+}
+
+async fn open(
+    worker: Arc<Worker>, stream: TcpStream, local: LocalCaller,
+    container: Arc<dyn ContainerCaller>, redirected: Arc<TransparentShared>,
+) -> ServeFuture {
+    let done = || ServeFuture(Box::pin(std::future::ready(())));
+    let (Some(destination), service) = (original_destination(&stream), container.service()) else {
+        return done();
+    };
+    if !worker.is_hosting(&*container) {
+        let registered = async {
+            while !worker.is_hosting(&*container) {
+                sleep(CERTIFICATE_POLL).await;
+            }
+        };
+        let _late = timeout(worker.shared.limits.first_use, registered).await;
+    }
+    let caller = Caller::Service(service.clone());
+    let Some(address) = container.resolve(destination) else {
+        let network = Some(container.key().into());
+        return redirected.serve_caller(worker, stream, local, destination, caller, network).await;
+    };
+    let seated = worker.seat_caller(&local, Some(service));
+    let source =
+        worker.count_if_rejected(seated.and_then(|()| worker.identity_of_caller(caller, None)));
+    let target = match address {
+        LocalAddress::Upstream(service) => service.into(),
+        LocalAddress::Instance(target) => {
+            Destination { instance: Some(target.clone()), ..target.service.clone().into() }
+        }
+        LocalAddress::ByHost => {
+            let by_host = (TargetMode::ByHost, 0);
+            return ServeFuture(Box::pin(serve_http(
+                worker,
+                stream,
+                source,
+                by_host,
+                local.registration,
+            )));
+        }
+        LocalAddress::Server(serve) => {
+            if let Ok(stream) = stream.into_std() {
+                serve(stream);
+            }
+            return done();
+        }
+    };
+    serve_target(worker, stream, source, target, local.registration).await
+}
+
+impl Worker {
+    /// Returns whether `container` is an instance, and its service has a certificate here.
+    fn is_hosting(&self, container: &dyn ContainerCaller) -> bool {
+        let (service, options) = (container.service(), self.shared.config.app_listeners());
+        let is_own = |id| options.get(id).is_some_and(|of| of.network() == Some(container.key()));
+        self.shared.identities.service(service).is_some()
+            && self.load().instances_of(service).any(|one| is_own(&one.id))
+    }
+}

@@ -1,0 +1,48 @@
+//! The listeners whose callers are identified, and whether they may hold back FINs. State kind:
+//! *ephemeral*.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use tokio::net::TcpListener;
+use tokio::sync::Notify;
+
+use crate::attest::release_fin;
+
+#[derive(Debug, Default)]
+pub(crate) struct CallerListeners {
+    all: Mutex<Vec<Weak<TcpListener>>>,
+    /// A process of an earlier release would never let a FIN through, so this is set only while no
+    /// such process can accept.
+    may_filter: AtomicBool,
+    pub(crate) changed: Notify,
+}
+
+impl CallerListeners {
+    pub(crate) fn add(&self, listener: &Arc<TcpListener>) {
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|one| one.strong_count() > 0);
+        all.push(Arc::downgrade(listener));
+        self.changed.notify_one();
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<TcpListener>> {
+        let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn may_filter(&self) -> bool {
+        self.may_filter.load(Ordering::SeqCst)
+    }
+
+    /// Allows the filters, or removes them before it returns.
+    pub(crate) fn set_may_filter(&self, may_filter: bool) {
+        if self.may_filter.swap(may_filter, Ordering::SeqCst) && may_filter {
+            return;
+        }
+        for listener in self.all().iter().filter(|_| !may_filter) {
+            release_fin(listener);
+        }
+        self.changed.notify_one();
+    }
+}

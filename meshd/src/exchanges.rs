@@ -1,0 +1,155 @@
+//! What callers' agents observe of whole exchanges. State kind: *ephemeral*.
+//!
+//! The server that receives a report passes it on to the others once, so that a new leader knows what is
+//! usual. Symptoms are read from the leader, so that every server gives the same answer.
+
+mod history;
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use history::ExchangeHistory;
+use mesh_core::api::ExchangesResponse;
+use mesh_core::evidence::{ExchangeReport, InstanceSamples, Monitor, Symptoms};
+use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::state::MeshState;
+use mesh_core::time::UnixMillis;
+use mesh_net::clock;
+use mesh_net::tasks::Stop;
+use mesh_raft::Node;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+use crate::rpc_codec::write;
+
+/// The RPC that passes reports on, and the one that fetches the symptoms.
+pub(crate) const ADD: &str = "exchanges";
+pub(crate) const SYMPTOMS: &str = "symptoms";
+
+const STEP_EVERY: Duration = Duration::from_secs(1);
+/// A step is followed by a pause of this many times its length, up to half of a report's period.
+const PAUSE_FACTOR: u32 = 4;
+const CALL_MAX: Duration = Duration::from_secs(2);
+/// The messages that may wait for the other servers.
+const UNSENT_MAX: usize = 256;
+
+/// Reports, each with the time at which it reached the first server.
+pub(crate) type Batch = Vec<(UnixMillis, ExchangeReport)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Exchanges {
+    monitor: Mutex<Monitor>,
+    history: Mutex<ExchangeHistory>,
+    /// The reports that wait for the next step, so that a handler never waits for one.
+    unjudged: Mutex<Batch>,
+    /// Each with its number of entries.
+    unsent: Mutex<Vec<(usize, Batch)>>,
+    symptoms: Mutex<Arc<Symptoms>>,
+}
+
+impl Exchanges {
+    /// Adds what the agent of `node` may report of `report`: the calls of its own services.
+    pub(crate) fn add_from_agent(
+        &self, state: &MeshState, node: &NodeName, mut report: ExchangeReport,
+    ) {
+        let policy = state.nodes.get(node).map(|node| &node.policy);
+        let is_own = |caller: &str| match caller.strip_prefix("node:") {
+            Some(name) => name == node.as_str(),
+            None => caller.parse().ok().zip(policy).is_some_and(|(it, policy)| policy.allows(&it)),
+        };
+        report.routes.retain(|row| is_own(&row.src) && state.has_service(&row.dst));
+        report.instances.retain(|row| {
+            let of_node = state.services.get(&row.dst).and_then(|it| it.instances.get(&row.node));
+            of_node.is_some_and(|instances| instances.contains_key(&row.instance))
+        });
+        let (entries, entry) =
+            (report.routes.len() + report.instances.len(), (clock::now(), report));
+        if state.servers.len() > 1 {
+            let mut unsent = lock(&self.unsent);
+            let has_room = unsent.len() < UNSENT_MAX;
+            match unsent.last_mut().filter(|(count, _)| *count < ExchangeReport::ENTRIES_MAX) {
+                Some((count, batch)) => {
+                    *count += entries.max(1);
+                    batch.push(entry.clone());
+                }
+                None => unsent.extend(has_room.then(|| (entries, vec![entry.clone()]))),
+            }
+        }
+        self.add(vec![entry]);
+    }
+
+    /// Adds reports that have been checked.
+    pub(crate) fn add(&self, batch: Batch) {
+        lock(&self.unjudged).extend(batch);
+    }
+
+    pub(crate) fn symptoms(&self) -> Arc<Symptoms> {
+        Arc::clone(&lock(&self.symptoms))
+    }
+
+    /// Returns what each instance has served recently. Blocks the thread.
+    pub(crate) fn served(&self) -> InstanceSamples {
+        lock(&self.monitor).served()
+    }
+
+    /// Returns the exchanges of the last `since_ms` on the edges that `is_wanted`.
+    pub(crate) fn edges(
+        &self, since_ms: u64, is_wanted: impl Fn(&String, &ServiceName) -> bool,
+    ) -> ExchangesResponse {
+        lock(&self.history).query(clock::now(), since_ms, is_wanted)
+    }
+
+    /// Judges the reports that have arrived. Blocks the thread.
+    fn step(&self) {
+        let (now, batch) = (clock::now(), std::mem::take(&mut *lock(&self.unjudged)));
+        lock(&self.history).add(&batch, now);
+        let mut monitor = lock(&self.monitor);
+        batch.iter().for_each(|(_, report)| monitor.add(report, now));
+        monitor.step(now);
+        *lock(&self.symptoms) = Arc::new(monitor.symptoms());
+    }
+}
+
+/// Judges the reports and passes them on, until `stop`.
+pub(crate) async fn run(
+    exchanges: Arc<Exchanges>, node: Node, mut stop: Stop,
+) -> Result<(), Infallible> {
+    let judge = async {
+        loop {
+            let (started_at, exchanges) = (Instant::now(), Arc::clone(&exchanges));
+            // A panic in that task has already been logged.
+            let _ = tokio::task::spawn_blocking(move || exchanges.step()).await;
+            let longest = Duration::from_millis(ExchangeReport::EVERY_MS / 2);
+            sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(STEP_EVERY, longest)).await;
+        }
+    };
+    let pass_on = async {
+        loop {
+            sleep(STEP_EVERY).await;
+            let unsent = std::mem::take(&mut *lock(&exchanges.unsent));
+            join_all(unsent.iter().map(|(_, batch)| broadcast(&node, ADD, batch))).await;
+        }
+    };
+    tokio::select! {
+        () = judge => {}
+        () = pass_on => {}
+        () = stop.requested() => {}
+    }
+    Ok(())
+}
+
+/// Sends `message` once to each other server. One that is down or older goes without it.
+pub(crate) async fn broadcast(node: &Node, call: &'static str, message: &(impl Serialize + Sync)) {
+    let (state, Ok(body)) = (node.state(), write(message)) else { return };
+    let mut calls = Vec::new();
+    for other in state.servers.keys().filter(|name| *name != node.name()) {
+        calls.push(node.call(other, call, body.clone(), CALL_MAX));
+    }
+    join_all(calls).await;
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
