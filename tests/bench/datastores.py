@@ -36,7 +36,9 @@ def output(*command: object, env: dict[str, str] | None = None) -> str:
 class Pair:
     """A pair of proxies in front of the port `backend`, as its adapter starts them."""
 
-    def __init__(self, name: str, backend: int, home: Path, first_port: int) -> None:
+    def __init__(
+        self, name: str, backend: int, home: Path, first_port: int, services: int = 1
+    ) -> None:
         self.name, self.backend = name, backend
         self.env = os.environ | {
             "MB_ROOT": harness.ROOT,
@@ -48,7 +50,7 @@ class Pair:
             "MB_PORT": str(first_port),
             "MB_CPUS": "1",
             "MB_THREADS": "1",
-            "MB_SERVICES": "1",
+            "MB_SERVICES": str(services),
         }
         self.port = int(self.adapter("tcp_port"))
         self.version = self.adapter("version").strip()
@@ -159,8 +161,13 @@ def main(names: list[str]) -> None:
     print(f"| KiB per idle connection | {' | '.join(f'{memory[name]:.1f}' for name in names)} |")
 
 
-if __name__ == "__main__":
+def isolate() -> None:
+    """Starts this program again in a network that has only loopback."""
     if not os.environ.get("MB_ISOLATED"):
         isolated = ("sh", "-c", 'ip link set lo up && MB_ISOLATED=1 exec "$@"', "sh")
         os.execvp("unshare", ["unshare", "--net", *isolated, sys.executable, *sys.argv])
+
+
+if __name__ == "__main__":
+    isolate()
     main(sys.argv[1:] or ["direct", "ours", "haproxy"])

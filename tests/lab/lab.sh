@@ -30,8 +30,9 @@ set -euo pipefail
 LAB_ID=${LAB_ID:-lab}; HERE=$(cd "$(dirname "$0")" && pwd)
 LAB_DIR=${LAB_DIR:-${TMPDIR:-/tmp}/mesh-lab/run}/$LAB_ID; CACHE=${LAB_CACHE:-${TMPDIR:-/tmp}/mesh-lab/cache}
 SW=$LAB_ID-sw; NET=10.77.0; OPIP=$NET.254; KEY=$CACHE/id_ed25519
-PKGS=systemd,systemd-sysv,dbus,libpam-systemd,libnss-resolve,systemd-resolved,udev,iproute2,iputils-ping,nftables,openssh-server
+PKGS=systemd,systemd-sysv,dbus,libpam-systemd,libnss-resolve,systemd-resolved,udev,iproute2,iputils-ping,nftables,iptables,openssh-server
 PKGS+=,python3,python3-apt,curl,ca-certificates,procps,socat,sudo,libfaketime,strace,dnsutils,less,nginx-light,postgresql,redis-server,rpm,crun
+PKGS+=,docker.io,podman,netavark,aardvark-dns,containernetworking-plugins,busybox-static
 CG2=$(findmnt -rn -t cgroup2 -o TARGET | head -1); CG=$CG2/$LAB_ID
 die() { echo "lab: $*" >&2; exit 1; }
 dir() { [ -d "$LAB_DIR/$1" ] || die "no host $1"; echo "$LAB_DIR/$1"; }
@@ -63,6 +64,11 @@ base() {   # one debootstrapped tree, kept in $CACHE/base; the apt sources are t
   for u in console-getty.service dev-hugepages.mount apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer fstrim.timer e2scrub_all.timer
   do ln -sf /dev/null "$b/etc/systemd/system/$u"; done
   rm -f "$b"/etc/systemd/system/multi-user.target.wants/{nginx,postgresql,redis-server}.service   # for who enables them
+  rm -f "$b"/etc/systemd/system/*.wants/{docker,containerd,podman,cni-dhcp}*
+  # what container engines need inside a container: no overlay on an overlay, and no limit that they would have to raise
+  install -d "$b/etc/docker"; echo '{ "storage-driver": "vfs" }' >"$b/etc/docker/daemon.json"
+  printf '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\ngraphroot = "/var/lib/containers/storage"\n' >"$b/etc/containers/storage.conf"
+  printf '[containers]\npids_limit = 0\ndefault_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]\n[engine]\nruntime = "runc"\n' >"$b/etc/containers/containers.conf"
   install -d "$b/etc/systemd/journald.conf.d" "$b/var/log/journal"; printf '[Journal]\nStorage=persistent\nRateLimitBurst=0\nSystemMaxUse=64M\n' >"$b/etc/systemd/journald.conf.d/lab.conf"
   echo "$want" >"$CACHE/base.id"
 }
@@ -107,7 +113,7 @@ start() {   # boot host $1 and wait until systemd has finished starting
     while :; do   # nspawn ends with 133 when the host asked for a reboot
       setsid systemd-nspawn --quiet -D "$d/root" --boot --register=no --keep-unit --machine="$h" --uuid="$(cat "$d/uuid")" \
         --network-namespace-path="/run/netns/$LAB_ID-$h" --capability=CAP_NET_ADMIN,CAP_BPF,CAP_PERFMON,CAP_IPC_LOCK \
-        --system-call-filter='bpf perf_event_open' --resolv-conf=off --timezone=off --link-journal=no --console=passive "${args[@]}" &
+        --system-call-filter='bpf perf_event_open add_key keyctl' --resolv-conf=off --timezone=off --link-journal=no --console=passive "${args[@]}" &
       echo $! >"$d/pid"; wait $!; [ $? = 133 ] || break; done ) </dev/null >>"$d/console.log" 2>&1 &
   local i; for i in $(seq 100); do alive "$h" && enter "$h" systemctl is-system-running --wait >"$d/state" 2>/dev/null || true
     grep -qE 'running|degraded' "$d/state" 2>/dev/null && return 0; [ "$i" -lt 20 ] || kill -0 "$(cat "$d/pid")" 2>/dev/null || break; sleep 0.1; done

@@ -78,6 +78,7 @@ fn every_dependency_is_documented_and_used() {
 fn files_and_tests_named_in_the_docs_exist() {
     let dirs = ["crates", "meshd", "agent", "cli", "tests"];
     let sources = dirs.iter().flat_map(|dir| files(&root().join(dir), "rs"));
+    let sources = sources.chain(files(&root().join("tests/compat"), "py"));
     let sources: Vec<(String, String)> =
         sources.map(|path| (relative(&path), fs::read_to_string(path).unwrap())).collect();
     let invariants = "docs/internals/invariants.md";
@@ -119,6 +120,7 @@ fn function(span: &str) -> Option<&str> {
 fn is_defined(sources: &[(String, String)], name: &str) -> bool {
     let needle = match name.strip_suffix('*') {
         Some(start) => format!("fn {start}"),
+        None if name.starts_with("test_") => format!("def {name}("),
         None => format!("fn {name}("),
     };
     sources.iter().any(|(_, text)| text.contains(&needle))

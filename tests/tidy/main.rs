@@ -263,8 +263,12 @@ fn a_server_connects_only_to_servers() {
 #[test]
 fn sockets_are_made_in_one_place() {
     // Exempt: the admin socket, which is bound on behalf of `Listeners`, and the ports of a
-    // server, whose clients fail over to another server.
-    let others = ["meshd/src/bind.rs", "agent/src/admin/socket.rs"];
+    // server, whose clients fail over to another server, and a test of the kernel.
+    let others = [
+        "meshd/src/bind.rs",
+        "agent/src/admin/socket.rs",
+        "crates/mesh-proxy/src/attest/closed.rs",
+    ];
     for word in ["TcpListener::bind(", "UnixListener::bind(", "StdListener::bind("] {
         for directory in ["agent/src", "crates/mesh-proxy/src", "meshd/src"] {
             only_in(directory, word, &others);

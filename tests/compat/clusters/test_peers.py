@@ -293,6 +293,20 @@ def test_status_names_a_standby_that_would_not_work(west, east, old, new, cause)
     west.wait_for_status(f"service orders could not fail over to orders-east: {cause}")
 
 
+def test_caller_does_not_fail_over_to_a_standby_that_admits_more(west, east, web):
+    reading = 'http = [{ methods = ["GET"] }] }]'
+    change(west, '"web@east"] }]', f'"web@east"], {reading}')
+    west.wait_for_status("calls from web do not go there")
+    with drained(west, "h2", "h3"):
+        assert served_by(web, "orders") != "east"
+        assert (
+            "does not fail over"
+            in west.mesh("why", "web", "orders", "GET", "/", check=False).stdout
+        )
+        change(east, '["web", "web@west"] }]', f'["web", "web@west"], {reading}')
+        wait_until_served(web, "orders", "east")
+
+
 def test_status_names_an_unreachable_standby(west, east, web):
     with partition(west, east, ports=7443):
         west.wait_for_status("h1: it cannot use 1 of the endpoints of orders-east")

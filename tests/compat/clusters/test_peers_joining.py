@@ -1,6 +1,8 @@
 """A peering that must not come about gets a clear error, and changes neither mesh."""
 
+import os
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -141,13 +143,28 @@ def test_clone_cannot_take_over_a_peering(west, east):
     assert [west.peers()["east"]["state"], east.peers()["west"]["state"]] == ["active"] * 2
 
 
-@pytest.mark.slow
-def test_mesh_that_is_rebuilt_elsewhere_is_no_clone(west, east):
+def test_drill_of_the_manual(west, east):
     peer(west, east)
+    manual = Path(__file__).parents[3] / "docs/how-to/backup-and-restore.md"
+    script = manual.read_text().partition("## Run a recovery drill")[2].split("```")[1]
+    west.apply("drilled", 'service.orders.protocol = "http"')
+    before, path = describe(east), f"PATH={west.binaries}:{os.environ['PATH']}"
+    command = ("env", "-i", path, "sh", "-c", script.removeprefix("sh"))
+    assert "drilled.toml" in west.processes.run(*command, cwd=west.back_up()).stdout
+    assert describe(east) == before and not west.problems()
+
+
+@pytest.mark.slow
+def test_peer_follows_a_rebuilt_mesh_only_with_consent(west, east):
+    peer(west, east)
+    before = describe(east)[0][0][2]
     with clone_of(west) as moved:
         west.processes.kill("meshd")
         link(moved, east)
         moved.apply("orders", 'peer.east.export = ["orders"]\nservice.orders.protocol = "http"')
+        status = " ".join(moved.wait_for_status("unless this is a copy", 120).split())
+        assert east.peers()["west"]["addresses"] == before
+        east.mesh(*status.partition("unless this is a copy, run `mesh")[2].split("`")[0].split())
         east.processes.wait_until(
             "the export is known", lambda: east.peers()["west"]["offers"] == ["orders"], 120
         )

@@ -1,13 +1,16 @@
 """Protections hold on less common paths: other protocols, foreign NAT rules and lost packets."""
 
+import json
+import os
+import signal
 import socket
 import ssl
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from harness.hosts import CLIENT, SERVER, Host, host_mesh
+from harness.hosts import AGENT, CLIENT, DATABASE, SERVER, Host, host_mesh
 
 POLICY = """
 [external.out]
@@ -20,8 +23,20 @@ from = ["web"]
 [external.blocked]
 hosts = ["blocked.test:443", "blocked.test:3306"]
 
+[external.mail]
+hosts = ["mail.test:443"]
+tls = { name = "mail.test" }
+via = "egress"
+
+[service.mail]
+protocol = "http"
+
 [[consul.kv]]
 prefix = "locks/"
+write = ["web", "cron"]
+
+[[consul.kv]]
+prefix = "vault/"
 write = ["web", "cron"]
 """
 NAMES = "10.77.0.9 api.test deb.test smtp.test db.test blocked.test a.wild.test\n"
@@ -37,6 +52,10 @@ table ip runtime {
 """
 # Appends the time to a file for as long as it has the lock.
 JOB = "while :; do date +%s.%N >>ran; sleep 0.2; done"
+# The same for a Vault, which answers this request only while it is the active one.
+VAULT_JOB = """while sleep 0.2; do
+    at=$(date +%s.%N); curl -sf -m 1 127.0.0.1:8200/v1/sys/health >/dev/null && echo $at >>ran
+done"""
 
 
 @pytest.fixture(scope="module")
@@ -99,6 +118,7 @@ def source(mesh, address, port, pause=0, server_name=None, request=b""):
         (OUTSIDE, 5432, {"request": b"\0\0\0\x08\n"}, GATEWAY),
         (OUTSIDE, 587, {}, GATEWAY),
         (OUTSIDE, 3306, {}, None),
+        (OUTSIDE, 443, {"server_name": "mail.test"}, None),
         (OUTSIDE, 443, {"server_name": "blocked.test", "pause": 1.5}, None),
         (UNDECLARED, 443, {"server_name": "blocked.test", "pause": 1.5}, None),
         (OUTSIDE, 80, {"request": b"GET / HTTP/1.1\r\nHost: other.test\r\n\r\n"}, CALLER),
@@ -112,6 +132,31 @@ def test_declared_host_follows_its_rules_in_every_protocol(mesh, address, port, 
         "the gateway is in use", lambda: source(mesh, OUTSIDE, 443, 0, "api.test") == GATEWAY
     )
     assert source(mesh, address, port, **client) == want
+
+
+def test_new_rules_reach_open_connections_and_cached_addresses(mesh):
+    caller, request = mesh.hosts[0], {"request": b"\0\n"}
+    names = caller.write("hosts", f"{NAMES}{UNDECLARED} late.test\n")
+    blocked = '[external.late]\nhosts = ["late.test:5432"]\n'
+    allowed = 'allow.late = [{ from = ["web"] }]\n' + blocked
+    for before, after in (("service.late = {}", blocked), (allowed, allowed + 'via = "egress"')):
+        mesh.apply("late", before)
+        assert source(mesh, UNDECLARED, 5432, **request) == CALLER
+        with caller.connect(UNDECLARED, 5432) as held:
+            held.sendall(b"\0")
+            time.sleep(0.5)
+            mesh.apply("late", after)
+            with pytest.raises(ConnectionResetError):
+                held.recv(1)
+    mesh.apply("late", blocked)
+    names.write_text(f"{NAMES}10.77.0.11 late.test\n")
+
+    def is_refused_as_former():
+        assert source(mesh, UNDECLARED, 5432, **request) is None
+        return "former_address" in caller.metrics()
+
+    mesh.processes.wait_until("the name has moved", is_refused_as_former)
+    mesh.apply("late", "service.late = {}")
 
 
 def test_strict_closes_a_published_port(mesh):
@@ -137,20 +182,111 @@ def test_strict_closes_a_published_port(mesh):
         host.run("nft", "delete table ip runtime", user=0)
 
 
+def test_sockets_that_bypass_the_mesh_are_reported(mesh):
+    caller, host = mesh.hosts
+    for name, address in {"main": "TCP-LISTEN:7000", "transfer": "TCP-LISTEN:7001"}.items():
+        host.start(name, "socat", f"{address},fork,reuseaddr", "PIPE", port=int(address[-4:]))
+    host.start("gossip", "socat", "UDP-RECV:7000", "PIPE")
+    keys = f'port = 7000\nuser = {DATABASE}\nplaintext = "strict"'
+    rules = ("--etc", caller.home, "--state", caller.home / "net")
+    with socket.create_connection((host.address, 7000)), ExitStack() as stack:
+        host.declare("db", keys)
+        mesh.wait_for_status("db also listens on 7000/udp, 7001/tcp")
+        mesh.wait_for_status(f"bypass the mesh: from {SERVER} to port 7000")
+        assert "bypassed" in mesh.mesh("status", "--adoption", check=False).stdout
+        caller.run(mesh.cli, "intercept", *rules, "undo", user=0)
+        stack.callback(caller.declare_client, "out")
+        stack.enter_context(caller.connect(OUTSIDE, 5432))
+        mesh.wait_for_status("web is connected directly to db.test")
+    host.declare("db", f"{keys}\ndirect_ports = [7000, 7001]")
+    mesh.processes.wait_until(
+        "nothing is reported",
+        lambda: not any(one["condition"]["kind"].endswith("bypass") for one in conditions(mesh)),
+    )
+
+
+def conditions(mesh):
+    return mesh.get("/v1/conditions")
+
+
+def test_nat_rule_that_takes_a_name_is_reported(mesh):
+    host = mesh.hosts[0]
+    host.run(mesh.cli, "net", "up", "--only", "virtual-ips", "--etc", host.home, user=0)
+    rule = "type nat hook output priority -150; ip daddr 127.64.0.0/10 tcp dport 587 redirect to 9;"
+    host.run("nft", f"table ip other {{ chain out {{ {rule} }}; }}", user=0)
+    try:
+        host.run("dig", "out.mesh", "@127.0.0.1", user=CLIENT)
+        mesh.wait_for_status("another program receives the calls to out: port 587")
+    finally:
+        host.run("nft", "delete table ip other", user=0)
+
+
+def test_session_shortens_the_watchdog(mesh):
+    host, notifications = mesh.hosts[1], mesh.processes.notifications
+    host.stop("agent")
+    agent = (host.home / "mesh-agent", "--config", host.home / "agent.toml")
+    watched = 'WATCHDOG_PID=$$ WATCHDOG_USEC=60000000 exec "$@"'
+    host.start("agent", "sh", "-c", watched, "sh", *agent, user=AGENT, port=7443)
+    create = ("curl", "-sf", "-XPUT", "127.0.0.1:8500/v1/session/create")
+    mesh.processes.wait_until("a session exists", lambda: host.output(*create))
+    mesh.processes.wait_until(
+        "systemd is told", lambda: b"WATCHDOG_USEC=12000000\n" in notifications
+    )
+
+
+@contextmanager
+def frozen_server(mesh, host):
+    """The server pauses, and then no longer hears from `host`."""
+    with host.losing_packets(to=[SERVER]):
+        os.kill(mesh.processes.pid("meshd"), signal.SIGSTOP)
+        time.sleep(12)
+        os.kill(mesh.processes.pid("meshd"), signal.SIGCONT)
+        yield
+
+
+def start_consul_lock(host, _):
+    host.start("holder", "sh", "-c", f"consul lock locks/job '{JOB}'; sleep inf", user=CLIENT)
+
+
+def start_vault(host, secrets):
+    config = {
+        "storage": {"consul": {"path": "vault/", "disable_registration": "true"}},
+        "listener": {"tcp": {"address": "127.0.0.1:8200", "tls_disable": True}},
+        "api_addr": f"http://{host.address}:8200",
+        "disable_mlock": True,
+    }
+    server = f"vault server -config={host.write('vault.json', json.dumps(config))}"
+    host.start("holder", "sh", "-c", f"{server} & {VAULT_JOB}", user=CLIENT, port=8200)
+    call = ("curl", "-s", "-XPUT", "--json")
+    if not secrets:
+        shares = '{"secret_shares": 1, "secret_threshold": 1}'
+        secrets += json.loads(host.output(*call, shares, "127.0.0.1:8200/v1/sys/init"))["keys"]
+    host.run(*call, json.dumps({"key": secrets[0]}), "127.0.0.1:8200/v1/sys/unseal")
+
+
+@pytest.fixture(scope="module")
+def vault_keys():
+    return []
+
+
 @pytest.mark.slow
-def test_cut_off_holder_stops_before_the_lock_moves(mesh):
+@pytest.mark.parametrize("start", [start_consul_lock, start_vault], ids=["lock", "vault"])
+@pytest.mark.parametrize("fault", ["cut", "frozen"])
+def test_holders_of_a_lock_never_overlap(mesh, vault_keys, start, fault):
     first, second = mesh.hosts
 
     def times(host):
         path = host.files / "ran"
         return [float(line) for line in path.read_text().split()] if path.exists() else []
 
-    def lock(host):
-        host.start("lock", "sh", "-c", f"consul lock locks/job '{JOB}'; sleep inf", user=CLIENT)
-
-    lock(first)
-    mesh.processes.wait_until("the first job runs", lambda: times(first))
-    lock(second)
-    with first.losing_packets(to=[SERVER]):
-        mesh.processes.wait_until("the second job runs", lambda: len(times(second)) > 5, 120)
+    mesh.processes.wait_until("the agents are back", lambda: mesh.query("wait")["agents"] == 2)
+    with ExitStack() as stack:
+        for host in mesh.hosts:
+            stack.callback((host.files / "ran").unlink, missing_ok=True)
+            start(host, vault_keys)
+            stack.callback(host.kill, "holder")
+            mesh.processes.wait_until("the first holder runs", lambda: times(first), 120)
+        cut = first.losing_packets(to=[SERVER]) if fault == "cut" else frozen_server(mesh, first)
+        stack.enter_context(cut)
+        mesh.processes.wait_until("the second holder runs", lambda: len(times(second)) > 5, 120)
         assert max(times(first)) < min(times(second))

@@ -161,6 +161,43 @@ def test_only_the_main_branch_of_the_right_project_applies(cluster, project, mai
     assert deploy.mesh("get").returncode != 0
 
 
+def test_leaver_keeps_only_what_was_handed_to_automation(cluster):
+    with Provider(cluster.authority.issue(LOOPBACK)) as provider:
+        grant = 'claims = { groups = "sre" }\nrole = "admin"'
+        text = f'issuer = "{provider.issuer}"\naudience = "mesh"\n[[grant]]\n{grant}\n'
+        cluster.mesh("auth", "set", "hr", "--file", cluster.processes.write("hr.toml", text))
+        ann = Person(cluster, "ann")
+        claims = {"sub": "u-7", "aud": "mesh", "groups": ["sre"], "email": "Ann@example.com"}
+        (ann.home / "jwt").write_text(provider.sign(claims))
+        assert ann.mesh("login", "--sso", "hr", "--jwt-file", ann.home / "jwt", *ann.pin).stdout
+
+    def create(name, *flags):
+        return ann.mesh("token", "create", "--out", ann.home / name, *flags)
+
+    def using(name):
+        return ("--token-file", ann.home / name)
+
+    def works(name):
+        return ann.mesh("services", *using(name)).returncode == 0
+
+    assert create("child", "--role", "admin").returncode == 0
+    assert create("grandchild", "--role", "admin", *using("child")).returncode == 0
+    assert "--lasting" in ann.mesh("token", "renew", *using("grandchild")).stderr
+    joining = create("join", "--any-node", "--service", "*", "--ttl", "300d", *using("child"))
+    assert "ends with your session" in joining.stderr
+    assert create("robot", "--role", "viewer", "--ttl", "90d", "--lasting").returncode == 0
+    assert cluster.mesh("token", "list").stdout.count("hr:u-7 <Ann@example.com>") == 4
+    assert "make_lasting" in cluster.mesh("audit", "list").stdout
+
+    outcome = cluster.mesh("auth", "revoke", "ann@EXAMPLE.com").stdout
+    assert (outcome.count("ended token"), outcome.count("kept token")) == (3, 1)
+    cluster.processes.wait_until(
+        "the tokens end", lambda: not any(map(works, ["child", "grandchild"]))
+    )
+    assert works("robot")
+    cluster.mesh("auth", "delete", "hr")
+
+
 def test_provider_that_is_down_is_named_and_locks_no_admin_out(cluster):
     cluster.processes.stop("provider")
     assert (

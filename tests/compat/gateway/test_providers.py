@@ -33,6 +33,30 @@ BYE = "https://www.test/bye"
 OFFLINE = 'scopes = ["openid", "profile", "email", "offline_access"]'
 
 
+class Revoking(Provider):
+    """Its refresh tokens work until they are revoked. It takes the secret only in the body."""
+
+    PATHS = Provider.PATHS | {"revocation_endpoint": "/revoke"}
+    ROTATES_REFRESH_TOKENS = False
+
+    def _token(self, form, authorization):
+        return super()._token(form, "")
+
+
+class Terse(Provider):
+    """Sends no ID token with a refresh."""
+
+    def id_claims(self, user):
+        return self.profile(user) | {"groups": self.groups_of(user)}
+
+    def _token(self, form, authorization):
+        status, headers, body = super()._token(form, authorization)
+        tokens = json.loads(body)
+        if form["grant_type"] == "refresh_token":
+            tokens.pop("id_token", None)
+        return status, headers, json.dumps(tokens).encode()
+
+
 class Recipe(NamedTuple):
     """`issuer` and `login` are further keys of those tables, in which `it` is the mock."""
 
@@ -116,6 +140,11 @@ HOSTED = {
             """,
     ),
 }
+RENEWING = """
+session = "4s"
+renew_for = "1h"
+scopes = ["openid", "email", "offline_access"]
+"""
 ODD = {
     "signed": Recipe(SignedUserinfo),
     "refused": Recipe(RefusedUserinfo),
@@ -123,6 +152,9 @@ ODD = {
     "padded": Recipe(PaddedModulus),
     "moved": Recipe(MovedKeys, issuer='jwks_url = "{it.origin}/old"'),
     "proxied": Recipe(Provider),
+    "revoking": Recipe(Revoking, issuer='client_auth = "client_secret_post"', login=RENEWING),
+    "forgetful": Recipe(Provider, login=RENEWING),
+    "terse": Recipe(Terse, issuer="userinfo = false", login=RENEWING),
     "careless": Recipe(Careless, issuer='audience_claim = "client_id"\nrequire_audience = false'),
     "manual": Recipe(
         NoDiscovery,
@@ -258,6 +290,25 @@ def test_tokens_for_an_api(cluster, mocks, name):
     assert call(cluster, name, mock.api_token("seller")).status == 403
     elsewhere = {"client_id": "other"} if name == "cognito" else {"aud": "account"}
     assert call(cluster, name, mock.api_token("alice", **elsewhere)).status == 401
+
+
+@pytest.mark.parametrize("name", ["revoking", "forgetful"])
+def test_copy_of_a_cookie_is_not_renewed_after_the_logout(cluster, processes, name):
+    site, browser, thief = f"https://{name}.test", log_in(cluster, name), Browser(cluster, "gw")
+    other = log_in(cluster, name, "bob")
+    for cookie in browser.jar:
+        thief.jar.set_cookie(cookie)
+    browser.get(f"{site}/.mesh/logout", PAGE)
+    processes.wait_until("the copy is refused", lambda: thief.get(site).status == 401)
+    assert other.get(site).status == 200
+
+
+def test_renewal_without_claims_ends_the_session(cluster, processes):
+    browser = log_in(cluster, "terse")
+    processes.wait_until("it ends", lambda: browser.get("https://terse.test").status == 401)
+    processes.wait_until(
+        "status says why", lambda: "no ID token" in cluster.mesh("status", check=False).stdout
+    )
 
 
 def test_renewal_brings_changed_claims(processes, mocks, movers):

@@ -120,3 +120,62 @@ def test_imported_root_verifies_and_is_not_left_silently(cluster):
     assert_verifies(cluster, partner)
     refused = cluster.mesh("ca", "rotate", check=False)
     assert refused.returncode != 0 and "--self-signed" in refused.stderr
+
+
+def test_chain_is_judged_as_openssl_judges_it(cluster):
+    home, root = cluster.home, cluster.authority.certificate
+
+    def issuer(name, days=900, more=""):
+        """Returns the lines of a script that signs with a new issuing CA, and that print it."""
+        usage = EXTENSIONS.replace(", pathlen:2", "")
+        extensions = cluster.processes.write(f"{name}.ext", usage + more)
+        cluster.processes.run(
+            "sh",
+            "-ec",
+            f"openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Corp/CN=ca "
+            f"-keyout {name}.key | openssl x509 -req -CA {root} -CAkey {root.with_suffix('.key')} "
+            f"-days {days} -extfile {extensions} -out {name}.pem",
+        )
+        sign = f"openssl x509 -req -CA {name}.pem -CAkey {name}.key -days 7 -extfile ca.ext"
+        return f"cd {home}; {sign};", f"cat {name}.pem"
+
+    def renew(*lines):
+        write_script(cluster, " ".join(lines))
+        return cluster.mesh("ca", "renew", check=False)
+
+    sign, show = issuer("good")
+    set_upstream(cluster, write_script(cluster, sign + show))
+    serial = cluster.processes.wait_until("there is a chain", lambda: chain_serial(cluster))
+    add_web(cluster)
+    assert_verifies(cluster, Partner(cluster, root))
+    assert "upstream" not in cluster.mesh("status", check=False).stdout
+    constraint = "nameConstraints = permitted;dirName:names\n[names]\nO = Corp"
+    for lines, cause in (
+        (issuer("named", more=constraint), "name constraints"),
+        ((sign,), "prints no issuer"),
+        ((sign.replace("-days 7", "-days 7 -sha1"), show), "SHA-1"),
+        ((issuer("rekeyed")[0], show), "lacks its issuer"),
+    ):
+        assert cause in renew(*lines).stderr
+    assert chain_serial(cluster) == serial
+
+    assert renew(*issuer("dns", more="nameConstraints = permitted;DNS:corp.test")).returncode == 0
+    wait_for_status(cluster, "permits only some DNS names")
+    assert renew(*issuer("ending", days=20)).returncode == 0
+    wait_for_status(cluster, "has a certificate of its own that ends at")
+    config = home / "meshd.toml"
+    config.write_text(f'{config.read_text()}root = "{home}/roots.pem"\n')
+    for more, cause in (("", "path length 2"), ("1.2.3.4 = critical, DER:0500", "unknown")):
+        # The root was issued again, for longer.
+        renewed = cluster.processes.run(
+            *("openssl", "x509", "-in", root, "-signkey", root.with_suffix(".key"), "-days", 900),
+            *("-clrext", "-extfile", cluster.processes.write("root.ext", EXTENSIONS + more)),
+        )
+        cluster.processes.write("roots.pem", root.read_text() + renewed.stdout)
+        cluster.processes.stop("meshd")
+        cluster.start_server()
+        assert cause in renew(sign, show).stderr
+    config.write_text(config.read_text().partition("[ca.upstream]")[0])
+    cluster.processes.stop("meshd")
+    cluster.start_server()
+    wait_for_status(cluster, "this server has no [ca.upstream]")

@@ -120,6 +120,7 @@ SERVICE = [
     "clustered = false",
     "preserve_source_address = false",
     'protocol = "tcp"\nproxy_protocol = true',
+    "host_connection_limit = 1",
     "max_concurrent_streams = 100",
     'max_header_size = "16KiB"',
     'max_header_size = "128KiB"',
@@ -143,6 +144,7 @@ TABLES = [
         JWT,
         'issuer.S = { logout_url = "https://S.test", logout_hint = true, logout_parameter = "a" }',
     ),
+    ISSUER + 'client_auth = "client_secret_post"\nrevocation_url = "https://S.test"',
     ISSUER + 'authorization_url = "https://S.test"\ntoken_url = "https://S.test"\n'
     'userinfo = true\nuserinfo_url = "https://S.test"',
     """issuer.S = { url = "S", jwks = '{"keys": [{"kty": "OKP"}]}' }""",
@@ -176,7 +178,7 @@ TABLES = [
     '[scale.S]\nmin = 1\nmax = 2\nshrink_after = "1m"\n'
     'target = { in_flight = 5, rate = "5/s", cpu = "50%" }',
     '[rollout.S]\nfrom = "v1"\nto = "none"\nsteps = ["5%", "100%"]\nevery = "1m"\n'
-    'gates = ["errors < 2%"]\napprove = ["100%"]',
+    'gates = ["errors < 2%"]\napprove = ["100%"]\nwarmup = "1m"\nstart_timeout = "1h"',
     KEYS + PROXY + '[[test.S]]\nname = "t"\nfrom = "web"\nrequest = "GET /"\nheader.x-a = "1"\n'
     'user = "one"\nclaims.plan = "gold"\nclient = "10.0.0.1"\nexpect = "allow"\nservice = "S"',
     (
@@ -257,6 +259,9 @@ OF_SITES = [*SITE, *(change for change in routes("site") if "from =" not in chan
 OF_THE_MESH = [
     'consul.catalog = ["web"]',
     'peer.west.export = ["S", "a-*"]',
+    "peer.west.trust_users = true",
+    'sameness_group = { members = ["west"], services = ["S"], failover = ["S"], spill = "70%", '
+    'return_after = "30s", trust_users = ["west"] }',
     'consul.kv = [{ prefix = "a/", read = ["web"], write = ["edge"], max_size = "1MiB" }]',
     'consul.kv = [{ prefix = "a/", max_writes = "10/s" }]',
     'consul.register = [{ by = "web", services = ["a-*"], networks = ["10.9.0.0/16"] }]',

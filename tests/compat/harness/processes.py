@@ -113,7 +113,8 @@ class Processes:
         ):
             manager.bind(str(path))
             self.env["NOTIFY_SOCKET"] = str(path)
-            pool.submit(list, iter(lambda: manager.recv(4096), b""))
+            self.notifications: list[bytes] = []
+            pool.submit(self.notifications.extend, iter(lambda: manager.recv(4096), b""))
             try:
                 yield
             finally:

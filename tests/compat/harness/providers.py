@@ -131,6 +131,9 @@ class Provider(Server):
                 return self.userinfo(user) if user else _json({"error": "invalid_token"}, 401)
             case "end_session_endpoint":
                 return self.logout(query)
+            case "revocation_endpoint":
+                self._refresh_tokens.pop(query["token"], None)
+                return 200, {}, b""
         return 404, {}, b""
 
     def _authorize(self, request: Json) -> Response:

@@ -9,6 +9,7 @@ All of them have the datacenter dc1, a server called "server", and the hosts h1,
 """
 
 import os
+import re
 import shutil
 import sys
 from contextlib import ExitStack, contextmanager
@@ -100,7 +101,7 @@ class Site(HostMesh):
             line for line in done.stdout.splitlines() if line.startswith("\N{MULTIPLICATION SIGN}")
         ]
         assert found or done.returncode == 0, done
-        return [line for line in found if " are failing: " not in line]
+        return [line for line in found if not re.search(" (are|is) failing[:,]", line)]
 
     def wait_until_well(self):
         # `mesh wait` skips the agents that have yet to reconnect.

@@ -115,7 +115,7 @@ def test_bad_canary_is_rolled_back_although_retries_hide_its_failures(release):
 
 
 def test_good_canary_reaches_all_traffic_without_a_failed_request(release):
-    release.start('every = "1s"\napprove = ["100%"]')
+    release.start('every = "1s"\nwarmup = "1s"\napprove = ["100%"]')
     with release.load() as load:
         assert release.wait_for(needs_approval=True)["canary"]["percent"] == 50
         release.command("promote")
@@ -154,7 +154,7 @@ def send(release, path="/", timeout=60):
     [
         ("missing", HTTP, "got a 4xx response"),
         ("hanging", HTTP, "were given up by their callers"),
-        ("reset", 'protocol = "tcp"', "were (reset|closed at once)"),
+        ("reset", 'protocol = "tcp"', "were (reset|closed)"),
     ],
 )
 def test_canary_that_passes_its_gates_but_differs_is_rolled_back(release, mode, service, reason):

@@ -303,6 +303,14 @@ def test_mistakes_are_reported_and_stop_nothing(lab):
     file.write_text(good)
 
 
+def test_units_of_a_deleted_pool_are_stopped(lab):
+    file = lab.pool("app-1", "deleted")
+    lab.deploy("deleted", "min = 2", hosts=[])
+    lab.wait_for_instances("deleted", 2)
+    file.unlink()
+    lab.wait("its units have stopped", lambda: lab.running("deleted") == 0)
+
+
 @pytest.mark.slow
 def test_port_of_another_instance_is_not_a_slot(lab):
     files = [lab.pool("app-1", "crowded")]

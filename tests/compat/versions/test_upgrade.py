@@ -256,7 +256,14 @@ def test_level_5_features_work(release: str, old: str, upgraded: Deployment) -> 
     check_level_5_tables(mesh)
     check_sessions_and_locks(mesh)
     check_peer_follows_changes(mesh)
-    check_level_5_traffic(mesh)
+    if "server" not in released:
+        # The standby lacks a deny rule of its service, and a released peer cannot show one.
+        mesh.processes.wait_until(
+            "status says so", lambda: "no-actuator" in mesh.mesh("status", check=False).stdout
+        )
+        rule = 'deny.stock = [{ from = ["*"], http = [{ path_prefix = "/actuator" }] }]'
+        mesh.peer.apply("actuator", rule)
+    check_level_5_traffic(mesh, fails_over="server" in released or "peer" not in released)
     assert_nothing_was_discarded(mesh)
 
 
@@ -351,7 +358,7 @@ def start_level_5_hosts(mesh: Deployment, own: Path | None, peer: Path | None) -
     mesh.peer.start_agent("host", peer)
 
 
-def check_level_5_traffic(mesh: Deployment) -> None:
+def check_level_5_traffic(mesh: Deployment, fails_over: bool = True) -> None:
     wait_until, seen_by = mesh.processes.wait_until, level_5.wait_for
 
     def status(service: str, path: str = "/", headers: dict[str, str] | None = None) -> int:
@@ -377,7 +384,7 @@ def check_level_5_traffic(mesh: Deployment) -> None:
     page = send((LOOPBACK, level_5.HTTP), "GET", "/actuator", Host="any.test", Accept="text/html")
     assert (page.text, page.headers["x-frame-options"]) == ("<h1>Sorry</h1>", "DENY")
 
-    for service in ("stock-east", "store-stock"):
+    for service in ("stock-east", "store-stock") if fails_over else ("stock-east",):
         assert seen_by(mesh, service)["x-mesh-caller"].endswith("/dc/west/svc/app")
     wait_until("east calls this mesh", lambda: level_5.send(level_5.FROM_EAST).status == 200)
 

@@ -1,11 +1,12 @@
-"""Operations with a company's CA and its egress gateways. Each undoes what it sets up."""
+"""Operations with a company's CA, staff, drills and other software. Each undoes its set-up."""
 
+import re
 from functools import partial
 
-from fleet import eventually, expect
+from fleet import ROOT, eventually, expect
 
 from .operations import all_servers, operation
-from .world import EDGE, OPERATOR, PRIMARY, STANDBY, World
+from .world import EDGE, NGINX, OPERATOR, PRIMARY, STANDBY, Access, World
 
 SIGN = """\
 #!/bin/sh
@@ -13,7 +14,7 @@ exec openssl x509 -req -CA /etc/mesh/corp.pem -CAkey /etc/mesh/corp.key -days 1 
     -extfile /etc/mesh/corp.ext
 """
 EXTENSIONS = "basicConstraints = critical, CA:TRUE, pathlen:2\nkeyUsage = critical, keyCertSign\n"
-UPSTREAM = 'ca.upstream.command = ["/usr/local/bin/sign"]'
+UPSTREAM = 'ca.upstream = { command = ["/usr/local/bin/sign"], root = "/etc/mesh/corp.pem" }'
 GATEWAY = '[instance.egress]\nservice = "egress"\ngateway = { egress = true }\n'
 OUTSIDE = """\
 [external.outside]
@@ -30,6 +31,91 @@ while [ ! -e /tmp/calls.stop ]; do
         https://ca.outside.test:15000/roots/0
 done
 """
+# As a container runtime publishes a port, with rules that are newer than the mesh's.
+PUBLISHED = """\
+table ip runtime {
+    chain pre { type nat hook prerouting priority -100; jump ports; }
+    chain out { type nat hook output priority -100; jump ports; }
+    chain ports { ip daddr 127.64.0.0/10 tcp dport { 80, 5432, 6379 } redirect to :9; }
+}
+"""
+# Writes an auth method with a new key, and a token that the key has signed.
+HIRE = """\
+encode() { basenc --base64url -w0 | tr -d =; }
+openssl genrsa -out key 2048
+modulus=$(openssl rsa -in key -modulus -noout | cut -d= -f2 | basenc --base16 -d | encode)
+cat >method.toml <<END
+issuer = "https://hr.test"
+audience = "mesh"
+jwks = '{"keys": [{"kty": "RSA", "e": "AQAB", "n": "$modulus"}]}'
+grant = [{ claims = { sub = "leaver" }, role = "admin" }]
+END
+claims='{"iss": "https://hr.test", "aud": "mesh", "sub": "leaver", "exp": %d}'
+text=$(printf '{"alg": "RS256"}' | encode).$(printf "$claims" $(($(date +%s) + 600)) | encode)
+echo "$text.$(printf %s "$text" | openssl dgst -sha256 -sign key | encode)" >jwt
+"""
+
+
+@operation()
+def publish_container_ports(world: World):
+    """The probes, which call services by name, must not notice."""
+    world.write(EDGE, "/tmp/runtime.nft", PUBLISHED)
+    world.sh(EDGE, "nft -f /tmp/runtime.nft; sleep 10; nft delete table ip runtime")
+
+
+@operation()
+def restart_containers(world: World):
+    """A container serves `pages` beside its units, through restarts of itself and of Docker."""
+    host, units = world.choose([PRIMARY, STANDBY]), len(world.state.pages)
+    world.write(host, "/etc/pages.conf", NGINX.format(name="container", port=8080))
+    mounts = " ".join(f"-v /{name}:/{name}:ro" for name in ("usr", "lib", "lib64"))
+    mounts += " -v /etc/passwd:/etc/passwd:ro -v /etc/group:/etc/group:ro"
+    world.sh(
+        host,
+        f"""systemctl start docker; mesh agent containers install docker
+        tar -c -T /dev/null | docker import - empty
+        docker run -d --name pages --restart always -l mesh.service=pages -l mesh.port=8080 \
+            --tmpfs /run --tmpfs /var/lib/nginx -v /etc/pages.conf:/conf {mounts} \
+            empty /usr/sbin/nginx -c /conf -g 'daemon off;'""",
+    )
+    for command in ("docker restart pages", "systemctl restart docker", "docker stop pages"):
+        world.wait_for_instances("pages", units + 1)
+        world.sh(host, f"sleep 3; {command}")
+    world.wait_for_instances("pages", units)
+    undo = "docker rm pages; mesh agent containers uninstall docker"
+    world.sh(host, f"{undo}; systemctl stop docker docker.socket")
+
+
+@operation()
+def admin_leaves(world: World):
+    home = f"/root/leaver-{world.next_number()}"
+    world.write(OPERATOR, "/root/hire.sh", HIRE)
+    world.sh(OPERATOR, f"mkdir {home}; cd {home}; sh -e ../hire.sh")
+    world.mesh(f"auth set hr --file {home}/method.toml")
+    pin = re.search("[0-9a-f]{64}", world.mesh("ca status"))[0]
+    servers = ",".join(f"{world.address(host)}:7300" for host in world.state.servers)
+    leaver = f"env -i HOME={home} MESH_ADDR={servers} mesh"
+    world.sh(
+        OPERATOR,
+        f"""cd {home}
+        {leaver} auth login --sso hr --jwt-file jwt --ca-sha256 {pin}
+        {leaver} token create --role admin --out first
+        {leaver} token create --role admin --out second --token-file first""",
+    )
+    access = Access(OPERATOR, f"{leaver} token list --token-file {home}/second", "OWNER", "unknown")
+    world.withdraw(f"the token in {home}", access, "auth revoke leaver")
+    world.mesh("auth delete hr")
+
+
+@operation(when=all_servers)
+def recovery_drill(world: World):
+    manual = (ROOT / "docs/how-to/backup-and-restore.md").read_text()
+    script = manual.partition("## Run a recovery drill")[2].split("```")[1].removeprefix("sh")
+    host = world.choose(world.state.servers)
+    world.sh(host, "mkdir -p /root/drill; cp /etc/mesh/kek /root/drill")
+    world.copy(OPERATOR, world.save_backup(), host, "/root/drill/mesh.snap")
+    world.write(host, "/root/drill/run.sh", script)
+    world.sh(host, "cd /root/drill; sh run.sh; rm -r /root/drill")
 
 
 @operation(when=all_servers)

@@ -1,5 +1,7 @@
 """What happens to a fleet, in the order in which it does. Each scene leaves the mesh well."""
 
+from scenes.container_features import bridge_recipe, container_failures, container_features
+from scenes.containers import docker, podman
 from scenes.elastic import host_group, pools
 from scenes.ending import back_in, by_rpm, lintian, purge
 from scenes.failing import (
@@ -7,9 +9,10 @@ from scenes.failing import (
 )
 from scenes.healing import healed, real_addresses, rules_at_boot
 from scenes.making import (
-    adopted, again, bootstrap, calls, no_other_mesh, packages, playbooks, proposed, told_apart,
+    adopted, again, bootstrap, calls, no_other_mesh, packages, playbooks, proposed, repackaged, told_apart,
 )
 from scenes.newcomer import newcomer
+from scenes.orchestrators import kubernetes, nomad
 from scenes.released import rebooted, released, released_rules, upgraded
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
 from scenes.single_host import single_host
@@ -17,18 +20,19 @@ from scenes.sparing import intercepted, locked_out
 from scenes.typed import typed
 from scenes.web_server import port_80
 
+CONTAINERS = [podman, kubernetes, nomad, container_features, container_failures, bridge_recipe]
 SCENES = [
-    packages, typed, newcomer, single_host, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
+    packages, repackaged, typed, newcomer, single_host, docker, *CONTAINERS, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
     rules_at_boot, without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     pools, host_group,
     purge, by_rpm, lintian,
 ]
 # Scenes that --short leaves out.
-LONG = SCENES[SCENES.index(upgrade) : SCENES.index(lintian)]
+LONG = [repackaged, *CONTAINERS, *SCENES[SCENES.index(upgrade) :]]
 # The scenes of --released.
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 # Scenes on hosts of their own, which go on beside the others.
-BESIDE = [typed, newcomer, single_host]
+BESIDE = [typed, newcomer, single_host, docker, *CONTAINERS]
 # Scenes without which no other has anything to go by.
-GROUND = [packages, released, bootstrap, adopted, calls]
+GROUND = [packages, repackaged, released, bootstrap, adopted, calls]

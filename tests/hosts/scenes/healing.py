@@ -33,7 +33,7 @@ CALLER = 'import socket; print(socket.create_connection(("greeter.mesh", 7070), 
 BOOT_ORDERS = {
     # With cloud-init, the network is configured before sysinit.target.
     "a network manager": "DefaultDependencies=no\nAfter=network-pre.target\nBefore=sysinit.target",
-    "a daemon": "After=network.target",
+    "a socket": "DefaultDependencies=no\nAfter=sysinit.target",
 }
 # The witness fails if it starts before the rules, and the delay keeps it from passing by luck.
 INSTALL_WITNESS = """
@@ -48,7 +48,8 @@ ExecStart=nft list table inet mesh
 END
 systemctl add-wants multi-user.target witness.service
 mkdir -p mesh-net.service.d
-printf '%s\\n' [Service] 'ExecStartPre=sleep 2' >mesh-net.service.d/delay.conf
+printf '%s\\n' [Service] 'ExecStartPre=sleep 2' ReadWritePaths= TemporaryFileSystem=/var/lib \\
+    >mesh-net.service.d/delay.conf
 """
 REMOVE_WITNESS = """
 cd /etc/systemd/system
@@ -73,7 +74,7 @@ def healed(fleet: Fleet) -> None:
 
 
 def rules_at_boot(fleet: Fleet) -> None:
-    """At boot, the rules are active before the network and before the daemons that wait for it."""
+    """At boot, the rules are active before the network and before sockets, without /var."""
     show_state = "systemctl is-system-running --wait >&2 || true; systemctl is-active witness"
     try:
         for witness, order in BOOT_ORDERS.items():

@@ -42,18 +42,22 @@ CONTENTS = {
 TOKEN = r"mesh1\.[ajs]\.[a-z0-9-]+\.[0-9a-zA-Z]{8}"
 
 
-def packages(fleet: Fleet) -> None:
-    """The packages are made twice alike, and RPM reads its own."""
-    folder = fleet.home / "packages"
-    strip_binaries(fleet)
-    again = fleet.home / "again"
+def repackaged(fleet: Fleet) -> None:
+    """The packages are made twice alike, and once more with the next version."""
+    folder, again = fleet.home / "packages", fleet.home / "again"
     with ThreadPoolExecutor() as builds:
         later = builds.submit(build, fleet.home / "next", NEXT)
-        for out in (folder, again):
-            build(out, FIRST)
+        build(again, FIRST)
         later.result()
     expect(hashes(folder) == hashes(again), f"not the same twice: {hashes(folder)} and {hashes(again)}")
     fleet.aside = check(folder)
+
+
+def packages(fleet: Fleet) -> None:
+    """The packages are made, and RPM reads its own."""
+    folder = fleet.home / "packages"
+    strip_binaries(fleet)
+    build(folder, FIRST)
     for package in sorted(folder.glob("*.rpm")):
         name = package.name.rsplit("-", 2)[0]
         for query in ("--info", "--requires", "--scripts"):

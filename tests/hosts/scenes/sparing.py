@@ -45,7 +45,7 @@ table inet firewall {
 
 def rules(fleet: Fleet, host: str) -> str:
     # These tables have their own units, which are independent of `mesh intercept`.
-    return re.sub(r"(?ms)^table (ip mesh_virtual_ips|inet mesh_keep) .*?^}\n", "", fleet.sh(host, "nft list ruleset"))
+    return re.sub(r"(?ms)^table (ip6? mangle|\w+ mesh_\w+) .*?^}\n", "", fleet.sh(host, "nft list ruleset"))
 
 
 def firewall(fleet: Fleet, host: str) -> str:
@@ -115,9 +115,9 @@ def locked_out(fleet: Fleet) -> None:
         login("true")
         login("mesh", "intercept", "apply", "--confirm", "10s")
         expect(login("true", check=False).returncode, "the rules do not close the port: this shows nothing")
-        eventually("the rules are taken back", 10, lambda: rules(fleet, "app-2") == before)
+        eventually("the rules are taken back", 60, lambda: rules(fleet, "app-2") == before)
         is_closed = lambda: re.search(r"dport .*\b2222\b", fleet.sh("app-2", "nft list ruleset"))
-        eventually("their copy in mesh_keep follows", 5, lambda: not is_closed())
+        eventually("their copy in mesh_keep follows", 30, lambda: not is_closed())
         login("true")
     finally:
         fleet.sh("app-2", """

@@ -14,6 +14,8 @@ use mesh_tests::{Needs, has};
 const EXPOSURE_MAX: &str = "20";
 /// The maximum exposure of a unit that changes the host's network.
 const NETWORK_EXPOSURE_MAX: &str = "25";
+/// That of the unit that enters the networks of containers.
+const CONTAINERS_EXPOSURE_MAX: &str = "36";
 
 #[test]
 fn units_are_valid_and_least_privileged() {
@@ -38,7 +40,11 @@ fn units_are_valid_and_least_privileged() {
                     | "mesh-virtual-ips.service"
                     | "mesh-net-watch.service"
             );
-            let most = if is_network { NETWORK_EXPOSURE_MAX } else { EXPOSURE_MAX };
+            let most = match name {
+                "mesh-containers.service" => CONTAINERS_EXPOSURE_MAX,
+                _ if is_network => NETWORK_EXPOSURE_MAX,
+                _ => EXPOSURE_MAX,
+            };
             judge.args(["security", "--offline=true", "--no-pager", "--threshold", most]);
             judge.arg(path(&file));
             let (code, said) = run(judge, Duration::from_secs(20));
@@ -48,6 +54,9 @@ fn units_are_valid_and_least_privileged() {
                 text.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
             let may = match name {
                 "mesh-agent.service" => "CAP_NET_BIND_SERVICE",
+                "mesh-containers.service" => {
+                    "CAP_SYS_ADMIN CAP_NET_ADMIN CAP_SYS_PTRACE CAP_DAC_READ_SEARCH"
+                }
                 "mesh-group-join.service" => "CAP_DAC_OVERRIDE",
                 "mesh-net.service"
                 | "mesh-names.service"

@@ -275,7 +275,9 @@ impl MonitoredMesh {
             for panel in board["panels"].as_array().unwrap() {
                 for target in panel["targets"].as_array().unwrap() {
                     let query = target["expr"].as_str().unwrap();
-                    let query = query.replace("$service", "orders").replace("$node", "front");
+                    let is_of_tcp = query.contains("mesh_connections_open");
+                    let service = if is_of_tcp { "prometheus" } else { "orders" };
+                    let query = query.replace("$service", service).replace("$node", "front");
                     let query = query.replace("$__rate_interval", "15s");
                     assert!(!query.contains('$'), "a variable is left in {query}");
                     documented::assert_query_documented(&query);

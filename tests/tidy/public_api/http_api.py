@@ -11,6 +11,16 @@ import re
 from rust_api import Json, Listing
 
 STRICT = "strict response"
+# The values that released enums have gained, and that released clients never receive.
+WITHHELD = {
+    # They only send this type.
+    "AttemptOutcome": {
+        *("short_lived", "dropped", "unreachable", "connect_failed", "no_endpoint"),
+        *("circuit_open", "injected_fault", "denied", "no_content"),
+    },
+    # Only a client that states its feature level gets this.
+    "ReleaseState": {"failed"},
+}
 
 
 def listing(document: Json, released: Listing) -> Listing:
@@ -28,6 +38,8 @@ def listing(document: Json, released: Listing) -> Listing:
     sent = referenced(responses, schemas)
     for name, schema in schemas.items():
         properties = schema.get("properties", {})
+        if name in WITHHELD:
+            schema["enum"] = [value for value in schema["enum"] if value not in WITHHELD[name]]
         found[name] = {
             text({key: schema[key] for key in schema.keys() - {"properties", "required"}})
         }

@@ -15,7 +15,14 @@ const CIRCUIT: &str = "[service.orders.circuit]\nopen_at = \"50%\"\nopen_calls =
 
 /// Returns whether `query` needs a series that this module produces.
 pub(super) fn is_needed_by(query: &str) -> bool {
-    ["mesh_grpc_answers_total", "mesh_circuit_open", "ALERTS"].iter().any(|of| query.contains(of))
+    let of_failures = [
+        "mesh_grpc_answers_total",
+        "mesh_circuit_open",
+        "meshd_incidents",
+        "mesh_exchange_outcomes_total",
+        "ALERTS",
+    ];
+    of_failures.iter().any(|name| query.contains(name))
 }
 
 /// Makes `orders`, whose instance was killed, fail a gRPC call and then the load until its circuit

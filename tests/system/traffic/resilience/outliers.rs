@@ -60,7 +60,9 @@ fn failing_hanging_and_resetting_instances_are_ejected() {
     apps.remove(&3);
     let cuts = App::start(&scene.back, port(3), AppBehavior::Cut);
     let seen = load_until_ejected(&scene, &cuts);
-    let is_answer = |what: &str| what.starts_with(|c: char| c.is_ascii_digit());
+    // If the reset arrives together with the headers, the agent reports it with a 502 of its own.
+    let is_answer =
+        |what: &str| what.starts_with(|c: char| c.is_ascii_digit()) && !what.starts_with("502 ");
     let taken = seen.failed.iter().find(|(_, what)| is_answer(what));
     assert_eq!(taken, None, "a truncated response must not be delivered or replaced");
     assert!(!seen.failed.is_empty());

@@ -1,0 +1,98 @@
+"""The containers of Docker and Podman as workloads."""
+
+import json
+
+from fleet import Fleet, eventually, expect
+
+from scenes.container_host import ContainerHost, container_hosts, url
+
+
+def docker(fleet: Fleet) -> None:
+    """A label makes a Docker container a workload, through restarts of everything."""
+    with container_hosts(fleet, "dock") as (host,):
+        labeled_containers(host, "docker")
+
+
+def podman(fleet: Fleet) -> None:
+    """The same with Podman."""
+    with container_hosts(fleet, "pod") as (host,):
+        labeled_containers(host, "podman")
+
+
+def labeled_containers(host: ContainerHost, engine: str) -> None:
+    host.start_engine(engine)
+    host.sh(f"{engine} network create shop")
+    host.sh(f"{engine} run -d --name outsider --network shop box /serve 80")
+    pid = f"{engine} inspect -f '{{{{.State.Pid}}}}' outsider"
+    before, files = host.sh(pid), host.files()
+    offer = f"mesh agent containers install {engine}"
+    expect(offer in host.attempt("mesh setup"), "setup does not offer the engine")
+    expect(offer in host.attempt("mesh doctor agent"), "doctor does not offer the engine")
+    command = f"{offer} --service web,orders,cart,job -o json"
+    changes = [json.loads(host.sh(command))["changed"] for _ in range(2)]
+    expect(changes == [True, False], f"changes: {changes}")
+    expect(host.sh(pid) == before, "installing has restarted a container")
+
+    calls_have_identities(host, engine)
+    claims_are_checked(host, engine)
+    restarts_lose_nothing(host, engine)
+
+    refused = host.attempt(f"mesh agent containers uninstall {engine}")
+    expect("would lose the mesh" in refused, refused)
+    host.sh(f"{engine} rm -f web cart orders-1 orders-2")
+    eventually("uninstalling", 10, lambda: host.sh(f"mesh agent containers uninstall {engine}"))
+    left = set(host.files().splitlines()) ^ set(files.splitlines())
+    expect(not left, f"uninstalling has left {left}")
+    host.sh(f"{engine} run --rm box true")
+    host.is_well()
+
+
+def calls_have_identities(host: ContainerHost, engine: str) -> None:
+    job = host.attempt(f"{engine} run --rm -l mesh.service=job box wget -qO- {url('ledger')}")
+    expect(job == "job", f"the first instruction of a job got {job!r}")
+    for name in ("web", "cart", "orders-1", "orders-2"):
+        host.serve(engine, name, name.split("-")[0], "--network shop --restart always")
+    host.reaches("web/orders/ledger", "ledger web orders")
+    host.reaches("orders", "web", caller="web")
+    host.healthy("cart", 1)
+    expect("403" in host.call("cart/orders"), "cart may call orders")
+
+    template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
+    address = host.sh(f"{engine} inspect -f '{template}' orders-1")
+    for neighbor in ("web", "outsider"):
+        direct = host.attempt(f"{engine} exec {neighbor} wget -qO- {address}:8080/health")
+        expect("refused" in direct, f"{neighbor} reaches orders directly: {direct}")
+    outside = host.attempt(f"{engine} exec outsider wget -qO- {url('orders')}")
+    expect("refused" in outside, f"a container outside the mesh reaches {outside!r}")
+    other = host.attempt(f"{engine} exec web wget -qO- outsider/health")
+    expect(other == "ok", f"the engine's own names are lost: {other}")
+    host.is_well()
+
+
+def claims_are_checked(host: ContainerHost, engine: str) -> None:
+    host.sh(f"{engine} import -c 'LABEL mesh.service=web' /srv/box.tar claiming")
+    for options, reason in {
+        "-l mesh.service=ledger box": "does not let it claim the service ledger",
+        "-l mesh.service=web -l mesh.prot=80 box": "mesh.prot is unknown",
+        "-l mesh.service=cart --network container:web box": "shares the network",
+        "claiming": "its image has the label mesh.service",
+    }.items():
+        said = host.attempt(f"{engine} run --rm {options} /bin/echo has run")
+        expect(reason in said and "has run" not in said, f"{options}: {said}")
+
+
+def restarts_lose_nothing(host: ContainerHost, engine: str) -> None:
+    host.healthy("orders", 2)
+    with host.under_load(engine, "orders"):
+        for name in ("orders-1", "orders-2"):
+            host.sh(f"{engine} restart {name}")
+            host.healthy("orders", 2)
+        host.sh("systemctl restart mesh-containers; systemctl reload mesh-agent")
+    # In another order, the containers get each other's addresses.
+    host.sh(f"{engine} stop web cart; {engine} start cart; {engine} start web")
+    if engine == "docker":
+        host.sh("systemctl restart docker")
+    host.reaches("web/orders/ledger", "ledger web orders")
+    host.healthy("cart", 1)
+    expect("403" in host.call("cart/orders"), "cart may call orders after a restart")
+    host.is_well()
