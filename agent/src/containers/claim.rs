@@ -204,6 +204,8 @@ pub(super) mod tests {
             network: "/proc/1/ns/net".into(),
             stop_signal: None,
             pod: None,
+            addresses: Vec::new(),
+            published: Vec::new(),
         }
     }
 

@@ -88,10 +88,7 @@ fn describe(
         let name = [required("NOMAD_JOB_ID")?, required("NOMAD_GROUP_NAME")?].join("-");
         (ContainerPlatform::Nomad, required("NOMAD_NAMESPACE")?, name, None)
     } else {
-        let address =
-            |ip: &Value| ip["address"].as_str()?.split('/').next()?.parse::<IpAddr>().ok();
-        let ips = config["prevResult"]["ips"].as_array().into_iter().flatten().filter_map(address);
-        let pod = Some((required("K8S_POD_UID")?, ips.collect()));
+        let pod = Some(required("K8S_POD_UID")?);
         (
             ContainerPlatform::Kubernetes,
             required("K8S_POD_NAMESPACE")?,
@@ -99,8 +96,25 @@ fn describe(
             pod,
         )
     };
-    let namespace = Some(namespace);
-    Ok(Some(Container { platform, id, name, namespace, labels, network, stop_signal: None, pod }))
+    let address = |ip: &Value| ip["address"].as_str()?.split('/').next()?.parse::<IpAddr>().ok();
+    let port = |mapping: &Value| {
+        let port = mapping.get("containerPort").or(mapping.get("ContainerPort"))?;
+        u16::try_from(port.as_u64()?).ok()
+    };
+    let ips = config["prevResult"]["ips"].as_array().into_iter().flatten();
+    let mappings = config["runtimeConfig"]["portMappings"].as_array().into_iter().flatten();
+    Ok(Some(Container {
+        platform,
+        id,
+        name,
+        namespace: Some(namespace),
+        labels,
+        network,
+        stop_signal: None,
+        pod,
+        addresses: ips.filter_map(address).collect(),
+        published: mappings.filter_map(port).collect(),
+    }))
 }
 
 fn pod_labels(config: &Value) -> Labels {
@@ -122,7 +136,8 @@ fn nomad_labels(values: &BTreeMap<&str, &str>) -> Labels {
 
 /// Returns the plugin's entry in a list of plugins.
 pub fn entry(platform: ContainerPlatform) -> Value {
-    json!({ "type": PLUGIN, "platform": platform, "capabilities": { ANNOTATIONS: true } })
+    let capabilities = json!({ ANNOTATIONS: true, "portMappings": true });
+    json!({ "type": PLUGIN, "platform": platform, "capabilities": capabilities })
 }
 
 /// Appends the plugin to the configuration in `dir` that Kubernetes uses, and removes it from all others.

@@ -44,6 +44,7 @@ struct Settings {
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct State {
     pub(super) pid: u32,
+    paused: bool,
     health: Option<HealthState>,
 }
 
@@ -90,18 +91,24 @@ impl Inspected {
                 &signal.as_str().map_or(signal.to_string(), str::to_owned),
             )),
             pod: None,
+            addresses: Vec::new(),
+            published: self.published(),
         }
     }
 
-    /// Returns why its health check does not pass, if it has one.
+    /// Returns why it can take no requests. `mesh.check` replaces the engine's health check.
     pub(super) fn unready(&self) -> Option<String> {
-        let status = &self.state.health.as_ref()?.status;
+        if self.state.paused {
+            return Some("it is paused".to_owned());
+        }
+        let has_own_check = self.config.mesh_labels().contains_key("check");
+        let status = &self.state.health.as_ref().filter(|_| !has_own_check)?.status;
         matches!(status.as_str(), "starting" | "unhealthy")
             .then(|| format!("its HEALTHCHECK is {status}"))
     }
 
     /// Returns the container's ports that the engine forwards to.
-    pub(super) fn published(&self) -> Vec<u16> {
+    fn published(&self) -> Vec<u16> {
         let ports = self.network_settings.ports.iter().flatten();
         let ports =
             ports.filter(|(_, bindings)| bindings.as_ref().is_some_and(|all| !all.is_empty()));

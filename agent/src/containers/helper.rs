@@ -6,6 +6,7 @@
 mod engines;
 mod grants;
 mod network;
+mod probers;
 mod table;
 
 use std::os::fd::{AsFd, OwnedFd};
@@ -162,8 +163,8 @@ impl Helper {
                 self.table.attach(*container).await?;
             }
             Request::Signal { id, signal } => {
-                if let Some(instance) = self.table.signal(&id, signal).filter(|_| signal != SIGKILL)
-                {
+                let draining = self.table.signal(&id, signal);
+                if let Some(instance) = draining.filter(|_| signal != SIGKILL) {
                     let _late = timeout(DRAIN_MAX, self.wait_until_drained(instance)).await;
                 }
             }

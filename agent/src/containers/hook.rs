@@ -50,7 +50,12 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     let Some(id) = operands.next().filter(|id| is_id(id) && !is_rootless()) else { return Ok(()) };
     if verb == "kill" {
         let signal = signal_number(operands.next().map_or("TERM", String::as_str));
-        if let Some(signal) = signal.filter(|_| Path::new(RECORDS_DIR).join(id).exists()) {
+        // Podman stops the containers of a pod at once, and the network goes with its infra container.
+        let is_known = match platform.as_str() {
+            "docker" => Path::new(RECORDS_DIR).join(id).exists(),
+            _ => std::fs::read_dir(RECORDS_DIR).is_ok_and(|mut all| all.next().is_some()),
+        };
+        if let Some(signal) = signal.filter(|_| is_known) {
             let _undrained =
                 protocol::call::<()>(&Request::Signal { id: id.clone(), signal }).await;
         }
@@ -135,8 +140,18 @@ async fn podman_container(
         labels: mesh_labels(actor.attributes),
         network: format!("/proc/{}/ns/net", state.pid).into(),
         stop_signal: Some(stop_signal(signal.map_or("", String::as_str))),
-        pod: None,
+        pod: state.annotations.get("io.kubernetes.cri-o.SandboxID").cloned(),
+        addresses: Vec::new(),
+        published: Vec::new(),
     };
+    let pod_id = container.name.strip_suffix("-infra").filter(|prefix| prefix.len() == 12);
+    if pod_id.is_some_and(|prefix| u64::from_str_radix(prefix, 16).is_ok())
+        && !container.labels.is_empty()
+    {
+        return Err(
+            "a pod cannot join the mesh: put its labels on the container that serves".into()
+        );
+    }
     Ok(Some((container, image.filter(|image| !image.is_empty()))))
 }
 

@@ -94,6 +94,10 @@ async fn list_and_watch(
             pods.send_if_modified(|pods| {
                 let all = pods.by_uid.get_or_insert_default();
                 match r#type.as_str() {
+                    // The kubelet keeps running a static pod, and makes a new mirror of it.
+                    "DELETED" if mirrored_uid(&object).is_some() => {
+                        all.insert(uid, Pod { is_running: false, ..pod }).is_some()
+                    }
                     "DELETED" => all.remove(&uid).is_some(),
                     _ => all.insert(uid, pod.clone()) != Some(pod),
                 }
@@ -114,8 +118,13 @@ fn describe(pod: &Value) -> Option<(String, Pod)> {
         is_running: status["phase"] == "Running",
         is_ready: conditions
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True"),
-        is_deleted: !metadata["deletionTimestamp"].is_null(),
+        is_deleted: !metadata["deletionTimestamp"].is_null() && mirrored_uid(pod).is_none(),
         is_on_host: pod["spec"]["hostNetwork"] == true,
     };
-    Some((metadata["uid"].as_str()?.to_owned(), described))
+    Some((mirrored_uid(pod).or(metadata["uid"].as_str())?.to_owned(), described))
+}
+
+/// Returns the UID that the runtime knows, if `pod` is the mirror of a static pod.
+fn mirrored_uid(pod: &Value) -> Option<&str> {
+    pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str()
 }

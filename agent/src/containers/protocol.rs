@@ -25,10 +25,11 @@ const LISTING_BYTES_MAX: u64 = 64 << 20;
 /// The labels of a container that begin with `mesh.`, without that prefix.
 pub(super) type Labels = BTreeMap<String, String>;
 
-/// Returns the mesh's labels among `all`.
+/// Returns the mesh's labels among `all`. A key such as `mesh.example.com/role` is another program's.
 pub(super) fn mesh_labels(all: impl IntoIterator<Item = (String, String)>) -> Labels {
     let own = |(key, value): (String, String)| Some((key.strip_prefix("mesh.")?.to_owned(), value));
-    all.into_iter().filter_map(own).collect()
+    let is_foreign = |key: &str| key.contains('/') && !key.starts_with("meta.");
+    all.into_iter().filter_map(own).filter(|(key, _)| !is_foreign(key)).collect()
 }
 
 /// A container, a pod or an allocation, as its platform describes it.
@@ -45,8 +46,12 @@ pub(super) struct Container {
     pub(super) network: PathBuf,
     /// The signal with which its engine stops it.
     pub(super) stop_signal: Option<u32>,
-    /// The UID of a pod, and its addresses.
-    pub(super) pod: Option<(String, Vec<IpAddr>)>,
+    /// The UID of its pod in Kubernetes, or the ID of its pod's infra container in Podman.
+    pub(super) pod: Option<String>,
+    /// The addresses at which the kubelet or Nomad probes it.
+    pub(super) addresses: Vec<IpAddr>,
+    /// Its ports that are published on the host.
+    pub(super) published: Vec<u16>,
 }
 
 impl std::fmt::Display for Container {
@@ -73,7 +78,7 @@ pub(super) enum Request {
     Socket { key: String, purpose: SocketPurpose },
     /// Attaches a container, after checking its `image`. Only root may send this and what follows.
     Attach { container: Box<Container>, image: Option<String> },
-    /// Drains a container if `signal` stops it.
+    /// Drains a container if `signal` stops it or its pod.
     Signal { id: String, signal: u32 },
     /// Notes that a container has ended.
     End { id: String },
@@ -100,8 +105,6 @@ pub struct ListedContainer {
     pub(super) phase: Phase,
     /// Why its engine does not consider it healthy.
     pub(super) unready: Option<String>,
-    /// Its ports that the engine publishes on the host.
-    pub(super) published: Vec<u16>,
     /// Whether a hook has announced it, which then also announces its signals.
     pub(super) is_hooked: bool,
     /// How it is attached, or why it is not.

@@ -46,7 +46,7 @@ pub(super) struct ContainerRules<'a> {
     pub(super) grant: &'a Grant,
     pub(super) agent: &'a AgentAddresses,
     pub(super) ports: &'a [ListenerPorts],
-    /// The addresses from which the kubelet probes.
+    /// The addresses from which the kubelet or Nomad may probe.
     pub(super) kubelet: &'a [IpAddr],
 }
 
@@ -148,9 +148,8 @@ impl ContainerRules<'_> {
         if self.claim.is_open {
             return lines;
         }
-        for ip in self.kubelet {
-            let ttl = if ip.is_ipv4() { "ip ttl" } else { "ip6 hoplimit" };
-            lines.push(format!("{} saddr {ip} {ttl} {KUBELET_TTL} accept", family(ip.is_ipv4())));
+        for (family, addresses, ttl) in by_family(self.kubelet) {
+            lines.push(format!("{family} saddr {addresses} {ttl} {KUBELET_TTL} accept"));
         }
         let direct = &self.claim.instance.options.direct_ports;
         if !direct.is_empty() {
@@ -164,24 +163,39 @@ impl ContainerRules<'_> {
 }
 
 /// Returns the script for the host's table, with which root's connections to `pods` prove their origin.
-/// A client of a NodePort also arrives from the node's address.
-pub(super) fn kubelet_script(pods: &[IpAddr]) -> String {
+/// A client of a NodePort also arrives from the node's address, and any program can choose its TTL.
+///
+/// Workloads on the host's network run in `cgroups`. The kernel binds a rule to the number of a cgroup.
+pub(super) fn kubelet_script(pods: &[IpAddr], cgroups: &[(&str, u64)]) -> String {
     let removal = format!("table {KUBELET_TABLE}\ndelete table {KUBELET_TABLE}\n");
-    let rules =
-        [(true, "ip ttl"), (false, "ip6 hoplimit")].into_iter().filter_map(|(is_ipv4, ttl)| {
-            let own = Vec::from_iter(pods.iter().filter(|ip| ip.is_ipv4() == is_ipv4));
-            let (family, addresses) = (family(is_ipv4), set(&own));
-            let rule = format!(
-                "tcp flags syn {family} daddr {addresses} meta skuid 0 {ttl} set {KUBELET_TTL}"
-            );
-            (!own.is_empty()).then_some(rule)
-        });
-    let hook = "type filter hook output priority -150; policy accept;".to_owned();
-    let table = format!(
-        "table {KUBELET_TABLE} {{\n{}}}\n",
-        chain("probes", [hook].into_iter().chain(rules))
-    );
+    let for_pods = |action: &dyn Fn(&str) -> String| {
+        let rule = |(family, addresses, ttl)| {
+            format!("tcp flags syn {family} daddr {addresses} {}", action(ttl))
+        };
+        Vec::from_iter(by_family(pods).map(rule))
+    };
+    let lower = for_pods(&|ttl| format!("{ttl} {KUBELET_TTL} {ttl} set {}", KUBELET_TTL - 1));
+    let raise = for_pods(&|ttl| format!("meta skuid 0 {ttl} set {KUBELET_TTL}"));
+    let workloads = Vec::from_iter(cgroups.iter().map(|(path, number)| {
+        let level = path.split('/').count();
+        format!("tcp flags syn socket cgroupv2 level {level} \"{path}\" return # {number}")
+    }));
+    // After DNAT, because Nomad probes a port of the host.
+    let hook = |name: &str| vec![format!("type filter hook {name} priority 0; policy accept;")];
+    let chains = [
+        chain("probes", [hook("output"), lower.clone(), workloads, raise].concat()),
+        chain("forwarded", [hook("forward"), lower].concat()),
+    ];
+    let table = format!("table {KUBELET_TABLE} {{\n{}}}\n", chains.concat());
     if pods.is_empty() { removal } else { removal + &table }
+}
+
+/// Returns each family of `addresses`, its set of them, and its name for the TTL.
+fn by_family(addresses: &[IpAddr]) -> impl Iterator<Item = (&str, String, &str)> {
+    [(true, "ip ttl"), (false, "ip6 hoplimit")].into_iter().filter_map(|(is_ipv4, ttl)| {
+        let own = Vec::from_iter(addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4));
+        (!own.is_empty()).then(|| (family(is_ipv4), set(&own), ttl))
+    })
 }
 
 /// Returns the rules that find the DNS zone `name` at the end of a query's name, in any case.

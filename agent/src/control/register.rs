@@ -295,6 +295,7 @@ impl Registrar {
         } else {
             progress.attempt = 0;
         }
+        self.config_store.set_unregistered(result.is_err());
         self.status_registry.update(|status| {
             status.register_error = result.err().map(|error| Chain(&error).to_string());
             let rejected = progress.rejected.iter();

@@ -18,6 +18,9 @@ const UNIT_EVERY: Duration = Duration::from_millis(250);
 /// Maximum number of rapid probes of a unit that has just started, which take about half a minute.
 const START_PROBES_MAX: u32 = 64;
 
+/// How many more a container gets, which take five minutes. Its predecessor may be gone already.
+const CONTAINER_START_PROBES_MAX: u32 = 600;
+
 /// The first rapid probe is immediate, and each later delay grows by this much.
 const START_PAUSE: Duration = Duration::from_millis(50);
 
@@ -92,8 +95,20 @@ impl CheckSchedule {
     async fn probe_until_started(&self) -> Result<(), CheckerGone> {
         for number in 0..START_PROBES_MAX {
             let result = self.probe_after((START_PAUSE * number).min(START_PAUSE_MAX)).await?;
-            if result.good || number + 1 == START_PROBES_MAX {
+            if result.good {
                 return self.send_outcome(result, false).await;
+            }
+            if number + 1 == START_PROBES_MAX {
+                self.send_outcome(result, false).await?;
+            }
+        }
+        let mut passes = 0;
+        for _ in (0..CONTAINER_START_PROBES_MAX).filter(|_| self.target.options.network.is_some()) {
+            let result = self.probe_after(START_PAUSE_MAX).await?;
+            passes = if result.good { passes + 1 } else { 0 };
+            self.send_outcome(result, false).await?;
+            if passes >= self.check.rise {
+                break;
             }
         }
         Ok(())

@@ -96,7 +96,7 @@ remedies! {
     list_containers() "correct its labels or the grant; `mesh agent containers list` there shows all claims";
     unpublish_port(port) "stop publishing it, or add the label mesh.direct_ports={port} if clients outside the mesh must reach it";
     chain_plugin() "check the cluster's network plugin there, and run `mesh agent containers install kubernetes`";
-    watch_pods() "let that source in agent.toml list and watch pods, and run `systemctl reload mesh-agent` there";
+    watch_pods() "check that the API server is up and that the source in agent.toml may list and watch pods; after a change, run `systemctl reload mesh-agent` there";
     recreate_pod() "delete the pod, so that its replacement is attached";
 
     // Sites and secrets

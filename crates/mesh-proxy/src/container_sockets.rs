@@ -104,8 +104,12 @@ async fn reach<T, F: Future<Output = io::Result<T>>>(
     key: &str, port: u16, attempt: impl Fn(OwnedFd, SocketAddr) -> F,
 ) -> io::Result<T> {
     let (socket, own) = open(key, SocketPurpose::App).await?;
+    if own.is_loopback() {
+        // The kernel would choose 127.0.0.1.
+        rustix::net::bind(&socket, &SocketAddr::from((own, 0)))?;
+    }
     match attempt(socket, (own, port).into()).await {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && !own.is_loopback() => {
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             attempt(open(key, SocketPurpose::App).await?.0, (Ipv4Addr::LOCALHOST, port).into())
                 .await
         }

@@ -14,14 +14,9 @@ from harness.hosts import DATABASE
 pytestmark = pytest.mark.slow
 
 
-def conda_program(mesh, name):
-    program = Path(shutil.which(name))
-    return mesh.share(program.parent.parent) / "bin" / name
-
-
 def test_etcd_forms_with_peer_tls_and_a_health_check(mesh):
     *members, client = mesh.add_hosts(4)
-    etcd, etcdctl = (conda_program(mesh, name) for name in ("etcd", "etcdctl"))
+    etcd, etcdctl = (mesh.conda_program(name) for name in ("etcd", "etcdctl"))
     mesh.allow("etcd", ["etcd", "web"], "clustered = true")
     check = 'check = [{ http = "/health", interval = "1s" }]'
     for member in members:
@@ -66,7 +61,7 @@ def test_etcd_forms_with_peer_tls_and_a_health_check(mesh):
 
 def test_mongodb_accepts_writes_on_all_members_around_a_step_down(mesh):
     *members, client = mesh.add_hosts(4)
-    mongod = conda_program(mesh, "mongod")
+    mongod = mesh.conda_program("mongod")
     mesh.allow("mongo", ["mongo", "web"], "clustered = true")
     for member in members:
         member.start(

@@ -309,7 +309,7 @@ def test_caller_does_not_fail_over_to_a_standby_that_admits_more(west, east, web
 
 def test_status_names_an_unreachable_standby(west, east, web):
     with partition(west, east, ports=7443):
-        west.wait_for_status("h1: it cannot use 1 of the endpoints of orders-east")
+        west.wait_for_status("calls from h1 could not go to peer east")
         assert west.peers()["east"]["state"] == "active"
         assert served_by(web, "orders") == "west"
 

@@ -186,7 +186,7 @@ class Host:
         text = f'[instance.{service}]\nservice = "{service}"\n{keys}\n'
         self.processes.write(f"{self.name}/services.d/{service}.toml", text)
         rules = (
-            f'users = [{DATABASE}, {CLIENT}]\nto = ["{self.mesh.subnet}.0/24"]\nagent = {AGENT}\n'
+            f'users = [{DATABASE}, {CLIENT}]\nto = ["{self.mesh.intercepted}"]\nagent = {AGENT}\n'
         )
         (self.home / "intercept.toml").write_text(rules)
         paths = ("--etc", self.home, "--state", self.home / "net")
@@ -232,6 +232,7 @@ class HostMesh(Cluster):
     def __init__(self, processes, binaries, leaf_ttl, subnet=SUBNET, servers=1):
         self._leaf_ttl, self.hosts = leaf_ttl, []
         self.subnet, self.address = subnet, f"{subnet}.254"
+        self.intercepted = f"{subnet}.0/24"
         super().__init__(processes, binaries, servers)
 
     def start_server(self, *names, binaries=None):
@@ -256,6 +257,10 @@ class HostMesh(Cluster):
             for host in self.hosts:
                 host.run("mount", "--bind", directory, shared, user=0)
         return shared
+
+    def conda_program(self, name):
+        program = Path(shutil.which(name))
+        return self.share(program.parent.parent) / "bin" / name
 
     def allow(self, service, callers, settings="", protocol="tcp"):
         rule = (

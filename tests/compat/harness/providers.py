@@ -43,9 +43,9 @@ class Provider(Server):
     SCOPES = {"openid", "profile", "email", "offline_access"}
     ROTATES_REFRESH_TOKENS = True
 
-    def __init__(self, tls: tuple[Path, Path], host: str = LOOPBACK) -> None:
-        super().__init__(_Handler, tls)
-        self.origin = f"https://{host}:{self.server_port}"
+    def __init__(self, tls: tuple[Path, Path] | None, host: str = LOOPBACK, port: int = 0) -> None:
+        super().__init__(_Handler, tls, (LOOPBACK, port) if port else None)
+        self.origin = f"{'https' if tls else 'http'}://{host}:{self.server_port}"
         self.issuer = self.origin + self.ISSUER_PATH
         self.key = rsa.generate_private_key(65537, 2048)
         self.groups: dict[str, list[str]] = {}

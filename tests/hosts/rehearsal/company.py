@@ -6,7 +6,7 @@ from functools import partial
 from fleet import ROOT, eventually, expect
 
 from .operations import all_servers, operation
-from .world import EDGE, NGINX, OPERATOR, PRIMARY, STANDBY, Access, World
+from .world import EDGE, NGINX, OPERATOR, PRIMARY, SECOND_SITE, STANDBY, Access, World
 
 SIGN = """\
 #!/bin/sh
@@ -38,6 +38,14 @@ table ip runtime {
     chain out { type nat hook output priority -100; jump ports; }
     chain ports { ip daddr 127.64.0.0/10 tcp dport { 80, 5432, 6379 } redirect to :9; }
 }
+"""
+GROUP = """\
+[sameness_group]
+members = ["west", "east"]
+services = ["pages", "edge", "shop", "report"]
+failover = ["pages"]
+return_after = "1s"
+trust_users = ["west", "east"]
 """
 # Writes an auth method with a new key, and a token that the key has signed.
 HIRE = """\
@@ -177,3 +185,37 @@ def drain_egress_gateway(world: World):
     world.mesh("delete outside.toml && mesh wait")
     for host in (PRIMARY, STANDBY):
         world.sh(host, "rm -f /etc/mesh/services.d/egress.toml")
+
+
+@operation(when=all_servers)
+def fail_over_to_second_site(world: World):
+    """A site with the same policy serves `pages` to all its users, and is then lost."""
+    site = partial(world.mesh, host=SECOND_SITE)
+    world.write(SECOND_SITE, "/etc/pages.conf", NGINX.format(name="pages", port=8080))
+    world.write(SECOND_SITE, "/root/policy/mesh.toml", f"{world.policy()}\n{GROUP}")
+    world.sh(SECOND_SITE, "mesh setup; nginx -c /etc/pages.conf; mesh service add pages --port 8080")
+    world.write(OPERATOR, "/root/peer.token", site("peer token west"), "600")
+    world.mesh("peer join east --file peer.token")
+    site("apply policy/")
+    world.write(OPERATOR, "/root/group.toml", GROUP)
+    world.mesh("apply group.toml && mesh wait")
+
+    def is_ready() -> bool:
+        is_usable = re.search("pages@east +1 of 1 +pages +-", world.mesh("peer list"))
+        return is_usable and world.state.api_key in site("gateway key list")
+
+    eventually("the standby is ready", 60, is_ready)
+    site("wait")
+    world.mesh("wait")
+    for host, port in world.state.pages:
+        world.mesh(f"service drain pages-{port}", host)
+    eventually("the failover", 60, lambda: "failed over to pages-at-east" in world.status()[1])
+    for host, port in world.state.pages:
+        world.mesh(f"service undrain pages-{port}", host)
+    eventually("the return", 60, lambda: "pages-at-east" not in world.status()[1])
+
+    world.power_off(SECOND_SITE)
+    eventually("the loss is reported", 60, lambda: "peer east" in world.status()[1])
+    world.mesh("delete group.toml && mesh peer remove east --yes")
+    world.lab("start", SECOND_SITE)
+    eventually("its server is back", 30, lambda: site("peer remove west --yes 2>&1"))

@@ -18,6 +18,8 @@ PRIMARY, STANDBY = "app-1", "app-2"
 SPARE = "app-3"
 # Runs the client `report`, and gets revoked.
 BATCH = "batch-1"
+# Has the server and the agent of another mesh.
+SECOND_SITE = "east-1"
 NODE_POLICY = {
     EDGE: ["edge", "shop"],
     PRIMARY: ["pages", "db", "cache", "chat", "stock", "egress"],
@@ -25,7 +27,7 @@ NODE_POLICY = {
     SPARE: ["pages"],
     BATCH: ["report"],
 }
-HOSTS = [*SERVERS, *NODE_POLICY, OPERATOR]
+HOSTS = [*SERVERS, *NODE_POLICY, OPERATOR, SECOND_SITE]
 # Traffic outlives the servers by half of this, which must cover a fault and its remedy.
 LEAF_SECONDS = 300
 POSTGRESQL = "postgresql@15-main.service"
@@ -157,6 +159,7 @@ class World(Fleet):
 
     def install(self, host: str, release: str = "first") -> None:
         daemon = ["meshd"] if host in SERVERS else ["mesh-agent"] if host in NODE_POLICY else []
+        daemon = ["meshd", "mesh-agent"] if host == SECOND_SITE else daemon
         install(self.releases[release], self, host, "mesh", *daemon)
 
     def power_off(self, host: str, orderly: bool = False) -> None:

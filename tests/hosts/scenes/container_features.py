@@ -164,6 +164,9 @@ def container_failures(fleet: Fleet) -> None:
 
         host.sh("systemctl stop meshd")
         expect(host.attempt(job) == "job", "a job does not run again without servers")
+        host.sh("docker rm -f orders")
+        host.serve("docker", "orders-new", "orders", "--restart always")
+        host.reaches("orders", "web", caller="web")
         host.sh("systemctl start meshd")
         starts_leak_nothing(host)
 

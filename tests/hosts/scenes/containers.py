@@ -17,6 +17,19 @@ def podman(fleet: Fleet) -> None:
     """The same with Podman."""
     with container_hosts(fleet, "pod") as (host,):
         labeled_containers(host, "podman")
+        pod_is_drained(host)
+
+
+def pod_is_drained(host: ContainerHost) -> None:
+    host.sh("mesh agent containers install podman --service web,orders")
+    host.sh("podman pod create --name labeled -l mesh.service=web; podman pod create --name shop")
+    said = host.attempt("podman run --rm --pod labeled box /bin/echo has run")
+    expect("has run" not in said, "a pod's own labels are accepted")
+    for name, options in {"web": "", "orders-1": "", "orders-2": "--pod shop"}.items():
+        host.serve("podman", name, name.split("-")[0], options)
+    host.healthy("orders", 2)
+    with host.under_load("podman", "orders"):
+        host.sh("podman pod stop -t 2 shop")
 
 
 def labeled_containers(host: ContainerHost, engine: str) -> None:
@@ -88,6 +101,9 @@ def restarts_lose_nothing(host: ContainerHost, engine: str) -> None:
             host.sh(f"{engine} restart {name}")
             host.healthy("orders", 2)
         host.sh("systemctl restart mesh-containers; systemctl reload mesh-agent")
+    host.sh(f"{engine} pause orders-1")
+    host.healthy("orders", 1)
+    host.sh(f"{engine} unpause orders-1")
     # In another order, the containers get each other's addresses.
     host.sh(f"{engine} stop web cart; {engine} start cart; {engine} start web")
     if engine == "docker":

@@ -155,6 +155,11 @@ def kubernetes(fleet: Fleet) -> None:
         address = kube.sh("kubectl get pod one -o jsonpath='{.status.podIP}'")
         direct = in_pod(kube, "plain", f"wget -qO- {address}:8080/health")
         expect("refused" in direct, f"another pod reaches it directly: {direct}")
+        start_pod(kube, "on-host", {"mesh.example.com/role": "ingress"}, hostNetwork=True)
+        kube.sh("kubectl wait --for=jsonpath='{.status.phase}'=Running --timeout=60s pod/on-host")
+        direct = in_pod(kube, "on-host", f"wget -qO- {address}:8080/health")
+        expect("refused" in direct, f"a pod on the host's network reaches it directly: {direct}")
+        kube.sh("kubectl delete pod on-host --force")
         start_pod(kube, "greedy", {"mesh.service": "ledger"})
         reason = "does not let it claim the service ledger"
         eventually("the reason", 30, lambda: reason in kube.sh("kubectl describe pod greedy"))

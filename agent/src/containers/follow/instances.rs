@@ -30,10 +30,10 @@ fn instance(listed: &ListedContainer, pods: &Pods) -> Option<InstanceDefinition>
     let InstanceDefinition { file, options } = &mut instance;
     let container = options.container.get_or_insert_default();
     container.is_stopping = listed.phase != Phase::Running;
-    container.unready =
-        listed.unready.clone().filter(|_| !listed.container.labels.contains_key("check"));
+    container.unready = listed.unready.clone();
+    let pod = listed.container.pod.as_ref().filter(|_| listed.platform().uses_cni());
     // Until the API server has answered, only the instance's own check decides.
-    if let Some(((uid, _), all)) = listed.container.pod.as_ref().zip(pods.by_uid.as_ref()) {
+    if let Some((uid, all)) = pod.zip(pods.by_uid.as_ref()) {
         let is_ready = all.get(uid).map_or(pods.error.is_some(), |pod| pod.is_ready);
         container.unready = (!is_ready).then(|| "the pod is not ready".to_owned());
         container.is_stopping |= all.get(uid).is_some_and(|pod| pod.is_deleted);
@@ -75,10 +75,7 @@ pub(super) fn conditions(
     found.extend(running.filter_map(|listed| Some(container_fault(listed)?.about(listed.name()))));
 
     let is_listed = |uid: &String| {
-        listing
-            .containers
-            .iter()
-            .any(|listed| listed.container.pod.as_ref().is_some_and(|pod| pod.0 == *uid))
+        listing.containers.iter().any(|listed| listed.container.pod.as_ref() == Some(uid))
     };
     let before = std::mem::take(unattached_since);
     let all = pods.by_uid.iter().flatten().filter(|_| pods.error.is_none());
@@ -122,8 +119,10 @@ fn container_fault(listed: &ListedContainer) -> Option<Condition> {
 fn closed_port(listed: &ListedContainer) -> Option<Condition> {
     let (container, service) = (&listed.container, listed.service());
     let claim = Claim::of(container, false).ok().filter(|claim| !claim.is_open)?;
-    let port =
-        listed.published.iter().find(|port| !claim.instance.options.direct_ports.contains(port))?;
+    let port = container
+        .published
+        .iter()
+        .find(|port| !claim.instance.options.direct_ports.contains(port))?;
     let message = format!("{container} publishes its port {port}, which the mesh closes");
     Some(Condition::warning(
         "container_port_closed",

@@ -91,7 +91,7 @@ async fn watch(
         let signal = actor.attributes.get("signal").and_then(|signal| signal_number(signal));
         match (action.split(':').next(), signal) {
             _ if mesh_labels(actor.attributes).is_empty() => {}
-            (Some("start" | "restart" | "health_status"), _) => {
+            (Some("start" | "restart" | "health_status" | "pause" | "unpause"), _) => {
                 refresh(table, platform, engine, &actor.id).await
             }
             (Some("die" | "died"), _) => table.forget_ended(),
@@ -116,5 +116,5 @@ async fn refresh(table: &ContainerTable, platform: ContainerPlatform, engine: &E
         let Ok(image_fault) = engine.image_fault(&found.image).await else { return };
         table.adopt(container.clone(), image_fault).await;
     }
-    table.update(&container, found.unready(), found.published());
+    table.update(&container, found.unready());
 }

@@ -23,6 +23,8 @@ use crate::containers::rules::{ListenerPorts, mark};
 const NFT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kernel picks a port at random, and rarely one that the application has declared.
 const BIND_ATTEMPTS: usize = 64;
+/// Stands for the address of a container that has none. Applications trust 127.0.0.1.
+const UNCONNECTED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
 /// An open network namespace. It lives for as long as this does.
 #[derive(Clone, Debug)]
@@ -75,7 +77,7 @@ impl Network {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let socket = socket_with(family, SocketType::STREAM, flags, None)?;
             socket2::SockRef::from(&socket).set_mark(mark(purpose))?;
-            Ok((socket, own_address().unwrap_or(Ipv4Addr::LOCALHOST)))
+            Ok((socket, own_address().unwrap_or(UNCONNECTED_ADDRESS)))
         })
     }
 

@@ -3,7 +3,7 @@
 //! A container whose claim is no longer granted loses its listeners and keeps its rules, so it is cut
 //! off and never open. A new helper gives each container new listeners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::grants::Grants;
-use super::network::{ContainerSockets, Network, inode_at, source_towards};
+use super::network::{ContainerSockets, Network, inode_at};
+use super::probers;
 use crate::containers::claim::Claim;
 use crate::containers::cni;
 use crate::containers::engine::SIGKILL;
@@ -49,6 +50,7 @@ struct TableState {
     entries: BTreeMap<String, Entry>,
     grants: Grants,
     agent: AgentAddresses,
+    host_addresses: BTreeSet<IpAddr>,
     faults: BTreeMap<String, (String, String)>,
 }
 
@@ -168,29 +170,29 @@ impl ContainerTable {
     }
 
     /// Records what the engine says of `container`.
-    pub(super) fn update(
-        &self, container: &Container, unready: Option<String>, published: Vec<u16>,
-    ) {
+    pub(super) fn update(&self, container: &Container, unready: Option<String>) {
         self.change(|state| {
             let Some(entry) = state.running(&container.id) else { return };
             let listed = &mut entry.record.listed;
-            if (&listed.unready, &listed.published) != (&unready, &published) {
-                (listed.unready, listed.published) = (unready, published);
+            if (&listed.unready, &listed.container.published) != (&unready, &container.published) {
+                (listed.unready, listed.container.published) =
+                    (unready, container.published.clone());
                 entry.save();
             }
         });
     }
 
-    /// Drains the container `id` if `signal` stops it. Returns its instance, if that takes requests.
+    /// Drains the container `id`, or the one in its pod, if `signal` stops it. Returns its instance, if
+    /// that may still have requests.
     pub(super) fn signal(&self, id: &str, signal: u32) -> Option<InstanceId> {
         self.change(|state| {
-            let entry = state.running(id)?;
+            let entry = state.entries.values_mut().find(|entry| {
+                let container = &entry.record.listed.container;
+                let stops = signal == SIGKILL || Some(signal) == container.stop_signal;
+                entry.ended_at.is_none()
+                    && (container.id == id && stops || container.pod.as_deref() == Some(id))
+            })?;
             let listed = &mut entry.record.listed;
-            if listed.phase != Phase::Running
-                || signal != SIGKILL && Some(signal) != listed.container.stop_signal
-            {
-                return None;
-            }
             listed.phase = Phase::Stopping;
             let instance = listed.instance().filter(|_| listed.attachment.is_ok());
             entry.save();
@@ -286,6 +288,9 @@ impl ContainerTable {
             .map(|(config, extended)| AgentAddresses::of(&config, &extended));
         let mut state = self.lock();
         let agent = agent.unwrap_or_else(|| state.agent.clone());
+        if grants.by_platform.keys().any(|platform| platform.uses_cni()) {
+            state.set_host_addresses(probers::host_addresses());
+        }
         if (&state.grants, &state.agent) == (&grants, &agent) {
             return false;
         }
@@ -319,7 +324,7 @@ impl ContainerTable {
         if state.entries.len() >= 2 * INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));
         }
-        let unready = (!container.platform.uses_cni())
+        let unready = (!container.platform.uses_cni() && !container.labels.contains_key("check"))
             .then(|| "its engine has not reported on it yet".to_owned());
         let attachment = Err(String::new());
         let listed = ListedContainer {
@@ -327,7 +332,6 @@ impl ContainerTable {
             container,
             phase: Phase::Running,
             unready,
-            published: Vec::new(),
             is_hooked,
             attachment,
         };
@@ -362,7 +366,7 @@ impl ContainerTable {
         &self, state: &mut TableState, key: &str,
     ) -> Result<Option<(Network, String)>, String> {
         let judged = self.judge(state, key);
-        let TableState { entries, agent, .. } = state;
+        let TableState { entries, agent, host_addresses, .. } = state;
         let entry = entries.get_mut(key).ok_or("the container has ended")?;
         let (claim, grant) = judged.inspect_err(|error| entry.refuse(error))?;
         let listed = &mut entry.record.listed;
@@ -378,8 +382,7 @@ impl ContainerTable {
                 sockets
             }
         };
-        let pod = listed.container.pod.iter().flat_map(|(_, addresses)| addresses);
-        let kubelet = &Vec::from_iter(pod.filter_map(|address| source_towards(*address)));
+        let kubelet = &probers::sources(host_addresses, &listed.container.addresses);
         let script =
             ContainerRules { claim: &claim, grant: &grant, agent, ports: &sockets.ports, kubelet }
                 .script();
@@ -426,23 +429,25 @@ impl ContainerTable {
         let mut pods: Vec<IpAddr> = {
             let state = self.lock();
             let running = state.entries.values().filter(|entry| entry.ended_at.is_none());
-            running
-                .filter_map(|entry| entry.record.listed.container.pod.clone())
-                .flat_map(|pod| pod.1)
-                .collect()
+            running.flat_map(|entry| entry.record.listed.container.addresses.clone()).collect()
         };
         pods.sort();
         pods.dedup();
-        let script = rules::kubelet_script(&pods);
+        let script = rules::kubelet_script(&pods, &probers::workload_cgroups());
         let is_missing =
             async || self.host.load(&format!("list table {KUBELET_TABLE}\n")).await.is_err();
         if script != *loaded || checks_table && !pods.is_empty() && is_missing().await {
             let result = self.host.load(&script).await;
+            // A kernel before 5.13 cannot match a cgroup, and failing probes would restart all pods.
+            let plain = rules::kubelet_script(&pods, &[]);
+            let has_plain = result.is_err() && self.host.load(&plain).await.is_ok();
             *loaded = if result.is_ok() { script } else { String::new() };
-            let message = result
-                .err()
-                .filter(|_| !pods.is_empty())
-                .map(|it| format!("the kubelet's probes are refused: {it}"));
+            let effect = match has_plain {
+                true => "pods that run as root on the host's network can bypass the mesh",
+                false => "the health checks of the kubelet and Nomad are refused",
+            };
+            let message =
+                result.err().filter(|_| !pods.is_empty()).map(|it| format!("{effect}: {it}"));
             self.report(
                 "kubelet",
                 message.map(|it| (it, remedy::read_errors("mesh-containers").into())),
@@ -464,6 +469,15 @@ impl ContainerTable {
 }
 
 impl TableState {
+    /// The next review loads the rules that depend on them.
+    fn set_host_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
+        if std::mem::replace(&mut self.host_addresses, addresses) != self.host_addresses {
+            let all = self.entries.values_mut();
+            all.filter(|entry| entry.record.listed.platform().uses_cni())
+                .for_each(|entry| entry.script.clear());
+        }
+    }
+
     fn running(&mut self, id: &str) -> Option<&mut Entry> {
         self.entries
             .values_mut()

@@ -8,22 +8,23 @@ use mesh_core::catalog::ContainerPlatform;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::host::{output, own_file, read, remove, systemctl, write, write_wrapper};
+use super::host::{output, read, remove, systemctl, write, write_wrapper};
 use crate::error::{CliError, count};
 use crate::output::note;
 use crate::util::subprocess;
 
 const CONFIG: &str = "/etc/docker/daemon.json";
 const NAME: &str = "mesh";
-const WRAPPER: &str = "docker";
+/// Not in /etc/mesh, which may be deleted while Docker still needs it to start any container.
+const WRAPPER: &str = "/etc/docker/mesh/runtime";
 /// A copy of daemon.json from before the install. It is empty if there was none.
-const ORIGINAL: &str = "daemon.json.original";
+const ORIGINAL: &str = "/etc/docker/mesh/daemon.json.original";
 const DEFAULT: &str = "default-runtime";
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const RELOAD_POLL: Duration = Duration::from_millis(100);
 
 pub(super) fn is_hooked() -> bool {
-    own_file(WRAPPER).exists()
+    Path::new(WRAPPER).exists()
         && load(Path::new(CONFIG)).is_ok_and(|(_, config)| config[DEFAULT] == NAME)
 }
 
@@ -31,15 +32,20 @@ pub(super) async fn install(grant: &Grant) -> Result<bool, CliError> {
     if subprocess::find("dockerd").is_none() {
         return Err(CliError::Refused("dockerd is missing\n  hint: install Docker".to_owned()));
     }
+    if let Some(flag) = conflicting_flag().await {
+        return Err(CliError::Refused(format!(
+            "dockerd runs with {flag}, and would ignore or reject the mesh's runtime\n  hint: move that setting from `systemctl cat docker` to {CONFIG}, and restart Docker"
+        )));
+    }
     let (bytes, mut config) = load(Path::new(CONFIG))?;
     let is_new = config[DEFAULT] != NAME;
     if is_new {
-        remove(&own_file(ORIGINAL))?;
-        write(&own_file(ORIGINAL), &bytes, 0o600)?;
+        remove(Path::new(ORIGINAL))?;
+        write(Path::new(ORIGINAL), &bytes, 0o600)?;
     }
     let (_, mut entry, runtime) = wrapped_runtime()?;
-    entry["path"] = json!(own_file(WRAPPER));
-    let has_wrapper = write_wrapper(&own_file(WRAPPER), Some("docker"), &runtime)?;
+    entry["path"] = json!(WRAPPER);
+    let has_wrapper = write_wrapper(Path::new(WRAPPER), Some("docker"), &runtime)?;
     (config["runtimes"][NAME], config[DEFAULT]) = (entry, NAME.into());
     let has_config = is_new && store(&config)?;
     if let Err(error) = reload(grant, NAME).await {
@@ -51,12 +57,12 @@ pub(super) async fn install(grant: &Grant) -> Result<bool, CliError> {
 
 /// A container keeps the runtime that it was created with, so the name stays for as long as one has it.
 pub(super) async fn uninstall(grant: &Grant) -> Result<bool, CliError> {
-    if !own_file(WRAPPER).exists() {
+    if !Path::new(WRAPPER).exists() {
         return Ok(false);
     }
     let ((name, _, runtime), (_, mut config)) = (wrapped_runtime()?, load(Path::new(CONFIG))?);
-    let (bytes, original) = load(&own_file(ORIGINAL))?;
-    write_wrapper(&own_file(WRAPPER), None, &runtime)?;
+    let (bytes, original) = load(Path::new(ORIGINAL))?;
+    write_wrapper(Path::new(WRAPPER), None, &runtime)?;
     if config[DEFAULT] == NAME {
         // A reload ignores a key that is missing.
         config[DEFAULT] = name.as_str().into();
@@ -64,7 +70,7 @@ pub(super) async fn uninstall(grant: &Grant) -> Result<bool, CliError> {
         reload(grant, &name).await?;
     }
     let users = users(grant).await;
-    if let (Some(0), Some(runtimes)) = (users, config["runtimes"].as_object_mut()) {
+    if let (Some(0), Some(Value::Object(runtimes))) = (users, config.get_mut("runtimes")) {
         runtimes.remove(NAME);
         store(&config)?;
         reload(grant, config[DEFAULT].as_str().unwrap_or(&name)).await?;
@@ -83,7 +89,7 @@ pub(super) async fn uninstall(grant: &Grant) -> Result<bool, CliError> {
         (false, _) => store(&config)?,
     };
     if users == Some(0) {
-        return Ok(remove(&own_file(ORIGINAL))? | remove(&own_file(WRAPPER))?);
+        return Ok(remove(Path::new(ORIGINAL))? | remove(Path::new(WRAPPER))?);
     }
     let who = users
         .map_or("containers may".to_owned(), |users| format!("{} must", count(users, "container")));
@@ -93,9 +99,23 @@ pub(super) async fn uninstall(grant: &Grant) -> Result<bool, CliError> {
     Ok(true)
 }
 
+/// Returns a flag of dockerd that conflicts with the mesh's settings. A reload may pass with one, and
+/// the next start then fails.
+async fn conflicting_flag() -> Option<&'static str> {
+    let show = ["show", "docker.service", "--property=ExecStart,MainPID"];
+    let unit = output("systemctl", &show).await.ok()?;
+    let pid = unit.lines().find_map(|line| line.strip_prefix("MainPID="))?;
+    let running = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let words = format!("{unit} {running}").replace(['\0', '='], " ");
+    let words = words.replace(&format!("--config-file {CONFIG}"), "");
+    ["--add-runtime", "--default-runtime", "--config-file"]
+        .into_iter()
+        .find(|flag| words.contains(flag))
+}
+
 /// Returns the name, the entry and the program of the runtime that was the default.
 fn wrapped_runtime() -> Result<(String, Value, String), CliError> {
-    let (_, original) = load(&own_file(ORIGINAL))?;
+    let (_, original) = load(Path::new(ORIGINAL))?;
     let name = original[DEFAULT].as_str().filter(|name| *name != NAME).unwrap_or("runc");
     let runc = || (name == "runc").then(|| json!({ "path": name }));
     let entry = original["runtimes"].get(name).cloned().or_else(runc).unwrap_or_default();

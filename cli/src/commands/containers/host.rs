@@ -3,7 +3,7 @@
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use mesh_net::files::write_like;
 use mesh_net::telemetry::Chain;
@@ -12,11 +12,6 @@ use crate::error::CliError;
 use crate::util::subprocess;
 
 pub(super) const AGENT: &str = "/usr/bin/mesh-agent";
-const WRAPPERS_DIR: &str = "/etc/mesh/runtime";
-
-pub(super) fn own_file(name: &str) -> PathBuf {
-    Path::new(WRAPPERS_DIR).join(name)
-}
 
 /// Writes the script that an engine runs instead of the OCI `runtime`. With a `platform`, it calls the hook.
 pub(super) fn write_wrapper(

@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
-use super::host::{output, own_file, remove, systemctl, write, write_wrapper};
+use super::host::{output, remove, systemctl, write, write_wrapper};
 use crate::error::CliError;
 
 const CONFIG: &str = "/etc/containers/containers.conf.d/90-mesh.conf";
-const WRAPPER: &str = "podman";
+const WRAPPER: &str = "/etc/mesh/runtime/podman";
 const WANTS: &str = "/etc/systemd/system/mesh-containers.socket.wants/podman.socket";
 
 pub(super) fn is_hooked() -> bool {
-    own_file(WRAPPER).exists() && Path::new(CONFIG).exists()
+    Path::new(WRAPPER).exists() && Path::new(CONFIG).exists()
 }
 
 pub(super) async fn install() -> Result<bool, CliError> {
-    let (wrapper, name) = (own_file(WRAPPER), info("OCIRuntime.Name").await?);
+    let (wrapper, name) = (Path::new(WRAPPER), info("OCIRuntime.Name").await?);
     if info("EventLogger").await? == "none" {
         let text = "Podman logs no events, from which the mesh reads labels\n  hint: remove events_logger from containers.conf";
         return Err(CliError::Refused(text.to_owned()));
@@ -25,7 +25,7 @@ pub(super) async fn install() -> Result<bool, CliError> {
     if Path::new(&runtime) == wrapper {
         return Ok(false);
     }
-    write_wrapper(&wrapper, Some("podman"), &runtime)?;
+    write_wrapper(wrapper, Some("podman"), &runtime)?;
     let paths = toml::Value::from(vec![wrapper.display().to_string(), runtime]);
     let text =
         format!("# Written by `mesh agent containers`.\n[engine.runtimes]\n{name:?} = {paths}\n");
@@ -40,7 +40,7 @@ pub(super) async fn install() -> Result<bool, CliError> {
 
 pub(super) fn uninstall() -> Result<bool, CliError> {
     let has_changed =
-        remove(Path::new(CONFIG))? | remove(&own_file(WRAPPER))? | remove(Path::new(WANTS))?;
+        remove(Path::new(CONFIG))? | remove(Path::new(WRAPPER))? | remove(Path::new(WANTS))?;
     let _not_empty = Path::new(CONFIG).parent().map(std::fs::remove_dir);
     Ok(has_changed)
 }

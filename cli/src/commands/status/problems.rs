@@ -221,7 +221,7 @@ fn exposed(agent: &AgentStatus, ports: &[ExposedPort], instances: &[Instance]) -
         "{}: {}{service} is reachable at {addresses} without the agent, so no rule protects it there",
         agent.node, port.instance
     );
-    let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its service file and `mesh agent intercept apply`; if it is meant to be reachable, set public = true there";
+    let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its service file and `mesh agent intercept apply`; if it is meant to be reachable, set public = true there; for a container, remove the label mesh.plaintext, or list the port in mesh.direct_ports";
     let advice = "; make it listen on 127.0.0.1, or set plaintext = \"strict\" and run `mesh agent intercept apply` there, or declare it with public = true";
     Some(Problem::new(text, fix).with_advice(advice))
 }

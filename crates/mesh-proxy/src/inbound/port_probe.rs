@@ -25,7 +25,7 @@ impl Worker {
         let can_wake = |id| self.shared.config.pools().get(id).is_some_and(|gate| gate.can_wake());
         instance.is_some_and(|one| {
             one.health == Health::Passing || one.address.port() == 0 && can_wake(&one.id)
-        })
+        }) || self.replacement(&snapshot, service).is_some()
     }
 
     /// Returns whether a connection of `peer` to `target` would find its port open. With `waits`,

@@ -66,7 +66,11 @@ impl Worker {
         &self, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
         is_for_member: bool,
     ) -> Result<LocalTarget<'a>, RequestError> {
-        match resolve_target(snapshot, service, target, is_for_member)? {
+        let resolved = resolve_target(snapshot, service, target, is_for_member).or_else(|error| {
+            let replacement = self.replacement(snapshot, service).filter(|_| !is_for_member);
+            replacement.map(LocalTarget::Instance).ok_or(error)
+        });
+        match resolved? {
             LocalTarget::Instance(HostedInstance { id, health: Health::Draining, .. })
                 if !is_for_member && self.shared.config.drain_fences().is_closed(id) =>
             {
@@ -77,6 +81,20 @@ impl Worker {
             }
             found => Ok(found),
         }
+    }
+
+    /// Returns a healthy container of `service` while the servers cannot be told of it. A replaced
+    /// container has a new name, and callers still ask for the old one.
+    pub(super) fn replacement<'a>(
+        &self, snapshot: &'a ProxySnapshot, service: &ServiceName,
+    ) -> Option<&'a HostedInstance> {
+        let config = &self.shared.config;
+        let listeners = config.is_unregistered().then(|| config.app_listeners())?;
+        let is_container = |instance: &HostedInstance| {
+            listeners.get(&instance.id).is_some_and(|app| app.attributes.container.is_some())
+        };
+        let mut instances = snapshot.instances_of(service).map(|instance| &**instance);
+        instances.find(|instance| instance.health == Health::Passing && is_container(instance))
     }
 
     /// Closes the connections to `target` of `service` that were dedicated to client connection

@@ -135,6 +135,7 @@ pub struct ConfigStore {
     gateways: ArcSwap<Gateways>,
     gateway_states: ArcSwap<GatewayStates>,
     is_node_drained: AtomicBool,
+    is_unregistered: AtomicBool,
     app_listeners: ArcSwap<AppListeners>,
     /// The upstreams that the services on this host declare, as pairs of caller and upstream.
     declared_upstreams: ArcSwap<BTreeSet<(ServiceName, ServiceName)>>,
@@ -210,6 +211,7 @@ impl ConfigStore {
             gateways: ArcSwap::default(),
             gateway_states: ArcSwap::default(),
             is_node_drained: AtomicBool::new(false),
+            is_unregistered: AtomicBool::new(false),
             app_listeners: ArcSwap::default(),
             declared_upstreams: ArcSwap::default(),
             meters: Arc::default(),
@@ -391,6 +393,15 @@ impl ConfigStore {
 
     pub(crate) fn is_node_drained(&self) -> bool {
         self.is_node_drained.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the servers, and so the callers, have missed a change of the host's instances.
+    pub fn set_unregistered(&self, is_unregistered: bool) {
+        self.is_unregistered.store(is_unregistered, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_unregistered(&self) -> bool {
+        self.is_unregistered.load(Ordering::Relaxed)
     }
 
     /// Returns the host's gateway instances.
