@@ -344,6 +344,12 @@ fn assemble(
             options.upstream_root,
         )),
         kv: Arc::new(crate::kv::KvServer::new(node.clone())),
+        peer_reports: Arc::new(crate::peering::report::PeerReports {
+            credentials: Arc::clone(&credentials),
+            rollouts: Arc::clone(&rollouts),
+            quotas: Arc::clone(&quotas),
+            writes: Default::default(),
+        }),
         node,
         autopilot,
         autoscaler,
@@ -365,7 +371,6 @@ fn assemble(
         lints: Default::default(),
         problems: Default::default(),
         older_agents: Default::default(),
-        peer_writes: Default::default(),
         quotas,
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),
@@ -427,7 +432,10 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     tasks.spawn("recording", crate::recording::run(recording, node(), file, tasks.stop_signal()));
     tasks.spawn("api", api::serve(Arc::clone(server), listener, tasks.stop_signal()));
     tasks.spawn("trust", credentials::follow_trust(node(), data_dir.clone(), tasks.stop_signal()));
-    tasks.spawn("peers", crate::peering::fetch::run(Arc::clone(server), tasks.stop_signal()));
+    tasks.spawn(
+        "peers",
+        crate::peering::fetch::run(Arc::clone(&server.peer_reports), tasks.stop_signal()),
+    );
     tasks.spawn("providers", Arc::clone(&server.providers).run(tasks.stop_signal()));
     tasks.spawn("upstream CA", Arc::clone(&server.upstream_ca).run(tasks.stop_signal()));
     let (tracker, parts) = (Arc::clone(&server.liveness), Arc::clone(server));

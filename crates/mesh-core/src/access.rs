@@ -8,16 +8,14 @@
 
 mod conditions;
 mod path_variants;
-mod replay;
 mod summary;
 
 pub(crate) use conditions::ClaimPatterns;
 pub use conditions::{RequestContext, WITHHELD_PREFIX, is_withheld};
 pub(crate) use path_variants::PathCover;
-pub(crate) use replay::Replayed;
 use serde::{Deserialize, Serialize};
 pub use summary::AccessSummary;
-pub(crate) use summary::{AuthorizeSummary, Weakness};
+pub(crate) use summary::{AuthorizeSummary, Clause, Weakness};
 
 use crate::identity::{SpiffeId, TrustDomain};
 use crate::name::Datacenter;

@@ -16,6 +16,7 @@ mod kv;
 mod old_agents;
 mod peers;
 mod pools;
+mod replay;
 mod requests;
 mod rollouts;
 mod secrets;

@@ -27,6 +27,10 @@ use crate::rotation::CaHistory;
 use crate::secret::SecretStore;
 use crate::time::UnixMillis;
 use crate::trust::{CertAuthority, Login, Revocation, Token};
+use crate::usage::{Account, QuotaBalance};
+
+/// By quota and row, the balance of each peer.
+type PeerBalances = OrdMap<(Account, String), BTreeMap<Datacenter, QuotaBalance>>;
 
 /// The replicated data that is not in [`MeshState`], which cannot gain a field.
 ///
@@ -64,7 +68,7 @@ pub struct StateExtensions {
     #[serde(skip_serializing_if = "crate::peering::PeerStore::is_empty")]
     pub(crate) peers: crate::peering::PeerStore,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
-    pub(crate) peer_usage: crate::state::PeerBalances,
+    pub(crate) peer_usage: PeerBalances,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }

@@ -46,7 +46,6 @@ pub use diff::ChangeVisitor;
 pub use events::StateEvent;
 pub use history::{PolicyTexts, undo};
 use imbl::OrdMap;
-pub(crate) use peer_usage::PeerBalances;
 pub(crate) use policy::PolicyView;
 pub use releases::ChangeOrigin;
 pub use secrets::SealedName;

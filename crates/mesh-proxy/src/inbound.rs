@@ -357,6 +357,12 @@ impl Worker {
             let (rule, caller) = (rule.to_owned(), peer.uri.to_string());
             Err(RequestError::Denied { rule, caller, service: service.to_string() })
         };
+        // A cluster may span peers. Its rules still have to admit their members.
+        let is_member = || {
+            *peer.id() == access.id
+                || options.clustered
+                    && peer.id().as_service().is_some_and(|(_, name)| name == service)
+        };
         let policy_view = match traffic {
             Traffic::Http(policy_view) => {
                 check_protocol(service, declared, grpc::is_grpc_content_type(&policy_view.fields))?;
@@ -365,7 +371,7 @@ impl Worker {
             Traffic::Tcp if declared.is_http() => {
                 return Err(protocol_mismatch(service, declared, "tcp"));
             }
-            Traffic::MemberPort if *peer.id() != access.id => return denied("member_ports"),
+            Traffic::MemberPort if !is_member() => return denied("member_ports"),
             Traffic::Tcp | Traffic::MemberPort => None,
         };
         if peer.is_revoked(&self.shared.identities.trust()) {

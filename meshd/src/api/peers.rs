@@ -30,7 +30,7 @@ use super::read::mesh;
 use super::request::ApiRequest;
 use crate::auth::tokens::{NoRandomness, secret_hash};
 use crate::peering::token::PeerToken;
-use crate::peering::{offer, proof, remote, report};
+use crate::peering::{offer, proof, remote};
 
 const TOKEN_SECONDS_DEFAULT: u64 = 3600;
 const TOKEN_SECONDS_MAX: u64 = 30 * 86_400;
@@ -190,7 +190,7 @@ pub(super) async fn fetch(request: &ApiRequest) -> Result<HandlerResponse, Failu
     server.node.linearizable(NODES_FRESH_MAX).await?;
     check_caller(&server.node.cluster_state(), &name, (&key, &body.addresses))?;
     if let Some(report) = report {
-        let received = report::receive(server, &name, report).await;
+        let received = server.peer_reports.receive(&name, report).await;
         received.map_err(|error| Failure::new(FailureKind::Unavailable, "no_leader", error))?;
         return HandlerResponse::json(&PeerFetchResponse::default(), server.node.state().revision);
     }

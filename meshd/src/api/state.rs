@@ -62,8 +62,7 @@ pub(crate) struct Server {
     pub(crate) providers: Arc<crate::auth::providers::Providers>,
     pub(crate) upstream_ca: Arc<crate::controllers::upstream_ca::UpstreamCa>,
     pub(crate) older_agents: crate::peering::offer::OlderAgents,
-    /// Held while a peer's report is stored.
-    pub(crate) peer_writes: tokio::sync::Mutex<()>,
+    pub(crate) peer_reports: Arc<crate::peering::report::PeerReports>,
     pub(crate) quotas: Arc<crate::usage::quotas::QuotaBalancer>,
     /// When each current problem began. Ephemeral.
     pub(crate) problems: ProblemTracker,

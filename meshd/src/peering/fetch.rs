@@ -19,9 +19,9 @@ use mesh_net::tasks::Stop;
 use mesh_net::tls::describe;
 use tokio::time::sleep;
 
+use super::offer;
 use super::remote::CachedRemote;
-use super::{offer, report};
-use crate::api::Server;
+use super::report::PeerReports;
 use crate::credentials::Credentials;
 use crate::secrets;
 
@@ -43,8 +43,8 @@ const RESTATE_EVERY: Duration = Duration::from_secs(20);
 const PROPOSE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs until `stop`.
-pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infallible> {
-    let (node, credentials) = (&server.node, &server.credentials);
+pub(crate) async fn run(reports: Arc<PeerReports>, mut stop: Stop) -> Result<(), Infallible> {
+    let (node, credentials) = (&reports.credentials.node, &reports.credentials);
     let followed = || {
         let (state, is_leader) = (node.cluster_state(), node.is_leader());
         let peers = state.peers().iter().filter(|_| is_leader);
@@ -52,9 +52,9 @@ pub(crate) async fn run(server: Arc<Server>, mut stop: Stop) -> Result<(), Infal
     };
     loop {
         let peers = followed();
-        let loops = peers.iter().map(|(name, _)| {
-            join(Follower::new(credentials, name).run(), report::send(&server, name))
-        });
+        let loops = peers
+            .iter()
+            .map(|(name, _)| join(Follower::new(credentials, name).run(), reports.send(name)));
         // An interrupted step is derived again from the state.
         tokio::select! {
             _ = join_all(loops), if !peers.is_empty() => {}

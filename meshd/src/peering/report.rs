@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{PeerFetchRequest, PeerReport};
@@ -19,9 +20,10 @@ use mesh_net::clock;
 use tokio::time::sleep;
 
 use super::remote::CachedRemote;
-use crate::api::Server;
-use crate::controllers::rollouts::PEER_COUNTS;
+use crate::controllers::rollouts::{PEER_COUNTS, RolloutController};
+use crate::credentials::Credentials;
 use crate::leader;
+use crate::usage::quotas::QuotaBalancer;
 
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
@@ -34,79 +36,92 @@ const ROW_BYTES_MAX: usize = 256 << 10;
 /// The pause after storing a report. It limits how fast peers can make this mesh write.
 const STORE_PAUSE: Duration = Duration::from_millis(100);
 
-/// Reports to the peer `name`, while this server is the leader.
-pub(super) async fn send(server: &Server, name: &Datacenter) -> Infallible {
-    let (mut remote, mut pause) = (CachedRemote::default(), REPORT_EVERY);
-    let (mut sent, mut sent_since) = (BTreeMap::new(), Instant::now());
-    loop {
-        sleep(pause).await;
-        let (state, started_at) = (server.node.cluster_state(), Instant::now());
-        let mut report = server.rollouts.take_counts_for(name);
-        let peer = state.peers().get(name).filter(|peer| peer.mesh.supports(Feature::PeerUsers));
-        let Some(peer) = peer else { continue };
-        let is_complete;
-        (report.quotas, is_complete) = unsent_balances(server, &state, name, &sent);
-        pause = REPORT_EVERY.max(started_at.elapsed() * 20);
-        if report != PeerReport::default() {
-            let (mut request, balances) = (PeerFetchRequest::default(), report.quotas.clone());
-            request.report = Some(report);
-            if remote.call(&server.credentials, &state, peer, request).await.is_ok() {
-                for (account, rows) in balances {
-                    sent.entry(account).or_insert_with(BTreeMap::new).extend(rows);
+/// Sends reports to peers, and receives theirs.
+pub(crate) struct PeerReports {
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) rollouts: Arc<RolloutController>,
+    pub(crate) quotas: Arc<QuotaBalancer>,
+    /// Held while a report is stored.
+    pub(crate) writes: tokio::sync::Mutex<()>,
+}
+
+impl PeerReports {
+    /// Reports to the peer `name`, while this server is the leader.
+    pub(super) async fn send(&self, name: &Datacenter) -> Infallible {
+        let (mut remote, mut pause) = (CachedRemote::default(), REPORT_EVERY);
+        let (mut sent, mut sent_since) = (BTreeMap::new(), Instant::now());
+        loop {
+            sleep(pause).await;
+            let (state, started_at) = (self.credentials.node.cluster_state(), Instant::now());
+            let mut report = self.rollouts.take_counts_for(name);
+            let peer =
+                state.peers().get(name).filter(|peer| peer.mesh.supports(Feature::PeerUsers));
+            let Some(peer) = peer else { continue };
+            let is_complete;
+            (report.quotas, is_complete) = self.unsent_balances(&state, name, &sent);
+            pause = REPORT_EVERY.max(started_at.elapsed() * 20);
+            if report != PeerReport::default() {
+                let (mut request, balances) = (PeerFetchRequest::default(), report.quotas.clone());
+                request.report = Some(report);
+                if remote.call(&self.credentials, &state, peer, request).await.is_ok() {
+                    for (account, rows) in balances {
+                        sent.entry(account).or_insert_with(BTreeMap::new).extend(rows);
+                    }
                 }
             }
+            if is_complete && sent_since.elapsed() >= RESEND_EVERY {
+                (sent, sent_since) = (BTreeMap::new(), Instant::now());
+            }
         }
-        if is_complete && sent_since.elapsed() >= RESEND_EVERY {
-            (sent, sent_since) = (BTreeMap::new(), Instant::now());
+    }
+
+    /// Returns balances that differ from what was `sent`, and whether those are all of them.
+    fn unsent_balances(
+        &self, state: &ClusterState, peer: &Datacenter,
+        sent: &BTreeMap<Account, BTreeMap<String, QuotaBalance>>,
+    ) -> (QuotaReply, bool) {
+        let (mut found, mut bytes) = (QuotaReply::new(), 0);
+        for (own, theirs) in state.accounts_offered_to(peer, clock::now()) {
+            let known = sent.get(&theirs);
+            let mut rows = Vec::from_iter(self.quotas.own_balances(state, &own));
+            let unsent = |(row, balance): &(String, QuotaBalance)| {
+                let before = known.and_then(|known| known.get(row)).copied().unwrap_or_default();
+                (before != *balance).then(|| balance.used.saturating_sub(before.used))
+            };
+            rows.retain(|row| unsent(row).is_some());
+            // Busy rows must not keep the others waiting for ever.
+            rows.sort_by_cached_key(|row| std::cmp::Reverse(unsent(row)));
+            rows.retain(|(row, _)| {
+                bytes += 64 + row.len();
+                bytes <= ROW_BYTES_MAX
+            });
+            found.extend((!rows.is_empty()).then_some((theirs, rows)));
         }
+        (found, bytes <= ROW_BYTES_MAX)
     }
-}
 
-/// Returns balances that differ from what was `sent`, and whether those are all of them.
-fn unsent_balances(
-    server: &Server, state: &ClusterState, peer: &Datacenter,
-    sent: &BTreeMap<Account, BTreeMap<String, QuotaBalance>>,
-) -> (QuotaReply, bool) {
-    let (mut found, mut bytes) = (QuotaReply::new(), 0);
-    for (own, theirs) in state.accounts_offered_to(peer, clock::now()) {
-        let known = sent.get(&theirs);
-        let mut rows = Vec::from_iter(server.quotas.own_balances(state, &own));
-        let unsent = |(row, balance): &(String, QuotaBalance)| {
-            let before = known.and_then(|known| known.get(row)).copied().unwrap_or_default();
-            (before != *balance).then(|| balance.used.saturating_sub(before.used))
-        };
-        rows.retain(|row| unsent(row).is_some());
-        // Busy rows must not keep the others waiting for ever.
-        rows.sort_by_cached_key(|row| std::cmp::Reverse(unsent(row)));
-        rows.retain(|(row, _)| {
-            bytes += 64 + row.len();
-            bytes <= ROW_BYTES_MAX
-        });
-        found.extend((!rows.is_empty()).then_some((theirs, rows)));
+    /// Handles the `report` of the peer `name` on any server.
+    ///
+    /// # Errors
+    /// Returns the reason if the leader did not take it.
+    pub(crate) async fn receive(
+        &self, name: &Datacenter, mut report: PeerReport,
+    ) -> Result<(), String> {
+        let (node, reported) = (&self.credentials.node, std::mem::take(&mut report.quotas));
+        if report != PeerReport::default() {
+            let entry = (name.clone(), report);
+            leader::ask(node, PEER_COUNTS, &entry, || self.rollouts.add_peer_counts(&entry))
+                .await?;
+        }
+        let balances = node.cluster_state().new_peer_balances(name, &reported, clock::now());
+        if balances.is_empty() {
+            return Ok(());
+        }
+        let _turn = self.writes.lock().await;
+        let entry = TableChange::PeerUsage(name.clone(), balances)
+            .proposed_by(Principal::Server(node.name().clone()), None);
+        let stored = node.propose_entry(entry).await;
+        sleep(STORE_PAUSE).await;
+        stored.map(drop).map_err(|error| error.to_string())
     }
-    (found, bytes <= ROW_BYTES_MAX)
-}
-
-/// Handles the `report` of the peer `name` on any server.
-///
-/// # Errors
-/// Returns the reason if the leader did not take it.
-pub(crate) async fn receive(
-    server: &Server, name: &Datacenter, mut report: PeerReport,
-) -> Result<(), String> {
-    let (node, reported) = (&server.node, std::mem::take(&mut report.quotas));
-    if report != PeerReport::default() {
-        let entry = (name.clone(), report);
-        leader::ask(node, PEER_COUNTS, &entry, || server.rollouts.add_peer_counts(&entry)).await?;
-    }
-    let balances = node.cluster_state().new_peer_balances(name, &reported, clock::now());
-    if balances.is_empty() {
-        return Ok(());
-    }
-    let _turn = server.peer_writes.lock().await;
-    let entry = TableChange::PeerUsage(name.clone(), balances)
-        .proposed_by(Principal::Server(node.name().clone()), None);
-    let stored = node.propose_entry(entry).await;
-    sleep(STORE_PAUSE).await;
-    stored.map(drop).map_err(|error| error.to_string())
 }

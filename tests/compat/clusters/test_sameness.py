@@ -136,7 +136,7 @@ def start_etcd(meshes):
 
 def wait_for_quorum(mesh):
     put = (mesh.conda_program("etcdctl"), "put", "site", mesh.name)
-    mesh.processes.wait_until("etcd has a quorum", lambda: mesh.hosts[1].output(*put) == "OK")
+    wait_for(mesh, lambda: mesh.hosts[1].output(*put), "OK")
 
 
 def get(mesh, url, headers):

@@ -53,8 +53,8 @@ pub(crate) struct AuthorizeSummary {
 pub(crate) struct Clause {
     /// The rule's ID.
     rule: String,
-    pub(super) callers: Vec<Callers>,
-    pub(super) http: Option<HttpMatch>,
+    pub(crate) callers: Vec<Callers>,
+    pub(crate) http: Option<HttpMatch>,
     /// The credentials of which the user needs one, or `None` if there need be no user.
     users: Option<BTreeSet<String>>,
     claims: Claims,
@@ -207,17 +207,17 @@ impl Clause {
     }
 
     /// Returns whether it depends on the end user or the client address.
-    pub(super) fn has_conditions(&self) -> bool {
+    pub(crate) fn has_conditions(&self) -> bool {
         self.users.is_some() || !self.client.is_empty()
     }
 
     /// Returns whether it matches every request of its callers.
-    pub(super) fn is_total(&self) -> bool {
+    pub(crate) fn is_total(&self) -> bool {
         self.covers(&Self::default())
     }
 
     /// Returns whether it matches every request that `other` matches, whoever the caller is.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         let http = match (&self.http, &other.http) {
             (Some(ours), Some(theirs)) => covers_http(ours, theirs),
             (ours, _) => ours.is_none(),

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::conditions::{IMPORT_UNREACHABLE, PEER_UNREACHABLE};
 use super::endpoints::{causes, may_run_elsewhere, routes};
+use super::replay::Replayed;
 use super::{ProblemKind, has_endpoints, list};
-use crate::access::{Replayed, Weakness};
+use crate::access::Weakness;
 use crate::api::{NodeCondition, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::compile;

@@ -5,8 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use imbl::OrdMap;
-
 use super::apply::at_most;
 use super::diff::diff_map;
 use super::table::{Applied, Context, Table};
@@ -16,9 +14,6 @@ use crate::name::{Datacenter, ServiceName};
 use crate::policy::{LimitKey, UsageQuota};
 use crate::time::UnixMillis;
 use crate::usage::{Account, QuotaBalance, QuotaReply, ROWS_MAX, SEPARATOR, UnsealedUsage};
-
-/// By quota and row, the balance of each peer.
-pub(crate) type PeerBalances = OrdMap<(Account, String), BTreeMap<Datacenter, QuotaBalance>>;
 
 const ROWS_OF_PEERS_MAX: usize = 8 * ROWS_MAX;
 

@@ -200,7 +200,7 @@ fn imports_and_external_services_are_not_exported() {
 #[test]
 fn status_names_a_standby_that_would_not_work_and_active_failover() {
     let mut world = PeerWorld::new();
-    world.policy(FAILOVER);
+    world.policy(&format!("{FAILOVER}[[allow.orders]]\nfrom = ['web']\n"));
     let status = |world: &PeerWorld| {
         Vec::from_iter(
             diagnose_edge(&world.0, START)

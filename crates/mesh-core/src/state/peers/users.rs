@@ -6,8 +6,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::apply::at_most;
-use super::super::secrets::{REVOCATION_KEPT_MS, has_room_for_revocations};
 use crate::catalog::KeyHash;
 use crate::command::Rejected;
 use crate::name::{Datacenter, KeyName, KeySetName, ServiceName, SiteName};
@@ -15,6 +13,8 @@ use crate::peering::{SealedUserUpdate, UserPart, UserPartId, UserUpdate, peer_lo
 use crate::policy::{PeerPolicy, PolicyObject, UserSource};
 use crate::secret::{ApiKey, SecretId, SecretMeta, StoredSecret};
 use crate::state::ClusterState;
+use crate::state::apply::at_most;
+use crate::state::secrets::{REVOCATION_KEPT_MS, has_room_for_revocations};
 use crate::time::UnixMillis;
 
 /// The most that is stored of one peer's users. It is what that mesh can store itself.

@@ -341,7 +341,8 @@ fn login_secret_reaches_only_a_member_that_may_vouch_and_goes_with_the_trust() {
     let mut sites = Sites::new(&policy("'east', 'west'"));
     let west = &mut sites.0[WEST];
     west.command(agent("host-1"), sync("host-1", vec![spec("edge", "edge", &[])], &[])).unwrap();
-    west.command(agent("host-1"), put_secret("edge", "login-keys/shop", None, b"secret")).unwrap();
+    west.command(agent("host-1"), put_secret("edge", "login-keys/shop", Some(0), b"secret"))
+        .unwrap();
     west.command(admin(), revoke_user("shop", "mallory")).unwrap();
     sites.settle();
     let has_secret = |sites: &Sites, site| {

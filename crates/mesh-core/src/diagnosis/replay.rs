@@ -1,7 +1,6 @@
 //! Replays a service's recorded requests against the summary of its standby's rules.
 
-use super::AccessSummary;
-use super::summary::Clause;
+use crate::access::{AccessSummary, Clause};
 use crate::identity::SpiffeId;
 use crate::recording::{Condition, RequestKind};
 
