@@ -347,7 +347,7 @@ fn assemble(
         peer_reports: Arc::new(crate::peering::report::PeerReports {
             credentials: Arc::clone(&credentials),
             rollouts: Arc::clone(&rollouts),
-            quotas: Arc::clone(&quotas),
+            quotas,
             writes: Default::default(),
         }),
         node,
@@ -371,7 +371,6 @@ fn assemble(
         lints: Default::default(),
         problems: Default::default(),
         older_agents: Default::default(),
-        quotas,
         leaf_ttl: config.leaf_ttl,
         config_dump: format!("{config:#?}\n"),
         metrics,

@@ -63,7 +63,6 @@ pub(crate) struct Server {
     pub(crate) upstream_ca: Arc<crate::controllers::upstream_ca::UpstreamCa>,
     pub(crate) older_agents: crate::peering::offer::OlderAgents,
     pub(crate) peer_reports: Arc<crate::peering::report::PeerReports>,
-    pub(crate) quotas: Arc<crate::usage::quotas::QuotaBalancer>,
     /// When each current problem began. Ephemeral.
     pub(crate) problems: ProblemTracker,
     /// The lifetime of agent and service certificates.

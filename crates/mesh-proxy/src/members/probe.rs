@@ -71,11 +71,16 @@ pub(super) async fn decide(
 async fn is_open(worker: &Worker, to: &Destination, member: &Endpoint) -> Option<bool> {
     let (service, snapshot) = (&to.service, worker.load());
     let target = Target { instance: member.instance.to_string(), port: to.port };
-    if member.node == snapshot.host.node {
+    if snapshot.is_local(service, member) {
         return Some(worker.is_member_listening(None, (service, &target), false).await);
     }
-    let svid = worker.shared.identities.node();
-    let (source, destination) = (snapshot.host.node_id(), snapshot.host.service_id(service));
+    // A peer accepts only services, and tells any of them whether an exported port is open.
+    let identities = &worker.shared.identities;
+    let of_service =
+        || identities.services().into_iter().find_map(|name| identities.service(&name));
+    let svid = snapshot.is_import(service).then(of_service).flatten();
+    let svid = svid.unwrap_or_else(|| identities.node());
+    let (source, destination) = (svid.current().id.clone(), snapshot.link_identity(service));
     let key = LinkKey { source, destination, address: member.address };
     drop(snapshot);
     let Ok((link, _)) = worker.links.get_link(&key, &svid, 2 * SILENT_AFTER).await else {

@@ -44,7 +44,7 @@ async fn check(worker: &Worker, config: &ActiveConfig) -> bool {
     for (service, options) in served {
         // An instance is checked once it is registered, because that tells the host's address.
         for endpoint in
-            endpoints(config, service).filter(|one| one.node == config.snapshot.host.node)
+            endpoints(config, service).filter(|one| config.snapshot.is_local(service, one))
         {
             let Some(instance) = config.snapshot.hosted.get(&endpoint.instance) else { continue };
             (has_instances, needs_firewall) =
