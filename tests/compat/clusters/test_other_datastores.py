@@ -1,7 +1,6 @@
 """etcd, MongoDB, RabbitMQ, MariaDB and memcached, with their default addressing."""
 
 import json
-import shutil
 import time
 from pathlib import Path
 

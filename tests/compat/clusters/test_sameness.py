@@ -1,6 +1,6 @@
 """Three meshes with one policy file, of which each is lost in turn.
 
-In each site, h1 has the gateway and the identity provider, and h2 has shop, api and a member of etcd.
+In each site, h1 has the gateway and the identity provider. h2 has shop, api and an etcd member.
 """
 
 import json
@@ -142,7 +142,9 @@ def wait_for_quorum(mesh):
 def get(mesh, url, headers):
     url = urlsplit(url)
     with network_of(mesh.hosts[0].pid), closing(HTTPConnection(LOOPBACK, url.port, 30)) as client:
-        client.request("GET", f"{url.path or '/'}?{url.query}", None, {"host": url.netloc} | headers)
+        client.request(
+            "GET", f"{url.path or '/'}?{url.query}", None, {"host": url.netloc} | headers
+        )
         response = client.getresponse()
         response.body = response.read()
         return response
@@ -153,7 +155,9 @@ def log_in(mesh, user):
     url, jar = "http://shop.localhost/", SimpleCookie()
 
     def cookies():
-        return {"cookie": "; ".join(f"{name}={one.value}" for name, one in jar.items() if one.value)}
+        return {
+            "cookie": "; ".join(f"{name}={one.value}" for name, one in jar.items() if one.value)
+        }
 
     for _ in ("site", "provider", "callback"):
         page = {"accept": "text/html", "sec-fetch-mode": "navigate", "x-user": user}
@@ -209,7 +213,9 @@ def describe(response, header):
 def wait_for(mesh, call, want):
     seen = []
     try:
-        mesh.processes.wait_until(f"{mesh.name}: {want}", lambda: seen.append(call()) or seen[-1] == want)
+        mesh.processes.wait_until(
+            f"{mesh.name}: {want}", lambda: seen.append(call()) or seen[-1] == want
+        )
     except TimeoutError as error:
         error.add_note(f"{seen[-3:]}\n{mesh.mesh('status', check=False).stdout}")
         raise

@@ -193,7 +193,9 @@ def fail_over_to_second_site(world: World):
     site = partial(world.mesh, host=SECOND_SITE)
     world.write(SECOND_SITE, "/etc/pages.conf", NGINX.format(name="pages", port=8080))
     world.write(SECOND_SITE, "/root/policy/mesh.toml", f"{world.policy()}\n{GROUP}")
-    world.sh(SECOND_SITE, "mesh setup; nginx -c /etc/pages.conf; mesh service add pages --port 8080")
+    world.sh(
+        SECOND_SITE, "mesh setup; nginx -c /etc/pages.conf; mesh service add pages --port 8080"
+    )
     world.write(OPERATOR, "/root/peer.token", site("peer token west"), "600")
     world.mesh("peer join east --file peer.token")
     site("apply policy/")

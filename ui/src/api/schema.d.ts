@@ -3695,6 +3695,10 @@ export interface components {
             allowed: string[];
             /** @description The peer's services that a rule denies every request. */
             denied: string[];
+            /** @description Its subsets, rollout and further ports. Omitted below feature level 6. */
+            details?: {
+                [key: string]: unknown;
+            } | null;
             /**
              * Format: uint64
              * @description Identifies this content. Only the sender computes it.
@@ -4975,6 +4979,10 @@ export interface components {
              * @description The digest of the `mesh` that it has.
              */
             mesh: number;
+            /** @description With this, it fetches nothing. */
+            report?: {
+                [key: string]: unknown;
+            } | null;
             /**
              * Format: uint16
              * @description The TLS signature scheme.
@@ -4986,6 +4994,8 @@ export interface components {
             };
             /** @description Its signature of the recipient, `at` and `addresses`, in hex. */
             signature: string;
+            /** @description If it trusts this mesh's users, the parts that it has of them, each with its digest. */
+            users?: unknown[] | null;
             /** @description Whether to wait a few seconds for a change. */
             waits: boolean;
         };
@@ -4999,6 +5009,8 @@ export interface components {
             services: {
                 [key: string]: components["schemas"]["ExportedService"] | null;
             };
+            /** @description Some or all of the parts of its users. */
+            users?: unknown[];
         };
         /** @description An item of `GET /v1/peers`. */
         PeerInfo: {
@@ -5034,6 +5046,11 @@ export interface components {
             exports: components["schemas"]["Name"][];
             /** @description Whether its own fetching from the peer fails. */
             is_stale: boolean;
+            /**
+             * Format: uint32
+             * @description Its feature level. Omitted if either mesh is below level 6.
+             */
+            level?: number | null;
             /** @description The keys of its servers. */
             servers: string[];
             /** @description Its identity, roots and deny list. */
