@@ -41,6 +41,8 @@ const TICKS_PER_REVIEW: u32 = 4;
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// How long it is held back at least: requests that are on their way are still served.
 const DRAIN_MIN: Duration = Duration::from_millis(700);
+/// How far apart Podman signals the containers of a pod that it stops.
+const POD_STOP_SPREAD: Duration = Duration::from_millis(700);
 const DRAIN_POLL: Duration = Duration::from_millis(50);
 
 struct Helper {
@@ -163,10 +165,14 @@ impl Helper {
                 self.table.attach(*container).await?;
             }
             Request::Signal { id, signal } => {
-                let draining = self.table.signal(&id, signal);
-                if let Some(instance) = draining.filter(|_| signal != SIGKILL) {
-                    let _late = timeout(DRAIN_MAX, self.wait_until_drained(instance)).await;
+                self.table.signal(&id, signal);
+                if signal != SIGKILL {
+                    self.hold_signal(&id).await;
                 }
+            }
+            Request::AwaitDrain { id } => {
+                sleep(POD_STOP_SPREAD).await;
+                self.hold_signal(&id).await;
             }
             Request::End { id } => self.table.end(&id),
             Request::Release { platform } => self.table.release(platform).await,
@@ -183,6 +189,12 @@ impl Helper {
                 _ = listings.changed() => {}
                 _ = stream.read_u8() => return Ok(()),
             }
+        }
+    }
+
+    async fn hold_signal(&self, id: &str) {
+        if let Some(instance) = self.table.draining(id) {
+            let _late = timeout(DRAIN_MAX, self.wait_until_drained(instance)).await;
         }
     }
 

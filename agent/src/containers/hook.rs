@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use super::engine::{Engine, Event, Inspected, signal_number, stop_signal};
+use super::engine::{Engine, Event, Inspected, SIGKILL, signal_number, stop_signal};
 use super::grant::{Grant, grant_path};
 use super::protocol::{self, Container, RECORDS_DIR, Request, mesh_labels};
 
@@ -35,6 +35,17 @@ struct RuntimeState {
     annotations: BTreeMap<String, String>,
 }
 
+impl RuntimeState {
+    /// Returns the ID of the container that holds the network of its pod in Podman.
+    fn infra(&self) -> Option<&String> {
+        self.annotations.get("io.kubernetes.cri-o.SandboxID")
+    }
+}
+
+fn is_attached(id: &str) -> bool {
+    Path::new(RECORDS_DIR).join(id).is_file()
+}
+
 pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     let words = Vec::from_iter(words.iter().map(|word| word.to_string_lossy().into_owned()));
     let [platform, runtime, arguments @ ..] = &words[..] else {
@@ -48,24 +59,30 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     };
     let mut operands = rest.iter().filter(|word| !word.starts_with('-'));
     let Some(id) = operands.next().filter(|id| is_id(id) && !is_rootless()) else { return Ok(()) };
+    let read_state = async || {
+        let output = Command::new(runtime).args(options).args(["state", id]).output().await;
+        serde_json::from_slice::<RuntimeState>(&output.ok()?.stdout).ok()
+    };
     if verb == "kill" {
-        let signal = signal_number(operands.next().map_or("TERM", String::as_str));
-        // Podman stops the containers of a pod at once, and the network goes with its infra container.
-        let is_known = match platform.as_str() {
-            "docker" => Path::new(RECORDS_DIR).join(id).exists(),
-            _ => std::fs::read_dir(RECORDS_DIR).is_ok_and(|mut all| all.next().is_some()),
+        let Some(signal) = signal_number(operands.next().map_or("TERM", String::as_str)) else {
+            return Ok(());
         };
-        if let Some(signal) = signal.filter(|_| is_known) {
-            let _undrained =
-                protocol::call::<()>(&Request::Signal { id: id.clone(), signal }).await;
-        }
+        let request = if is_attached(id) {
+            Request::Signal { id: id.clone(), signal }
+        } else if platform == "podman"
+            && signal != SIGKILL
+            && let Some(state) = read_state().await
+            && let Some(id) = state.infra().filter(|infra| is_attached(infra))
+        {
+            Request::AwaitDrain { id: id.clone() }
+        } else {
+            return Ok(());
+        };
+        let _undrained = protocol::call::<()>(&request).await;
         return Ok(());
     }
-    let output = Command::new(runtime).args(options).args(["state", id]).output().await;
     // The runtime itself then says what is wrong.
-    let Ok(state) = serde_json::from_slice(&output.map(|it| it.stdout).unwrap_or_default()) else {
-        return Ok(());
-    };
+    let Some(state) = read_state().await else { return Ok(()) };
     let found = match platform.as_str() {
         "docker" => docker_container(id, &state),
         _ => podman_container(id, &state).await?,
@@ -140,17 +157,16 @@ async fn podman_container(
         labels: mesh_labels(actor.attributes),
         network: format!("/proc/{}/ns/net", state.pid).into(),
         stop_signal: Some(stop_signal(signal.map_or("", String::as_str))),
-        pod: state.annotations.get("io.kubernetes.cri-o.SandboxID").cloned(),
+        pod: None,
         addresses: Vec::new(),
         published: Vec::new(),
     };
-    let pod_id = container.name.strip_suffix("-infra").filter(|prefix| prefix.len() == 12);
-    if pod_id.is_some_and(|prefix| u64::from_str_radix(prefix, 16).is_ok())
-        && !container.labels.is_empty()
-    {
-        return Err(
-            "a pod cannot join the mesh: put its labels on the container that serves".into()
-        );
+    // Its siblings may start first, and would then be open.
+    if let Some(infra) = state.infra().filter(|_| !container.name.ends_with("-infra")) {
+        let is_refused = !container.labels.is_empty() && !is_attached(infra);
+        let refusal =
+            "a container in a pod cannot claim a service: give its mesh labels to the pod";
+        return if is_refused { Err(refusal.to_owned()) } else { Ok(None) };
     }
     Ok(Some((container, image.filter(|image| !image.is_empty()))))
 }

@@ -46,7 +46,7 @@ pub(super) struct Container {
     pub(super) network: PathBuf,
     /// The signal with which its engine stops it.
     pub(super) stop_signal: Option<u32>,
-    /// The UID of its pod in Kubernetes, or the ID of its pod's infra container in Podman.
+    /// The UID of its pod in Kubernetes.
     pub(super) pod: Option<String>,
     /// The addresses at which the kubelet or Nomad probes it.
     pub(super) addresses: Vec<IpAddr>,
@@ -78,8 +78,10 @@ pub(super) enum Request {
     Socket { key: String, purpose: SocketPurpose },
     /// Attaches a container, after checking its `image`. Only root may send this and what follows.
     Attach { container: Box<Container>, image: Option<String> },
-    /// Drains a container if `signal` stops it or its pod.
+    /// Drains a container if `signal` stops it.
     Signal { id: String, signal: u32 },
+    /// Waits for the drain of a pod's infra container, if that is being stopped.
+    AwaitDrain { id: String },
     /// Notes that a container has ended.
     End { id: String },
     /// Removes everything from the containers of a platform.

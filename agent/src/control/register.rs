@@ -146,6 +146,9 @@ pub(crate) struct Registrar {
     pub(crate) advertise: AdvertiseAddress,
 }
 
+/// How long a registration may take before callers count as uninformed. A container's drain is longer.
+const UNREGISTERED_AFTER: Duration = Duration::from_millis(500);
+
 /// The state that the registrar carries between rounds.
 #[derive(Default)]
 struct SyncProgress {
@@ -215,6 +218,7 @@ impl SyncProgress {
 /// Keeps the registered instances in sync with the host's declarations until `shutdown`.
 pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
     let mut progress = SyncProgress::default();
+    registrar.config_store.set_unregistered(true);
     let work = async {
         loop {
             // Registration is neither possible nor needed before the first stream opens.
@@ -286,7 +290,15 @@ impl Registrar {
             desired.get(id).is_some_and(|spec| same_registration(spec, &rejection.spec))
                 && before.get(id) == progress.attributes.get(id)
         });
-        let result = self.reconcile(progress, desired).await;
+        let note_delay = async {
+            tokio::time::sleep(UNREGISTERED_AFTER).await;
+            self.config_store.set_unregistered(true);
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            result = self.reconcile(progress, desired) => result,
+            never = note_delay => never,
+        };
         if let Err(error) = &result {
             progress.attempt = progress.attempt.saturating_add(1);
             if progress.attempt == 1 {

@@ -113,7 +113,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
         }
         ContainersCommand::Uninstall { platform, force } => {
             let changed = uninstall(platform, force, &services_dir).await?;
-            (platform, changed, format!("{platform} is not installed"))
+            (platform, changed, format!("the mesh's integration with {platform} is removed"))
         }
     };
     context.output.show(&json!({ "platform": platform, "changed": changed }), || text)

@@ -141,7 +141,10 @@ fn conditions(
     let share = |name: &ServiceName| verdicts.get(name).map_or(0.0, |one| one.share);
     let mut found = Vec::new();
     for (&name, standbys) in chains.iter().filter_map(|chain| chain.split_first()) {
-        let Some(to) = standbys.iter().find(|to| share(to) > 0.0) else { continue };
+        let bars = &config.options.of(name).failover_bars;
+        let is_barred = |to: &ServiceName| bars.iter().any(|bar| bar.takes_away(to));
+        let working = standbys.iter().filter(|to| share(to) > 0.0);
+        let Some(to) = working.min_by_key(|to| is_barred(to)) else { continue };
         let Some(site) = sites.get(name).filter(|_| share(name) < 1.0) else { continue };
         // A service of a group need not run in every member.
         if config.options.of(to).is_counterpart && !site.has_run_lately() {
@@ -151,10 +154,8 @@ fn conditions(
             || "it has too few usable endpoints, or has only just recovered".to_owned(),
             |failure| failure.example,
         );
-        let bars = &config.options.of(name).failover_bars;
-        let is_barred = bars.iter().any(|bar| bar.takes_away(to));
         let except =
-            if is_barred { ", except those that the rules there would weaken" } else { "" };
+            if is_barred(to) { ", except those that the rules there would weaken" } else { "" };
         let message = format!(
             "it sends {:.0}% of its calls for {name} to {to}{except}: {cause}",
             (1.0 - share(name)) * 100.0

@@ -167,7 +167,7 @@ pub(crate) async fn serve_target(
     worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
     mut destination: Destination, registration: Registration,
 ) -> ServeFuture {
-    let routes = worker.wait_for_routes(&destination.service).await;
+    let mut routes = worker.wait_for_routes(&destination.service).await;
     let is_member_port = || {
         worker
             .shared
@@ -190,6 +190,15 @@ pub(crate) async fn serve_target(
     registration.set_check(local_caller_check(&source));
     if let Err(error) = &source {
         worker.report_lost_data(error, &stream);
+    }
+    if let (Ok(source), Some(target), 0) = (&source, &destination.instance, destination.port) {
+        destination.instance = target.follow_failover(&worker, source);
+        if let Some(standby) =
+            destination.instance.as_ref().filter(|it| it.service != destination.service)
+        {
+            destination.service = standby.service.clone();
+            routes = worker.wait_for_routes(&destination.service).await;
+        }
     }
     let config = &worker.shared.config;
     destination.is_privileged = config

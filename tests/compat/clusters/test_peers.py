@@ -12,6 +12,7 @@ The tests share these meshes. Each starts from the policy below, with no problem
 import random
 import shutil
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import pytest
 
@@ -213,6 +214,21 @@ def test_consul_api_lists_the_instances_of_a_peer(east, web, parameter):
     with drained(east, "h1"):
         web.processes.wait_until("the instance is gone", lambda: consul(web, path).json == [])
         assert consul(web, path).consul_index > reply.consul_index
+
+
+def test_addresses_of_consul_api_follow_a_failover(west, east, web):
+    def listed():
+        entries = consul(web, "health/service/orders?passing").json
+        return {one["Node"]["Address"]: "http://{Address}:{Port}/".format(**one["Service"]) for one in entries}
+
+    def reaches_east(address):
+        return web.output("curl", "--silent", address).startswith("east ")
+
+    stale = listed()[west.hosts[1].address]
+    with drained(west, "h2", "h3"):
+        standby = web.processes.wait_until("east is listed", lambda: listed().get(east.hosts[0].address))
+        for address in (standby, stale):
+            web.processes.wait_until(f"{address} leads there", partial(reaches_east, address))
 
 
 def test_consul_names_resolve_to_the_instances_of_a_peer(west, east, web):

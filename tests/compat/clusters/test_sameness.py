@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from harness import usage
-from harness.hosts import network_of
+from harness.hosts import DATABASE, network_of
 from harness.processes import LOOPBACK
 from harness.providers import CLIENT, SECRET, Provider
 from harness.releases import released_binaries
@@ -262,6 +262,11 @@ def test_users_and_the_quorum_outlast_the_loss_of_a_site(sites, users, name):
 
 def test_members_talk_through_the_mesh(sites, users):
     assert any(f'"etcd@{name}"' in sites[0].hosts[1].metrics() for name in NAMES[1:])
+
+
+def test_name_leads_to_one_site(sites, users):
+    curl = ("curl", "--silent", "etcd-at-east.mesh:2379/version")
+    wait_for(sites[0], lambda: "etcdserver" in sites[0].hosts[1].output(*curl, user=DATABASE), True)
 
 
 def test_revocation_reaches_every_site(sites, users):

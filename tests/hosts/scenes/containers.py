@@ -22,11 +22,14 @@ def podman(fleet: Fleet) -> None:
 
 def pod_is_drained(host: ContainerHost) -> None:
     host.sh("mesh agent containers install podman --service web,orders")
-    host.sh("podman pod create --name labeled -l mesh.service=web; podman pod create --name shop")
-    said = host.attempt("podman run --rm --pod labeled box /bin/echo has run")
-    expect("has run" not in said, "a pod's own labels are accepted")
-    for name, options in {"web": "", "orders-1": "", "orders-2": "--pod shop"}.items():
-        host.serve("podman", name, name.split("-")[0], options)
+    labels = "-l mesh.service=orders -l mesh.port=8080"
+    host.sh(f"podman pod create --name plain; podman pod create --name shop {labels}")
+    said = host.attempt(f"podman run --rm --pod plain {labels} box /bin/echo has run")
+    expect("give its mesh labels to the pod" in said, said)
+    first = host.attempt(f"podman run --rm --pod shop box wget -qO- {url('ledger')}")
+    expect(first == "orders", f"the first container of a pod got {first!r}")
+    host.sh("podman run -d --pod shop box")
+    host.serve("podman", "orders-1", "orders")
     host.healthy("orders", 2)
     with host.under_load("podman", "orders"):
         host.sh("podman pod stop -t 2 shop")

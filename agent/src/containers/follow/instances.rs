@@ -31,9 +31,8 @@ fn instance(listed: &ListedContainer, pods: &Pods) -> Option<InstanceDefinition>
     let container = options.container.get_or_insert_default();
     container.is_stopping = listed.phase != Phase::Running;
     container.unready = listed.unready.clone();
-    let pod = listed.container.pod.as_ref().filter(|_| listed.platform().uses_cni());
     // Until the API server has answered, only the instance's own check decides.
-    if let Some((uid, all)) = pod.zip(pods.by_uid.as_ref()) {
+    if let Some((uid, all)) = listed.container.pod.as_ref().zip(pods.by_uid.as_ref()) {
         let is_ready = all.get(uid).map_or(pods.error.is_some(), |pod| pod.is_ready);
         container.unready = (!is_ready).then(|| "the pod is not ready".to_owned());
         container.is_stopping |= all.get(uid).is_some_and(|pod| pod.is_deleted);

@@ -45,8 +45,9 @@ pub(super) async fn follow(table: &ContainerTable, platform: ContainerPlatform) 
             sleep(RETRY_PAUSE).await;
             continue;
         };
+        let mut has_listed = false;
         let listed = || {
-            failing_since = None;
+            (failing_since, has_listed) = (None, true);
             table.report(&subject, None);
         };
         let socket = grant.engine_socket(platform);
@@ -61,8 +62,8 @@ pub(super) async fn follow(table: &ContainerTable, platform: ContainerPlatform) 
         }
         let failed_at = Instant::now();
         sleep(RETRY_PAUSE).await;
-        // The same process may be shutting down.
-        while pid() == process && failed_at.elapsed() < LIST_EVERY {
+        // The same process may be shutting down. One that has never responded is starting.
+        while has_listed && pid() == process && failed_at.elapsed() < LIST_EVERY {
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -96,7 +97,7 @@ async fn watch(
             }
             (Some("die" | "died"), _) => table.forget_ended(),
             (Some("kill"), Some(signal)) if !table.was_hooked(&actor.id) => {
-                drop(table.signal(&actor.id, signal))
+                table.signal(&actor.id, signal)
             }
             _ => {}
         }
@@ -112,6 +113,9 @@ async fn refresh(table: &ContainerTable, platform: ContainerPlatform, engine: &E
         return;
     }
     let container = found.container(platform, found.state.pid);
+    if table.is_in_pod(&container) {
+        return;
+    }
     if !table.has_checked(&container) {
         let Ok(image_fault) = engine.image_fault(&found.image).await else { return };
         table.adopt(container.clone(), image_fault).await;

@@ -182,21 +182,33 @@ impl ContainerTable {
         });
     }
 
-    /// Drains the container `id`, or the one in its pod, if `signal` stops it. Returns its instance, if
-    /// that may still have requests.
-    pub(super) fn signal(&self, id: &str, signal: u32) -> Option<InstanceId> {
+    /// Drains the container `id` if `signal` stops it.
+    pub(super) fn signal(&self, id: &str, signal: u32) {
         self.change(|state| {
-            let entry = state.entries.values_mut().find(|entry| {
-                let container = &entry.record.listed.container;
-                let stops = signal == SIGKILL || Some(signal) == container.stop_signal;
-                entry.ended_at.is_none()
-                    && (container.id == id && stops || container.pod.as_deref() == Some(id))
-            })?;
+            let Some(entry) = state.running(id) else { return };
             let listed = &mut entry.record.listed;
-            listed.phase = Phase::Stopping;
-            let instance = listed.instance().filter(|_| listed.attachment.is_ok());
-            entry.save();
-            instance
+            if signal == SIGKILL || Some(signal) == listed.container.stop_signal {
+                listed.phase = Phase::Stopping;
+                entry.save();
+            }
+        });
+    }
+
+    /// Returns the instance of the container `id`, if that is being drained.
+    pub(super) fn draining(&self, id: &str) -> Option<InstanceId> {
+        let mut state = self.lock();
+        let listed = &state.running(id)?.record.listed;
+        listed.instance().filter(|_| listed.phase == Phase::Stopping && listed.attachment.is_ok())
+    }
+
+    /// Returns whether `container` only repeats the labels of its pod, as `podman kube play` makes it.
+    pub(super) fn is_in_pod(&self, container: &Container) -> bool {
+        let inode = inode_at(&container.network).filter(|inode| *inode != self.host.inode);
+        self.lock().entries.values().any(|entry| {
+            let pod = &entry.record.listed.container;
+            Some(entry.network.inode) == inode
+                && pod.id != container.id
+                && pod.labels == container.labels
         })
     }
 

@@ -31,7 +31,9 @@ pub(super) fn problems(state: &MeshState, called: &BTreeSet<&ServiceName>) -> Ve
         backends.into_iter().filter_map(|service| no_endpoint(state, service)).collect();
     let down: BTreeSet<ServiceName> =
         problems.iter().filter_map(|problem| problem.service.clone()).collect();
-    let subsets = subsets.into_iter().filter(|(service, _)| !down.contains(*service));
+    let is_judged_here =
+        |service| !down.contains(service) && !may_run_elsewhere(state.view(), service);
+    let subsets = subsets.into_iter().filter(|(service, _)| is_judged_here(*service));
     problems.extend(subsets.filter_map(|(service, subset)| empty_subset(state, service, subset)));
     problems
 }
@@ -122,7 +124,7 @@ fn no_endpoint(state: &MeshState, service: &ServiceName) -> Option<TrafficProble
     Some(TrafficProblem { service: Some(service.clone()), ..problem })
 }
 
-fn empty_subset(
+pub(super) fn empty_subset(
     state: &MeshState, service: &ServiceName, subset: &SubsetName,
 ) -> Option<TrafficProblem> {
     let mut members = compile::endpoints(state, service).endpoints;

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::conditions::{IMPORT_UNREACHABLE, PEER_UNREACHABLE};
-use super::endpoints::{causes, may_run_elsewhere, routes};
+use super::endpoints::{causes, empty_subset, may_run_elsewhere, routes};
 use super::replay::Replayed;
 use super::{ProblemKind, has_endpoints, list};
 use crate::access::Weakness;
 use crate::api::{NodeCondition, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::compile;
-use crate::name::{Datacenter, NodeName, ServiceName};
+use crate::name::{Datacenter, NodeName, ServiceName, SubsetName};
 use crate::policy::{PeerService, Protocol, UserSource};
 use crate::recording::{DAY_MS, DecisionStage, History, RecordTarget};
 use crate::remedy::{self, Remedy};
@@ -48,6 +48,8 @@ pub(super) struct Standbys<'a> {
     /// The standbys of each import, and of each service that may have any.
     standbys: BTreeMap<ServiceName, Vec<ServiceName>>,
     primaries: BTreeMap<ServiceName, Vec<ServiceName>>,
+    /// The subsets of each service that routes send traffic to.
+    subsets: BTreeMap<&'a ServiceName, BTreeSet<&'a SubsetName>>,
 }
 
 impl<'a> Standbys<'a> {
@@ -68,7 +70,17 @@ impl<'a> Standbys<'a> {
             all.iter()
                 .for_each(|to| primaries.entry(to.clone()).or_default().push(service.clone()));
         }
-        Some(Self { state, evidence, callers, standbys, primaries })
+        let mut subsets = BTreeMap::<_, BTreeSet<_>>::new();
+        for service in state.policy.services.keys() {
+            let targets = routes(state, service).iter().flat_map(|route| &route.to);
+            for to in targets.filter(|to| to.weight > 0) {
+                subsets
+                    .entry(to.service.as_ref().unwrap_or(service))
+                    .or_default()
+                    .extend(&to.subset);
+            }
+        }
+        Some(Self { state, evidence, callers, standbys, primaries, subsets })
     }
 
     pub(super) fn problems(&self) -> Vec<TrafficProblem> {
@@ -185,7 +197,34 @@ impl<'a> Standbys<'a> {
                     ))
                 },
             );
-        own.into_iter().chain(broken).chain(self.misdeclared(name)).collect()
+        let of_subset = |subset: &&SubsetName| {
+            let problem = empty_subset(state, name, subset)?;
+            let mut standbys = standbys.iter().map(|(to, _)| *to);
+            let Some(to) = standbys.find(|to| !is_down(to) && self.has_subset(to, subset)) else {
+                return Some(problem);
+            };
+            let message = format!("subset {subset} of service {name} has failed over to {to}");
+            Some(ProblemKind::FailedOver.problem(message, remedy::see_service(name)))
+        };
+        let subsets = self.subsets.get(name).into_iter().flatten().filter_map(of_subset);
+        own.into_iter().chain(subsets).chain(broken).chain(self.misdeclared(name)).collect()
+    }
+
+    fn has_subset(&self, standby: &ServiceName, subset: &SubsetName) -> bool {
+        self.state.import_of(standby).is_none()
+            || self
+                .state
+                .standby_endpoints(standby, Some(subset))
+                .iter()
+                .any(|one| one.state.usable())
+    }
+
+    /// Returns a subset that routes need of `service`, and that `standby` lacks.
+    fn missing_subset(&self, service: &ServiceName, standby: &ServiceName) -> Option<Fault> {
+        let subset = self.subsets.get(service)?.iter().find(|it| !self.has_subset(standby, it))?;
+        let PeerService { peer, service } = self.state.import_of(standby)?;
+        let cause = format!("its subset {subset} has no usable endpoint");
+        Some((cause, remedy::see_remote_service(service, peer)))
     }
 
     /// Returns why `standby` would not take the calls that `service` takes.
@@ -194,6 +233,7 @@ impl<'a> Standbys<'a> {
         // No rule there could make up for the users of another mesh.
         let weakness = self.weakness(service, standby).map(|own| foreign().unwrap_or(own));
         (weakness.or_else(|| self.fault(standby, service)))
+            .or_else(|| self.missing_subset(service, standby))
             .or_else(foreign)
             .or_else(|| self.refusals(service, standby))
     }

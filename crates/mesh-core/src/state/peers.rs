@@ -276,6 +276,7 @@ impl ClusterState {
             }
             if has_new_settings && before.import(&local).is_none() {
                 core.reserve_address(&import.service);
+                core.reserve_address(&local);
                 core.mark_policy_modified(&import.service);
             }
             Arc::make_mut(core.services.entry(local).or_default()).modified = core.revision;

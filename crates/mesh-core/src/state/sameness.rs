@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 
 use super::{ClusterState, MeshState};
-use crate::name::{Datacenter, ServiceName};
+use crate::name::{Datacenter, ServiceName, SubsetName};
 use crate::policy::{Failover, PeerService, SamenessGroup, Source, name_at};
-use crate::resource::ServiceAccess;
+use crate::resource::{Endpoint, ServiceAccess};
 
 impl MeshState {
     /// Returns the active `[sameness_group]`.
@@ -67,6 +67,16 @@ impl ClusterState {
     /// Returns the standbys of [`Self::failover`].
     pub fn standbys_of(&self, service: &ServiceName) -> Vec<ServiceName> {
         self.failover(service).map(|failover| failover.to).unwrap_or_default()
+    }
+
+    /// Returns the endpoints of the import `standby` that take the calls for `subset`. Only the same
+    /// service in another member has the same subsets.
+    pub(crate) fn standby_endpoints(
+        &self, standby: &ServiceName, subset: Option<&SubsetName>,
+    ) -> Vec<&Endpoint> {
+        let subset = subset.filter(|_| self.counterpart_details(standby).is_some());
+        let all = self.imported_endpoints(standby).iter();
+        all.filter(|one| subset.is_none_or(|subset| one.subsets.contains(subset))).collect()
     }
 
     /// Returns the members of the group that are not peers. One of them should be this mesh.

@@ -58,7 +58,10 @@ pub(super) fn active_standby(
     state: &ClusterState, caller: &SpiffeId, backend: &WhyBackend,
 ) -> Option<(ServiceName, PeerService)> {
     let has_endpoint = |name: &ServiceName| match state.import_of(name) {
-        Some(_) => state.imported_endpoints(name).iter().any(|one| one.state.usable()),
+        Some(_) => state
+            .standby_endpoints(name, backend.subset.as_ref())
+            .iter()
+            .any(|one| one.state.usable()),
         None => compile::endpoints(state, name).endpoints.iter().any(|one| one.state.usable()),
     };
     let standby = (state.standbys_of(&backend.service).into_iter())
@@ -116,11 +119,11 @@ pub(super) fn notes(state: &ClusterState, caller: &SpiffeId, backend: &WhyBacken
             Some(_) if !expected_decision(state, standby, caller).allowed => {
                 format!(" ({import}, whose rules do not admit this caller)")
             }
-            Some(known) => format!(
-                " ({import}, {} of {} endpoints usable)",
-                known.usable(),
-                known.endpoints.len()
-            ),
+            Some(_) => {
+                let all = state.standby_endpoints(standby, backend.subset.as_ref());
+                let usable = all.iter().filter(|one| one.state.usable()).count();
+                format!(" ({import}, {usable} of {} endpoints usable)", all.len())
+            }
             None => format!(" ({import}, which is not exported to this mesh)"),
         });
         notes.push(format!(

@@ -523,24 +523,28 @@ async fn select_route(
     bound: Option<&BoundConnection>, recorded_service: &mut Option<ServiceName>,
 ) -> Result<RouteDecision, RequestError> {
     let LocalConnection { worker, target_mode, .. } = local;
-    let snapshot_and_routes = worker.wait_for_routes(service).await?;
+    let mut snapshot_and_routes = worker.wait_for_routes(service).await?;
+    let instance = match target_mode {
+        TargetMode::Instance(target) => target.follow_failover(worker, source),
+        TargetMode::Fixed(_) | TargetMode::ByHost => None,
+    };
+    if let Some(standby) = instance.as_ref().filter(|target| target.service != *service) {
+        snapshot_and_routes = worker.wait_for_routes(&standby.service).await?;
+    }
     check_protocol(service, snapshot_and_routes.1.protocol.unwrap_or_default(), is_grpc)?;
     // Set this only after the service is known to exist, because a client-supplied name must not
     // become a metric label.
     *recorded_service = Some(service.clone());
-    let mut decision = match (site.and_then(|site| site.subset), target_mode) {
+    let mut decision = match (site.and_then(|site| site.subset), instance) {
         (Some(subset), _) => {
             RouteDecision::without_route(snapshot_and_routes, Some(subset.clone()))
         }
-        (None, TargetMode::Instance(target)) => RouteDecision {
-            instance: Some(Arc::clone(target)),
-            ..RouteDecision::without_route(snapshot_and_routes, None)
-        },
-        // Routes describe the main port.
-        (None, TargetMode::Fixed(_)) if local.port != 0 => {
-            RouteDecision::without_route(snapshot_and_routes, None)
+        (None, instance @ Some(_)) => {
+            RouteDecision { instance, ..RouteDecision::without_route(snapshot_and_routes, None) }
         }
-        (None, TargetMode::Fixed(_) | TargetMode::ByHost) => {
+        // Routes describe the main port.
+        (None, None) if local.port != 0 => RouteDecision::without_route(snapshot_and_routes, None),
+        (None, None) => {
             route_request(worker, source, service, snapshot_and_routes, normalized, bound).await?
         }
     };

@@ -1,18 +1,19 @@
 //! Connections to one particular instance: to a member of a cluster, or from a client that does its
 //! own load balancing.
 //!
-//! They skip routes, retries, hedging and fallbacks, so that no other instance ever responds. The
-//! callee authorizes them like any other.
+//! They skip routes, retries, hedging and fallbacks, so that no other instance responds unless the whole
+//! service has failed over. The callee authorizes them like any other.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::HostPattern;
-use mesh_core::resource::{Endpoint, EndpointState, ProxyOptions};
+use mesh_core::policy::name_at;
+use mesh_core::resource::{Endpoint, EndpointState, ProxyOptions, ServiceEndpoints};
 use tokio::net::TcpStream;
 
-use super::{ServeFuture, serve_target};
+use super::{CallerIdentity, ServeFuture, serve_target};
 use crate::shares::LocalCaller;
 pub use crate::state::members::InstanceTarget;
 use crate::upstream::endpoints::PickParams;
@@ -59,12 +60,53 @@ impl InstanceTarget {
     pub(super) fn pick<'e>(
         &self, worker: &Worker, params: &PickParams<'e>, is_member: bool,
     ) -> Option<&'e Endpoint> {
-        let (all, key) = (&params.endpoints.endpoints, (&self.node, &self.instance));
-        let at = all.binary_search_by(|one| (&one.node, &one.instance).cmp(&key)).ok()?;
+        let found = self.find(worker, params.endpoints)?;
         worker.balancer.note_pick();
         // The client may not know yet that the instance is draining, and a host that is gone may
         // only have lost its servers.
-        all.get(at).filter(|one| is_member || one.state != EndpointState::Critical)
+        Some(found).filter(|one| is_member || one.state != EndpointState::Critical)
+    }
+
+    fn find<'e>(&self, worker: &Worker, among: &'e ServiceEndpoints) -> Option<&'e Endpoint> {
+        let (all, key) = (&among.endpoints, (&self.node, &self.instance));
+        let at = all.binary_search_by(|one| (&one.node, &one.instance).cmp(&key));
+        at.ok().map(|at| &all[at]).or_else(|| {
+            // Consul's API adds the peer to the ID of an instance that has a registration there.
+            let import =
+                worker.shared.config.read_options(|all| all.of(&among.service).import.clone())?;
+            let is_named =
+                |one: &Endpoint| name_at(&one.instance, &import.peer).as_ref() == Some(key.1);
+            all.iter().find(|one| one.node == self.node && is_named(one))
+        })
+    }
+
+    /// Returns the instance that the address stands for now, or `None` for the whole service. While a
+    /// service has failed over, Consul's API lists its standby's instances under its name. Without
+    /// servers, it still lists the lost ones.
+    pub(super) fn follow_failover(
+        self: &Arc<Self>, worker: &Worker, source: &CallerIdentity,
+    ) -> Option<Arc<Self>> {
+        let fails_over = worker.shared.config.read_options(|all| {
+            let options = all.of(&self.service);
+            options.failover.is_some() && !options.clustered
+        });
+        if !fails_over {
+            return Some(Arc::clone(self));
+        }
+        let snapshot = worker.load();
+        let has_it = |service: &ServiceName| {
+            let found = snapshot.endpoints.get(service).and_then(|all| self.find(worker, all));
+            found.is_some_and(|one| one.state.usable())
+        };
+        let order = worker.shared.config.failover_order(&self.service);
+        let mut own =
+            snapshot.endpoints.get(&self.service).into_iter().flat_map(|of| &of.endpoints);
+        if order.first() == Some(&self.service) && own.any(|one| one.state.usable()) {
+            return Some(Arc::clone(self));
+        }
+        let sites = super::failover::sites(worker, source, &self.service, None)?;
+        let service = sites.into_iter().find(|site| *site != self.service).filter(has_it)?;
+        Some(Arc::new(Self { service, node: self.node.clone(), instance: self.instance.clone() }))
     }
 
     pub(super) fn is_clustered(&self, worker: &Worker) -> bool {

@@ -45,7 +45,9 @@ impl AgentPart for SamenessPart {
         let PartInput { state, service, .. } = *input;
         let view = state.view();
         if let Resource::Endpoints(endpoints) = &mut config.resource {
-            if endpoints.address.is_none() && !state.standbys_of(service).is_empty() {
+            let is_remote =
+                view.implicit_import(service).is_some() || !state.standbys_of(service).is_empty();
+            if endpoints.address.is_none() && is_remote {
                 endpoints.address = state.addresses.by_service.get(service).copied();
             }
         } else if !input.is_routes() {

@@ -281,9 +281,36 @@ fn service_that_runs_only_in_another_member_has_an_address_and_its_port() {
     sites.0[EAST].command(agent("host-1"), sync("host-1", vec![instance], &[])).unwrap();
     sites.settle();
     let config = |key| sites.0[WEST].0.agent_config(&key, FEATURE_LEVEL, &open).unwrap();
-    let endpoints = config(ResourceKey::Endpoints(name("batch-1"))).resource;
-    assert!(matches!(endpoints, Resource::Endpoints(all) if all.address.is_some()));
+    for service in ["batch-1", "batch-1-at-east"] {
+        let endpoints = config(ResourceKey::Endpoints(name(service))).resource;
+        assert!(
+            matches!(endpoints, Resource::Endpoints(all) if all.address.is_some()),
+            "{service}"
+        );
+    }
     assert_eq!(config(ResourceKey::Routes(name("batch-1"))).options.unwrap().options.ports, [9999]);
+}
+
+#[test]
+fn status_judges_each_routed_subset_in_each_member() {
+    let routes = "subset.rw.meta.role = 'rw'\nroute = [{ to = [{ subset = 'rw' }] }]\n";
+    let mut sites =
+        Sites::new(&format!("{GROUP}{ORDERS}{routes}[[allow.orders]]\nfrom = ['web']\n"));
+    let mut run = |site: usize, role: &str| {
+        let meta = [("role".to_owned(), role.to_owned())].into();
+        let all = vec![
+            InstanceSpec { meta, ..spec("orders", "orders", &[]) },
+            InstanceSpec { upstreams: vec![name("orders")], ..spec("web", "web", &[]) },
+        ];
+        sites.0[site].command(agent("host-1"), sync("host-1", all, &[])).unwrap();
+        sites.settle();
+        sites.problems(WEST, PeerEvidence::default()).join("\n")
+    };
+    run(WEST, "rw");
+    let broken = run(EAST, "ro");
+    assert!(broken.contains("could not fail over to orders-at-east"), "{broken}");
+    assert!(run(WEST, "ro").contains("subset rw of service orders, which has no usable endpoint"));
+    assert_eq!(run(EAST, "rw"), "subset rw of service orders has failed over to orders-at-east");
 }
 
 #[test]
