@@ -59,7 +59,7 @@ def test_streams_outlive_certificates_and_reloads_but_not_rules(mesh):
         assert client.log("watch").strip() == "open b'1'"
     for session in sessions:
         assert_echoes(session)
-    assert len(old_processes(mesh)) == 6
+    mesh.processes.wait_until("status lists six processes", lambda: len(old_processes(mesh)) == 6)
 
     sessions.pop(1).close()
     mesh.processes.wait_until("two processes have exited", lambda: len(old_processes(mesh)) == 4)

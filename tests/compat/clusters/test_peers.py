@@ -219,14 +219,19 @@ def test_consul_api_lists_the_instances_of_a_peer(east, web, parameter):
 def test_addresses_of_consul_api_follow_a_failover(west, east, web):
     def listed():
         entries = consul(web, "health/service/orders?passing").json
-        return {one["Node"]["Address"]: "http://{Address}:{Port}/".format(**one["Service"]) for one in entries}
+        return {
+            one["Node"]["Address"]: "http://{Address}:{Port}/".format(**one["Service"])
+            for one in entries
+        }
 
     def reaches_east(address):
         return web.output("curl", "--silent", address).startswith("east ")
 
     stale = listed()[west.hosts[1].address]
     with drained(west, "h2", "h3"):
-        standby = web.processes.wait_until("east is listed", lambda: listed().get(east.hosts[0].address))
+        standby = web.processes.wait_until(
+            "east is listed", lambda: listed().get(east.hosts[0].address)
+        )
         for address in (standby, stale):
             web.processes.wait_until(f"{address} leads there", partial(reaches_east, address))
 
