@@ -310,7 +310,11 @@ fn status_judges_each_routed_subset_in_each_member() {
     let broken = run(EAST, "ro");
     assert!(broken.contains("could not fail over to orders-at-east"), "{broken}");
     assert!(run(WEST, "ro").contains("subset rw of service orders, which has no usable endpoint"));
-    assert_eq!(run(EAST, "rw"), "subset rw of service orders has failed over to orders-at-east");
+    assert_eq!(
+        run(EAST, "rw"),
+        "subset rw of service orders has failed over to orders-at-east\n\
+         service orders could not fail over to orders-at-north: its subset rw has no usable endpoint"
+    );
 }
 
 #[test]
