@@ -68,7 +68,7 @@ fn units_are_valid_and_least_privileged() {
             };
             assert_eq!(rights.collect::<Vec<_>>(), [may], "{name}");
         }
-        if name.ends_with(".service") || name.ends_with(".target") {
+        if [".service", ".socket", ".target"].iter().any(|ending| name.ends_with(ending)) {
             // `verify` checks that the programs exist, and they are not installed here.
             let text = fs::read_to_string(&file).unwrap();
             let programs = ["/usr/bin/mesh-agent", "/usr/bin/meshd", "/usr/bin/mesh"];
