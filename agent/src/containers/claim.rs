@@ -64,7 +64,6 @@ impl Claim {
                 return Err(format!("mesh.export_key is {other:?}, expected true or false"));
             }
         };
-        options.public = !is_on_host && options.direct_ports.contains(&file.port);
         options.container = Some(Default::default());
         let mut addresses = BTreeMap::new();
         for upstream in file.upstreams.iter_mut().filter(|_| !is_on_host) {

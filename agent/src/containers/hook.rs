@@ -36,6 +36,10 @@ struct RuntimeState {
 }
 
 impl RuntimeState {
+    fn network(&self) -> Option<PathBuf> {
+        std::fs::read_link(format!("/proc/{}/ns/net", self.pid)).ok()
+    }
+
     /// Returns the ID of the container that holds the network of its pod in Podman.
     fn infra(&self) -> Option<&String> {
         self.annotations.get("io.kubernetes.cri-o.SandboxID")
@@ -59,7 +63,7 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     };
     let mut operands = rest.iter().filter(|word| !word.starts_with('-'));
     let Some(id) = operands.next().filter(|id| is_id(id) && !is_rootless()) else { return Ok(()) };
-    let read_state = async || {
+    let read_state = async |id: &str| {
         let output = Command::new(runtime).args(options).args(["state", id]).output().await;
         serde_json::from_slice::<RuntimeState>(&output.ok()?.stdout).ok()
     };
@@ -71,7 +75,7 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
             Request::Signal { id: id.clone(), signal }
         } else if platform == "podman"
             && signal != SIGKILL
-            && let Some(state) = read_state().await
+            && let Some(state) = read_state(id).await
             && let Some(id) = state.infra().filter(|infra| is_attached(infra))
         {
             Request::AwaitDrain { id: id.clone() }
@@ -82,7 +86,13 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
         return Ok(());
     }
     // The runtime itself then says what is wrong.
-    let Some(state) = read_state().await else { return Ok(()) };
+    let Some(state) = read_state(id).await else { return Ok(()) };
+    if let Some(infra) = state.infra().filter(|infra| *infra != id && is_attached(infra))
+        && let Some(pod) = read_state(infra).await
+        && pod.network() != state.network()
+    {
+        return Err("its pod is in the mesh, so it must share the pod's network: remove --network and --share".to_owned());
+    }
     let found = match platform.as_str() {
         "docker" => docker_container(id, &state),
         _ => podman_container(id, &state).await?,
@@ -164,8 +174,7 @@ async fn podman_container(
     // Its siblings may start first, and would then be open.
     if let Some(infra) = state.infra().filter(|_| !container.name.ends_with("-infra")) {
         let is_refused = !container.labels.is_empty() && !is_attached(infra);
-        let refusal =
-            "a container in a pod cannot claim a service: give its mesh labels to the pod";
+        let refusal = "a container in a pod cannot claim a service: give its mesh labels to the pod, with `podman pod create --label`; `podman kube play` is not supported";
         return if is_refused { Err(refusal.to_owned()) } else { Ok(None) };
     }
     Ok(Some((container, image.filter(|image| !image.is_empty()))))

@@ -175,7 +175,7 @@ impl QueryHandler {
             }
         }
         let seed = self.shuffle_counter.fetch_add(1, Ordering::Relaxed);
-        consul::reply(query, &name, &self.config_store.load_active(), local, &sites, seed)
+        consul::reply(query, &name, &self.config_store.load_as_probed(&sites), local, &sites, seed)
     }
 
     /// Returns where `service` is reachable on this host. The first lookup subscribes to the

@@ -153,7 +153,8 @@ async fn probe_containers(host: &HostState, options: &HostOptions) -> Vec<Expose
     for (id, of) in options {
         let declared = host.instances.get(id).filter(|one| !one.file.is_client_only());
         let (Some(key), Some(declared)) = (of.network(), declared) else { continue };
-        for port in [declared.file.port].into_iter().chain(of.attributes.further_ports()) {
+        let ports = [declared.file.port].into_iter().chain(of.attributes.further_ports());
+        for port in Vec::from_iter(ports.filter(|port| !of.direct_ports.contains(port))) {
             // The helper's failure is reported by itself, and its rules outlast it.
             let probed = timeout(EXPOSURE_PROBE_TIMEOUT, probe_as_neighbor(key, port)).await;
             if let Ok(Ok(Some(address))) = probed {

@@ -62,7 +62,9 @@ pub(crate) async fn rotate_keys(context: &Context) -> Result<(), CliError> {
     print_committed(
         context,
         response.value,
-        &format!("replaced the login keys of {site}; its users must log in again"),
+        &format!(
+            "replaced the login keys of {site}; its users must log in again, once this is also done in each peer whose users this mesh trusts"
+        ),
     )
 }
 

@@ -76,11 +76,11 @@ class ContainerHost:
 
         eventually(f"{caller} calls {path} as {want}", 30, look)
 
-    def healthy(self, service: str, count: int) -> None:
+    def healthy(self, service: str, count: int, critical: int = 0) -> None:
         def look() -> bool:
             shown = json.loads(self.sh(f"mesh service show {service} -o json"))
             states = [one["state"] for one in shown["endpoints"]]
-            expect(states == ["healthy"] * count, str(states))
+            expect(sorted(states) == ["critical"] * critical + ["healthy"] * count, str(states))
             return True
 
         eventually(f"{service} has {count} healthy instances", 30, look)

@@ -28,6 +28,8 @@ def pod_is_drained(host: ContainerHost) -> None:
     expect("give its mesh labels to the pod" in said, said)
     first = host.attempt(f"podman run --rm --pod shop box wget -qO- {url('ledger')}")
     expect(first == "orders", f"the first container of a pod got {first!r}")
+    apart = host.attempt("podman run --rm --pod shop --network podman box /bin/echo has run")
+    expect("must share the pod's network" in apart, apart)
     host.sh("podman run -d --pod shop box")
     host.serve("podman", "orders-1", "orders")
     host.healthy("orders", 2)
@@ -105,7 +107,7 @@ def restarts_lose_nothing(host: ContainerHost, engine: str) -> None:
             host.healthy("orders", 2)
         host.sh("systemctl restart mesh-containers; systemctl reload mesh-agent")
     host.sh(f"{engine} pause orders-1")
-    host.healthy("orders", 1)
+    host.healthy("orders", 1, critical=1)
     host.sh(f"{engine} unpause orders-1")
     # In another order, the containers get each other's addresses.
     host.sh(f"{engine} stop web cart; {engine} start cart; {engine} start web")

@@ -150,7 +150,9 @@ impl<'a> Standbys<'a> {
         );
         let is_down =
             |to: &ServiceName| self.weakness(name, to).or_else(|| self.fault(to, name)).is_some();
-        let working = standbys.iter().map(|(to, _)| *to).find(|to| !is_down(to));
+        let mut reached =
+            standbys.iter().map(|(to, _)| *to).take_while(|to| !self.turns_away(name, to));
+        let working = reached.find(|to| !is_down(to));
         let is_called = self.callers_of(name).next().is_some()
             || self.evidence.called.is_some_and(|called| {
                 called.contains(name) && has_endpoints(state, name)
@@ -208,6 +210,16 @@ impl<'a> Standbys<'a> {
         };
         let subsets = self.subsets.get(name).into_iter().flatten().filter_map(of_subset);
         own.into_iter().chain(subsets).chain(broken).chain(self.misdeclared(name)).collect()
+    }
+
+    /// Returns whether calls go to `standby` and are refused there. They do not move on after that.
+    fn turns_away(&self, service: &ServiceName, standby: &ServiceName) -> bool {
+        let Some(known) = self.state.imported(standby) else { return false };
+        let mut callers = self.callers_of(service).map(|(caller, _)| *caller);
+        known.usable() > 0
+            && callers.any(|caller| !known.admits(caller) && self.state.may_admit(service, caller))
+            && self.weakness(service, standby).is_none()
+            && self.unreachable(standby).is_none()
     }
 
     fn has_subset(&self, standby: &ServiceName, subset: &SubsetName) -> bool {

@@ -64,9 +64,14 @@ pub(super) fn active_standby(
             .any(|one| one.state.usable()),
         None => compile::endpoints(state, name).endpoints.iter().any(|one| one.state.usable()),
     };
+    let is_stale = |name: &ServiceName| {
+        let peer = state.import_of(name).and_then(|import| state.peers().get(&import.peer));
+        peer.is_some_and(|peer| peer.health.fault.is_some())
+    };
     let standby = (state.standbys_of(&backend.service).into_iter())
         .filter(|to| !backend.is_there() && !is_barred(state, caller, &backend.service, to))
-        .find(has_endpoint)?;
+        .filter(has_endpoint)
+        .min_by_key(is_stale)?;
     let import = state.import_of(&standby)?;
     expected_decision(state, &standby, caller).allowed.then_some((standby, import))
 }

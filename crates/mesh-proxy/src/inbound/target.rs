@@ -66,10 +66,15 @@ impl Worker {
         &self, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
         is_for_member: bool,
     ) -> Result<LocalTarget<'a>, RequestError> {
-        let resolved = resolve_target(snapshot, service, target, is_for_member).or_else(|error| {
-            let replacement = self.replacement(snapshot, service).filter(|_| !is_for_member);
-            replacement.map(LocalTarget::Instance).ok_or(error)
-        });
+        let mut resolved = resolve_target(snapshot, service, target, is_for_member);
+        let is_leaving = matches!(
+            resolved,
+            Err(_) | Ok(LocalTarget::Instance(HostedInstance { health: Health::Draining, .. }))
+        );
+        if is_leaving && !is_for_member {
+            resolved =
+                self.replacement(snapshot, service).map(LocalTarget::Instance).map_or(resolved, Ok);
+        }
         match resolved? {
             LocalTarget::Instance(HostedInstance { id, health: Health::Draining, .. })
                 if !is_for_member && self.shared.config.drain_fences().is_closed(id) =>

@@ -101,11 +101,17 @@ impl InstanceTarget {
         let order = worker.shared.config.failover_order(&self.service);
         let mut own =
             snapshot.endpoints.get(&self.service).into_iter().flat_map(|of| &of.endpoints);
-        if order.first() == Some(&self.service) && own.any(|one| one.state.usable()) {
+        let is_home = order.first() == Some(&self.service) && own.any(|one| one.state.usable());
+        let is_own =
+            || snapshot.endpoints.get(&self.service).and_then(|all| self.find(worker, all));
+        if is_home && is_own().is_some() {
             return Some(Arc::clone(self));
         }
         let sites = super::failover::sites(worker, source, &self.service, None)?;
-        let service = sites.into_iter().find(|site| *site != self.service).filter(has_it)?;
+        let mut standbys = sites.into_iter().filter(|site| *site != self.service);
+        // A client may still have a standby's address after the return.
+        let standby = if is_home { standbys.find(has_it) } else { standbys.next().filter(has_it) };
+        let Some(service) = standby else { return is_home.then(|| Arc::clone(self)) };
         Some(Arc::new(Self { service, node: self.node.clone(), instance: self.instance.clone() }))
     }
 

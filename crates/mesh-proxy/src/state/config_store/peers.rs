@@ -1,9 +1,11 @@
 //! The parts of the config that imports, exports and failover use.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
 use mesh_core::peer_trust::trust_service;
+use mesh_core::resource::{EndpointState, ServiceEndpoints};
 use mesh_net::tls::TrustStore;
 
 use super::{ActiveConfig, ConfigStore};
@@ -46,6 +48,25 @@ impl ConfigStore {
             order.retain(|to| !options.failover_bars.iter().any(|bar| bar.takes_away(to)));
             order
         })
+    }
+
+    /// Returns the active config, in which the endpoints of `services` are healthy if they have recovered
+    /// without the servers' knowledge.
+    pub fn load_as_probed(&self, services: &[ServiceName]) -> ActiveConfig {
+        let mut config = ActiveConfig::clone(&self.load_active());
+        for service in services {
+            let Some(known) = config.snapshot.endpoints.get(service).cloned() else { continue };
+            let recovered = self.failover.recovered_endpoints(&known);
+            if !recovered.is_empty() {
+                let mut probed = ServiceEndpoints::clone(&known);
+                let all = probed.endpoints.iter_mut().filter(|one| recovered.contains(&&**one));
+                all.for_each(|one| one.state = EndpointState::Healthy);
+                Arc::make_mut(&mut config.snapshot)
+                    .endpoints
+                    .insert(service.clone(), probed.into());
+            }
+        }
+        config
     }
 
     /// Returns, for each declared upstream, a service on this host that declares it.
