@@ -87,15 +87,20 @@ pub(super) async fn run(words: &[OsString]) -> Result<(), String> {
     }
     // The runtime itself then says what is wrong.
     let Some(state) = read_state(id).await else { return Ok(()) };
-    if let Some(infra) = state.infra().filter(|infra| *infra != id && is_attached(infra))
-        && let Some(pod) = read_state(infra).await
-        && pod.network() != state.network()
+    // A pod without an infra container has its own ID there, which the runtime does not know.
+    let mut infra = None;
+    if let Some(other) = state.infra().filter(|other| *other != id)
+        && let Some(pod) = read_state(other).await
     {
-        return Err("its pod is in the mesh, so it must share the pod's network: remove --network and --share".to_owned());
+        let shares_network = pod.network() == state.network();
+        if is_attached(other) && !shares_network {
+            return Err("its pod is in the mesh, so it must share the pod's network: remove --network and --share".to_owned());
+        }
+        infra = shares_network.then_some(other);
     }
     let found = match platform.as_str() {
         "docker" => docker_container(id, &state),
-        _ => podman_container(id, &state).await?,
+        _ => podman_container(id, &state, infra).await?,
     };
     let Some((container, image)) = found.filter(|(container, _)| !container.labels.is_empty())
     else {
@@ -127,7 +132,7 @@ fn docker_container(id: &str, state: &RuntimeState) -> Option<(Container, Option
 
 /// Reads the labels from Podman's events, because all else waits for the lock that our caller holds.
 async fn podman_container(
-    id: &str, state: &RuntimeState,
+    id: &str, state: &RuntimeState, infra: Option<&String>,
 ) -> Result<Option<(Container, Option<String>)>, String> {
     let platform = ContainerPlatform::Podman;
     let services_dir = super::helper::agent_config().map(|(config, _)| config.services_dir);
@@ -172,7 +177,7 @@ async fn podman_container(
         published: Vec::new(),
     };
     // Its siblings may start first, and would then be open.
-    if let Some(infra) = state.infra().filter(|_| !container.name.ends_with("-infra")) {
+    if let Some(infra) = infra {
         let is_refused = !container.labels.is_empty() && !is_attached(infra);
         let refusal = "a container in a pod cannot claim a service: give its mesh labels to the pod, with `podman pod create --label`; `podman kube play` is not supported";
         return if is_refused { Err(refusal.to_owned()) } else { Ok(None) };

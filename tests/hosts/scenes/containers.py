@@ -31,7 +31,8 @@ def pod_is_drained(host: ContainerHost) -> None:
     apart = host.attempt("podman run --rm --pod shop --network podman box /bin/echo has run")
     expect("must share the pod's network" in apart, apart)
     host.sh("podman run -d --pod shop box")
-    host.serve("podman", "orders-1", "orders")
+    host.sh("podman pod create --name loose --infra=false")
+    host.serve("podman", "orders-1", "orders", "--pod loose")
     host.healthy("orders", 2)
     with host.under_load("podman", "orders"):
         host.sh("podman pod stop -t 2 shop")
