@@ -23,7 +23,8 @@ def podman(fleet: Fleet) -> None:
 def pod_is_drained(host: ContainerHost) -> None:
     host.sh("mesh agent containers install podman --service web,orders")
     labels = "-l mesh.service=orders -l mesh.port=8080"
-    host.sh(f"podman pod create --name plain; podman pod create --name shop {labels}")
+    create = "podman pod create --infra-image localhost/box --infra-command '/bin/sleep 9999'"
+    host.sh(f"{create} --name plain; {create} --name shop {labels}")
     said = host.attempt(f"podman run --rm --pod plain {labels} box /bin/echo has run")
     expect("give its mesh labels to the pod" in said, said)
     first = host.attempt(f"podman run --rm --pod shop box wget -qO- {url('ledger')}")
