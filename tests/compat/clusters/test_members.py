@@ -8,10 +8,12 @@ from harness.hosts import CLIENT, DATABASE
 from harness.servers import APPS
 
 
-def greet(host, port):
+def greet(host, port, options=""):
     """Starts a server that tells its host, its port and the address of its caller."""
     reply = f"SYSTEM:echo {host.name} {port} $SOCAT_PEERADDR"
-    host.start(f"greeter-{port}", "socat", f"TCP-LISTEN:{port},fork,reuseaddr", reply, port=port)
+    host.start(
+        f"greeter-{port}", "socat", f"TCP-LISTEN:{port},fork,reuseaddr{options}", reply, port=port
+    )
 
 
 def greeting(client, host, port, user=CLIENT):
@@ -46,7 +48,7 @@ def test_addresses_ports_and_refusals(mesh):
     first.kill("greeter-7001")
     wait_until("it is refused", lambda: greeting(client, "h1", 7001) == "ConnectionRefusedError")
     assert greeting(client, "h1", 7000) == "h1 7000 10.77.0.3"
-    greet(first, 7001)
+    greet(first, 7001, ",so-bindtodevice=eth0")
     wait_until("it is back", lambda: greeting(client, "h1", 7001) == "h1 7001 10.77.0.3")
 
     first.run("nft", "flush", "ruleset", user=0)

@@ -25,6 +25,9 @@ const ENTRIES_MAX: usize = 4_096;
 /// A local port that does not respond within this time has a full backlog, and counts as open.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The kernel completes a local handshake at once, unless it drops a packet.
+const LOOPBACK_WAIT: Duration = Duration::from_millis(50);
+
 /// How often a connection is tried while its rule keeps disappearing. Two processes replace each
 /// other's rules for a moment during a hot restart.
 const NAT_ATTEMPTS: usize = 3;
@@ -74,7 +77,14 @@ impl MemberState {
         loop {
             let port = self.nat.port_for(&self.firewall, (source, destination), lost_at).await?;
             attempts += 1;
-            match connect(None, port.address, is_privileged).await {
+            let connected =
+                match timeout(LOOPBACK_WAIT, connect(None, port.address, is_privileged)).await {
+                    Ok(connected) => connected,
+                    // A listener that is bound to an interface cannot reply to a loopback address. Other
+                    // connections do not bind, because that would leave them fewer ports.
+                    Err(_) => connect(Some(destination.ip()), port.address, is_privileged).await,
+                };
+            match connected {
                 // The application is there, so the rule was flushed.
                 Err(error)
                     if error.kind() == io::ErrorKind::ConnectionRefused
