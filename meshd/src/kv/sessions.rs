@@ -66,13 +66,16 @@ impl SessionClocks {
             let limit = Duration::from_millis(session.ttl_ms) * TTL_FACTOR;
             let is_late = |at: Instant| session.ttl_ms > 0 && now.duration_since(at) >= limit;
             let (service, node) = (&session.service, &session.node);
-            let mut fault = state.session_fault(session);
+            let fault = state.session_fault(session);
             if fault == Some(Session::NODE_CHECK) {
                 let since = lost_before.get(&session.id).copied().unwrap_or(now);
                 self.lost_since.insert(session.id.clone(), since);
                 let delay =
                     now.duration_since(since) + Duration::from_millis(session.lock_delay_ms);
-                fault = fault.filter(|_| delay >= HANDOVER_MIN || !holders.contains(&*session.id));
+                // A short TTL must not cut this time short.
+                if delay < HANDOVER_MIN && clock.is_some() && holders.contains(&*session.id) {
+                    continue;
+                }
             }
             let reason = match fault {
                 _ if due.len() >= BATCH_MAX => continue,
@@ -94,9 +97,12 @@ impl SessionClocks {
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::catalog::Liveness;
     use mesh_core::command::{Command, FEATURE_LEVEL, TableChange};
-    use mesh_core::kv::{KvChange, KvCommand};
-    use mesh_core::testing::{START, World, admin, agent, file, files, name, spec, sync};
+    use mesh_core::kv::{KvChange, KvCommand, KvOp, KvVerb};
+    use mesh_core::testing::{
+        START, World, admin, agent, file, files, name, server, set_liveness, spec, sync,
+    };
 
     use super::*;
 
@@ -115,7 +121,7 @@ mod tests {
             state.apply(index, &Command { at: START, by, kind });
         }
         let mut session = Session::new("s".to_owned(), name("pg"), name("n"));
-        session.ttl_ms = 10_000;
+        (session.ttl_ms, session.lock_delay_ms) = (10_000, 1);
         let command = KvCommand::new(Some(name("pg")), KvChange::CreateSession(Box::new(session)));
         state.apply_entry(200, &TableChange::Kv(command).proposed_by(agent("n"), None));
         state
@@ -132,6 +138,23 @@ mod tests {
             assert!(!is_due || !clocks.renew("s", now), "no renewal succeeds after the decision");
             is_due
         })
+    }
+
+    #[test]
+    fn ttl_does_not_hasten_the_handover_from_a_lost_node() {
+        let (mut state, mut clocks, start) = (mesh(), SessionClocks::default(), Instant::now());
+        let mut lock = KvOp::new(KvVerb::Lock, "leader");
+        lock.session = Some("s".to_owned());
+        let command = KvCommand::new(Some(name("pg")), KvChange::Txn(vec![lock]));
+        state.apply_entry(201, &TableChange::Kv(command).proposed_by(agent("n"), None));
+        let ends_at = (0..100).find(|second| {
+            if *second == 15 {
+                let kind = set_liveness("n", Liveness::Gone);
+                state.apply(202, &Command { at: START, by: server(), kind });
+            }
+            !clocks.due(&state, Some(1), start + Duration::from_secs(*second)).is_empty()
+        });
+        assert_eq!(ends_at, Some(30));
     }
 
     #[test]
