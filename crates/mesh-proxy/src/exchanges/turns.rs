@@ -15,6 +15,11 @@ const EARLY: Duration = Duration::from_secs(1);
 /// A caller that closes sooner after its last bytes expects no reply, or only half-closes.
 const GAVE_UP_AFTER: Duration = Duration::from_millis(250);
 
+/// After this many replies, a connection is taken for one on which the callee replies.
+const REPLIES_MIN: u8 = 8;
+/// A larger write is part of an upload, to which no reply is due yet.
+const PIPELINED_BYTES_MAX: usize = 1024;
+
 /// Who ends a connection, and how.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Closer {
@@ -118,8 +123,10 @@ struct AllTurns {
     opened_at: Instant,
     /// The time that connecting took, which is part of the first wait.
     lead: Duration,
+    /// Since when a reply is due. Pipelined requests do not move it, or they would hide a hang.
     wait: Option<(Period, Instant)>,
-    has_reply: bool,
+    sent_at: Instant,
+    replies: u8,
     is_closing: bool,
     gate: Option<Arc<GateAttempt>>,
 }
@@ -136,13 +143,26 @@ impl AllTurns {
         drop(counts);
         let (opened_at, lead) = (Instant::now(), Duration::ZERO);
         let wait = Some((began, opened_at));
-        Self { series, opened_at, lead, wait, has_reply: false, is_closing: false, gate }
+        Self {
+            series,
+            opened_at,
+            lead,
+            wait,
+            sent_at: opened_at,
+            replies: 0,
+            is_closing: false,
+            gate,
+        }
     }
 
     fn sent(&mut self, bytes: usize) {
         let mut counts = self.series.counts();
         counts.sample.sent += bytes as u64;
         let now = Instant::now();
+        self.sent_at = now;
+        if self.wait.is_some() && self.replies >= REPLIES_MIN && bytes <= PIPELINED_BYTES_MAX {
+            return;
+        }
         if let Some(judged) = &mut counts.judged {
             self.gate.iter().filter(|_| self.wait.is_none()).for_each(|gate| gate.begin_exchange());
             judged.begin_wait(now, self.gate.as_deref());
@@ -154,10 +174,10 @@ impl AllTurns {
     fn received(&mut self, bytes: usize) {
         let mut counts = self.series.counts();
         counts.sample.received += bytes as u64;
-        self.has_reply = true;
-        if let Some((_, sent_at)) = self.wait {
+        if self.wait.is_some() {
+            self.replies = self.replies.saturating_add(1);
             end_wait(&mut counts, self.wait.take());
-            let waited = sent_at.elapsed();
+            let waited = self.sent_at.elapsed();
             counts.end(None, Some(waited + std::mem::take(&mut self.lead)));
             counts
                 .judged
@@ -171,12 +191,12 @@ impl AllTurns {
             return;
         }
         let is_early = self.opened_at.elapsed() < EARLY;
-        let waited = self.wait.map(|(_, sent_at)| sent_at.elapsed());
+        let waited = self.wait.map(|_| self.sent_at.elapsed());
         let (outcome, time) = match (closer, waited) {
             (Closer::Caller, Some(waited)) if waited >= GAVE_UP_AFTER => {
                 (AttemptOutcome::Abandoned, Some(waited))
             }
-            (Closer::Caller, None) if is_early && self.has_reply => {
+            (Closer::Caller, None) if is_early && self.replies > 0 => {
                 (AttemptOutcome::ShortLived, None)
             }
             (Closer::Callee | Closer::CalleeReset, _) if is_early => {
@@ -190,7 +210,7 @@ impl AllTurns {
         counts.end(Some((outcome, 0)), time);
         if let Some(judged) = &mut counts.judged {
             // After a reply, chance decides which side closes first.
-            let is_short = is_early && self.has_reply && closer == Closer::Callee;
+            let is_short = is_early && self.replies > 0 && closer == Closer::Callee;
             let outcome = if is_short { AttemptOutcome::ShortLived } else { outcome };
             judged.end(Some((outcome, 0)), time, self.gate.as_deref());
         }
@@ -209,5 +229,28 @@ fn end_wait(counts: &mut Counts, wait: Option<(Period, Instant)>) {
     if let Some((period, began)) = wait {
         counts.end_wait(period);
         counts.judged.iter_mut().for_each(|judged| judged.end_wait(began));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exchanges::{ExchangeLabels, ExchangeTable};
+
+    #[test]
+    fn pipelined_requests_keep_waiting_but_uploads_and_one_way_streams_do_not() {
+        for (replies, bytes, waiting) in [(20, 30, 1), (20, 16_384, 0), (2, 30, 0)] {
+            let table = ExchangeTable::default();
+            let series = table.series(ExchangeLabels::of_connection("web", "db"));
+            let mut timer = TurnTimer::open(series, None);
+            for _ in 0..replies {
+                timer.sent(30);
+                timer.received(5);
+            }
+            timer.sent(bytes);
+            table.take();
+            timer.sent(bytes);
+            assert_eq!(table.take()[0].1.waiting, waiting, "{replies} replies, {bytes} bytes");
+        }
     }
 }
