@@ -177,7 +177,7 @@ fn conclusion(plan: &PlanResponse) -> String {
             "The replay found no failure, but it does not cover the whole change.".to_owned()
         }
         PlanVerdict::Passes if plan.replay.targets.is_empty() => {
-            "No access or routing decision changes, and no other setting would fail requests."
+            "No access or routing decision changes, and no other setting is known to fail requests."
                 .to_owned()
         }
         PlanVerdict::Passes if total(plan, |one| one.requests) == 0 => {

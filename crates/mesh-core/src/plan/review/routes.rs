@@ -212,6 +212,14 @@ impl RoutePair<'_> {
             && !backends.iter().any(|to| to.weight > 0 && (is_known(to) || to.subset.is_none()));
         let why = "all requests would go to instances that have had none of them; a rollout tries a few first";
         check.unknown(&self.own_key("to"), is_switched, why);
+        // The record has only methods and path templates for what an instance has served.
+        let matches = &self.old.matches;
+        let is_unpinned = is_pinned
+            && *matches != self.new.matches
+            && (!is_plain(matches) || matches!(matches.path, PathMatch::Regex(_)))
+            && backends.iter().any(|to| to.weight > 0 && !is_known(to));
+        let why = "requests that a route has kept on a subset would also go to other instances";
+        check.unknown(&self.own_key("to"), is_unpinned && !is_switched, why);
         for to in backends.iter().filter(|to| to.weight > 0 && !is_known(to)) {
             if self.old.backends.iter().all(|old| old.service != to.service || old.weight == 0) {
                 self.check_new_destination(&to.service);

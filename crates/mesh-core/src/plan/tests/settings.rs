@@ -121,3 +121,15 @@ fn only_a_restriction_is_unknown_without_traffic() {
     );
     assert_eq!(findings("", "timeout = '50s'", false), []);
 }
+
+#[test]
+fn deleting_a_route_that_keeps_requests_on_a_subset_is_unknown() {
+    let subset = "subset.v2.meta.version = '2'";
+    for matcher in ["header.x-tenant = 'b'", "query.v = '2'", "path_regex = '/it.*'"] {
+        let pinned =
+            format!("{subset}\nroute = [{{ match.{matcher}, to = [{{ subset = 'v2' }}] }}]");
+        let found = findings(&pinned, subset, true);
+        assert!(found.contains(&("service.orders/to".to_owned(), Unknown)), "{matcher}: {found:?}");
+        assert_eq!(findings(&pinned, &format!("{pinned}\ntimeout = '50s'"), true), []);
+    }
+}
