@@ -65,6 +65,21 @@ impl OutputKind<'_> {
     }
 }
 
+/// Fails if `path` holds the token with which this command runs, unless it has `--force`.
+pub(crate) fn check_not_in_use(context: &Context, path: &Path) -> Result<(), CliError> {
+    let own = context.token_in_use().ok().and_then(|(_, file)| file?.canonicalize().ok());
+    if own.is_none()
+        || own != path.canonicalize().ok()
+        || context.added_args()?.is_some_and(|ForceArgs { force }| force)
+    {
+        return Ok(());
+    }
+    Err(CliError::Refused(format!(
+        "{} holds the token that this command uses\n  hint: choose another name, or replace it with --force",
+        path.display()
+    )))
+}
+
 /// The flag that lets a command replace any file.
 #[derive(Args)]
 pub(crate) struct ForceArgs {

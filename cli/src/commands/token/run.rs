@@ -17,7 +17,7 @@ use mesh_net::token::Secret;
 use super::args::{RoleName, TokenCommand, TokenCreateArgs, TokenRenewArgs};
 use super::lasting::{LastingArgs, note_if_shortened};
 use super::{render, rescue};
-use crate::commands::output_file::OutputKind;
+use crate::commands::output_file::{OutputKind, check_not_in_use};
 use crate::commands::{login, logout, print_committed};
 use crate::context::Context;
 use crate::error::CliError;
@@ -65,6 +65,7 @@ pub(crate) async fn create(context: &Context, args: TokenCreateArgs) -> Result<(
     if let Some(path) = &args.out {
         check_output_path(path)?;
         OutputKind::TOKEN.check(context, path)?;
+        check_not_in_use(context, path)?;
     }
     let request = CreateTokenRequest { purpose, ttl_seconds, note: args.note };
     // Measure from before the request, so that a TTL of one hour is shown as one hour.
