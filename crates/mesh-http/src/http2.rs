@@ -14,12 +14,14 @@ mod frame;
 mod handlers;
 mod head;
 mod hpack;
+mod opening;
 mod output;
 mod server;
 mod stream;
 mod timeouts;
 
 pub use client::{Client, Connecting};
+pub use opening::first_authority;
 pub use server::serve;
 
 pub use crate::http1::{Config, Served};

@@ -1,10 +1,15 @@
 //! Reads the host that the client of an intercepted connection names: the server name of a TLS
-//! handshake, or the `Host` of an HTTP/1 request. Nothing is decrypted.
+//! handshake, or the host of an HTTP request. Nothing is decrypted.
+
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use mesh_core::path::host_and_port;
+use mesh_http::http2::first_authority;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::listener::mtls::client_hello::{HELLO_READ_SIZE, HelloReader};
 use crate::upstream::external::begins_hello;
@@ -12,6 +17,8 @@ use crate::upstream::external::begins_hello;
 const HANDSHAKE_RECORD: u8 = 22;
 /// How much of a request is searched for its `Host`.
 const HEAD_BYTES_MAX: usize = 64 << 10;
+/// How long the request may follow an HTTP/2 preface. Some clients send none until the server has spoken.
+const HTTP2_REQUEST_WAIT: Duration = Duration::from_millis(250);
 
 /// What the client's first bytes say.
 #[derive(Debug, PartialEq, Eq)]
@@ -20,6 +27,8 @@ enum Opening {
     Unclear,
     /// They are the start of TLS or HTTP, and a name may follow.
     Begun,
+    /// They are the start of HTTP/2.
+    Preface,
     /// There is no more to learn.
     Complete(Option<String>),
 }
@@ -40,7 +49,7 @@ impl NameReader {
     pub(super) fn name(&self) -> Option<String> {
         match &self.opening {
             Opening::Complete(name) => name.clone(),
-            Opening::Unclear | Opening::Begun => None,
+            Opening::Unclear | Opening::Begun | Opening::Preface => None,
         }
     }
 
@@ -61,7 +70,12 @@ impl NameReader {
             if let Opening::Complete(name) = &self.opening {
                 return name.clone();
             }
-            let len = stream.read(&mut buffer).await.ok().filter(|len| *len > 0)?;
+            let read = if self.opening == Opening::Preface {
+                timeout(HTTP2_REQUEST_WAIT, stream.read(&mut buffer)).await.ok()?
+            } else {
+                stream.read(&mut buffer).await
+            };
+            let len = read.ok().filter(|len| *len > 0)?;
             self.feed(&buffer[..len]);
         }
     }
@@ -80,6 +94,10 @@ impl NameReader {
                 Err(_) => Opening::Complete(None),
             },
             _ if self.sent.len() > HEAD_BYTES_MAX => Opening::Complete(None),
+            _ if self.sent.starts_with(b"PRI *") => match first_authority(&self.sent) {
+                Poll::Ready(authority) => with_host(authority.as_deref()),
+                Poll::Pending => Opening::Preface,
+            },
             _ => http_host(&self.sent),
         };
     }
@@ -103,7 +121,11 @@ fn http_host(sent: &[u8]) -> Opening {
         return Opening::Begun;
     };
     let value = line.get(5..).and_then(|value| str::from_utf8(value.trim_ascii()).ok());
-    Opening::Complete(value.and_then(|value| Some(host_and_port(value).ok()?.0.into_owned())))
+    with_host(value)
+}
+
+fn with_host(authority: Option<&str>) -> Opening {
+    Opening::Complete(authority.and_then(|value| Some(host_and_port(value).ok()?.0.into_owned())))
 }
 
 #[cfg(test)]
@@ -113,7 +135,9 @@ mod tests {
     #[test]
     fn only_tls_and_direct_http_requests_name_a_host() {
         let named = || Opening::Complete(Some("deb.test".to_owned()));
-        let cases: [(&[u8], Opening); 10] = [
+        let cases: [(&[u8], Opening); 12] = [
+            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0", Opening::Preface),
+            (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x0e\x01\x05\0\0\0\x01\x82\x41\x0bdeb.test:81", named()),
             (b"GET /a HTTP/1.1\r\nAccept: */*\r\nHOST: Deb.test:8080\r\n", named()),
             (b"GET / HTTP/1.0\nhost:deb.test\n", named()),
             (b"GET / HTTP/1.1\r\nHost: deb.te", Opening::Begun),
