@@ -25,6 +25,7 @@ pub(super) fn problems(state: &ClusterState, evidence: &PeerEvidence<'_>) -> Vec
     }
     problems.extend(missing_peers(state));
     problems.extend(misleading_policy(state));
+    problems.extend(super::standbys::weak_fallbacks(state));
     problems.extend(Standbys::of(state, evidence).into_iter().flat_map(|all| all.problems()));
     problems
 }

@@ -39,6 +39,22 @@ type Fault = (String, Remedy);
 /// The services that call one, each with its hosts.
 type Callers<'a> = BTreeMap<&'a ServiceName, BTreeSet<&'a NodeName>>;
 
+/// Finds the circuit breakers whose fallback admits what their service refuses.
+pub(super) fn weak_fallbacks(state: &ClusterState) -> impl Iterator<Item = TrafficProblem> {
+    state.policy.services.iter().filter_map(move |(name, policy)| {
+        let fallback = policy.service.as_ref()?.fallback_service()?;
+        let weakness =
+            state.weaknesses(name, fallback).into_iter().find(|one| !one.admitted.is_empty())?;
+        let message = format!(
+            "the fallback {fallback} would admit requests that service {name} refuses: it {}",
+            weakness.reason
+        );
+        let problem =
+            ProblemKind::StandbyBroken.problem(message, remedy::match_rules(fallback, name));
+        Some(TrafficProblem { service: Some(name.clone()), ..problem })
+    })
+}
+
 /// Who uses which service.
 pub(super) struct Standbys<'a> {
     state: &'a ClusterState,

@@ -60,6 +60,7 @@ pub fn lint<'a>(
         warnings.extend(access.warnings(object));
         warnings.extend(skipped_routes(object, &peers, &routed));
         warnings.extend(reserved_name(object));
+        warnings.extend(ssh_host(object));
         warnings
     })
 }
@@ -71,6 +72,15 @@ fn reserved_name(object: &PolicyObject) -> Option<String> {
     );
     let warning = reserved_name_warning(object.service()).filter(|_| is_declaration)?;
     Some(format!("{}: {warning}", object.origin()))
+}
+
+fn ssh_host(object: &PolicyObject) -> Option<String> {
+    let PolicyObject::External(external) = object else { return None };
+    let host = external.hosts.iter().find(|host| host.port() == crate::intercept::SSH_PORT)?;
+    Some(format!(
+        "{}: interception never redirects port 22, so the rules for {host} apply only to clients that use the agent as their proxy; block direct connections in your firewall",
+        external.origin
+    ))
 }
 
 fn has_matching_routes(object: &PolicyObject) -> bool {

@@ -221,3 +221,18 @@ fn standby_that_believes_other_proxies_or_keys_is_barred() {
     assert_eq!(bars("trusted_proxies = ['web']", ""), [false, false]);
     assert_eq!(bars(USERS, &USERS.replace("idp", "copy")), [true, true]);
 }
+
+#[test]
+fn fallback_that_admits_more_than_its_service_is_reported() {
+    let policy = "service.a = { protocol = 'http', circuit.fallback.service = 'b' }\nservice.b.protocol = 'http'\n";
+    let rules = "allow.S = [{ from = ['web'] }]\ndeny.S = [{ from = ['web'], http = [{ path = '/admin' }] }]\n";
+    for (path, is_weaker) in [("/admin", false), ("/other", true)] {
+        let mut world = world("");
+        let (own, other) =
+            (rules.replace('S', "a"), rules.replace('S', "b").replace("/admin", path));
+        world.policy(&format!("{policy}{own}{other}"));
+        let problems = diagnose_edge(&world.0, START);
+        let is_reported = problems.iter().any(|one| one.message.contains("the fallback b would"));
+        assert_eq!(is_reported, is_weaker, "{problems:?}");
+    }
+}
