@@ -9,7 +9,7 @@ use mesh_core::api::{
 use mesh_core::command::{Outcome, Rejected, SecretChange1};
 use mesh_core::diagnosis::secret_users;
 use mesh_core::feature::Feature;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{SecretName, ServiceName};
 use mesh_core::policy::SiteMode;
 use mesh_core::secret::{CertificateSummary, SECRET_BYTES_MAX, SecretId, SecretMeta};
 use mesh_core::state::ClusterState;
@@ -56,30 +56,20 @@ pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure
     }
     let state = state_for_write(request).await?;
     let (mode, id) = (SiteMode::Secret(name.clone()), SecretId::Named(name));
-    let is_certificate = value.contains("-----BEGIN ")
-        || state.sites().any(|site| site.gateway == service && site.mode == mode);
+    let is_served = state.sites().any(|site| site.gateway == service && site.mode == mode);
     let current = || Some(state.secrets().get(&service, &id)?.meta.send_to.clone());
-    let mut certificate = is_certificate.then(|| summarize(value.as_bytes())).transpose()?;
-    if let Some((summary, end)) =
-        certificate.as_mut().zip(site_certificate::path_expiry(value.as_bytes()))
-    {
-        summary.not_after = end;
-    }
-    let meta = Box::new(SecretMeta {
-        send_to: send_to.or_else(current).unwrap_or_default(),
-        certificate,
-        ..SecretMeta::default()
-    });
+    let send_to = send_to.or_else(current).unwrap_or_default();
+    let (is_for_client, now) = (!is_served && !send_to.is_empty(), mesh_net::clock::now());
+    let certificate = (is_served || value.contains("-----BEGIN "))
+        .then(|| site_certificate::summarize_path(value.as_bytes(), is_for_client, now))
+        .transpose()
+        .map_err(|error| Failure::field("value", error.to_string()))?;
+    let meta = Box::new(SecretMeta { send_to, certificate, ..SecretMeta::default() });
     let old = state.secrets().get(&service, &id).and_then(|old| old.meta.certificate.as_ref());
     if let Some((old, new)) = old.zip(meta.certificate.as_ref()) {
         let sites = state.sites().filter(|site| site.gateway == service && site.mode == mode);
-        site_certificate::check_successor(
-            old,
-            new,
-            sites.flat_map(|site| &site.hosts),
-            mesh_net::clock::now(),
-        )
-        .map_err(|error| Failure::field("value", error.to_string()))?;
+        site_certificate::check_successor(old, new, sites.flat_map(|site| &site.hosts), now)
+            .map_err(|error| Failure::field("value", error.to_string()))?;
     }
     let sealed = seal(request, &service, &id, value.as_bytes())?;
     write(request, SecretChange1::Put { service, id, expected_version: None, sealed, meta }.into())

@@ -1,5 +1,7 @@
 //! Checks that a secret is a certificate that a gateway can serve, and summarizes it.
 
+mod path;
+
 use std::net::IpAddr;
 
 use mesh_core::secret::CertificateSummary;
@@ -38,6 +40,10 @@ pub(super) enum SiteCertificateError {
     )]
     Joined,
     #[error(
+        "verifiers would reject this chain, because {subject:?} {fault}: check the files, or ask your CA for others"
+    )]
+    Path { subject: String, fault: &'static str },
+    #[error(
         "the certificate {fault}, and would replace one that works for {host}: check the files; to stop serving a name, remove it from the site's hosts first"
     )]
     Worse { fault: &'static str, host: String },
@@ -64,6 +70,26 @@ pub(super) fn check_successor<'a>(
 
 /// Returns the public facts of the leaf in `pem`, which must also hold the leaf's key.
 pub(super) fn summarize(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
+    let summary = read(pem)?;
+    if summary.names.is_empty() { Err(SiteCertificateError::NoNames) } else { Ok(summary) }
+}
+
+/// Like `summarize`, for a value from an operator, whose path is checked too. Only one that `is_for_client`
+/// may be unfit for a server.
+pub(super) fn summarize_path(
+    pem: &[u8], is_for_client: bool, now: UnixMillis,
+) -> Result<CertificateSummary, SiteCertificateError> {
+    let mut summary = if is_for_client { read(pem) } else { summarize(pem) }?;
+    let validity = path::check(pem, is_for_client)?;
+    summary.not_after = millis(validity.not_after);
+    // The warning comes in the last part of the life of the certificate that ends first.
+    if summary.not_before <= now {
+        summary.not_before = millis(validity.not_before);
+    }
+    Ok(summary)
+}
+
+fn read(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(|_| SiteCertificateError::Chain)?;
     if String::from_utf8_lossy(pem).contains("----------BEGIN") {
@@ -78,33 +104,8 @@ pub(super) fn summarize(pem: &[u8]) -> Result<CertificateSummary, SiteCertificat
     match CertifiedKey::new(chain, key).keys_match() {
         Err(rustls::Error::InconsistentKeys(_)) => Err(SiteCertificateError::KeyMismatch),
         Err(_) => Err(SiteCertificateError::Chain),
-        Ok(()) if summary.names.is_empty() => Err(SiteCertificateError::NoNames),
         Ok(()) => Ok(summary),
     }
-}
-
-/// Returns when the first certificate expires on the longest-lived path from the leaf in `pem` through its
-/// issuers there. Other certificates in `pem` do not count, because verifiers ignore them.
-pub(super) fn path_expiry(pem: &[u8]) -> Option<UnixMillis> {
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).map_while(Result::ok).collect();
-    let mut unused: Vec<_> = chain
-        .iter()
-        .filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1))
-        .collect();
-    let mut last = (!unused.is_empty()).then(|| unused.remove(0))?;
-    let mut end = last.validity().not_after;
-    while last.issuer() != last.subject() {
-        let (issuers, others): (Vec<_>, _) =
-            unused.into_iter().partition(|other| other.subject() == last.issuer());
-        let Some(issuer) = issuers.into_iter().max_by_key(|issuer| issuer.validity().not_after)
-        else {
-            break;
-        };
-        end = end.min(issuer.validity().not_after);
-        last = issuer;
-        unused = others;
-    }
-    Some(millis(end))
 }
 
 fn millis(time: ASN1Time) -> UnixMillis {
@@ -132,42 +133,5 @@ fn host_name(name: &GeneralName<'_>) -> Option<String> {
             Some(v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()?.to_string())
         }
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-    use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
-
-    use super::*;
-
-    fn certificate(name: &str, issuer: &str, year: i32) -> String {
-        let params = |name: &str| {
-            let mut params = CertificateParams::default();
-            params.distinguished_name.push(DnType::CommonName, name);
-            params.not_after = date_time_ymd(year, 1, 1);
-            params
-        };
-        let key = || KeyPair::generate().unwrap();
-        params(name).signed_by(&key(), &Issuer::new(params(issuer), key())).unwrap().pem()
-    }
-
-    #[test]
-    fn path_ends_with_its_first_certificate_to_expire() {
-        let cases = [
-            (vec![], 2040),
-            (vec![("ca", "root", 2035)], 2035),
-            (vec![("root", "root", 2031), ("ca", "root", 2045)], 2031),
-            (vec![("ca", "root", 2031), ("ca", "root", 2036)], 2036),
-            (vec![("unrelated", "root", 2031)], 2040),
-        ];
-        for (others, year) in cases {
-            let all = [("leaf", "ca", 2040)].iter().chain(&others);
-            let pem: String = all.map(|(name, by, year)| certificate(name, by, *year)).collect();
-            let want = millis(date_time_ymd(year, 1, 1).into());
-            assert_eq!(path_expiry(pem.as_bytes()), Some(want), "{others:?}");
-        }
     }
 }

@@ -5,6 +5,8 @@
 
 mod verify;
 
+pub(crate) use verify::has_weak_digest;
+
 use std::time::Duration;
 
 use mesh_core::api::UpstreamChainInfo;

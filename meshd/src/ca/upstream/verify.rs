@@ -61,12 +61,16 @@ pub(super) fn validate(
     Ok(Validation { root_end, unverified })
 }
 
-/// Rejects the digests that current verifiers reject, and that webpki only calls unsupported.
-fn check_digest(cert: &X509Certificate<'_>) -> Result<(), ImportError> {
+/// Returns whether `cert` has a digest that current verifiers reject, and webpki only calls unsupported.
+pub(crate) fn has_weak_digest(cert: &X509Certificate<'_>) -> bool {
     const ECDSA_WITH_SHA1: &str = "1.2.840.10045.4.1";
     const RSA_WITH_MD5_OR_SHA1: [&str; 2] = ["1.2.840.113549.1.1.4", "1.2.840.113549.1.1.5"];
     let algorithm = cert.signature_algorithm.algorithm.to_id_string();
-    if algorithm != ECDSA_WITH_SHA1 && !RSA_WITH_MD5_OR_SHA1.contains(&algorithm.as_str()) {
+    algorithm == ECDSA_WITH_SHA1 || RSA_WITH_MD5_OR_SHA1.contains(&algorithm.as_str())
+}
+
+fn check_digest(cert: &X509Certificate<'_>) -> Result<(), ImportError> {
+    if !has_weak_digest(cert) {
         return Ok(());
     }
     let found = format!("{:?} is signed with SHA-1 or MD5", cert.subject().to_string());
