@@ -10,6 +10,7 @@
 //! - Without a copy of the catalog, a query fails. It never returns an empty list instead.
 
 mod addresses;
+mod agentless;
 mod budget;
 mod catalog;
 mod checks;
@@ -23,6 +24,7 @@ mod kv;
 mod listed;
 mod listeners;
 mod local;
+mod own_writes;
 mod query;
 mod read;
 mod register;

@@ -127,6 +127,8 @@ impl Catalog {
             held.summary.readers == summary.readers
                 && held.summary.node == summary.node
                 && held.extras.imports == extras.imports
+                && held.extras.agentless == extras.agentless
+                && held.extras.members == extras.members
         });
         let none_removed =
             held.filter(|held| held.services.keys().all(|name| services.contains_key(name)));

@@ -141,7 +141,8 @@ pub(super) fn check_result(status: &str, output: &str) -> Result<ProbeResult, Co
         }
         WARNING => Ok(ProbeResult { good: true, output: format!("{WARNING_MARK} {output}") }),
         _ => invalid(format!(
-            "Invalid check status: {status:?}, expected passing, warning or critical"
+            "Invalid check status: '{}', expected passing, warning or critical",
+            status.escape_debug()
         )),
     }
 }
@@ -151,6 +152,17 @@ fn meta_and_tags(fields: &mut JsonFields, shown: &mut ConsulService) -> Result<M
     let all: Meta = fields.take("Meta")?.unwrap_or_default();
     if let Some(key) = all.keys().find(|key| key.starts_with(labels::PREFIX)) {
         return invalid(format!("Invalid Service Meta: the key {key:?} is reserved"));
+    }
+    for (key, value) in &all {
+        let problem = match (key.len(), value.len()) {
+            (129.., _) => "Key is too long (limit: 128 characters)",
+            (_, 513..) if labels::is_tag(value) => "Value is too long (limit: 512 characters)",
+            _ => continue,
+        };
+        let [key, value] = [key, value].map(|text| text.escape_debug());
+        return invalid(format!(
+            "Invalid Service Meta: Couldn't load metadata pair ('{key}', '{value}'): {problem}"
+        ));
     }
     let (mut meta, other_meta): (Meta, Meta) = all.into_iter().partition(|(key, value)| {
         labels::is_tag(value) && ![POOL_KEY, WAKE_KEY].contains(&key.as_str())
@@ -162,7 +174,7 @@ fn meta_and_tags(fields: &mut JsonFields, shown: &mut ConsulService) -> Result<M
     Ok(meta)
 }
 
-fn weights(mut fields: JsonFields) -> Result<(u32, u32), ConsulError> {
+pub(super) fn weights(mut fields: JsonFields) -> Result<(u32, u32), ConsulError> {
     if fields.is_empty() {
         return Ok((1, 1));
     }
@@ -170,7 +182,8 @@ fn weights(mut fields: JsonFields) -> Result<(u32, u32), ConsulError> {
     fields.finish(&[])?;
     match weights {
         (1..=65_535, 0..=65_535) => Ok(weights),
-        _ => invalid("Invalid Weights: Passing must be from 1 to 65535, and Warning at most 65535"),
+        (0, _) => invalid("Invalid Weights: Passing must be greater than 0"),
+        _ => invalid("Invalid Weights: DNS Weight must be between 0 and 65535"),
     }
 }
 
@@ -187,7 +200,7 @@ fn upstreams(mut proxy: JsonFields) -> Result<Vec<(ServiceName, u16)>, ConsulErr
     proxy.take::<Vec<_>>("Upstreams")?.unwrap_or_default().into_iter().map(read).collect()
 }
 
-fn check_namespace(fields: &mut JsonFields) -> Result<(), ConsulError> {
+pub(super) fn check_namespace(fields: &mut JsonFields) -> Result<(), ConsulError> {
     for key in ["Namespace", "Partition"] {
         if fields.take::<String>(key)?.is_some_and(|name| name != "default") {
             return invalid(format!("Request decode failed: the mesh has no {key}: remove it"));
@@ -208,19 +221,23 @@ fn check(mut fields: JsonFields, mut label: CheckLabel) -> Result<CheckDefinitio
     label.name = fields.take("Name")?.unwrap_or(label.name);
     label.notes = fields.take("Notes")?.unwrap_or_default();
     label.deregister_after_ms = fields.duration("DeregisterCriticalServiceAfter")?;
+    if fields.duration_is_set("TTL") && fields.duration_is_set("Interval") {
+        return invalid("Invalid check: Interval and TTL cannot both be specified");
+    }
     let mut definition = of_type(&mut fields)?;
     let CheckDefinition { check, options, status, alias, .. } = &mut definition;
     let interval_ms = fields.duration("Interval")?;
     if check.kind.is_tried() != interval_ms.is_some() {
         return invalid(
-            "Invalid check: Interval must be > 0 for HTTP, TCP and GRPC checks, and absent for TTL and alias checks",
+            "Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks and for GRPC, and absent for alias checks",
         );
     }
     check.interval_ms = interval_ms.unwrap_or(0).clamp(INTERVAL_MS.0, INTERVAL_MS.1);
     check.timeout_ms = fields.duration("Timeout")?.unwrap_or(TIMEOUT_MS).min(check.interval_ms);
     check.rise = fields.take("SuccessBeforePassing")?.unwrap_or(1).min(STREAK_MAX);
     check.fall = fields.take("FailuresBeforeCritical")?.unwrap_or(1).min(STREAK_MAX);
-    *status = fields.take::<String>("Status")?.map(|it| check_result(&it, "")).transpose()?;
+    *status = (fields.take::<String>("Status")?.map(|it| check_result(&it, "")).transpose())
+        .or_else(|_| invalid("Status for checks must 'passing', 'warning', 'critical'"))?;
     options.starts_passing = alias.is_none() && status.as_ref().is_some_and(|it| it.good);
     options.label = Some(label);
     check_namespace(&mut fields)?;
@@ -256,7 +273,7 @@ fn of_type(fields: &mut JsonFields) -> Result<CheckDefinition, ConsulError> {
         }
         _ => {
             return invalid(
-                "Invalid check: expected exactly one of TTL, HTTP, TCP, GRPC and AliasService",
+                "Invalid check: TTL must be > 0 for TTL checks; expected exactly one of TTL, HTTP, TCP, GRPC and AliasService",
             );
         }
     };

@@ -26,6 +26,13 @@ impl JsonFields {
         self.0.contains_key(&fold_key(key))
     }
 
+    /// Like `has`, except for a duration such as `0s`.
+    pub(super) fn duration_is_set(&self, key: &str) -> bool {
+        self.0
+            .get(&fold_key(key))
+            .is_some_and(|(_, value)| value.as_str().and_then(parse_duration) != Some(0))
+    }
+
     pub(super) fn take<T: DeserializeOwned>(
         &mut self, key: &str,
     ) -> Result<Option<T>, ConsulError> {
@@ -48,9 +55,7 @@ impl JsonFields {
         let nanoseconds = value.as_u64().map(|ns| ns.div_ceil(1_000_000));
         match value.as_str().and_then(parse_duration).or(nanoseconds) {
             Some(ms) => Ok(Some(ms).filter(|ms| *ms > 0)),
-            None => invalid(format!(
-                "Request decode failed: {key} is {value}, expected a duration such as \"10s\""
-            )),
+            None => invalid_duration(key, &value),
         }
     }
 
@@ -59,11 +64,19 @@ impl JsonFields {
         no_effect.iter().for_each(|key| drop(self.0.remove(&fold_key(key))));
         match self.0.values().next() {
             Some((key, _)) => invalid(format!(
-                "Request decode failed: the field {key:?} is not supported: remove it"
+                "Request decode failed: json: unknown field {key:?}, which is not supported: remove it"
             )),
             None => Ok(()),
         }
     }
+}
+
+pub(super) fn invalid_duration<T>(key: &str, value: &Value) -> Result<T, ConsulError> {
+    let text =
+        value.as_str().map_or_else(|| value.to_string(), |text| text.escape_debug().to_string());
+    invalid(format!(
+        "Request decode failed: time: invalid duration {text} in {key}, expected one such as 10s"
+    ))
 }
 
 pub(super) fn fold_key(key: &str) -> String {

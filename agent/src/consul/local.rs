@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use http::StatusCode;
 use mesh_core::api::CatalogNode;
 use mesh_core::catalog::{ConsulService, InstanceSpec, Liveness};
 use mesh_core::hostfile::InstanceDefinition;
@@ -12,11 +13,11 @@ use mesh_core::name::ServiceName;
 use serde_json::{Value, json};
 
 use super::catalog::NO_ADDRESS;
-use super::checks::{as_node_check, own_checks, service_checks};
+use super::checks::{CRITICAL, PASSING, WARNING, as_node_check, own_checks, service_checks};
 use super::filter::{Filter, Shape};
 use super::listed::Listed;
 use super::read::no_catalog;
-use super::request::{ConsulError, Params};
+use super::request::{ConsulError, Params, Reply};
 use super::rights::Rights;
 use super::{ConsulDeps, json};
 use crate::control::register::desired;
@@ -24,6 +25,7 @@ use crate::control::register::desired;
 /// The release of Consul that the API presents itself as. Clients select features by it, and Nomad
 /// places services only on 1.8 or later.
 const CONSUL_VERSION: &str = "1.8.19";
+const MAINTENANCE: &str = "maintenance";
 /// Serf's states of a member.
 const ALIVE: u8 = 1;
 const FAILED: u8 = 4;
@@ -101,6 +103,65 @@ pub(super) fn checks(
     Ok(all)
 }
 
+/// Returns the health of the instance with the ID `name`, or of all with that service name. The status
+/// code tells a load balancer the worst of their checks and the node's.
+pub(super) fn health(
+    deps: &ConsulDeps, rights: &Rights<'_>, name: &str, is_by_id: bool, params: &Params,
+) -> Reply {
+    let catalog = deps.catalog.borrow().clone();
+    let scope = catalog.as_ref().and_then(|catalog| catalog.summary.readers.get(rights.caller));
+    let all = instances(deps);
+    let is_wanted = |own: &&LocalInstance| {
+        let is_visible = scope.is_some_and(|scope| scope.contains(own.spec.service.as_str()));
+        (rights.sees(own) || is_visible && own.is_listed())
+            && if is_by_id { own.listed().id() == name } else { own.listed().name() == name }
+    };
+    let is_drained = catalog.as_ref().is_some_and(|catalog| catalog.summary.node.drained.is_some());
+    let (statuses, mut entries): (Vec<_>, Vec<_>) = (all.iter().filter(is_wanted))
+        .map(|own| {
+            let of_node =
+                all.iter().filter(|it| it.is_node_check()).flat_map(|it| own_checks(it.listed()));
+            let of_node = of_node.map(|check| (as_node_check(check), None));
+            let of_service =
+                service_checks(own.listed()).into_iter().map(|check| (check, Some(own.listed())));
+            let checks = Vec::from_iter(of_node.chain(of_service));
+            let statuses = checks.iter().map(|(check, _)| {
+                if check.kind == MAINTENANCE { MAINTENANCE } else { check.status }
+            });
+            let status = worst(statuses.chain(is_drained.then_some(MAINTENANCE)));
+            let checks = checks
+                .iter()
+                .map(|(check, listed)| json::check(check, &deps.identity.node, *listed, 0));
+            let checks = Value::from_iter(checks);
+            (
+                status,
+                json!({ "AggregatedStatus": status, "Service": own.to_json(), "Checks": checks }),
+            )
+        })
+        .unzip();
+    let (status, text) = match worst(statuses.into_iter()) {
+        _ if entries.is_empty() && is_by_id => {
+            (StatusCode::NOT_FOUND, format!("ServiceId {name} not found"))
+        }
+        _ if entries.is_empty() => (StatusCode::NOT_FOUND, format!("ServiceName {name} Not Found")),
+        PASSING => (StatusCode::OK, PASSING.to_owned()),
+        WARNING => (StatusCode::TOO_MANY_REQUESTS, WARNING.to_owned()),
+        other => (StatusCode::SERVICE_UNAVAILABLE, other.to_owned()),
+    };
+    if params.get("format") == Some("text") {
+        return Reply { status, body: text.into(), is_raw: true, ..Reply::default() };
+    }
+    let missing = || json!({ "AggregatedStatus": CRITICAL, "Service": null, "Checks": null });
+    let body = if is_by_id { entries.pop().unwrap_or_else(missing) } else { entries.into() };
+    Reply { status, ..body.into() }
+}
+
+fn worst(statuses: impl Iterator<Item = &'static str>) -> &'static str {
+    let rank =
+        |status: &&str| [WARNING, CRITICAL, MAINTENANCE].iter().position(|bad| bad == status);
+    statuses.max_by_key(rank).unwrap_or(PASSING)
+}
+
 /// Returns the servers, this node, and the nodes of the instances that `caller` may see.
 pub(super) fn members(deps: &ConsulDeps, caller: &ServiceName) -> Result<Value, ConsulError> {
     let catalog = deps.catalog.borrow().clone().ok_or_else(no_catalog)?;
@@ -142,7 +203,11 @@ pub(super) fn describe_agent(deps: &ConsulDeps, rights: &Rights<'_>) -> Result<V
         "Stats": {
             "agent": { "checks": checks.to_string(), "services": own.len().to_string() },
             "build": { "prerelease": "", "revision": revision, "version": CONSUL_VERSION },
-            "consul": { "known_servers": catalog.summary.servers.len().to_string(), "server": "false" },
+            "consul": {
+                "known_servers": catalog.summary.servers.len().to_string(),
+                "leader_addr": catalog.summary.leader.as_deref().unwrap_or_default(),
+                "server": "false",
+            },
         },
     }))
 }

@@ -1,5 +1,7 @@
 //! Evaluates the queries of `/v1/catalog` and `/v1/health` against the catalog. Pure.
 
+mod agentless;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -9,6 +11,7 @@ use mesh_core::name::ServiceName;
 use serde::Serializer;
 use serde_json::{Value, json};
 
+use super::agentless::listing::services as agentless_services;
 use super::catalog::{Catalog, ListedService, NO_ADDRESS};
 use super::checks::{CheckView, PASSING, node_checks, service_checks};
 use super::filter::{Filter, Shape};
@@ -22,6 +25,7 @@ pub(super) enum Listing {
     Services,
     Nodes,
     Node,
+    NodeServices,
     Instances { is_connect: bool },
     Health { is_connect: bool },
     ServiceChecks,
@@ -34,7 +38,7 @@ impl Listing {
         match self {
             Self::Services | Self::Instances { .. } => Shape::CatalogEntry,
             Self::Nodes => Shape::Node,
-            Self::Node => Shape::Service,
+            Self::Node | Self::NodeServices => Shape::Service,
             Self::Health { .. } => Shape::HealthEntry,
             Self::ServiceChecks | Self::NodeChecks | Self::ChecksInState => Shape::Check,
         }
@@ -99,18 +103,26 @@ impl CatalogQuery {
     }
 
     fn matches_node(&self, node: &CatalogNode) -> bool {
-        let is_by_name = matches!(self.listing, Listing::Node | Listing::NodeChecks);
+        self.selects_node(node.name.as_str(), |key| json::node_meta(node).get(key).copied())
+    }
+
+    fn selects_node<'a>(&self, name: &str, meta: impl Fn(&str) -> Option<&'a str>) -> bool {
+        let is_by_name =
+            matches!(self.listing, Listing::Node | Listing::NodeServices | Listing::NodeChecks);
         let has_meta = |pair: &String| {
             let (key, value) = pair.split_once(':').unwrap_or((pair, ""));
-            json::node_meta(node).get(key) == Some(&value)
+            meta(key) == Some(value)
         };
-        (!is_by_name || node.name.as_str() == self.name) && self.node_meta.iter().all(has_meta)
+        (!is_by_name || name == self.name) && self.node_meta.iter().all(has_meta)
     }
 
     fn matches(&self, ListedInstance { node, listed, .. }: &ListedInstance<'_>) -> bool {
-        let tags = listed.tags();
+        self.matches_node(node) && self.has_tags(&listed.tags())
+    }
+
+    fn has_tags(&self, tags: &[String]) -> bool {
         let has_tag = |wanted: &String| tags.iter().any(|tag| tag.to_lowercase() == *wanted);
-        self.matches_node(node) && self.tags.iter().all(has_tag)
+        self.tags.iter().all(has_tag)
     }
 }
 
@@ -118,6 +130,7 @@ impl CatalogQuery {
 pub(super) struct ScopedQuery<'a> {
     pub(super) query: &'a CatalogQuery,
     pub(super) catalog: &'a Catalog,
+    pub(super) caller: &'a ServiceName,
     pub(super) scope: &'a CatalogScope,
     pub(super) datacenter: &'a str,
     pub(super) instance_port: u16,
@@ -158,35 +171,56 @@ impl ScopedQuery<'_> {
         let filter = filter.map_err(serde::ser::Error::custom)?;
         let is_kept = |value: &Value| filter.matches(value);
         // Not `index`, so that the list stays the same while only instances change.
-        let mut nodes = std::iter::once_with(|| self.nodes())
+        let nodes = std::iter::once_with(|| self.nodes())
             .flatten()
             .map(|(node, _)| self.node(node, self.catalog.access_index));
+        let agentless = self.agentless_nodes();
+        let more = agentless.iter().flat_map(|node| self.agentless_items(node));
         match listing {
-            Listing::Services => serde_json::to_vec(&self.tags_by_service(&filter)),
-            Listing::Nodes => array(nodes.filter(is_kept)),
-            Listing::Node => {
+            Listing::Services => {
+                let more = Vec::from_iter(more.filter(is_kept));
+                let mut tags = self.tags_by_service(&filter);
+                for entry in &more {
+                    let own: Vec<String> = serde_json::from_value(entry["ServiceTags"].clone())?;
+                    tags.entry(entry["ServiceName"].as_str().unwrap_or_default())
+                        .or_default()
+                        .extend(own);
+                }
+                serde_json::to_vec(&tags)
+            }
+            Listing::Nodes => array(nodes.chain(more).filter(is_kept)),
+            Listing::Node | Listing::NodeServices => {
                 let all = self.instances().map(|one| (one.listed.id(), self.service(one, false)));
+                let all = all.chain(agentless.iter().flat_map(agentless_services));
                 let services: BTreeMap<_, _> = all.filter(|(_, it)| is_kept(it)).collect();
-                serde_json::to_vec(
-                    &nodes.next().map(|node| json!({ "Node": node, "Services": services })),
-                )
+                let node = nodes.chain(more).next();
+                serde_json::to_vec(&if listing == Listing::Node {
+                    node.map(|node| json!({ "Node": node, "Services": services }))
+                } else {
+                    let list = node.as_ref().map(|_| Vec::from_iter(services.into_values()));
+                    Some(json!({ "Node": node, "Services": list }))
+                })
             }
             Listing::Instances { is_connect } => {
                 let all = self.reachable(is_connect).map(|one| self.catalog_entry(one, is_connect));
-                array(all.filter(is_kept))
+                array(all.chain(more).filter(is_kept))
             }
             Listing::Health { is_connect } => {
                 let all = self.reachable(is_connect);
-                array(all.filter_map(|one| self.health_entry(one, is_connect)).filter(is_kept))
+                array(
+                    all.filter_map(|one| self.health_entry(one, is_connect))
+                        .chain(more)
+                        .filter(is_kept),
+                )
             }
             Listing::ServiceChecks => {
-                array(self.instances().flat_map(instance_checks).filter(is_kept))
+                array(self.instances().flat_map(instance_checks).chain(more).filter(is_kept))
             }
-            Listing::NodeChecks => array(self.all_checks(index).filter(is_kept)),
+            Listing::NodeChecks => array(self.all_checks(index).chain(more).filter(is_kept)),
             Listing::ChecksInState => {
                 let state = self.query.name.as_str();
                 let is_in_state = |check: &Value| state == "any" || check["Status"] == state;
-                array(self.all_checks(index).filter(is_in_state).filter(is_kept))
+                array(self.all_checks(index).chain(more).filter(is_in_state).filter(is_kept))
             }
         }
     }

@@ -78,7 +78,7 @@ pub(super) fn no_catalog() -> ConsulError {
 }
 
 fn scoped<'a>(
-    deps: &'a ConsulDeps, catalog: Option<&'a Catalog>, caller: &ServiceName,
+    deps: &'a ConsulDeps, catalog: Option<&'a Catalog>, caller: &'a ServiceName,
     query: &'a CatalogQuery,
 ) -> Result<ScopedQuery<'a>, ConsulError> {
     let catalog = catalog.ok_or_else(no_catalog)?;
@@ -88,7 +88,7 @@ fn scoped<'a>(
         ))
     })?;
     let (datacenter, instance_port) = (deps.identity.datacenter.as_str(), deps.instance_port);
-    Ok(ScopedQuery { query, catalog, scope, datacenter, instance_port })
+    Ok(ScopedQuery { query, catalog, caller, scope, datacenter, instance_port })
 }
 
 /// The latest body of each query.

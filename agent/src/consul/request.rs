@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use mesh_core::name::Datacenter;
 use mesh_core::time::parse_millis;
+use mesh_net::client::{ClientError, ErrorKind};
+use mesh_net::telemetry::Chain;
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -45,6 +47,9 @@ pub(super) enum ConsulError {
     Denied(String),
     #[error("{0}")]
     NotFound(String),
+    /// Holds the result of a transaction.
+    #[error("{0}")]
+    Conflict(String),
     #[error("method {0} not allowed, expected {1}")]
     Method(http::Method, &'static str),
     #[error("{0}")]
@@ -61,11 +66,29 @@ pub(super) enum ConsulError {
 }
 
 impl ConsulError {
+    pub(super) fn of_servers(error: &ClientError) -> Self {
+        let message =
+            error.api().map_or_else(|| Chain(error).to_string(), |api| api.message.clone());
+        match (error.api().map_or("", |api| api.code.as_str()), error.kind()) {
+            ("forbidden", _) => Self::Denied(message),
+            ("too_many" | "too_large", _) => Self::TooLarge(message),
+            ("too_many_requests", _) => Self::Busy(message),
+            ("invalid", _) => Self::Invalid(message),
+            ("no_route" | "feature_level", _) => {
+                Self::Unsupported("Until all control servers are upgraded, this request")
+            }
+            (_, ErrorKind::Unavailable) => Self::Failed(format!("No cluster leader: {message}")),
+            _ => Self::Failed(message),
+        }
+    }
+
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::Invalid(_) => StatusCode::BAD_REQUEST,
             Self::Denied(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) => StatusCode::NOT_FOUND,
+            Self::Conflict(_) => StatusCode::CONFLICT,
+            Self::Method(http::Method::OPTIONS, _) => StatusCode::OK,
             Self::Method(..) => StatusCode::METHOD_NOT_ALLOWED,
             Self::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             Self::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
@@ -93,6 +116,19 @@ impl Params {
         pairs.collect::<Result<_, _>>().map(Self)
     }
 
+    /// Sets `key`, unless the client has.
+    pub(super) fn add_default(&mut self, key: &str, value: &str) {
+        self.0.push((key.to_owned(), value.to_owned()));
+    }
+
+    /// Returns the parameters in Go's order, without a token.
+    pub(super) fn sorted(&self) -> String {
+        let shown = self.0.iter().filter(|(key, _)| key != "token");
+        let mut pairs = Vec::from_iter(shown.map(|(key, value)| format!("{key}={value}")));
+        pairs.sort();
+        pairs.join("&")
+    }
+
     pub(super) fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
@@ -118,7 +154,12 @@ impl Params {
     /// Parses a number, if `key` is there.
     pub(super) fn number(&self, key: &'static str) -> Result<Option<u64>, ConsulError> {
         let number = self.all(key).next().map(str::parse).transpose();
-        number.or_else(|_| invalid(format!("Invalid value for ?{key}, expected a number")))
+        let text = self.get(key).unwrap_or_default();
+        number.or_else(|_| {
+            invalid(format!(
+                "strconv.ParseUint: parsing {text:?}: invalid syntax, expected a number in ?{key}"
+            ))
+        })
     }
 
     /// Returns the index that the client has seen, or 0, and how long it waits for another.
@@ -185,12 +226,25 @@ pub(super) fn parse_duration(text: &str) -> Option<u64> {
 }
 
 /// Reads a request body of at most `max` bytes.
-pub(super) async fn read_body(body: Incoming, max: usize) -> Result<Bytes, ConsulError> {
-    match timeout(BODY_TIMEOUT, Limited::new(body, max).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ConsulError::TooLarge(format!(
-            "Request body too large, expected at most {max} bytes"
-        ))),
-        Ok(Err(_)) | Err(_) => invalid("Request decode failed: the body is incomplete"),
+pub(super) async fn read_body(mut body: Incoming, max: usize) -> Result<Bytes, ConsulError> {
+    let (mut kept, mut length) = (Vec::new(), 0);
+    // An excess is read too, or the client could get a reset instead of the refusal.
+    let read = async {
+        while let Some(frame) = body.frame().await {
+            let data = frame.ok()?.into_data().unwrap_or_default();
+            length += data.len();
+            kept.extend_from_slice(if length <= max { &data } else { &[] });
+        }
+        Some(())
+    };
+    match timeout(BODY_TIMEOUT, read).await {
+        _ if length > max => Err(too_large(length, max)),
+        Ok(Some(())) => Ok(kept.into()),
+        Ok(None) | Err(_) => invalid("Request decode failed: the body is incomplete"),
     }
+}
+
+/// Terraform splits its state when it sees this text.
+pub(super) fn too_large(bytes: usize, max: usize) -> ConsulError {
+    ConsulError::TooLarge(format!("Request body({bytes} bytes) too large, max size: {max} bytes."))
 }

@@ -20,6 +20,8 @@ pub(super) enum ReadRoute {
     LocalServices,
     LocalService,
     LocalChecks,
+    HealthByName,
+    HealthById,
     Roots,
     Leaf,
 }
@@ -41,6 +43,7 @@ pub(super) enum ConsulRoute {
     Get(ReadRoute),
     Put(WriteRoute),
     Kv(KvRoute),
+    Agentless { is_removal: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +65,7 @@ impl ConsulRoute {
         use KvRoute::{Session, Sessions, SessionsOfNode};
         match self {
             Self::Get(_) | Self::Kv(Session | SessionsOfNode | Sessions) => "GET",
-            Self::Put(_) | Self::Kv(_) => "PUT",
+            Self::Put(_) | Self::Kv(_) | Self::Agentless { .. } => "PUT",
         }
     }
 }
@@ -76,6 +79,9 @@ const ROUTES: &[(&str, ConsulRoute)] = {
         ("catalog/datacenters", Get(ReadRoute::Datacenters)),
         ("catalog/nodes", Get(List(Listing::Nodes))),
         ("catalog/node/:node name", Get(List(Listing::Node))),
+        ("catalog/node-services/:node name", Get(List(Listing::NodeServices))),
+        ("catalog/register", ConsulRoute::Agentless { is_removal: false }),
+        ("catalog/deregister", ConsulRoute::Agentless { is_removal: true }),
         ("catalog/services", Get(List(Listing::Services))),
         ("catalog/service/:service name", Get(List(Listing::Instances { is_connect: false }))),
         ("catalog/connect/:service name", Get(List(Listing::Instances { is_connect: true }))),
@@ -94,6 +100,8 @@ const ROUTES: &[(&str, ConsulRoute)] = {
         ("agent/service/deregister/:service ID", Put(WriteRoute::Deregister)),
         ("agent/service/maintenance/:service ID", Put(WriteRoute::Maintenance)),
         ("agent/service/:service ID", Get(ReadRoute::LocalService)),
+        ("agent/health/service/name/:service Name", Get(ReadRoute::HealthByName)),
+        ("agent/health/service/id/:serviceID", Get(ReadRoute::HealthById)),
         ("agent/checks", Get(ReadRoute::LocalChecks)),
         ("agent/check/register", Put(WriteRoute::RegisterCheck)),
         ("agent/check/deregister/:check ID", Put(WriteRoute::DeregisterCheck)),

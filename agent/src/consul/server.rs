@@ -21,13 +21,14 @@ use super::budget::BodyBudget;
 use super::client::ConsulClient;
 use super::connect::CertificateReader;
 use super::kv::KvApi;
+use super::own_writes::OwnWrites;
 use super::query::CatalogQuery;
 use super::read::CatalogReader;
 use super::register::RegistrationWriter;
 use super::request::{ConsulError, Params, Reply, decode, invalid, read_body};
 use super::rights::Rights;
 use super::routes::{self, ConsulRoute, ReadRoute, WriteRoute};
-use super::{ConsulDeps, definition, local};
+use super::{ConsulDeps, agentless, definition, local};
 
 const HEAD_BYTES_MAX: usize = 32 << 10;
 const BODY_BYTES_MAX: usize = 128 << 10;
@@ -42,6 +43,7 @@ pub(super) struct ConsulApi {
     kv: KvApi,
     certificates: CertificateReader,
     registrations: RegistrationWriter,
+    own_writes: OwnWrites,
 }
 
 impl ConsulApi {
@@ -52,6 +54,7 @@ impl ConsulApi {
             kv: KvApi::new(Arc::clone(&deps), budget, stop.clone()),
             certificates: CertificateReader::new(Arc::clone(&deps), stop.clone()),
             registrations: RegistrationWriter::new(Arc::clone(&deps)),
+            own_writes: OwnWrites::default(),
             deps,
         }
     }
@@ -127,7 +130,14 @@ impl ConsulApi {
             return Err(ConsulError::Moved(format!("{canonical}{query}")));
         }
         let (route, name) = routes::find(request.method(), &path)?;
-        let params = Params::parse(request.uri().query().unwrap_or_default())?;
+        let mut params = Params::parse(request.uri().query().unwrap_or_default())?;
+        if request
+            .headers()
+            .get(header::ACCEPT)
+            .is_some_and(|types| types.as_bytes().starts_with(b"text/plain"))
+        {
+            params.add_default("format", "text");
+        }
         // Peers share only their exported services.
         let is_listing = matches!(route, ConsulRoute::Get(ReadRoute::List(_)));
         let peers = if is_listing { self.deps.peers() } else { Vec::new() };
@@ -144,8 +154,15 @@ impl ConsulApi {
                 let body = read_body(body, BODY_BYTES_MAX).await?;
                 client.check_still_identified(&self.deps)?;
                 // Boxed, so that blocking queries do not carry this future's state.
-                Box::pin(self.write(client, route, name, &params, &body)).await?;
+                let write = Box::pin(self.write(client, route, name, &params, &body));
+                self.own_writes.track(&self.deps, &client.service, write).await?;
                 Ok(Reply::default())
+            }
+            ConsulRoute::Agentless { is_removal } => {
+                let body = read_body(body, BODY_BYTES_MAX).await?;
+                client.check_still_identified(&self.deps)?;
+                Box::pin(agentless::write(&self.deps, &client.service, &body, is_removal)).await?;
+                Ok(json!(true).into())
             }
             ConsulRoute::Kv(route) => {
                 client.check_still_identified(&self.deps)?;
@@ -170,6 +187,7 @@ impl ConsulApi {
                 let mut query =
                     CatalogQuery::new(listing, name, (params, deps.identity.datacenter.as_str()))?;
                 query.is_remote = client.is_remote();
+                Box::pin(self.own_writes.catch_up(deps, caller)).await;
                 return self.catalog.read(caller, query, params).await;
             }
             ReadRoute::Roots => return self.certificates.read(None, params).await,
@@ -201,6 +219,10 @@ impl ConsulApi {
                     ConsulError::NotFound(format!("unknown service ID: {}", name.escape_debug()))
                 })?
             }
+            ReadRoute::HealthByName | ReadRoute::HealthById => {
+                let is_by_id = matches!(route, ReadRoute::HealthById);
+                return Ok(local::health(deps, &rights(), name, is_by_id, params));
+            }
             ReadRoute::LocalChecks => local::checks(deps, &rights(), params)?,
         };
         Ok(value.into())
@@ -218,7 +240,10 @@ impl ConsulApi {
         rights.network = client.network();
         let (writer, rights) = (&self.registrations, &rights);
         let reason = || match params.get("enable") {
-            Some(_) => Ok(params.flag("enable")?.then(|| params.get("reason").unwrap_or_default())),
+            Some(text) => match params.flag("enable") {
+                Ok(is_enabled) => Ok(is_enabled.then(|| params.get("reason").unwrap_or_default())),
+                Err(_) => invalid(format!("Invalid value for enable: {text:?}")),
+            },
             None => invalid("Missing value for enable"),
         };
         match route {
@@ -277,12 +302,15 @@ impl ConsulApi {
 }
 
 fn error_response(error: &ConsulError) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::from(error.to_string()));
+    let text = if error.status().is_success() { String::new() } else { error.to_string() };
+    let mut response = Response::new(Full::from(text));
     *response.status_mut() = error.status();
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     if let ConsulError::Method(_, allowed) = error {
-        headers.insert(header::ALLOW, HeaderValue::from_static(allowed));
+        headers.extend(
+            HeaderValue::try_from(format!("OPTIONS,{allowed}")).map(|value| (header::ALLOW, value)),
+        );
     }
     if let ConsulError::Moved(target) = error {
         headers.extend(HeaderValue::try_from(target).map(|value| (header::LOCATION, value)));

@@ -79,7 +79,7 @@ pub(super) struct LocalAddresses {
 }
 
 /// An instance as DNS shows it.
-struct DnsTarget {
+pub(super) struct DnsTarget {
     address: SocketAddr,
     weight: u32,
 }
@@ -167,7 +167,7 @@ fn address(hex: &str) -> Option<IpAddr> {
 /// first of `sites` that has an instance. `seed` seeds the shuffle.
 pub(super) fn reply(
     query: &Query<'_>, name: &ConsulName, config: &ActiveConfig, local: LocalAddresses,
-    sites: &[ServiceName], seed: u64,
+    sites: &[ServiceName], agentless: Vec<DnsTarget>, seed: u64,
 ) -> Reply {
     let snapshot = &*config.snapshot;
     let serial = snapshot.revision.index as u32;
@@ -214,6 +214,7 @@ pub(super) fn reply(
             let (service, mut found) = sites
                 .find(|(_, found)| !found.is_empty())
                 .unwrap_or_else(|| (&own.service, targets(&own.service)));
+            found.extend(agentless);
             if found.is_empty() && own.service.as_str() == ZONE {
                 found.extend(local.api.map(|address| DnsTarget { address, weight: 1 }));
             }
@@ -288,6 +289,27 @@ fn is_available(endpoint: &Endpoint) -> bool {
         EndpointState::Healthy | EndpointState::Suspect => !endpoint.is_idle_pool(),
         EndpointState::Critical | EndpointState::Draining | EndpointState::Gone => false,
     }
+}
+
+/// Returns the instances without an agent that `wanted` selects. Their host names are resolved here,
+/// because most clients of this zone follow no CNAME. Returns `None` if that fails for all of them.
+pub(super) async fn agentless(
+    options: &ProxyOptions, wanted: &ServiceQuery,
+) -> Option<Vec<DnsTarget>> {
+    let name = wanted.alias.as_deref().unwrap_or(wanted.service.as_str());
+    let (mut found, mut has_failed) = (Vec::new(), false);
+    for own in &options.agentless {
+        let has_tag = |tag: &String| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+        if own.name.eq_ignore_ascii_case(name) && wanted.tag.as_ref().is_none_or(has_tag) {
+            match tokio::net::lookup_host((own.address.as_str(), own.port)).await {
+                Ok(all) => {
+                    found.extend(all.map(|address| DnsTarget { address, weight: own.weights.0 }))
+                }
+                Err(_) => has_failed = true,
+            }
+        }
+    }
+    (!has_failed || !found.is_empty()).then_some(found)
 }
 
 /// Returns the endpoints that a registry source lists by address.

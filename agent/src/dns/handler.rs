@@ -149,6 +149,7 @@ impl QueryHandler {
             consul::parse_name(&query.labels, self.config_store.load().host.datacenter.as_str());
         let mut local = consul::LocalAddresses { api: self.consul_api, virtual_ip: None };
         let mut sites = Vec::new();
+        let mut agentless = Ok(Vec::new());
         if let consul::ConsulName::Service(wanted) = &name {
             for candidate in wanted.candidates() {
                 if let Err(error) = self.wait_for_service(&candidate).await {
@@ -157,6 +158,11 @@ impl QueryHandler {
                 let config = self.config_store.load_active();
                 if !wanted.is(&candidate, &config) {
                     continue;
+                }
+                let options = config.options.of(&candidate);
+                if !options.agentless.is_empty() {
+                    let problem = || format!("cannot resolve the host of {candidate}");
+                    agentless = self.wait(consul::agentless(options, wanted), problem).await;
                 }
                 if wanted.may_fail_over() {
                     sites = self.config_store.failover_order(&candidate);
@@ -175,7 +181,21 @@ impl QueryHandler {
             }
         }
         let seed = self.shuffle_counter.fetch_add(1, Ordering::Relaxed);
-        consul::reply(query, &name, &self.config_store.load_as_probed(&sites), local, &sites, seed)
+        let problem = agentless.as_ref().err().cloned();
+        let config = self.config_store.load_as_probed(&sites);
+        let reply = consul::reply(
+            query,
+            &name,
+            &config,
+            local,
+            &sites,
+            agentless.unwrap_or_default(),
+            seed,
+        );
+        match problem.filter(|_| reply.answers.is_empty()) {
+            Some(problem) => Reply::without(ResponseCode::ServFail, problem),
+            None => reply,
+        }
     }
 
     /// Returns where `service` is reachable on this host. The first lookup subscribes to the

@@ -3,6 +3,8 @@
 //! Every key of the input is translated or appears in the notes. The translated rules never allow
 //! a call between services that Consul denies.
 
+mod acl;
+mod agent_settings;
 pub(crate) mod args;
 mod checks;
 mod draft;

@@ -136,6 +136,11 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
                 None => value.unwrap_or_default().into_bytes(),
             };
             dump::check_key(&key).map_err(CliError::Usage)?;
+            if key.split_terminator('/').any(|segment| matches!(segment, "" | "." | "..")) {
+                output::note(
+                    "warning: Consul's clients cannot read a key with // or a dot segment",
+                );
+            }
             let mut op = KvOp::new(cas.map_or(KvVerb::Set, |_| KvVerb::Cas), &key);
             (op.value, op.flags, op.index) = (value[..].into(), flags, cas.unwrap_or(0));
             change(context, op, format!("set {}", sanitize(&key))).await

@@ -25,6 +25,7 @@ mod login;
 mod machine;
 mod oauth;
 mod operator;
+mod password;
 mod provider;
 mod runtime;
 #[cfg(test)]
@@ -43,5 +44,6 @@ pub use login::{
 };
 pub use machine::{MachineError, MachineVerifier};
 pub use operator::{OperatorSignIn, SignInError};
+pub use password::{PasswordEntry, PasswordError, PasswordFile};
 pub use runtime::AuthRuntime;
 pub use verify::Verified;

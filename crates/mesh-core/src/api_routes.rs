@@ -169,6 +169,7 @@ routes! {
         WriteKv "POST" "/v1/kv" WritePolicy false Json(KvRequest), Json(KvReply), "Change keys of the KV store in one transaction, or end a session";
         NodeKv "POST" "/v1/node/kv" Node false Json(KvRequest), Json(KvReply), "Use the KV store for a service of the calling node";
         KvChanges "POST" "/v1/node/kv/changes" Node false Json(KvChangesRequest), Json(KvChanges), "Wait for changes to keys that the calling node's services watch";
+        ChangeAgentless "POST" "/v1/node/catalog/agentless" Node false Json(AgentlessChange), Json(WriteResponse), "Change a node without an agent, for a registrar on the calling node";
         SuggestEgress "POST" "/v1/policy/suggest/egress" Read false Json(SuggestRequest), Json(SuggestResponse), "Suggest external services from the host names that a service has dialed";
         WhyHost "POST" "/v1/why/host" Read false Json(WhyHostQuery), Json(ExplainResponse), "Explain a connection to an external host name";
         UpstreamChains "GET" "/v1/ca/upstream" Public false Empty, Json(Vec<UpstreamChainInfo>), "List the certificates that lead from the mesh's roots to an upstream CA";

@@ -143,6 +143,12 @@ features! {
     SamenessGroups = (6, Ignores, "[sameness_group], failover = false and an empty export"),
     PeerUsers = (6, Ignores, "the logins, API keys and quotas of peers"),
     ExportDetails = (6, Ignores, "the subsets, rollouts and cluster members of imports"),
+    RouteTemplates = (6, Denies, "captures, queries and responses in rewrites, and unless"),
+    BasicAuth = (6, Denies, "basic_auth and client_headers of sites"),
+    EgressNetworks = (6, Ignores, "networks among external hosts"),
+    EgressCredentials = (6, Denies, "forward proxies and client certificates of external services"),
+    AgentlessNodes = (6, Ignores, "catalog/register of Consul's API"),
+    KvGetOrEmpty = (6, Ignores, "the verb get-or-empty"),
     #[cfg(test)]
     SampleRestriction = (6, Denies, "a restriction that only tests have"),
     #[cfg(test)]

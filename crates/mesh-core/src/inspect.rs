@@ -14,11 +14,11 @@ use crate::access::{
 use crate::identity::SpiffeId;
 use crate::path::{self, Escapes, PATH_LEN_MAX, PathError};
 use crate::policy::{
-    HashKey, HttpMatch, HttpRequest, LimitKey, Mode, PathMatch, ProxyOptions, RuleKind,
-    is_forwarding_header, is_http_upgrade, strip_segment_prefix,
+    HashKey, HttpMatch, HttpRequest, LimitKey, Mode, OptionsByRoute, PathMatch, ProxyOptions,
+    RouteMatch, RuleKind, is_forwarding_header, is_http_upgrade, strip_segment_prefix,
 };
 use crate::resource::{CompiledRoute, ServiceAccess, ServiceRoutes};
-use crate::route::{RouteRequest, find};
+use crate::route::{NO_ROUTE_KEYS, RouteRequest, find_in_site};
 
 /// One agent's view of one service's policy. The caller's agent has no `access`.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +28,8 @@ pub struct Inspector<'a> {
     options: &'a ProxyOptions,
     /// The service that a site's route has chosen.
     destination: Option<(&'a ServiceRoutes, &'a ProxyOptions)>,
+    /// The further keys of `routes`, if those belong to a site.
+    site_keys: &'a OptionsByRoute,
 }
 
 /// Which spelling of a path is forwarded.
@@ -81,7 +83,13 @@ impl<'a> Inspector<'a> {
         access: Option<&'a ServiceAccess>, routes: Option<&'a ServiceRoutes>,
         options: &'a ProxyOptions,
     ) -> Self {
-        Self { access, routes, options, destination: None }
+        Self { access, routes, options, destination: None, site_keys: NO_ROUTE_KEYS }
+    }
+
+    /// Also considers the further `keys` of a site's routes.
+    #[must_use]
+    pub fn for_site(self, keys: &'a OptionsByRoute) -> Self {
+        Self { site_keys: keys, ..self }
     }
 
     /// Also allows what `path_allows` of the service with these `routes` and `options` does.
@@ -98,21 +106,22 @@ impl<'a> Inspector<'a> {
         };
         self.options.authorize.is_some()
             || self.matches().any(|matcher| matcher.path != PathMatch::Any)
-            || self.routes().any(|route| route.matches.path != PathMatch::Any || rewrites(route))
+            || self.route_matches().any(|matcher| matcher.path != PathMatch::Any)
+            || self.routes().any(rewrites)
     }
 
     /// Whether a rule, limit or route matches on methods, or an authorization hook receives them.
     pub fn inspects_methods(&self) -> bool {
         self.options.authorize.is_some()
             || self.matches().any(|matcher| !matcher.methods.is_empty())
-            || self.routes().any(|route| !route.matches.methods.is_empty())
+            || self.route_matches().any(|matcher| !matcher.methods.is_empty())
     }
 
     /// The request headers that policy matches on, counts by, balances by or changes, and those
     /// that an authorization hook lists.
     pub fn header_names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let matched = self.matches().flat_map(|matcher| &matcher.headers);
-        let matched = matched.chain(self.routes().flat_map(|route| &route.matches.headers));
+        let matched = matched.chain(self.route_matches().flat_map(|matcher| &matcher.headers));
         let limits = self.access.into_iter().flat_map(|access| &access.limits);
         let counted = limits.flat_map(|limit| &limit.key).filter_map(|key| match key {
             LimitKey::Header(name) => Some(name.as_str()),
@@ -260,9 +269,10 @@ impl<'a> Inspector<'a> {
             same_decision && access.limits.iter().all(counted)
         };
         self.access.is_none_or(same_access)
-            && self
-                .routes
-                .is_none_or(|routes| find(routes, Some(request)) == find(routes, Some(&other)))
+            && self.routes.is_none_or(|routes| {
+                find_in_site(routes, self.site_keys, Some(request))
+                    == find_in_site(routes, self.site_keys, Some(&other))
+            })
     }
 
     fn matches(&self) -> impl Iterator<Item = &'a HttpMatch> + use<'a> {
@@ -270,6 +280,11 @@ impl<'a> Inspector<'a> {
             let limits = access.limits.iter().flat_map(|limit| &limit.http);
             access.rules.iter().flat_map(|rule| &rule.http).chain(limits)
         })
+    }
+
+    fn route_matches(&self) -> impl Iterator<Item = &'a RouteMatch> + use<'a> {
+        let skipped = self.site_keys.values().flat_map(|keys| &keys.unless);
+        self.routes().map(|route| &route.matches).chain(skipped)
     }
 
     fn routes(&self) -> impl Iterator<Item = &'a CompiledRoute> + use<'a> {

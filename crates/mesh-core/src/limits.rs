@@ -37,7 +37,7 @@ pub const SHARE_LEASE_MS: u64 = 10_000;
 /// The maximum number of mesh-wide rate limits in one agent report.
 pub const LIMITS_PER_REPORT_MAX: usize = 4096;
 /// The maximum number of hosts of one external service.
-pub const OUTSIDE_HOSTS_MAX: usize = 16;
+pub const OUTSIDE_HOSTS_MAX: usize = 256;
 /// The maximum number of routes of one service.
 pub const ROUTES_PER_SERVICE_MAX: usize = 256;
 /// The maximum number of subsets of one service.

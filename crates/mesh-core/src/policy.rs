@@ -6,6 +6,8 @@
 
 mod assertion;
 mod balance;
+mod basic_auth;
+mod client_headers;
 mod companions;
 mod consul;
 mod cors;
@@ -33,6 +35,7 @@ mod service;
 mod shared;
 mod site;
 mod stripped_headers;
+mod template;
 mod unused_settings;
 mod user;
 
@@ -41,6 +44,8 @@ pub mod text;
 
 pub use assertion::PolicyTest;
 pub use balance::{Balance, Balancer, HashKey, Locality};
+pub use basic_auth::BasicAuth;
+pub use client_headers::{ClientAttribute, ClientRequest};
 pub use companions::{
     AccountBinding, AcmeOptions, ClientCertificates, IssuerOptions, OptionsByRoute, RolloutOptions,
     RouteOptions, RuleOptions, SiteOptions,

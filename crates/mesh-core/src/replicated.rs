@@ -69,6 +69,12 @@ pub struct StateExtensions {
     pub(crate) peers: crate::peering::PeerStore,
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) peer_usage: PeerBalances,
+    /// The nodes of `catalog/register`, by lowercase name.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) agentless: OrdMap<String, Arc<crate::consul::agentless::AgentlessNode>>,
+    /// When one of them last changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) agentless_modified: Option<Revision>,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }
@@ -92,9 +98,11 @@ impl StateExtensions {
         let sso = (!self.sso.is_empty()).then(|| self.sso.feature());
         let peers = (!self.peers.is_empty()).then(|| self.peers.feature());
         let usage = (!self.peer_usage.is_empty()).then_some(Feature::PeerUsers);
-        let others = [withdrawals, large, releases, shares, kv, chains, sso, peers, usage]
-            .into_iter()
-            .flatten();
+        let agentless = self.agentless_modified.map(|_| Feature::AgentlessNodes);
+        let others =
+            [withdrawals, large, releases, shares, kv, chains, sso, peers, usage, agentless]
+                .into_iter()
+                .flatten();
         Feature::newest(features.chain(others)).unwrap_or(Feature::StateExtensions)
     }
 }

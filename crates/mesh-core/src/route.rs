@@ -6,7 +6,9 @@ use crate::access::{any_header_value_matches, is_caller};
 #[doc(hidden)]
 pub use crate::compat::route_aliases::*;
 use crate::identity::SpiffeId;
-use crate::policy::{Fault, HttpRequest, Origin, Resilience, RouteActions, RouteMatch, preflight};
+use crate::policy::{
+    Fault, HttpRequest, OptionsByRoute, Origin, Resilience, RouteActions, RouteMatch, preflight,
+};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
 
 /// The parts of a request that routes match on.
@@ -47,19 +49,37 @@ pub struct RouteRef {
 pub fn find<'a>(
     routes: &'a ServiceRoutes, request: Option<&RouteRequest<'_>>,
 ) -> RouteSelection<'a> {
+    find_in_site(routes, NO_ROUTE_KEYS, request)
+}
+
+/// The further keys of routes that have none.
+pub(crate) const NO_ROUTE_KEYS: &OptionsByRoute = &OptionsByRoute::new();
+
+/// Like `find`, for the routes of a site, whose further `keys` may exempt requests.
+pub fn find_in_site<'a>(
+    routes: &'a ServiceRoutes, keys: &OptionsByRoute, request: Option<&RouteRequest<'_>>,
+) -> RouteSelection<'a> {
     let is_match = |route: &&CompiledRoute| match request {
-        Some(request) => route_matches(routes, route, request),
+        Some(request) => {
+            let matches = |matcher| route_matches(routes, route, matcher, request);
+            matches(&route.matches) && !unless(keys, route.index).iter().any(matches)
+        }
         None => route.matches == RouteMatch::default(),
     };
     let first = routes.routes.iter().find(is_match);
     first.map_or(RouteSelection::Default, RouteSelection::Route)
 }
 
-/// Returns whether `route`, which belongs to `routes`, matches `request`.
+/// Returns the matches of the requests that the route at `index` skips.
+pub(crate) fn unless(keys: &OptionsByRoute, index: u32) -> &[RouteMatch] {
+    keys.get(&index).map_or(&[], |keys| &keys.unless)
+}
+
+/// Returns whether `matcher` of `route`, which belongs to `routes`, matches `request`.
 fn route_matches(
-    routes: &ServiceRoutes, route: &CompiledRoute, request: &RouteRequest<'_>,
+    routes: &ServiceRoutes, route: &CompiledRoute, matcher: &RouteMatch, request: &RouteRequest<'_>,
 ) -> bool {
-    let (matcher, http) = (&route.matches, &request.http);
+    let http = &request.http;
     // A CORS preflight is routed like the request that it asks about.
     let preflight_method = route.steering.cors.as_ref().and_then(|_| preflight(http));
     let method = preflight_method.unwrap_or(http.method);

@@ -3,6 +3,7 @@
 
 mod access;
 mod addresses;
+mod agentless;
 mod apply;
 mod attributes;
 mod audit;

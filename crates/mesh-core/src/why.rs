@@ -44,7 +44,7 @@ use crate::policy::{
 };
 use crate::resource::{CompiledLimit, CompiledRule, Endpoint, ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
-use crate::route::{RouteRef, RouteRequest, RouteSelection, find};
+use crate::route::{RouteRef, RouteRequest, RouteSelection, find_in_site};
 use crate::state::{ClusterState, MeshState};
 use crate::time::UnixMillis;
 use crate::trust::Revoked;
@@ -337,8 +337,10 @@ fn evaluate(
         http: HttpRequest { method: normalized.method, path: &normalized.path, headers: &headers },
         query: normalized.query,
     });
-    let selection = find(&routes, request.as_ref());
     let site = scenario.site.filter(|_| query.to == routes.service && routes.id == caller);
+    let site_keys = site_route::route_keys(state, site);
+    let selection = find_in_site(&routes, site_keys, request.as_ref());
+    caller_inspector = caller_inspector.for_site(site_keys);
     let keys = route_actions::further_keys(state, site, (&routes, has_own_routes), &selection);
     // The routes of a site allow what their destination does.
     let destination = site.and_then(|site| site_route::destination(state, site, &selection));

@@ -22,5 +22,8 @@ pub use server::{Config, FutureCache, Outcome, Served, serve};
 
 pub use crate::message::upgrade::{Upgrade, offered_protocols, protocols};
 
+/// The server adds this header to a request whose target is a URL with another scheme than `http`.
+pub const OTHER_SCHEME: &str = "x-mesh-other-scheme";
+
 #[cfg(test)]
 mod tests;

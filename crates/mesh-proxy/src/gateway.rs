@@ -5,6 +5,7 @@
 //! agent authorizes them like any others.
 
 mod admission;
+mod basic_auth;
 mod client;
 mod client_certificate;
 mod client_limits;

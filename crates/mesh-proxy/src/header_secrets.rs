@@ -19,16 +19,27 @@ pub(crate) struct HeaderSecrets<'a> {
     pub(crate) recipient: Option<&'a ServiceName>,
 }
 
-impl HeaderSecrets<'_> {
+impl<'a> HeaderSecrets<'a> {
     /// Returns the secret `name`, which is a valid header value.
-    pub(crate) fn get(&self, name: &SecretName) -> Result<&[u8], RequestError> {
+    pub(crate) fn get(&self, name: &SecretName) -> Result<&'a [u8], RequestError> {
+        self.get_if(name, is_value)
+    }
+
+    /// Like `get`, for a secret that may have several lines.
+    pub(crate) fn get_file(&self, name: &SecretName) -> Result<&'a [u8], RequestError> {
+        self.get_if(name, |_| true)
+    }
+
+    fn get_if(
+        &self, name: &SecretName, is_valid: fn(&[u8]) -> bool,
+    ) -> Result<&'a [u8], RequestError> {
         let Self { caller, edge, recipient } = self;
         let problem = match edge.and_then(|edge| edge.secrets.get(&SecretId::Named(name.clone()))) {
             None => "does not exist",
             Some(secret) if recipient.is_some_and(|to| !secret.meta.send_to.contains(to)) => {
                 "may not be sent to this service"
             }
-            Some(secret) if !is_value(&secret.value.0) => "contains a control character",
+            Some(secret) if !is_valid(&secret.value.0) => "contains a control character",
             Some(secret) => return Ok(secret.value.0.trim_ascii()),
         };
         let listed = edge.and_then(|edge| edge.secrets.get(&SecretId::Named(name.clone())));

@@ -35,6 +35,7 @@ use mesh_net::tls::PeerIdentity;
 
 use crate::upstream::pool;
 mod external;
+mod forward_proxy;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -13,6 +13,7 @@ mod exchange;
 mod failover;
 mod fallback;
 mod fault;
+mod http_proxy;
 pub(crate) mod instance;
 mod metered;
 mod mirror;
@@ -23,6 +24,7 @@ mod relays;
 mod release;
 mod request_info;
 mod retry;
+mod reverse_rewrite;
 pub(crate) mod route_actions;
 mod send;
 pub(crate) mod site;
@@ -230,7 +232,15 @@ pub(crate) fn serve_http(
     }
     let (stream, activity) = tcp::counted(stream);
     let (binding, account) = (Binding::default(), registration.close.host_account().cloned());
-    let service = LocalConnection { worker, source, target_mode, port, binding, account };
+    let service = LocalConnection {
+        worker,
+        source,
+        target_mode,
+        port,
+        binding,
+        account,
+        last_stream: Default::default(),
+    };
     async move {
         let is_http2 = AtomicBool::new(false);
         let stalled = async {
@@ -320,6 +330,7 @@ pub(crate) struct LocalConnection {
     binding: Binding,
     /// The share of a local caller.
     account: Option<Arc<Account>>,
+    last_stream: http_proxy::LastStream,
 }
 
 impl LocalConnection {
@@ -330,7 +341,15 @@ impl LocalConnection {
 
     fn acting_as(worker: Arc<Worker>, service: &ServiceName, target_mode: TargetMode) -> Self {
         let source = worker.identity_of_service(service);
-        Self { worker, source, target_mode, port: 0, binding: Binding::default(), account: None }
+        Self {
+            worker,
+            source,
+            target_mode,
+            port: 0,
+            binding: Binding::default(),
+            account: None,
+            last_stream: Default::default(),
+        }
     }
 
     /// Serves a request whose destination `site` chooses.

@@ -140,6 +140,7 @@ pub(super) async fn dispatch(
         ApiRoute::CreateKey => keys::create(&request).await,
         ApiRoute::RevokeKey => keys::revoke(&request).await,
         ApiRoute::CatalogPage => super::node_catalog::page(&request),
+        ApiRoute::ChangeAgentless => super::node_catalog::change_agentless(&request).await,
         ApiRoute::KvStatus => super::kv::status(&request),
         ApiRoute::KvChanges => super::kv::changes(&request).await,
         ApiRoute::ReadKv | ApiRoute::WriteKv | ApiRoute::NodeKv => {

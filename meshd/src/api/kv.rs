@@ -140,7 +140,9 @@ async fn write(
 async fn propose(request: &ApiRequest, command: KvCommand) -> Result<KvReply, Failure> {
     // Only people's changes are audited.
     let id = command.service.is_none().then(|| request.id()).flatten();
-    let entry = TableChange::Kv(command).proposed_by(request.principal.clone(), id);
+    let change = TableChange::Kv(command);
+    change.feature().require(request.server.node.state().feature_level)?;
+    let entry = change.proposed_by(request.principal.clone(), id);
     match request.server.node.propose_for_reply(entry).await? {
         (_, Some(TableReply::Kv(reply))) => Ok(reply),
         _ => Err(Failure::new(FailureKind::Internal, "internal", "the KV store did not reply")),

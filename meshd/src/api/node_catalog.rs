@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use mesh_core::api::{
-    CatalogInstance, CatalogNode, CatalogPage, CatalogPageExtras, CatalogRequest, CatalogScope,
-    CatalogSummary, CatalogSummaryExtras, Companion, Extended, ExternalListing, RegistrarScope,
+    AgentlessChange, CatalogInstance, CatalogNode, CatalogPage, CatalogPageExtras, CatalogRequest,
+    CatalogScope, CatalogSummary, CatalogSummaryExtras, Companion, Extended, ExternalListing,
+    RegistrarScope,
 };
 use mesh_core::catalog::{Health, InstanceSpec, KeyHash, Liveness, Node};
+use mesh_core::command::TableChange;
 use mesh_core::consul::labels;
 use mesh_core::hash::sha256;
 use mesh_core::name::{NodeName, ServiceName};
@@ -17,8 +19,8 @@ use mesh_core::revision::Revision;
 use mesh_core::state::ClusterState;
 
 use super::HandlerResponse;
-use super::error::Failure;
-use super::nodes::calling_node;
+use super::error::{Failure, FailureKind};
+use super::nodes::{calling_node, write_table};
 use super::request::ApiRequest;
 
 /// A page takes no further service once it has this many instances.
@@ -74,7 +76,11 @@ impl CatalogAccess {
         let policy = state.policy.versions.get_max().map(|(_, version)| version.revision);
         let node = state.nodes.get(&self.node).map(|node| node.modified);
         let services = self.services(state).into_iter().map(|(_, modified, _)| modified);
-        services.chain(policy).chain(node).fold(state.trust_modified, Revision::max)
+        services
+            .chain(policy)
+            .chain(node)
+            .chain(state.agentless_modified())
+            .fold(state.trust_modified, Revision::max)
     }
 
     /// Returns the visible services with their revisions, and whether they have anything to list.
@@ -149,10 +155,26 @@ pub(super) fn summary(
                 .registrars
                 .extend(node.policy.allows(&grant.by).then(|| (grant.by.clone(), scope)));
         }
+        extras.agentless = Vec::from_iter(state.agentless_nodes().filter_map(|node| {
+            let is_own = node.registrar.as_ref().is_some_and(|by| summary.readers.contains_key(by));
+            match is_own || access.scope == CatalogScope::All {
+                true => Some(node.clone()),
+                false => node.restricted(|service| access.scope.contains(service.as_str())),
+            }
+        }));
         extras
     };
     let response = Extended::for_level(request.client_level, &summary, extras);
     HandlerResponse::json(&response, state.revision)
+}
+
+pub(super) async fn change_agentless(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let change: AgentlessChange = request.json()?;
+    let state = request.server.node.cluster_state();
+    if let Some(reason) = state.agentless_refusal(&request.principal, &change) {
+        return Err(Failure::new(FailureKind::Forbidden, "forbidden", reason));
+    }
+    write_table(request, TableChange::Agentless(Box::new(change))).await
 }
 
 pub(super) fn page(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

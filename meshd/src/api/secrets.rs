@@ -10,7 +10,7 @@ use mesh_core::command::{Outcome, Rejected, SecretChange1};
 use mesh_core::diagnosis::secret_users;
 use mesh_core::feature::Feature;
 use mesh_core::name::{SecretName, ServiceName};
-use mesh_core::policy::SiteMode;
+use mesh_core::policy::{PolicyObject, SiteMode};
 use mesh_core::secret::{CertificateSummary, SECRET_BYTES_MAX, SecretId, SecretMeta};
 use mesh_core::state::ClusterState;
 use mesh_core::trust::{Principal, Role, SealedKey, may_write};
@@ -55,6 +55,11 @@ pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure
         return Err(Failure::field("value", "the value is empty: check the file"));
     }
     let state = state_for_write(request).await?;
+    if holds_passwords(&state, &service, &name)
+        && let Some(problem) = mesh_auth::PasswordFile::parse(value.as_bytes()).problem()
+    {
+        return Err(Failure::field("value", problem));
+    }
     let (mode, id) = (SiteMode::Secret(name.clone()), SecretId::Named(name));
     let is_served = state.sites().any(|site| site.gateway == service && site.mode == mode);
     let current = || Some(state.secrets().get(&service, &id)?.meta.send_to.clone());
@@ -74,6 +79,15 @@ pub(super) async fn set(request: &ApiRequest) -> Result<HandlerResponse, Failure
     let sealed = seal(request, &service, &id, value.as_bytes())?;
     write(request, SecretChange1::Put { service, id, expected_version: None, sealed, meta }.into())
         .await
+}
+
+/// Returns whether a site of `gateway` has the secret `name` in `basic_auth`.
+fn holds_passwords(state: &ClusterState, gateway: &ServiceName, name: &SecretName) -> bool {
+    state.policy_objects().any(|object| {
+        let PolicyObject::Options(table) = object else { return false };
+        let mut all = table.options.sites.values().filter_map(|site| site.basic_auth.as_ref());
+        table.service == *gateway && all.any(|settings| settings.secret == *name)
+    })
 }
 
 pub(super) async fn delete(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

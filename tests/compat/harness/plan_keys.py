@@ -78,6 +78,7 @@ ACTIONS = [
     'rewrite.path_prefix = "/v2"',
     'rewrite.path = "/other"',
     'rewrite.host = "other.test"',
+    'rewrite = { path_prefix = "/v2", query = "a=1", responses = true }',
     'headers.request = { set.x-tier = "gold", add.via = "1.1 mesh" }',
     'headers.request.set.authorization = "Basic wrong"',
     'headers.request.remove = ["authorization"]',
@@ -95,7 +96,7 @@ ACTIONS = [
 ANSWERS = [
     'redirect.path = "/items"',
     'redirect = { scheme = "https", host = "other.test", status = 308 }',
-    'redirect = { path_prefix = "/v2", port = 8443 }',
+    'redirect = { path_prefix = "/v2", port = 8443, query = "" }',
     'match = [{ path = "/other" }, { path = "/items" }]\nrespond.status = 503',
     'match = [{ path = "/other" }, { methods = ["PUT"] }]\nrespond.status = 503',
     'respond = { status = 200, body = "closed", headers.x-old = "1" }',
@@ -197,6 +198,8 @@ TABLES = [
     'external.S-a = { hosts = ["a.test:80"], via = "spare", headers.x-a = "1", '
     'headers.x-b = { secret = "a", prefix = "b" } }\n'
     'service.S-a.protocol = "http"',
+    'external.S-a = { hosts = ["a.test:443"], via = "spare", tls.certificate.secret = "a", '
+    'proxy = { url = "http://127.0.0.1:1", secret = "a" } }',
     'external.S-a.source = { name = "k", service = "a/b", port = "http", allow_loopback = true }',
     'external.S-a.source = { name = "c", service = "a", tags = ["a"], labels.a = "b" }',
     'service.S-a = { import = "a@east", protocol = "http" }',
@@ -222,6 +225,10 @@ SITE = [
     # On this gateway, a default site would answer for the hosts that other changes remove.
     'site.S-b = { gateway = "spare", hosts = ["b.S.test"], tls = false, to = "S", default = true }',
     "[site.S]\nrequire_https = true",
+    'site.S.basic_auth = { secret = "a", realm = "a", paths = ["/"], public_paths = ["/assets"] }',
+    'site.S.client_headers.x-forwarded-ssl = "ssl"',
+    '[[site.S.route]]\nunless.methods = ["PUT"]\nrespond.status = 503',
+    '[[site.S.route]]\nunless = [{ path_prefix = "/" }, { path = "/a" }]\nrespond.status = 503',
     '[site.S]\nmax_body_size = "1MiB"',
     ('site.S.max_body_size = "1MiB"', 'site.S.max_body_size = "2MiB"'),
     '[site.S]\nerror_pages.5xx = "<p>later</p>"',
@@ -272,6 +279,7 @@ OF_THE_MESH = [
 REJECTED = {
     "allow.*.mandatory",
     "service.*.route.forwarded_prefix",
+    "service.*.route.unless",
     "site.*.route.fault.from",
     "site.*.route.match.from",
     "defaults.circuit.fallback",

@@ -204,4 +204,5 @@ def test_every_key_of_the_schema_has_a_change(processes, binaries):
 
     changes = (tomllib.loads(parts(it)[1]) for it in (*OF_THE_MESH, *OF_SERVICES, *OF_SITES))
     changed = {key for change in changes for key in keys(schema, change, "")}
-    assert set(keys(schema, None, "")) - changed == REJECTED
+    # `unless` has the keys of `match`.
+    assert {key for key in keys(schema, None, "") if ".unless." not in key} - changed == REJECTED

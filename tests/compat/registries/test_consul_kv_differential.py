@@ -138,7 +138,12 @@ def test_responses_and_wake_ups_match(both, processes, seed):
         ("put", "session/create", {"TTL": "5s"}, "Invalid Session TTL"),
         ("put", "session/create", {"Behavior": "keep"}, "Invalid Behavior"),
         ("put", "session/create", {"Checks": ["none"]}, "Missing check"),
-        ("put", "txn", [{"KV": {"Verb": "get", "Key": "a"}}] * 65, "Transaction contains too many"),
+        (
+            "put",
+            "txn",
+            [{"KV": {"Verb": "get", "Key": "a"}}] * 129,
+            "Transaction contains too many",
+        ),
         ("get", "kv//a", None, ""),
     ],
     ids=lambda value: str(value)[:24],

@@ -422,3 +422,27 @@ def test_errors_name_the_cause_and_write_nothing(cluster, denying_consul):
         done = cluster.mesh("import", "consul", *arguments, check=False)
         assert done.returncode != 0 and expected in done.stderr
     assert not (cluster.home / "none").exists()
+
+
+def test_only_known_settings_are_harmless(cluster):
+    settings = {"domain": "corp", "watches": [{"type": "key"}], "novel": 1, "log_level": "info"}
+    external = {"Node": "legacy", "Address": "192.0.2.7", "Service": {"Service": "db", "Port": 1}}
+    imported = import_objects(cluster, settings, external)
+    assert [key for key in settings if key not in imported.traffic_notes] == ["log_level"]
+    assert imported.file("db")["external"]["db"]["hosts"] == ["192.0.2.7:1"]
+
+
+def test_each_service_keeps_its_longest_key_rule(cluster):
+    def policy(name, **prefixes):
+        rules = [
+            f'key_prefix "{key}" {{ policy = "{access}" }}' for key, access in prefixes.items()
+        ]
+        text = "\n".join([f'service "{name}" {{ policy = "write" }}', *rules])
+        return cluster.processes.write(f"acl/{name}.hcl", text)
+
+    files = policy("pg", ab="write"), policy("web", a="read", abc="deny")
+    assert Imported(cluster, *files).file("consul.kv")["consul"]["kv"] == [
+        {"prefix": "a", "read": ["web"]},
+        {"prefix": "ab", "read": ["web"], "write": ["pg"]},
+        {"prefix": "abc", "write": ["pg"]},
+    ]

@@ -18,6 +18,7 @@ WITHHELD = {
         *("short_lived", "dropped", "unreachable", "connect_failed", "no_endpoint"),
         *("circuit_open", "injected_fault", "denied", "no_content"),
     },
+    "KvVerb": {"get-or-empty"},
     # Only a client that states its feature level gets this.
     "ReleaseState": {"failed"},
 }

@@ -12,7 +12,6 @@ use mesh_core::api_routes::route;
 use mesh_core::kv::KvReply;
 use mesh_core::name::ServiceName;
 use mesh_net::client::{Client, ClientError, ErrorKind};
-use mesh_net::telemetry::Chain;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -109,7 +108,7 @@ impl KvClient {
         let (is_safe, deadline) =
             (is_renewal || request.action.is_read(), Instant::now() + HOLD_MAX);
         loop {
-            let client = self.client().map_err(|error| explain(&error))?;
+            let client = self.client().map_err(|error| ConsulError::of_servers(&error))?;
             let call = client.route::<route::NodeKv>();
             let sent_at = Instant::now();
             let result = if is_safe { call.idempotent() } else { call }.send(request).await;
@@ -131,7 +130,7 @@ impl KvClient {
                 client.prefer_next();
             }
             if !may_repeat || Instant::now() >= deadline {
-                return Err(explain(&error));
+                return Err(ConsulError::of_servers(&error));
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -171,19 +170,4 @@ fn is_answered<T>(result: &Result<T, ClientError>) -> bool {
 
 fn busy() -> ConsulError {
     ConsulError::Busy("too many requests for the KV store are in progress: try again".to_owned())
-}
-
-fn explain(error: &ClientError) -> ConsulError {
-    let message = error.api().map_or_else(|| Chain(error).to_string(), |api| api.message.clone());
-    match (error.api().map_or("", |api| api.code.as_str()), error.kind()) {
-        ("forbidden", _) => ConsulError::Denied(message),
-        ("too_many" | "too_large", _) => ConsulError::TooLarge(message),
-        ("too_many_requests", _) => ConsulError::Busy(message),
-        ("invalid", _) => ConsulError::Invalid(message),
-        ("no_route" | "feature_level", _) => {
-            ConsulError::Unsupported("Until all control servers are upgraded, the KV store")
-        }
-        (_, ErrorKind::Unavailable) => ConsulError::Failed(format!("No cluster leader: {message}")),
-        _ => ConsulError::Failed(message),
-    }
 }

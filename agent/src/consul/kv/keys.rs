@@ -5,11 +5,11 @@ use mesh_core::policy::KvPrefix;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
+use crate::consul::definition::check_namespace;
 use crate::consul::fields::JsonFields;
-use crate::consul::request::{ConsulError, Params, invalid};
+use crate::consul::request::{ConsulError, Params, invalid, too_large};
 
-/// The limit of the release of Consul that the API presents itself as.
-const TXN_OPS_MAX: usize = 64;
+const TXN_OPS_MAX: usize = KvOp::PER_TXN_MAX;
 
 /// A GET of `/v1/kv`.
 pub(super) struct KeyRead {
@@ -74,15 +74,18 @@ pub(super) fn txn(body: &[u8]) -> Result<Vec<KvOp>, ConsulError> {
             objects.len()
         )));
     }
-    let read = |object| {
+    let read = |(index, object): (usize, _)| {
         let mut outer = JsonFields::new(object);
         let mut fields = outer.child("KV")?;
         if !outer.is_empty() {
             return Err(ConsulError::Unsupported("A transaction on nodes, services or checks"));
         }
-        let Some(verb) = fields.take("Verb")? else {
-            return invalid("Failed to parse body: no Verb");
-        };
+        let verb = fields.take::<Value>("Verb")?.unwrap_or_else(|| "".into());
+        let verb = serde_json::from_value(verb.clone()).map_err(|_| {
+            let error = json!({ "OpIndex": index, "What": format!("unknown KV verb {verb}") });
+            ConsulError::Conflict(json!({ "Results": null, "Errors": [error] }).to_string())
+        })?;
+        check_namespace(&mut fields)?;
         let mut op = KvOp::new(verb, &fields.take::<String>("Key")?.unwrap_or_default());
         (op.value, op.session) =
             (fields.take("Value")?.unwrap_or_default(), fields.take("Session")?);
@@ -90,7 +93,11 @@ pub(super) fn txn(body: &[u8]) -> Result<Vec<KvOp>, ConsulError> {
             (fields.take("Flags")?.unwrap_or(0), fields.take("Index")?.unwrap_or(0));
         fields.finish(&[]).map(|()| op)
     };
-    objects.into_iter().map(read).collect()
+    let ops: Vec<KvOp> = objects.into_iter().enumerate().map(read).collect::<Result<_, _>>()?;
+    if ops.iter().map(|op| op.value.as_bytes().len()).sum::<usize>() > KvValue::BYTES_MAX {
+        return Err(too_large(body.len(), KvValue::BYTES_MAX));
+    }
+    Ok(ops)
 }
 
 pub(super) fn txn_result(reply: &KvReply) -> serde_json::Result<Vec<u8>> {
@@ -148,9 +155,7 @@ fn only_verb(
     match Vec::from_iter(verbs.iter().filter(|(name, _)| params.has(name)))[..] {
         [] => Ok(None),
         [(_, verb)] => Ok(Some(*verb)),
-        [(first, _), (second, _), ..] => {
-            invalid(format!("Conflicting flags: {first} and {second}"))
-        }
+        _ => invalid(format!("Conflicting flags: {}", params.sorted())),
     }
 }
 

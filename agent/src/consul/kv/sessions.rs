@@ -6,7 +6,8 @@ use mesh_core::kv::Session;
 use mesh_core::name::{NodeName, ServiceName};
 use serde_json::{Map, Value, json};
 
-use crate::consul::fields::{JsonFields, fold_key};
+use crate::consul::definition::check_namespace;
+use crate::consul::fields::{JsonFields, fold_key, invalid_duration};
 use crate::consul::json::uuid;
 use crate::consul::register::LocalCheck;
 use crate::consul::request::{ConsulError, invalid, parse_duration};
@@ -35,7 +36,10 @@ pub(super) fn parse(
     let given = |key: &str| given.get(&fold_key(key)).filter(|value| !value.is_null());
     let mut fields = JsonFields::new(object);
     session.name = fields.take("Name")?.unwrap_or_default();
-    if fields.take::<String>("Node")?.is_some_and(|other| other != node.as_str()) {
+    if fields
+        .take::<String>("Node")?
+        .is_some_and(|other| !other.eq_ignore_ascii_case(node.as_str()))
+    {
         return Err(ConsulError::Denied(format!("a session of this agent belongs to node {node}")));
     }
     session.deletes_keys = match fields.take::<String>("Behavior")?.as_deref() {
@@ -53,7 +57,8 @@ pub(super) fn parse(
     for object in fields.take::<Vec<_>>("ServiceChecks")?.unwrap_or_default() {
         session.service_checks.extend(JsonFields::new(object).take::<String>("ID")?);
     }
-    fields.finish(&["LockDelay"])?;
+    // Like Consul, this endpoint ignores unknown fields.
+    check_namespace(&mut fields)?;
     let ids = session.node_checks.iter().chain(&session.service_checks);
     for id in ids.filter(|id| *id != Session::NODE_CHECK) {
         match find_check(id) {
@@ -79,7 +84,7 @@ pub(super) fn to_json(sessions: &[Session]) -> Value {
             "LockDelay": session.lock_delay_ms.saturating_mul(NS_PER_MS),
             "Behavior": if session.deletes_keys { "delete" } else { "release" },
             "TTL": session.ttl,
-            "NodeChecks": Some(&session.node_checks).filter(|all| !all.is_empty()),
+            "NodeChecks": session.node_checks,
             "ServiceChecks": service_checks,
             "CreateIndex": session.index,
             "ModifyIndex": session.index,
@@ -91,7 +96,9 @@ pub(super) fn to_json(sessions: &[Session]) -> Value {
 /// Patroni matches the start of the second message.
 fn ttl_ms(text: &str) -> Result<u64, ConsulError> {
     match if text.is_empty() { Some(0) } else { parse_duration(text) } {
-        None => Err(failed(&format!("Session TTL '{text}' invalid, expected one such as 30s"))),
+        None => Err(failed(&format!(
+            "Session TTL '{text}' invalid: time: invalid duration {text}, expected one such as 30s"
+        ))),
         Some(ms) if ms == 0 || Session::TTL_MS.contains(&ms) => Ok(ms),
         Some(ms) => Err(failed(&format!(
             "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
@@ -104,7 +111,7 @@ fn lock_delay_ms(value: &Value) -> Result<u64, ConsulError> {
     let of_number = |it: u64| if it < SECONDS_MAX { it * 1000 } else { it.div_ceil(NS_PER_MS) };
     match value.as_str().and_then(parse_duration).or(value.as_u64().map(of_number)) {
         Some(ms) => Ok(ms),
-        None => invalid("Request decode failed: LockDelay must be a duration such as \"15s\""),
+        None => invalid_duration("LockDelay", value),
     }
 }
 

@@ -138,6 +138,13 @@ impl ConsulEntry {
         self.discard();
     }
 
+    /// Moves the listed keys into an object of their own.
+    pub(super) fn split_off<'a>(&mut self, keys: impl Iterator<Item = &'a str>) -> Self {
+        let members =
+            keys.filter_map(|key| Some((self.spelling(key)?, self.remove(key)?))).collect();
+        Self { place: self.place.clone(), members, notes: self.notes.clone() }
+    }
+
     /// Gives up on the whole object.
     pub(super) fn skip(&mut self, reason: impl Display) {
         self.note(format!("skipped: {reason}"));

@@ -9,6 +9,8 @@ use mesh_net::registry_client::{DOCUMENT_BYTES_MAX, RegistryClient, RegistryErro
 use mesh_net::telemetry::Chain;
 use serde_json::{Value, json};
 
+use super::acl::AclPolicy;
+use super::agent_settings;
 use super::checks::ConsulCheck;
 use super::entry::ConsulEntry;
 use super::hcl::{self, into_list};
@@ -30,6 +32,7 @@ pub(super) struct Inventory {
     /// By kind and name.
     pub(super) config: BTreeMap<(String, String), ConsulEntry>,
     pub(super) keys: Vec<ConsulKey>,
+    pub(super) acl_policies: Vec<AclPolicy>,
     /// Whether a call without an intention is allowed, if that is known.
     pub(super) default_allows: Option<bool>,
     /// The node of the agent that was asked.
@@ -111,8 +114,37 @@ impl Inventory {
             !denies
         });
         if settings["ACLsEnabled"] == true {
-            let text = "tokens and policies are not translated, and Consul before 1.11 omits what this token cannot read without saying so";
+            let text = "tokens and policies are not translated, except for their rules on keys, and Consul before 1.11 omits what this token cannot read without saying so";
             self.notes.add("ACLs", text);
+            if let Err(error) = self.fetch_acl_policies(client).await {
+                self.notes.add("ACL policies", format!("not read: {}", Chain(&error)));
+            }
+        }
+        Ok(())
+    }
+
+    async fn fetch_acl_policies(&mut self, client: &RegistryClient) -> Result<(), RegistryError> {
+        let mut holders = into_list(get(client, &["acl", "tokens"], &[]).await?);
+        holders.extend(into_list(get(client, &["acl", "roles"], &[]).await?));
+        let members = |holder: &Value, list: &str, key: &str| -> Vec<String> {
+            let items = holder[list].as_array().into_iter().flatten();
+            items.filter_map(|item| Some(item[key].as_str()?.to_owned())).collect()
+        };
+        for listed in into_list(get(client, &["acl", "policies"], &[]).await?) {
+            // The built-in policies belong to operators.
+            let Some(id) = listed["ID"].as_str().filter(|id| !id.starts_with("00000000-")) else {
+                continue;
+            };
+            let found = get(client, &["acl", "policy", id], &[]).await?;
+            let mut policy =
+                AclPolicy::read(ConsulEntry::new("ACL policy".to_owned(), found, &self.notes));
+            let own = holders
+                .iter()
+                .filter(|holder| members(holder, "Policies", "Name").contains(&policy.name));
+            policy
+                .holders
+                .extend(own.flat_map(|holder| members(holder, "ServiceIdentities", "ServiceName")));
+            self.acl_policies.push(policy);
         }
         Ok(())
     }
@@ -206,6 +238,10 @@ impl Inventory {
             let kind = document.peek("Kind").and_then(Value::as_str);
             if kind.is_some_and(|kind| kind != "connect-proxy") {
                 self.add_config(document);
+            } else if AclPolicy::is_in(&document) {
+                self.acl_policies.push(AclPolicy::read(document));
+            } else if let Some(node) = document.text("Node") {
+                self.add_agentless(&node, document);
             } else if document.peek("Name").is_some() {
                 services.push(document);
             } else {
@@ -216,8 +252,7 @@ impl Inventory {
                 checks.extend(["check", "checks"].iter().flat_map(|key| document.children(key)));
                 let entries = document.child("config_entries").children("bootstrap");
                 entries.into_iter().for_each(|entry| self.add_bootstrap(entry));
-                document
-                    .skip_harmless("not translated, because they are settings of Consul's agent");
+                agent_settings::note(document);
             }
         }
         let node = node.map(str::to_owned).or(node_name).or(self.agent_node.take());
@@ -233,6 +268,16 @@ impl Inventory {
             }
         }
         Ok(())
+    }
+
+    /// Reads the body of a call of `catalog/register`.
+    fn add_agentless(&mut self, node: &str, mut document: ConsulEntry) {
+        let address = document.text("Address");
+        if let Some(added) = self.add_service(node, document.child("Service")) {
+            added.is_agentless = true;
+            added.node_address = address;
+        }
+        document.ignore(&["ID", "Datacenter", "SkipNodeUpdate", "TaggedAddresses"]);
     }
 
     /// Makes references to the imported datacenter the same as those that name none.

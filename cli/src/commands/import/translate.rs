@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
+use super::acl::KeyRules;
 use super::draft::{FileDraft, remove_conflicts, section};
 use super::entry::ConsulEntry;
 use super::externals::Externals;
@@ -27,7 +28,7 @@ pub(super) struct Translation {
 
 pub(super) fn translate(mut inventory: Inventory) -> Translation {
     inventory.omit_own_datacenter();
-    let Inventory { nodes, config, keys, default_allows, notes, .. } = inventory;
+    let Inventory { nodes, config, keys, acl_policies, default_allows, notes, .. } = inventory;
     let mut nodes: BTreeMap<_, _> =
         nodes.into_iter().map(|(node, services)| (node, merge_sidecars(services))).collect();
     let registered = nodes.values().flatten().map(|instance| instance.service.name.as_str());
@@ -45,12 +46,14 @@ pub(super) fn translate(mut inventory: Inventory) -> Translation {
         config.into_iter().partition(|((kind, _), _)| kind == "ingress-gateway");
     first.into_iter().chain(last).for_each(|((kind, name), entry)| policy.add(&kind, &name, entry));
 
+    let key_rules = KeyRules::of(acl_policies, &mut policy.services, &notes);
     let mut drafts = policy.host_files(nodes);
     let mut policies = policy.files();
     let mut files = BTreeMap::new();
-    if !keys.is_empty() {
-        let (dump, tables) = kv::translate(keys, &notes);
-        files.extend([dump]);
+    if !keys.is_empty() || !key_rules.0.is_empty() {
+        let has_keys = !keys.is_empty();
+        let (dump, tables) = kv::translate(keys, &key_rules, &notes);
+        files.extend(has_keys.then_some(dump));
         policies.push(tables);
     }
     remove_conflicts(&mut policies);

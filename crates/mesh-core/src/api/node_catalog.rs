@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Companion;
 use crate::catalog::{ConsulService, InstanceSpec, KeyHash, Liveness, ServiceGlob};
+pub use crate::consul::agentless::AgentlessChange;
+use crate::consul::agentless::AgentlessNode;
 use crate::feature::Feature;
 use crate::intercept::Net;
 use crate::name::{Datacenter, InstanceId, NodeName, ServerName, ServiceName, ZoneName};
@@ -111,6 +113,9 @@ pub struct CatalogSummaryExtras {
     pub peers: Vec<Datacenter>,
     /// The peer of each visible import, and its name there.
     pub imports: BTreeMap<ServiceName, (Datacenter, ServiceName)>,
+    /// The nodes without an agent, with the services that the node's readers may see.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub agentless: Vec<AgentlessNode>,
 }
 
 impl Companion for CatalogSummaryExtras {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::{Command, CommandKind, SyncInstances1};
 use crate::catalog::InstanceAttributes;
 use crate::feature::Feature;
+use crate::kv::{KvChange, KvVerb};
 use crate::name::{InstanceId, RequestId, SiteName};
 use crate::sso::SsoChange;
 use crate::time::UnixMillis;
@@ -117,6 +118,8 @@ pub enum TableChange {
     LogOut(crate::secret::Logout),
     /// Stores what the peer with this name has used of shared quotas.
     PeerUsage(crate::name::Datacenter, crate::usage::QuotaReply),
+    /// Changes a node without an agent.
+    Agentless(Box<crate::consul::agentless::AgentlessChange>),
 }
 
 /// What a table tells the proposer of a change besides the outcome.
@@ -144,7 +147,13 @@ impl TableChange {
             Self::RotateLoginKeys(_) => Feature::LastingWithdrawals,
             Self::Reseal(_) => Feature::KekRotation,
             Self::PurgeUsage(_) => Feature::LedgerShares,
-            Self::Kv(_) => Feature::KvStore,
+            Self::Kv(command) => match &command.change {
+                KvChange::Txn(ops) if ops.iter().any(|op| op.verb == KvVerb::GetOrEmpty) => {
+                    Feature::KvGetOrEmpty
+                }
+                _ => Feature::KvStore,
+            },
+            Self::Agentless(_) => Feature::AgentlessNodes,
             Self::SetUpstreamChain(_) => Feature::UpstreamCa,
             Self::Sso(change) => change.feature(),
             Self::LogOut(_) => Feature::ReportedLogouts,
@@ -171,7 +180,7 @@ impl TableChange {
                 | SsoChange::Revoke(_)
                 | SsoChange::MakeLasting(_),
             ) => permits(by, Permission::Admin),
-            Self::LogOut(_) => matches!(by, Principal::Node(_)),
+            Self::LogOut(_) | Self::Agentless(_) => matches!(by, Principal::Node(_)),
             Self::Kv(_) => {
                 matches!(by, Principal::Node(_) | Principal::Server(_))
                     || permits(by, Permission::WritePolicy)

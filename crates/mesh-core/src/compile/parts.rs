@@ -4,6 +4,7 @@
 //! [`PARTS`]. For an older agent, the parts are lowered in the reverse order. No other code knows
 //! which parts exist.
 
+mod agentless;
 mod attributes;
 mod companions;
 mod denied_peer_ids;
@@ -49,6 +50,7 @@ pub(super) const PARTS: &[&dyn AgentPart] = &[
     &edge::EdgePart,
     &companions::CompanionsPart,
     &failover_bars::FailoverBarsPart,
+    &agentless::AgentlessPart,
     #[cfg(test)]
     &sample::SamplePart,
 ];

@@ -73,7 +73,10 @@ pub fn diagnose_hosts(
         agent.connected && !is_old(agent) && !Feature::StandbyRules.is_in_release(&agent.version)
     };
     let lost = agents.iter().filter(lacks_bars).flat_map(|agent| lost_standbys(state, agent));
-    let old = agents.iter().filter(is_old).flat_map(|agent| too_old(state, agent));
+    let old = agents
+        .iter()
+        .filter(|agent| is_old(agent) || lacks_bars(agent))
+        .flat_map(|agent| too_old(state, agent));
     faults.chain(old).chain(lost).collect()
 }
 

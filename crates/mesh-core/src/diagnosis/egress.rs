@@ -3,7 +3,6 @@
 use super::{ProblemKind, list};
 use crate::api::TrafficProblem;
 use crate::name::ServiceName;
-use crate::policy::Field;
 use crate::remedy;
 use crate::secret::SecretId;
 use crate::state::ClusterState;
@@ -35,7 +34,7 @@ fn of_service(state: &ClusterState, service: &ServiceName) -> Vec<TrafficProblem
             remedy::start_egress_gateway(gateway),
         ));
     }
-    for name in egress.headers.iter().filter_map(Field::secret) {
+    for name in egress.secrets() {
         let secret = state.secrets().get(gateway, &SecretId::Named(name.clone()));
         if !secret.is_some_and(|secret| secret.meta.send_to.contains(service)) {
             problems.push(ProblemKind::MissingSecret.problem(

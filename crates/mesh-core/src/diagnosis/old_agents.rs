@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::ProblemKind;
 use crate::api::{AgentStatus, TrafficProblem};
-use crate::feature::Feature;
+use crate::catalog::InstanceAttributes;
+use crate::feature::{Feature, level_of_release};
 use crate::name::ServiceName;
 use crate::policy::OnUnhealthy;
 use crate::policy::keys::KeyTable;
@@ -22,7 +23,13 @@ pub(super) fn too_old(state: &ClusterState, agent: &AgentStatus) -> Vec<TrafficP
     let served: BTreeSet<&ServiceName> = served.collect();
     let called = specs.iter().flat_map(|spec| &spec.upstreams);
     let hosted: BTreeSet<&ServiceName> = specs.iter().map(|spec| &spec.service).collect();
-    let all: BTreeSet<&ServiceName> = called.chain(hosted.iter().copied()).collect();
+    let is_relayed =
+        |name: &&ServiceName| state.egress_gateway(name).is_some_and(|via| hosted.contains(via));
+    let is_gateway = specs.iter().any(|spec| spec.port == InstanceAttributes::EGRESS_GATEWAY_PORT);
+    let relayed = is_gateway.then(|| state.policy.services.keys().filter(is_relayed));
+    let all: BTreeSet<&ServiceName> =
+        called.chain(relayed.into_iter().flatten()).chain(hosted.iter().copied()).collect();
+    let level = level_of_release(version);
     let problem = |service: &ServiceName| {
         let is_hosted = hosted.contains(service);
         let is_called = specs.iter().any(|spec| spec.upstreams.contains(service));
@@ -31,9 +38,11 @@ pub(super) fn too_old(state: &ClusterState, agent: &AgentStatus) -> Vec<TrafficP
             "may get only some of the API keys, secrets and sites",
         ));
         let named = [too_large, effect_of_old_agent(state, service, served.contains(service))];
-        let effects = (named.into_iter().flatten().map(|(kind, text)| (kind, text.to_owned())))
-            .chain(is_hosted.then(|| denied_inbound(state, service)).flatten())
-            .chain(is_called.then(|| denied_route(state, service)).flatten());
+        let named = named.into_iter().flatten().filter(|_| !Feature::Peers.is_supported_at(level));
+        let effects = (named.map(|(kind, text)| (kind, text.to_owned())))
+            .chain(is_hosted.then(|| denied_inbound(state, service, level)).flatten())
+            .chain(of_egress(state, service, &hosted, level))
+            .chain(is_called.then(|| denied_route(state, service, level)).flatten());
         let (kind, effect) = effects.min_by_key(|(kind, _)| *kind == ProblemKind::HostWarning)?;
         let message =
             format!("{node}: its agent is of release {version}, and {effect} of {service}");
@@ -98,8 +107,24 @@ fn effect_of_old_agent(
     }
 }
 
+/// Returns what an agent with the `hosted` services lacks for the external `service`.
+fn of_egress(
+    state: &ClusterState, service: &ServiceName, hosted: &BTreeSet<&ServiceName>, level: u32,
+) -> Option<(ProblemKind, String)> {
+    let egress = state.egress(service)?;
+    let connects = egress.via.as_ref().is_none_or(|gateway| hosted.contains(gateway));
+    let has_networks = egress.wildcards.iter().any(|host| host.network().is_some());
+    let features = connects.then(|| egress.feature()).into_iter();
+    denial(level, features, ProblemKind::HostOutage, "denies all callers").or_else(|| {
+        (has_networks && !Feature::EgressNetworks.is_supported_at(level))
+            .then(|| (ProblemKind::HostWarning, "ignores the networks".to_owned()))
+    })
+}
+
 /// Returns what an old agent of `service` rejects because it cannot enforce a key.
-fn denied_inbound(state: &ClusterState, service: &ServiceName) -> Option<(ProblemKind, String)> {
+fn denied_inbound(
+    state: &ClusterState, service: &ServiceName, level: u32,
+) -> Option<(ProblemKind, String)> {
     let (own, access) =
         (state.view().options_or_default(service), state.view().access_options(service));
     let of_service = own.key_features().filter(|feature| *feature == Feature::ClaimHeaders);
@@ -107,10 +132,13 @@ fn denied_inbound(state: &ClusterState, service: &ServiceName) -> Option<(Proble
     let of_site_routes =
         sites.clone().flat_map(|site| site.routes.values()).flat_map(KeyTable::key_features);
     let (outage, warning) = (ProblemKind::HostOutage, ProblemKind::HostWarning);
-    denial(of_service, outage, "denies all callers")
-        .or_else(|| denial(sites.flat_map(KeyTable::key_features), outage, "does not serve a site"))
+    denial(level, of_service, outage, "denies all callers")
+        .or_else(|| {
+            denial(level, sites.flat_map(KeyTable::key_features), outage, "does not serve a site")
+        })
         .or_else(|| {
             denial(
+                level,
                 access.issuers.values().flat_map(KeyTable::key_features),
                 outage,
                 "accepts no token of an issuer",
@@ -118,6 +146,7 @@ fn denied_inbound(state: &ClusterState, service: &ServiceName) -> Option<(Proble
         })
         .or_else(|| {
             denial(
+                level,
                 access.acme.values().flat_map(KeyTable::key_features),
                 warning,
                 "orders no certificate for a site",
@@ -125,24 +154,29 @@ fn denied_inbound(state: &ClusterState, service: &ServiceName) -> Option<(Proble
         })
         .or_else(|| {
             denial(
+                level,
                 access.rules.values().flat_map(KeyTable::key_features),
                 warning,
                 "denies the users of a rule",
             )
         })
-        .or_else(|| denial(of_site_routes, warning, "responds with 503 on a route of a site"))
+        .or_else(|| {
+            denial(level, of_site_routes, warning, "responds with 503 on a route of a site")
+        })
 }
 
-fn denied_route(state: &ClusterState, service: &ServiceName) -> Option<(ProblemKind, String)> {
+fn denied_route(
+    state: &ClusterState, service: &ServiceName, level: u32,
+) -> Option<(ProblemKind, String)> {
     let routes = state.view().options_or_default(service).routes.values();
     let features = routes.flat_map(KeyTable::key_features);
-    denial(features, ProblemKind::HostWarning, "responds with 503 on a route")
+    denial(level, features, ProblemKind::HostWarning, "responds with 503 on a route")
 }
 
 fn denial(
-    mut features: impl Iterator<Item = Feature>, kind: ProblemKind, effect: &str,
+    level: u32, mut features: impl Iterator<Item = Feature>, kind: ProblemKind, effect: &str,
 ) -> Option<(ProblemKind, String)> {
-    // Both earlier releases report one version, so only what neither has is certain to be missing.
-    let feature = features.find(|feature| feature.denies_at(Feature::Sites.level()))?;
+    // Releases 0.1.0 and 0.1.1 report one version, so only what neither has is certain to be missing.
+    let feature = features.find(|feature| feature.denies_at(level.max(Feature::Sites.level())))?;
     Some((kind, format!("does not support {feature}, so it {effect}")))
 }

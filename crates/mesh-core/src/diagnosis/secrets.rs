@@ -24,15 +24,16 @@ pub fn secret_users(state: &ClusterState, service: &ServiceName, name: &SecretNa
             .is_some_and(|eab| eab.secret == *name)
     };
     let sites = state.sites().filter(|site| {
-        site.gateway == *service && (of_site(site).contains(name) || is_binding(site))
+        site.gateway == *service && (of_site(state, site).contains(name) || is_binding(site))
     });
     let destinations = secret.meta.send_to.iter().filter(|to| {
         state.service_policy(to).is_some_and(|policy| of_routes(&policy.routes).contains(name))
     });
     let sites = sites.map(|site| format!("site.{}", site.name));
     let relayed = secret.meta.send_to.iter().filter(|to| {
-        let egress = state.egress(to).filter(|egress| egress.via.as_ref() == Some(service));
-        egress.is_some_and(|egress| egress.headers.iter().any(|one| one.secret() == Some(name)))
+        let egress =
+            state.egress(to).filter(|egress| egress.via.as_ref().is_none_or(|via| via == service));
+        egress.is_some_and(|egress| egress.secrets().any(|used| used == name))
     });
     let relayed = relayed.map(|to| format!("external.{to}"));
     sites.chain(destinations.map(|to| format!("service.{to}"))).chain(relayed).collect()
@@ -42,9 +43,19 @@ pub fn secret_users(state: &ClusterState, service: &ServiceName, name: &SecretNa
 pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
     let mut problems = Vec::new();
     for object in state.policy_objects() {
-        let PolicyObject::Service(policy) = object else { continue };
         let service = object.service();
-        for name in of_routes(&policy.routes) {
+        let (user, names) = match object {
+            PolicyObject::Service(policy) => ("a route", of_routes(&policy.routes)),
+            PolicyObject::External(_) => {
+                let direct = state.egress(service).filter(|egress| egress.via.is_none());
+                (
+                    "tls.certificate",
+                    direct.into_iter().flat_map(|egress| egress.secrets()).collect(),
+                )
+            }
+            _ => continue,
+        };
+        for name in names {
             let id = SecretId::Named(name.clone());
             let mut stored = state.secrets().iter().filter_map(|(_, entry)| entry.secret(&id));
             if stored.any(|secret| secret.meta.send_to.contains(service)) {
@@ -52,7 +63,7 @@ pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
             }
             let problem = ProblemKind::MissingSecret.problem(
                 format!(
-                    "a route of {service} uses the secret {name}, which no caller may send to it"
+                    "{user} of {service} uses the secret {name}, which no caller may send to it"
                 ),
                 remedy::share_secret(name, only_caller(state, service), service),
             );
@@ -74,8 +85,10 @@ fn only_caller<'a>(state: &'a ClusterState, service: &ServiceName) -> &'a str {
 }
 
 /// Returns the secrets that `site` needs its gateway to have.
-pub(super) fn of_site(site: &Site) -> BTreeSet<&SecretName> {
+pub(super) fn of_site<'a>(state: &'a ClusterState, site: &'a Site) -> BTreeSet<&'a SecretName> {
     let mut names = of_routes(&site.routes);
+    let basic_auth = state.view().site_options(site).and_then(|keys| keys.basic_auth.as_ref());
+    names.extend(basic_auth.map(|settings| &settings.secret));
     names.extend(site.login.as_ref().and_then(|login| login.secret.as_ref()));
     if let SiteMode::Secret(name) = &site.mode {
         names.insert(name);

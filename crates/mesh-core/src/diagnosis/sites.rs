@@ -68,7 +68,9 @@ pub(super) fn problems(state: &ClusterState, site: &Site, now: UnixMillis) -> Ve
             remedy::start_gateway(gateway),
         ));
     }
-    for secret in secrets::of_site(site).into_iter().filter(|secret| !is_set(state, site, secret)) {
+    for secret in
+        secrets::of_site(state, site).into_iter().filter(|secret| !is_set(state, site, secret))
+    {
         problems.push(ProblemKind::MissingSecret.problem(
             format!("site {name} uses the secret {secret}, which {gateway} does not have"),
             set_secret_fix(site, secret),

@@ -52,7 +52,7 @@ impl Session {
     /// The maximum number of sessions.
     pub(crate) const COUNT_MAX: usize = 20_000;
     /// The maximum size of a session's texts together, in bytes.
-    pub const TEXT_BYTES_MAX: usize = 1024;
+    pub const TEXT_BYTES_MAX: usize = 4096;
 
     /// Creates a session with Consul's defaults.
     pub fn new(id: String, service: ServiceName, node: NodeName) -> Self {

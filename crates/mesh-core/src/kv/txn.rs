@@ -43,13 +43,15 @@ pub enum KvVerb {
     CheckSession,
     /// Fails if the key exists.
     CheckNotExists,
+    /// Reads the key. A missing one has no value, and the index 0.
+    GetOrEmpty,
 }
 
 impl KvVerb {
     /// Returns whether the operation can change the store.
     pub fn is_write(self) -> bool {
-        use KvVerb::{CheckIndex, CheckNotExists, CheckSession, Get, GetTree};
-        !matches!(self, Get | GetTree | CheckIndex | CheckSession | CheckNotExists)
+        use KvVerb::{CheckIndex, CheckNotExists, CheckSession, Get, GetOrEmpty, GetTree};
+        !matches!(self, Get | GetOrEmpty | GetTree | CheckIndex | CheckSession | CheckNotExists)
     }
 }
 
@@ -213,12 +215,17 @@ impl KvWriter<'_> {
                     .collect());
             }
             KvVerb::Get => old.ok_or_else(|| Conflict(format!("key {key:?} doesn't exist")))?,
+            KvVerb::GetOrEmpty => old.unwrap_or_default(),
             KvVerb::CheckNotExists if old.is_none() => return Ok(Vec::new()),
             KvVerb::CheckNotExists => return Err(Conflict(format!("key {key:?} exists"))),
             KvVerb::CheckIndex => check_index(op, old).map_err(Conflict)?,
             KvVerb::CheckSession => check_session(op, old).map_err(Conflict)?,
         };
-        let value = if op.verb == KvVerb::Get { entry.value.clone() } else { KvValue::default() };
+        let value = if matches!(op.verb, KvVerb::Get | KvVerb::GetOrEmpty) {
+            entry.value.clone()
+        } else {
+            KvValue::default()
+        };
         Ok(vec![(op.key.clone(), KvEntry { value, ..KvEntry::clone(&entry) })])
     }
 

@@ -104,7 +104,13 @@ impl Decider {
     }
 
     pub(super) fn for_site(state: &ClusterState, site: &Site) -> Option<Self> {
-        Some(Self::routing(state, &site_routes(state.view(), site)?, site.to.as_ref()))
+        let routes = site_routes(state.view(), site)?;
+        let mut decider = Self::routing(state, &routes, site.to.as_ref());
+        if let Some(keys) = state.view().site_options(site) {
+            let options = state.view().options_or_default(&site.gateway);
+            decider.matchers = Matchers::for_site(&routes, &keys.routes, options);
+        }
+        Some(decider)
     }
 
     fn routing(

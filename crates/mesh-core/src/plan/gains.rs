@@ -146,14 +146,11 @@ impl GainList<'_> {
                     || new.public_paths.iter().any(|path| !old.public_paths.contains(path))
             })
         });
-        let [old_certificates, certificates] =
-            [(self.before, old), (self.after, new)].map(|(state, site)| {
-                let keys = state
-                    .view()
-                    .companions(&site.gateway)
-                    .find_map(|table| table.options.sites.get(name));
-                keys?.client_certificates.as_ref()
-            });
+        let keys = [self.before.view().site_options(old), self.after.view().site_options(new)];
+        let [old_certificates, certificates] = keys.map(|keys| keys?.client_certificates.as_ref());
+        let [old_passwords, passwords] = keys.map(|keys| keys?.basic_auth.as_ref());
+        let opens_passwords =
+            old_passwords.is_some_and(|old| passwords.is_none_or(|new| !new.covers(old)));
         for (is_wider, key, who) in [
             (opens_clients, "allow_clients", "clients of further networks"),
             (
@@ -161,6 +158,7 @@ impl GainList<'_> {
                 "deny_clients",
                 "clients that were denied",
             ),
+            (opens_passwords, "basic_auth", "clients without today's passwords"),
             (opens_login, "login", "clients without today's login"),
             (
                 old_certificates.is_some() && certificates != old_certificates,

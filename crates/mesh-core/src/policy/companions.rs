@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::{Key, KeyTable, key};
 use super::text::options::{flag, print_duration, show};
-use super::text::{provider, rollout, route_action, site, user};
-use super::{HeaderChanges, Mirror, ValueMatch};
+use super::text::{matches, provider, rollout, route_action, site, user};
+use super::{BasicAuth, ClientAttribute, HeaderChanges, Mirror, RouteMatch, ValueMatch};
 use crate::feature::Feature;
 use crate::name::SecretName;
 use crate::tomltext::{string, strings};
@@ -48,6 +48,21 @@ pub struct RouteOptions {
     /// The value of `X-Forwarded-Prefix`, on the route of a site.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarded_prefix: Option<String>,
+    /// Whether `$1` to `$9` in the path of the rewrite or redirect are the groups of `path_regex`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uses_captures: bool,
+    /// `rewrite.query`: the template of the new query.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rewrite_query: Option<String>,
+    /// `redirect.query`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redirect_query: Option<String>,
+    /// `rewrite.responses`: whether the rewrite is undone in redirects and cookies.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rewrites_responses: bool,
+    /// The route of a site skips the requests that match any of these.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unless: Vec<RouteMatch>,
     #[cfg(test)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sample_restriction: Option<bool>,
@@ -66,6 +81,12 @@ impl KeyTable for RouteOptions {
         key!("mirror", mirrors, RouteExtras, route_action::further_mirrors, route_action::print_mirrors),
         key!("max_body_size", max_body_bytes, RouteExtensions, route_action::body_size, route_action::print_size, optional),
         key!("forwarded_prefix", forwarded_prefix, RouteExtensions, route_action::path, quoted, optional),
+        // It depends on the route's match, so `route_action::keys_for_match` sets it.
+        key!("rewrite.path", uses_captures, RouteTemplates, |_, _, _| None, |_| String::new()),
+        key!("rewrite.query", rewrite_query, RouteTemplates, route_action::query, quoted, optional),
+        key!("redirect.query", redirect_query, RouteTemplates, route_action::query, quoted, optional),
+        key!("rewrite.responses", rewrites_responses, RouteTemplates, flag, show),
+        key!("unless", unless, RouteTemplates, matches::unless, matches::print_unless),
         #[cfg(test)]
         key!("sample_restriction", sample_restriction, SampleRestriction, flag, show, optional),
         #[cfg(test)]
@@ -173,6 +194,12 @@ pub struct SiteOptions {
     /// `login.pass_preflights`: whether the application gets CORS preflight requests.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pass_preflights: bool,
+    /// The passwords that clients need.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub basic_auth: Option<BasicAuth>,
+    /// By lowercase name, the request headers that describe the client.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub client_headers: BTreeMap<String, ClientAttribute>,
     #[cfg(test)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sample_restriction: Option<bool>,
@@ -187,6 +214,8 @@ impl KeyTable for SiteOptions {
         key!("headers", headers, SiteRestrictions, route_action::site_headers, route_action::print_headers, optional),
         key!("error_pages", error_pages, SiteSettings, site::error_pages, print_texts),
         key!("client_certificates", client_certificates, SiteRestrictions, site::client_certificates, site::print_client_certificates, optional),
+        key!("basic_auth", basic_auth, BasicAuth, site::clients::basic_auth, site::clients::print_basic_auth, optional),
+        key!("client_headers", client_headers, BasicAuth, site::clients::headers, site::clients::print_headers),
         key!("login.renew_for", renew_ms, SiteSettings, site::login::renewal, print_duration, optional),
         key!("login.cookie_domain", cookie_domain, SiteRestrictions, site::login::cookie_domain, quoted, optional),
         key!("login.parameters", login_parameters, SiteRestrictions, site::login::parameters, print_texts),

@@ -9,7 +9,7 @@ mod recorded;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub use index::{HostIndex, HostRule};
 pub use pattern::{HostPattern, InvalidHostPattern};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::feature::Feature;
 use crate::intercept::Net;
-use crate::name::ServiceName;
+use crate::name::{SecretName, ServiceName};
 use crate::policy::{ExternalHost, Field, is_host_local};
 pub use crate::pseudo_service::index_service;
 
@@ -27,7 +27,7 @@ pub use crate::pseudo_service::index_service;
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct EgressOptions {
-    /// The wildcards among `hosts`.
+    /// The wildcards and networks among `hosts`, and the names with `_`, which `ExternalHost` refuses.
     pub wildcards: Vec<HostPattern>,
     /// The service whose egress gateways connect to the hosts, instead of the callers' agents.
     pub via: Option<ServiceName>,
@@ -35,6 +35,33 @@ pub struct EgressOptions {
     pub headers: Vec<Field>,
     /// The local and private networks that a name may resolve to.
     pub allow_networks: Vec<Net>,
+    /// The proxy through which the gateway connects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<ForwardProxy>,
+    /// `tls.certificate`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateSource>,
+}
+
+/// An HTTP proxy such as Squid.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ForwardProxy {
+    /// Its host and port.
+    pub host: HostPattern,
+    /// The gateway's secret that holds `USER:PASSWORD`.
+    pub secret: Option<SecretName>,
+}
+
+/// The client certificate that an external host gets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CertificateSource {
+    /// The calling service's own.
+    Caller,
+    /// A secret of the gateway, or without one of the caller.
+    Secret(SecretName),
 }
 
 impl EgressOptions {
@@ -42,7 +69,36 @@ impl EgressOptions {
     pub const WILDCARDS_MAX: usize = 256;
 
     pub(crate) fn feature(&self) -> Feature {
-        if self.via.is_some() { Feature::EgressGateways } else { Feature::EgressHosts }
+        if self.proxy.is_some() || self.certificate.is_some() {
+            Feature::EgressCredentials
+        } else if self.wildcards.iter().any(|host| host.network().is_some()) {
+            Feature::EgressNetworks
+        } else if self.via.is_some() {
+            Feature::EgressGateways
+        } else {
+            Feature::EgressHosts
+        }
+    }
+
+    /// Returns the secrets that the connecting agent needs.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretName> {
+        let of_certificate = match &self.certificate {
+            Some(CertificateSource::Secret(name)) => Some(name),
+            Some(CertificateSource::Caller) | None => None,
+        };
+        let of_proxy = self.proxy.as_ref().and_then(|proxy| proxy.secret.as_ref());
+        self.headers.iter().filter_map(Field::secret).chain(of_proxy).chain(of_certificate)
+    }
+
+    /// Returns whether a private network in `hosts` has `address`. One such as `0.0.0.0/0` stands for
+    /// the Internet.
+    pub fn has_private_network_for(&self, address: SocketAddr) -> bool {
+        let at_port = self.wildcards.iter().filter(|host| host.port() == address.port());
+        at_port.filter_map(HostPattern::network).any(|network| {
+            let ends = [network.network(), network.broadcast()];
+            network.contains(&address.ip())
+                && ends.into_iter().all(|end| is_private(end) && !is_host_local(end))
+        })
     }
 
     /// Returns whether one of the wildcards matches `host`.

@@ -6,6 +6,7 @@ mod coverage;
 mod matches;
 mod metering;
 mod overlap;
+mod variables;
 
 use std::collections::BTreeSet;
 
@@ -54,6 +55,7 @@ pub fn lint<'a>(
             .chain(get_without_head(plain))
             .chain(case_sensitive(plain))
             .chain(matches::warnings(plain))
+            .chain(variables::warnings(plain))
             .map(|warning| warning.replacen(&plain.id(), &object.id(), 1))
             .collect();
         warnings.extend(overlaps.warnings(object));
@@ -201,6 +203,27 @@ mod tests {
         }
         let route = "[[service.a.route]]\nmatch = { query = { debug = '*' } }\nto = [{}]";
         assert_warning(route, Some("the parameter \"debug\", which is not a wildcard"));
+    }
+
+    #[test]
+    fn external_host_on_the_ssh_port_is_reported() {
+        assert_warning("[external.git]\nhosts = ['git.test:22']", Some("never redirects port 22"));
+    }
+
+    #[test]
+    fn variables_of_nginx_are_reported() {
+        let site = "[site.a]\ngateway = 'e'\nhosts = ['a.test']\ntls = false\n[[site.a.route]]";
+        let service = "[service.a]\nprotocol = 'http'\n[[service.a.route]]";
+        for (table, keys, expected) in [
+            (service, "rewrite.path = '/user/$1'", Some("$1 in the path")),
+            (service, "rewrite.path = '/user/$1'\nmatch.path_regex = '/u/(.*)'", None),
+            (service, "rewrite.path = '/odata/$metadata'", None),
+            (service, "headers.request.set.x-ip = '$remote_addr'", Some("$remote_addr in the")),
+            (service, "headers.response.set.x-price = 'US$15'", None),
+            (site, "redirect.path = '/new$request_uri'", Some("$request_uri in the path")),
+        ] {
+            assert_warning(&format!("{table}\n{keys}"), expected);
+        }
     }
 
     #[test]

@@ -149,6 +149,9 @@ pub struct ProxyOptions {
     /// A peer and its trust. Servers add it to the options of one reserved name for each peer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer_trust: Option<(Datacenter, std::sync::Arc<PeerTrust>)>,
+    /// The healthy instances of `catalog/register`. Servers add them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub agentless: Vec<crate::consul::agentless::AgentlessService>,
 }
 
 /// The values of `on_unhealthy`.
@@ -260,6 +263,7 @@ impl ProxyOptions {
         remote_members: Vec::new(),
         exported_to: BTreeSet::new(),
         peer_trust: None,
+        agentless: Vec::new(),
     };
 
     /// Moves the part that agents get with the access rules to `other`.

@@ -40,8 +40,22 @@ impl Pattern {
 
     /// Returns whether all of `text` matches, or `None` if the pattern does not compile.
     pub fn decides(&self, text: &[u8]) -> Option<bool> {
-        let compiled = self.compiled.get_or_init(|| compile(&self.text).ok());
-        compiled.as_ref().map(|regex| regex.is_match(text))
+        self.regex().map(|regex| regex.is_match(text))
+    }
+
+    pub(super) fn group_count(&self) -> usize {
+        self.regex().map_or(0, |regex| regex.captures_len() - 1)
+    }
+
+    /// Returns the whole of `text` and then each group, or nothing if it does not match.
+    pub(super) fn captures<'a>(&self, text: &'a str) -> Vec<&'a str> {
+        let found = self.regex().and_then(|regex| regex.captures(text.as_bytes()));
+        let groups = found.iter().flat_map(|found| found.iter());
+        groups.map(|group| group.and_then(|group| text.get(group.range())).unwrap_or("")).collect()
+    }
+
+    fn regex(&self) -> Option<&Regex> {
+        self.compiled.get_or_init(|| compile(&self.text).ok()).as_ref()
     }
 }
 

@@ -14,7 +14,7 @@ mod consul;
 mod direct_response;
 mod external;
 mod external_source;
-mod matches;
+pub(super) mod matches;
 mod metering;
 pub(super) mod options;
 pub(super) mod peer;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ANY_METHOD, RequestKind, shape};
 use crate::access::{ClaimPatterns, RequestContext, any_header_value_matches, header_matches};
+use crate::feature::Feature;
 use crate::hash::fnv1a;
 use crate::inspect::path_of;
 use crate::path::{self, Escapes, Spellings};
@@ -89,6 +90,8 @@ pub(super) enum Predicate {
     InvalidPath(Spellings, BTreeSet<u8>),
     /// Policy cannot name the method.
     InvalidMethod,
+    /// At least one of these conditions is false.
+    NotAll(Vec<Condition>),
 }
 
 impl Condition {
@@ -97,9 +100,13 @@ impl Condition {
         Self { id: fnv1a(format!("{test:?}").as_bytes()) << 1, test }
     }
 
-    /// Returns whether it matches claims by a pattern.
-    pub(super) fn has_claim_patterns(&self) -> bool {
-        matches!(self.test, Predicate::UserPatterns { .. })
+    /// Returns the feature that an agent needs in order to decode it, if any.
+    pub(super) fn feature(&self) -> Option<Feature> {
+        match self.test {
+            Predicate::UserPatterns { .. } => Some(Feature::ClaimMatchers),
+            Predicate::NotAll(_) => Some(Feature::RouteTemplates),
+            _ => None,
+        }
     }
 
     /// Returns the fact that the condition has `result`.
@@ -132,6 +139,7 @@ impl Condition {
             Predicate::InvalidPath(spellings, escapes) => {
                 is_rejected(target, &Escapes::from(*spellings).with(escapes.iter().copied()))
             }
+            Predicate::NotAll(parts) => !parts.iter().all(|part| part.holds(request)),
             Predicate::InvalidMethod => http.method.parse::<Method>().is_err(),
         }
     }
@@ -147,6 +155,11 @@ impl Condition {
             Predicate::InvalidPath(spellings, escapes) => {
                 let allows_nothing = spellings.is_none() && escapes.is_empty();
                 (allows_nothing || !kind.ambiguous).then_some(kind.ambiguous)
+            }
+            Predicate::NotAll(parts) => {
+                let results = Vec::from_iter(parts.iter().map(|part| part.decide(kind)));
+                let has_false = results.contains(&Some(false));
+                (has_false || !results.contains(&None)).then_some(has_false)
             }
             Predicate::InvalidMethod => method.map(|method| method.parse::<Method>().is_err()),
             Predicate::RuleHeader { .. }
@@ -166,6 +179,9 @@ impl Condition {
             Predicate::Path { .. } | Predicate::InvalidPath(..) => "the full path".to_owned(),
             Predicate::RuleHeader { matcher, .. } | Predicate::RouteHeader(matcher) => {
                 format!("header {}", matcher.name)
+            }
+            Predicate::NotAll(parts) => {
+                Vec::from_iter(parts.iter().map(Self::subject)).join(" and ")
             }
             Predicate::Query(matcher) => format!("query parameter {}", matcher.name),
             Predicate::User { .. } | Predicate::UserPatterns { .. } => {

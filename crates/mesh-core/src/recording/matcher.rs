@@ -10,9 +10,11 @@ use crate::identity::{SpiffeId, TrustDomain};
 use crate::inspect::Inspector;
 use crate::path::Spellings;
 use crate::policy::{
-    ConditionalSource, HttpMatch, Method, PathMatch, ProxyOptions, RouteMatch, RuleKind, Source,
+    ConditionalSource, HttpMatch, Method, OptionsByRoute, PathMatch, ProxyOptions, RouteMatch,
+    RuleKind, Source,
 };
 use crate::resource::{CompiledRoute, CompiledRule, ServiceAccess, ServiceRoutes};
+use crate::route::{NO_ROUTE_KEYS, unless};
 
 /// The matchers of one decision. The first matches the requests that are rejected for their
 /// spelling. One for each rule or route follows, in the order of evaluation.
@@ -51,18 +53,23 @@ impl Matchers {
         Self { trust_domain: access.id.trust_domain.clone(), all }
     }
 
-    /// Returns the matchers of the caller's agent or of a gateway.
+    /// Returns the matchers of the caller's agent.
     pub fn for_routes(routes: &ServiceRoutes, options: &ProxyOptions) -> Self {
-        let inspector = Inspector::new(None, Some(routes), options);
+        Self::for_site(routes, NO_ROUTE_KEYS, options)
+    }
+
+    /// Returns the matchers of a gateway for the `routes` of a site, which have the further `keys`.
+    pub fn for_site(routes: &ServiceRoutes, keys: &OptionsByRoute, options: &ProxyOptions) -> Self {
+        let inspector = Inspector::new(None, Some(routes), options).for_site(keys);
         let mut all = vec![Matcher::for_spelling(&inspector, routes.path_allows, options)];
-        all.extend(routes.routes.iter().map(Matcher::for_route));
+        all.extend(routes.routes.iter().map(|route| Matcher::for_route(route, keys)));
         Self { trust_domain: routes.id.trust_domain.clone(), all }
     }
 
     /// Returns the feature that an agent needs in order to decode them, if any.
     pub fn feature(&self) -> Option<Feature> {
-        let mut conditions = self.all.iter().flat_map(|one| one.alternatives.iter().flatten());
-        conditions.any(Condition::has_claim_patterns).then_some(Feature::ClaimMatchers)
+        let conditions = self.all.iter().flat_map(|one| one.alternatives.iter().flatten());
+        Feature::newest(conditions.filter_map(Condition::feature))
     }
 
     /// Returns all matchers.
@@ -145,16 +152,21 @@ impl Matcher {
         }
     }
 
-    fn for_route(route: &CompiledRoute) -> Self {
-        let RouteMatch { path, methods, headers, query, from } = &route.matches;
-        let tests = request_line((methods, route.steering.cors.is_some()), (path, false))
-            .chain(headers.iter().cloned().map(Predicate::RouteHeader))
-            .chain(query.iter().cloned().map(Predicate::Query));
+    fn for_route(route: &CompiledRoute, keys: &OptionsByRoute) -> Self {
+        let conditions = |RouteMatch { path, methods, headers, query, from: _ }: &RouteMatch| {
+            let tests = request_line((methods, route.steering.cors.is_some()), (path, false))
+                .chain(headers.iter().cloned().map(Predicate::RouteHeader))
+                .chain(query.iter().cloned().map(Predicate::Query));
+            Vec::from_iter(tests.map(Condition::new))
+        };
+        let mut all = conditions(&route.matches);
+        let skipped = unless(keys, route.index).iter().map(conditions);
+        all.extend(skipped.map(Predicate::NotAll).map(Condition::new));
         Self {
-            from: from.clone(),
+            from: route.matches.from.clone(),
             deny: false,
             matches_connections: route.matches == RouteMatch::default(),
-            alternatives: vec![tests.map(Condition::new).collect()],
+            alternatives: vec![all],
         }
     }
 }

@@ -166,6 +166,8 @@ tables! {
     super::peers::Peers { peers } for Table: TableChange::Peer(name, change) => (name, change);
     super::peer_usage::PeerUsage { peer_usage }
         for Table: TableChange::PeerUsage(name, balances) => (name, balances);
+    super::agentless::AgentlessNodes { agentless, agentless_modified }
+        for Table: TableChange::Agentless(change) => change;
 }
 
 impl ClusterState {

@@ -96,6 +96,7 @@ pub fn random_log(
                     5 | 6 if state.supports(Feature::SingleSignOn) => {
                         company::any_entry(rng, &state)
                     }
+                    9 if state.supports(Feature::AgentlessNodes) => tables::any_agentless(rng),
                     7 | 8 if state.supports(Feature::Peers) => peers::any_entry(rng, &state),
                     _ => LogEntry::Command(any_command(rng, &state, backup.as_ref()?)),
                 }

@@ -89,6 +89,18 @@ pub(super) fn notes(state: &ClusterState, service: &ServiceName) -> Vec<String> 
             "{hosts} can only be dialed by name, through HTTPS_PROXY or interception"
         ));
     }
+    if egress.certificate.is_some() {
+        notes.push("the agent that connects presents a client certificate".to_owned());
+    }
+    if let Some(proxy) = &egress.proxy {
+        notes.push(format!(
+            "the proxy {} resolves the name, and its own rules apply too",
+            proxy.host
+        ));
+    }
+    if egress.proxy.is_some() || egress.via.is_none() && egress.wildcards.is_empty() {
+        return notes;
+    }
     let networks = join(egress.allow_networks.iter().map(ToString::to_string).collect());
     let except = if networks.is_empty() { networks } else { format!(" outside of {networks}") };
     notes.push(format!("a name that resolves to a local or private address{except} is refused"));

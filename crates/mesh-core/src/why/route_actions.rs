@@ -90,14 +90,21 @@ impl RoutedRequest {
             self.responds_directly = true;
             let is_secure = scenario.site.is_some_and(|site| site.mode != SiteMode::Plaintext);
             let scheme = is_secure.then_some(Scheme::Https);
-            self.steps.push(describe_direct_response(answer, (route, keys), request, scheme));
+            self.steps.push(describe_direct_response(answer, (route, keys), request, scheme)?);
         }
         if let Some(bytes) = keys.max_body_bytes {
             self.steps.push(format!("a body of more than {bytes} bytes gets 413"));
         }
         if let Some(rewrite) = rewrite {
-            let path = rewrite.path(&route.matches.path, &self.path)?;
-            if let Some(path) = path.or_else(|| keys.rewrite_path.clone()) {
+            if keys.rewrite_query.is_some() {
+                let query = new_query(route, keys, request);
+                self.steps.push(format!("the query is rewritten to {query:?}"));
+            }
+            if keys.rewrites_responses {
+                self.steps
+                    .push("redirects and cookies get the requested prefix and host".to_owned());
+            }
+            if let Some(path) = keys.rewritten_path(rewrite, &route.matches.path, &self.path)? {
                 self.steps.push(format!("path {} is rewritten to {path}", self.path));
                 self.path = path;
             }
@@ -154,15 +161,17 @@ pub(super) fn describe_fault(fault: &Fault, protocol: Option<Protocol>) -> Strin
 fn describe_direct_response(
     response: &DirectResponse, (route, keys): (&CompiledRoute, &RouteOptions),
     request: &RouteRequest<'_>, scheme: Option<Scheme>,
-) -> String {
-    match response {
+) -> Result<String, PathError> {
+    Ok(match response {
         DirectResponse::Respond(Respond { status, .. }) => {
             format!("the agent responds with {status}")
         }
         DirectResponse::Redirect(redirect @ Redirect { status, .. }) => {
             let host = request.http.headers.iter().find(|(name, _)| *name == HOST);
             let host = host.map(|(_, host)| String::from_utf8_lossy(host)).unwrap_or_default();
-            let query = request.query.map(|query| format!("?{query}")).unwrap_or_default();
+            let query = new_query(route, keys, request);
+            let redirect =
+                &keys.expand_redirect(redirect, &route.matches.path, request.http.path)?;
             let path_and_query = format!("{}{query}", request.http.path);
             let sent = (&*host, request.http.path);
             let redirect = keys.resolve_redirect(redirect, &route.matches.path, sent, scheme);
@@ -171,7 +180,12 @@ fn describe_direct_response(
                 redirect.location(&host, &path_and_query)
             )
         }
-    }
+    })
+}
+
+fn new_query(route: &CompiledRoute, keys: &RouteOptions, request: &RouteRequest<'_>) -> String {
+    let sent = request.query.map(|query| format!("?{query}")).unwrap_or_default();
+    keys.query_suffix(&route.matches.path, request.http.path, &sent)
 }
 
 fn describe_header_changes(changes: &FieldChanges, values: HeaderValues) -> String {

@@ -12,7 +12,9 @@ use super::{
 use crate::catalog::Liveness;
 use crate::compile;
 use crate::inspect::{is_under_any, path_of};
-use crate::policy::{RuleKind, Site, SiteMode, SiteOptions, UserSource, is_forwarding_header};
+use crate::policy::{
+    ClientRequest, RuleKind, Site, SiteMode, SiteOptions, UserSource, is_forwarding_header,
+};
 use crate::secret::SecretStore;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
@@ -52,6 +54,15 @@ pub(super) fn explain(
     check_scheme(site, &keys, &url, report);
     describe_keys(&keys, report);
     check_login(state, site, &url, scenario, report);
+    if let Some(settings) = keys.basic_auth.as_ref().filter(|it| it.protects(path_of(&url.target)))
+    {
+        if request.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("authorization")) {
+            report.add_stage("login", format!("assumed to have a password of {}", settings.secret));
+        } else {
+            let hint = "add the header authorization to assume one";
+            report.reject(Some(401), format!("site.{} requires a password: {hint}", site.name));
+        }
+    }
     if report.reason.is_some() {
         return Ok(None);
     }
@@ -59,7 +70,7 @@ pub(super) fn explain(
     if let Some(reason) = outage {
         report.reject(None, reason);
     }
-    let mut http = is_http.then(|| forwarded_request(request, &url, scenario.client));
+    let mut http = is_http.then(|| forwarded_request(request, &url, &keys, scenario.client));
     if let Some((http, changes)) = http.as_mut().zip(keys.headers.map(|all| all.request)) {
         http.headers.retain(|(name, _)| !changes.drops(name.to_lowercase().as_bytes()));
         http.headers.extend(changes.fields().map(|one| (one.name().into(), one.value().into())));
@@ -247,15 +258,30 @@ fn has_rule_for_credentials(state: &ClusterState, site: &Site) -> bool {
 }
 
 /// Returns `request` with the forwarding headers that the gateway sets in place of the client's.
-fn forwarded_request(request: &ExplainUrl, url: &SiteUrl, client: Option<IpAddr>) -> WhyHttp {
+fn forwarded_request(
+    request: &ExplainUrl, url: &SiteUrl, keys: &SiteOptions, client: Option<IpAddr>,
+) -> WhyHttp {
     let own = [
         (HOST, &url.authority),
         ("x-forwarded-host", &url.authority),
         ("x-forwarded-proto", &url.scheme),
     ];
     let mut headers = own.map(|(name, value)| (name.to_owned(), value.clone())).to_vec();
-    headers.extend(client.map(|client| ("x-forwarded-for".to_owned(), client.to_string())));
+    for name in ["x-forwarded-for", "x-real-ip"] {
+        headers.extend(client.map(|client| (name.to_owned(), client.to_string())));
+    }
     let sent = request.headers.iter().cloned();
     headers.extend(sent.filter(|(name, _)| !is_forwarding_header(name.to_lowercase().as_bytes())));
+    let observed = ClientRequest {
+        address: &client.map(|client| client.to_string()).unwrap_or_default(),
+        is_https: url.scheme == "https",
+        authority: &url.authority,
+        target: &url.target,
+        user: "",
+    };
+    for (name, attribute) in &keys.client_headers {
+        headers.retain(|(sent, _)| !sent.eq_ignore_ascii_case(name));
+        headers.extend(attribute.of(observed).map(|value| (name.clone(), value.into_owned())));
+    }
     WhyHttp { method: request.method.clone(), path: url.target.clone(), headers }
 }

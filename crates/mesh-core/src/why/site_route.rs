@@ -8,9 +8,9 @@ use super::{
 };
 use crate::inspect::Inspector;
 use crate::name::ServiceName;
-use crate::policy::{HttpRequest, RouteActions, RouteMatch, Site};
+use crate::policy::{HttpRequest, OptionsByRoute, RouteActions, RouteMatch, Site};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
-use crate::route::{RouteRequest, RouteSelection, find};
+use crate::route::{NO_ROUTE_KEYS, RouteRequest, RouteSelection, find_in_site};
 use crate::state::ClusterState;
 
 /// Explains the call that the gateway makes for `http`, or returns `None` if it responds with 404.
@@ -54,6 +54,11 @@ pub(super) fn follow(
     Ok(Some(whole))
 }
 
+/// Returns the further keys of the routes of `site`.
+pub(super) fn route_keys<'a>(state: &'a ClusterState, site: Option<&Site>) -> &'a OptionsByRoute {
+    site.and_then(|site| state.view().site_options(site)).map_or(NO_ROUTE_KEYS, |keys| &keys.routes)
+}
+
 /// Returns the routes of the first service that `selection` leads to.
 pub(super) fn destination(
     state: &ClusterState, site: &Site, selection: &RouteSelection<'_>,
@@ -70,9 +75,10 @@ fn apply_site_route<'a>(
     let headers = pairs(&normalized.headers);
     let http = HttpRequest { method: normalized.method, path: &normalized.path, headers: &headers };
     let request = RouteRequest { caller: &routes.id, http, query: normalized.query };
-    let selection = find(routes, Some(&request));
+    let site_keys = route_keys(state, Some(site));
+    let selection = find_in_site(routes, site_keys, Some(&request));
     let (mut inspector, to) = (
-        Inspector::new(None, Some(routes), options(state, &site.gateway)),
+        Inspector::new(None, Some(routes), options(state, &site.gateway)).for_site(site_keys),
         destination(state, site, &selection),
     );
     if let Some(to) = &to {
@@ -83,6 +89,7 @@ fn apply_site_route<'a>(
     let keys = further_keys(state, Some(site), (routes, false), &selection);
     let routed = apply_route_actions((&selection, &keys), routes, &request, scenario)?;
     let query = normalized.query.map(|query| format!("?{query}")).unwrap_or_default();
+    let query = keys.query_suffix(&route.matches.path, &normalized.path, &query);
     let as_text =
         |(name, value): (String, Vec<u8>)| (name, String::from_utf8_lossy(&value).into_owned());
     let headers = routed.headers.into_iter().map(as_text).collect();

@@ -116,7 +116,15 @@ fn parse_into<'b>(
     let method = method.ok_or(Reject::bad("method is not a valid token"))?;
     let target = target(unmasked.unwrap_or(request.path.unwrap_or_default().as_bytes()))?;
     // Reserve capacity for the trace header that is added to most requests.
-    let fields = fields_of(request.headers, bytes.len() + SPARE_HEADER_BYTES, preserve_case)?;
+    let mut fields = fields_of(request.headers, bytes.len() + SPARE_HEADER_BYTES, preserve_case)?;
+    if target.authority.is_some() {
+        let scheme = unmasked.unwrap_or(request.path.unwrap_or_default().as_bytes()).get(..7);
+        if method != Method::CONNECT
+            && !scheme.is_some_and(|text| text.eq_ignore_ascii_case(b"http://"))
+        {
+            fields.set(super::OTHER_SCHEME, b"1");
+        }
+    }
     let framing = framing::of_request(version, &fields)?;
     let keep_alive = is_keep_alive(version, &fields);
     let expects_continue = framing::expects_continue(version, &fields)?;

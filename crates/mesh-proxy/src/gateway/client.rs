@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mesh_auth::Session;
+use mesh_auth::{PasswordEntry, Session};
 use mesh_core::name::SiteName;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
@@ -28,10 +28,11 @@ pub(super) struct GatewayClient {
 }
 
 impl GatewayClient {
-    /// Completes when `site` is removed, it rejects the client at `address`, or the session ends. A
-    /// session comes with the start of its response, if that is a stream.
+    /// Completes when `site` is removed, it rejects the client at `address`, or the session or
+    /// the password ends. A session comes with the start of its response, if that is a stream.
     pub(super) fn access_withdrawn(
-        &self, site: SiteName, address: IpAddr, session: Option<(Arc<Session>, Option<UnixMillis>)>,
+        &self, site: SiteName, address: IpAddr,
+        session: Option<(Arc<Session>, Option<UnixMillis>)>, password: Option<Arc<PasswordEntry>>,
     ) -> impl Future<Output = ()> + Send + use<> {
         let (gateway, chain) = (Arc::clone(&self.gateway), self.chain.clone());
         async move {
@@ -43,7 +44,12 @@ impl GatewayClient {
                         let (edge, options) = site.gateway_settings();
                         session.still_valid_with_options((edge, options), at)
                     };
+                    let is_listed = |entry: &Arc<PasswordEntry>| {
+                        site.keys.basic_auth.is_none()
+                            || site.passwords.as_ref().is_some_and(|file| file.contains(entry))
+                    };
                     site.allows(address)
+                        && password.as_ref().is_none_or(is_listed)
                         && accepts_chain(site, chain.as_deref())
                         && session.as_ref().is_none_or(is_valid)
                 })

@@ -1,7 +1,8 @@
 //! The headers that change where a request enters the mesh.
 
+use mesh_core::policy::{ClientRequest, SiteOptions};
 use mesh_core::resource::is_forwarding_header;
-use mesh_http::message::{Fields, alias_of, name};
+use mesh_http::message::{Fields, alias_of, hyphenated, name};
 use mesh_telemetry::trace::IdGenerator;
 
 use crate::telemetry::client::REQUEST_ID;
@@ -30,6 +31,17 @@ pub(super) fn from_client(fields: &mut Fields, client: &str, scheme: &str, autho
     append(fields, "x-forwarded-for", client.as_bytes());
     append(fields, "x-forwarded-proto", scheme.as_bytes());
     append(fields, "x-forwarded-host", authority.as_bytes());
+    append(fields, "x-real-ip", client.as_bytes());
+}
+
+/// Sets the `client_headers` of a site, in place of any spelling that the client has sent.
+pub(super) fn describe_client(fields: &mut Fields, keys: &SiteOptions, request: ClientRequest<'_>) {
+    for (name, attribute) in &keys.client_headers {
+        fields.retain(|sent, _| *hyphenated(sent) != *name.as_bytes());
+        if let Some(value) = attribute.of(request) {
+            append(fields, name, value.as_bytes());
+        }
+    }
 }
 
 /// Gives the request an ID, unless it has one that is safe in any log and page.
@@ -91,6 +103,7 @@ mod tests {
             "x-forwarded-for: 192.0.2.7",
             "x-forwarded-proto: https",
             "x-forwarded-host: shop.test",
+            "x-real-ip: 192.0.2.7",
         ];
         assert_eq!(lines(&fields), expected);
     }

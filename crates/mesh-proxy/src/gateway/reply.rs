@@ -25,6 +25,8 @@ pub(super) enum LocalReply {
         client: IpAddr,
         retry_after_secs: u64,
     },
+    /// The request lacks a password for this realm.
+    PasswordRequired(String),
     /// A step of the login.
     Login(Result<Box<Response<ProxyBody>>, LoginError>),
 }
@@ -60,7 +62,7 @@ impl LocalReply {
         self, outbound: &LocalConnection, context: ReplyContext<'_>,
     ) -> Response<ProxyBody> {
         let ReplyContext { gateway, request, target, site } = context;
-        let is_login = matches!(self, Self::Login(_));
+        let is_login = matches!(self, Self::Login(_) | Self::PasswordRequired(_));
         let (mut response, error) = self.build(context);
         let status = error.as_ref().map_or(response.status, RequestError::status);
         let path = target.map_or("", |target| target.canonical.path(&target.target));
@@ -81,7 +83,12 @@ impl LocalReply {
                 .retain(|name, _| matches!(name, b"location" | b"set-cookie" | b"cache-control"));
             apply_site_headers(&site.keys, &mut response);
             if is_login {
-                response = outbound.apply_site_route(&site.routes, (request, target), response);
+                response = outbound.apply_site_route(
+                    &site.routes,
+                    &site.keys,
+                    (request, target),
+                    response,
+                );
             }
             restore(&mut response.fields, &essential);
             if headers::accepts_html(&request.fields) {
@@ -114,6 +121,14 @@ impl LocalReply {
                 let (mut response, error) =
                     reject(StatusCode::TOO_MANY_REQUESTS, "limited", reason);
                 response.fields.set_number("retry-after", retry_after_secs);
+                (response, error)
+            }
+            Self::PasswordRequired(realm) => {
+                let reason = "this site needs a user name and a password".to_owned();
+                let (mut response, error) =
+                    reject(StatusCode::UNAUTHORIZED, "login_required", reason);
+                let challenge = format!("Basic realm=\"{realm}\", charset=\"UTF-8\"");
+                response.fields.set("www-authenticate", challenge.as_bytes());
                 (response, error)
             }
             Self::Login(Err(cause)) => {

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use http::{Method, StatusCode};
-use mesh_auth::{LoginError, LoginRequest, LoginStep, Session, has_credential};
+use mesh_auth::{LoginError, LoginRequest, LoginStep, PasswordEntry, Session, has_credential};
 use mesh_core::inspect::path_of;
+use mesh_core::policy::{ClientRequest, Scheme};
 use mesh_http::message::{Request, Response};
 use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service};
 use mesh_net::clock;
@@ -15,12 +16,12 @@ use super::admission::{RequestOrigin, canonical_authority};
 use super::client::GatewayClient;
 use super::client_limits::RequestPermit;
 use super::compression::{self, GzipStream, accepts_gzip};
-use super::headers;
 use super::reply::{LocalReply, ReplyContext};
 use super::response::{
     GatewayBody, apply_error_page, apply_site_headers, hide_internals, text_response,
 };
 use super::sites::{ServedSite, SiteTable};
+use super::{basic_auth, headers};
 use crate::body::{ProxyBody, body_may_take_long};
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::expiry;
@@ -50,6 +51,21 @@ struct AdmittedRequest<'a> {
     origin: RequestOrigin<'a>,
     target: ValidatedTarget,
     permit: RequestPermit,
+}
+
+/// Who has sent a request, by the site's login or `basic_auth`.
+#[derive(Default)]
+struct SiteUser {
+    session: Option<Arc<Session>>,
+    password: Option<Arc<PasswordEntry>>,
+    admission: SiteAdmission,
+}
+
+impl SiteUser {
+    fn name(&self) -> &str {
+        let subject = self.session.as_ref().map(|session| &*session.subject);
+        subject.or(self.password.as_ref().map(|entry| entry.user())).unwrap_or_default()
+    }
 }
 
 impl SiteService {
@@ -114,6 +130,34 @@ impl SiteService {
         Ok(AdmittedRequest { site, origin, target, permit })
     }
 
+    /// Finds the user, and sets the site's `client_headers`.
+    async fn identify(
+        &self, admitted: &AdmittedRequest<'_>, request: &mut Request<RecvBody>,
+    ) -> Result<SiteUser, LocalReply> {
+        let AdmittedRequest { site, origin, target, .. } = admitted;
+        let mut user = SiteUser::default();
+        if site.policy.login.is_some() {
+            (user.session, user.admission) = self.log_in(site, request, target).await?;
+        }
+        let fields = &mut request.fields;
+        if let Some(settings) = &site.keys.basic_auth {
+            let path = path_of(&target.target);
+            user.password =
+                basic_auth::authenticate(site, settings, origin.address, path, fields).await?;
+        }
+        if !site.keys.client_headers.is_empty() {
+            let address = origin.address.to_string();
+            let mut observed = ClientRequest::default();
+            observed.address = &address;
+            observed.is_https = origin.scheme == Scheme::Https;
+            observed.authority = canonical_authority(target);
+            observed.target = &target.target;
+            observed.user = user.name();
+            headers::describe_client(fields, &site.keys, observed);
+        }
+        Ok(user)
+    }
+
     /// Runs the site's login. There may be no session on a public path.
     async fn log_in(
         &self, site: &ServedSite, request: &mut Request<RecvBody>, target: &ValidatedTarget,
@@ -154,7 +198,7 @@ impl SiteService {
     async fn serve(
         &self, admitted: AdmittedRequest<'_>, mut request: Request<RecvBody>, interim: &dyn Interim,
     ) -> Response<GatewayBody> {
-        let AdmittedRequest { site, origin, target, permit } = admitted;
+        let site = admitted.site;
         let worker = &self.outbound.worker;
         if self.close.host_account().is_none() {
             self.client.gateway.seat(worker, &site.policy.name, &self.close);
@@ -163,16 +207,21 @@ impl SiteService {
         {
             turn.await;
         }
-        let (mut session, mut admission) = (None, SiteAdmission::Admitted);
-        if site.policy.login.is_some() {
+        let mut user = Ok(SiteUser::default());
+        if site.policy.login.is_some()
+            || site.keys.basic_auth.is_some()
+            || !site.keys.client_headers.is_empty()
+        {
             // Boxed, so that other sites do not carry this future's state.
-            (session, admission) = match Box::pin(self.log_in(site, &mut request, &target)).await {
-                Ok(passed) => passed,
-                Err(reply) => {
-                    return self.reply(&request, Some(&target), Some(site), reply).map(Into::into);
-                }
-            };
+            user = Box::pin(self.identify(&admitted, &mut request)).await;
         }
+        let AdmittedRequest { origin, target, permit, .. } = admitted;
+        let user = match user {
+            Ok(user) => user,
+            Err(reply) => {
+                return self.reply(&request, Some(&target), Some(site), reply).map(Into::into);
+            }
+        };
         let accepts_gzip = (site.policy.compress)
             .then(|| request.method != Method::HEAD && accepts_gzip(&request.fields));
         let revalidates_gzip =
@@ -188,8 +237,8 @@ impl SiteService {
 
         let mut routing =
             SiteRequest::new((&site.policy, &site.keys), &site.routes, origin.scheme, target);
-        (routing.admission, routing.user) =
-            (admission, session.as_ref().map_or("", |it| &it.subject));
+        routing.admission = user.admission;
+        routing.user = user.name();
         let mut response = self.outbound.serve_site(&mut routing, request, interim).await;
         apply_site_headers(&site.keys, &mut response);
         let mut response = routing.apply_to_response(response);
@@ -199,7 +248,7 @@ impl SiteService {
         if let Some(request_id) = page_id {
             apply_error_page(&site.keys, &request_id, &mut response);
         }
-        if let Some(session) = &session {
+        if let Some(session) = &user.session {
             session.add_cookies(&mut response.fields);
         }
         if site.policy.compress && response.status == StatusCode::NOT_MODIFIED {
@@ -210,11 +259,12 @@ impl SiteService {
         let withdrawn = may_last.then(|| {
             let stream_since =
                 || expiry::is_stream(response.status, &response.fields).then(clock::now);
-            let session = session.map(|session| (session, stream_since()));
+            let session = user.session.map(|session| (session, stream_since()));
             Box::pin(self.client.access_withdrawn(
                 site.policy.name.clone(),
                 origin.address,
                 session,
+                user.password,
             )) as _
         });
         let gzip = accepts_gzip

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hashbrown::HashMap;
+use mesh_auth::PasswordFile;
 use mesh_core::intercept::Net;
 use mesh_core::name::{ServiceName, SiteName};
 use mesh_core::policy::{ProxyOptions, Site, SiteMode, SiteOptions};
@@ -45,6 +46,8 @@ pub(super) struct ServedSite {
     pub(super) certificate: Option<Arc<SiteCertificate>>,
     /// `None` without `client_certificates`, and if those cannot be used.
     pub(super) verifier: Option<Verifier>,
+    /// `None` without `basic_auth`, and if its secret is missing.
+    pub(super) passwords: Option<Arc<PasswordFile>>,
     pub(super) series: SiteSeries,
     buckets: Arc<ClientBuckets>,
 }
@@ -84,6 +87,7 @@ impl SiteTable {
                 keys: keys.clone(),
                 options: Arc::clone(options),
                 verifier,
+                passwords: load_passwords(edge, keys, previous),
                 series: SiteSeries::default(),
                 routes: Arc::clone(&compiled.routes),
                 edge: Arc::clone(edge),
@@ -173,6 +177,24 @@ impl SiteTable {
         loaded.summary.clone_from(&secret.meta.certificate);
         Some(Arc::new(loaded))
     }
+}
+
+/// Keeps an unchanged file, which remembers the passwords that it has verified.
+fn load_passwords(
+    edge: &ServiceEdge, keys: &SiteOptions, previous: Option<&ServedSite>,
+) -> Option<Arc<PasswordFile>> {
+    let id = SecretId::Named(keys.basic_auth.as_ref()?.secret.clone());
+    let secret = edge.secrets.get(&id)?;
+    let is_same = |site: &&ServedSite| {
+        site.keys.basic_auth == keys.basic_auth && site.edge.secrets.get(&id) == Some(secret)
+    };
+    previous.filter(is_same).and_then(|site| site.passwords.clone()).or_else(|| {
+        let file = PasswordFile::parse(&secret.value.0);
+        if let Some(problem) = file.problem() {
+            tracing::error!("basic_auth refuses users of the secret {id}: {problem}");
+        }
+        Some(Arc::new(file))
+    })
 }
 
 fn certificate_id(site: &Site) -> Option<SecretId> {

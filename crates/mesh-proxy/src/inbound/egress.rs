@@ -10,21 +10,26 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Method;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::{EgressOptions, HostPattern, find_exact, is_private};
-use mesh_core::resource::{ExternalHost, ExternalService};
+use mesh_core::policy::egress::{
+    CertificateSource, EgressOptions, HostPattern, find_exact, is_private,
+};
+use mesh_core::resource::{ExternalHost, ExternalService, Protocol};
 use mesh_core::snapshot::{Health, ProxySnapshot};
 use mesh_http::message::Request;
 use mesh_link::{Code, Incoming};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::forward_proxy;
 use crate::body::ProxyBody;
-use crate::connection::peer::Peer;
+use crate::connection::peer::{Peer, PeerTransport};
 use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::header_secrets::HeaderSecrets;
 use crate::state::config_store::ActiveConfig;
-use crate::upstream::external::{AppConnection, GuardedStream, is_local_address};
+use crate::upstream::external::{
+    AppConnection, ClientCertificate, GuardedStream, is_local_address,
+};
 use crate::worker::Worker;
 use crate::worker::task_pool::StreamJob;
 
@@ -36,7 +41,20 @@ const POLICY_WAIT: Duration = Duration::from_secs(1);
 /// A host and the addresses at which policy lets it be reached.
 pub(super) struct ResolvedHost {
     pub(super) host: HostPattern,
+    /// With a forward proxy, these are the proxy's.
     addresses: Vec<SocketAddr>,
+}
+
+/// How one caller's connection to an external host is made.
+#[derive(Default)]
+pub(super) struct DialSettings<'a> {
+    pub(super) certificate: Option<ClientCertificate<'a>>,
+    /// Whether the caller has chosen the host.
+    pub(super) is_by_name: bool,
+    /// Whether the caller's agent has said that it sends plain HTTP.
+    pub(super) is_http: bool,
+    proxy: Option<&'a HostPattern>,
+    proxy_authorization: Option<String>,
 }
 
 /// Returns whether `instance`, the target of a request to the external `service`, is no address.
@@ -133,8 +151,9 @@ impl Worker {
             }
         };
         let mut error = denied("hosts".to_owned());
+        let proxy = egress.and_then(|egress| egress.proxy.as_ref());
         for host in hosts {
-            let all = match names.addresses(&host).await {
+            let all = match names.addresses(proxy.map_or(&host, |proxy| &proxy.host)).await {
                 Ok(all) => all,
                 Err(cause) => {
                     error = super::external::unreachable(service, &cause);
@@ -143,6 +162,14 @@ impl Worker {
             };
             let exact = find_exact(&external.hosts, &host);
             let is_permitted = |address: &SocketAddr| permits(egress, (&host, exact), *address);
+            if proxy.is_some() {
+                // The proxy resolves names, which this host may not be able to.
+                if host.to_string().parse().is_ok_and(|address| !is_permitted(&address)) {
+                    error = denied(format!("allow_networks ({} is local or private)", host.name()));
+                    continue;
+                }
+                return Ok(ResolvedHost { host, addresses: all });
+            }
             let (mut addresses, refused): (Vec<_>, Vec<_>) =
                 all.into_iter().partition(is_permitted);
             if let Some(dialed) = dialed.filter(|dialed| addresses.contains(dialed)) {
@@ -161,25 +188,69 @@ impl Worker {
         Err(error)
     }
 
+    /// Looks up the credentials with which `peer` connects to the external `service`.
+    pub(super) fn dial_settings<'a>(
+        &self, config: &'a ActiveConfig, service: &'a ServiceName,
+        egress: Option<&'a EgressOptions>, peer: &'a Peer,
+    ) -> Result<DialSettings<'a>, RequestError> {
+        let Some(egress) = egress else { return Ok(DialSettings::default()) };
+        let caller = peer.id().as_service().filter(|_| peer.transport == PeerTransport::Host);
+        let caller = caller.map(|(_, name)| name);
+        let owner = egress.via.as_ref().or(caller);
+        let secrets = HeaderSecrets {
+            caller: owner.map_or(peer.name.as_str(), ServiceName::as_str),
+            edge: owner.and_then(|owner| config.edges.of(owner)).map(|edge| &**edge),
+            recipient: Some(service),
+        };
+        let certificate = egress.certificate.as_ref().map(|source| match source {
+            CertificateSource::Secret(name) => secrets.get_file(name).map(ClientCertificate::Pem),
+            _ => (caller.and_then(|caller| self.shared.identities.service(caller)))
+                .map(ClientCertificate::Caller)
+                .ok_or_else(|| RequestError::NoIdentity(peer.name.clone())),
+        });
+        let proxy = egress.proxy.as_ref();
+        let password =
+            proxy.and_then(|proxy| proxy.secret.as_ref()).map(|name| secrets.get_file(name));
+        Ok(DialSettings {
+            certificate: certificate.transpose()?,
+            proxy: proxy.map(|proxy| &proxy.host),
+            proxy_authorization: password.transpose()?.map(forward_proxy::authorization),
+            ..DialSettings::default()
+        })
+    }
+
     /// Connects to `to` for the protocol of `external`.
     pub(super) async fn connect_egress(
-        &self, external: &ExternalService, to: &ResolvedHost, is_by_name: bool,
+        &self, external: &ExternalService, to: &ResolvedHost, settings: &DialSettings<'_>,
     ) -> io::Result<AppConnection> {
         let protocol = external.access.protocol.unwrap_or_default();
         let connecting = async {
-            let stream = connect_first(&to.addresses).await?;
+            let mut stream = connect_first(&to.addresses).await?;
             stream.set_nodelay(true)?;
             crate::upstream::pool::configure_client_socket(&stream)?;
+            if settings.proxy.is_some() {
+                let authorization = &settings.proxy_authorization;
+                let is_http = protocol == Protocol::Http
+                    || protocol == Protocol::Tcp && (settings.is_http || to.host.port() == 80);
+                if is_http && external.tls.is_none() {
+                    return self.relay_requests(stream, &to.host, authorization.clone());
+                }
+                forward_proxy::open_tunnel(&mut stream, &to.host, authorization.as_deref()).await?;
+            }
             if let Some((tls, host)) =
                 external.tls.as_ref().zip(find_exact(&external.hosts, &to.host))
             {
                 let roots = &self.shared.external_roots;
-                return roots.handshake(tls, host, protocol, stream).await.map(AppConnection::Tls);
+                return roots
+                    .handshake(tls, host, protocol, settings.certificate.as_ref(), stream)
+                    .await
+                    .map(AppConnection::Tls);
             }
             if protocol.is_http() {
                 return Ok(AppConnection::Plain(stream));
             }
-            let others = external.hosts.iter().filter(|_| !is_by_name).map(HostPattern::from);
+            let others =
+                external.hosts.iter().filter(|_| !settings.is_by_name).map(HostPattern::from);
             let guarded = GuardedStream::new(stream, to.host.clone(), others.collect());
             Ok(AppConnection::Guarded(Box::new(guarded)))
         };
@@ -188,7 +259,10 @@ impl Worker {
         let connected = timeout(Duration::from_millis(external.connect_timeout_ms), connecting);
         let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         self.shared.resolver.names.set_failing(&to.host, connected.is_err());
-        connected.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", to.host)))
+        connected.map_err(|error| {
+            let way = settings.proxy.map(|proxy| format!(" through {proxy}")).unwrap_or_default();
+            io::Error::new(error.kind(), format!("{}{way}: {error}", to.host))
+        })
     }
 
     /// Sets the `headers` of `service` in `request`, with the secrets of its gateway.
@@ -234,8 +308,9 @@ fn permits(
             !(exact.is_remote_only() && is_local())
         }
         Some(_) | None => {
+            let is_declared = egress.is_some_and(|egress| egress.has_private_network_for(address));
             egress.is_some_and(|egress| egress.lists(address.ip()))
-                || !(is_private(address.ip()) || is_local())
+                || (is_declared || !is_private(address.ip())) && !is_local()
         }
     }
 }

@@ -16,13 +16,14 @@ use mesh_http::message::{Fields, Request, name};
 use tokio::time::timeout;
 
 use super::AppSendParams;
-use super::egress::lacks_address;
+use super::egress::{DialSettings, lacks_address};
 use crate::body::ProxyBody;
 use crate::connection::peer::Peer;
 use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::http::headers::CALLER;
 use crate::state::config_store::ActiveConfig;
+use crate::tcp::hints::DialHints;
 use crate::upstream::external::{AppConnection, CacheLookup, is_local_address};
 use crate::worker::Worker;
 
@@ -74,7 +75,9 @@ impl Worker {
             let (address, host) = self.external_address(service, instance)?;
             (address, host, None)
         };
-        let clients = self.external_clients.clients(service, external, &self.runtime);
+        let config = self.shared.config.load_active();
+        let settings = &self.dial_settings(&config, service, egress, params.context.peer)?;
+        let clients = self.external_clients.clients(service, external, egress, &self.runtime);
         // The external host must not learn who the caller or the user is, and expects its own name
         // as Host.
         request.fields.remove(CALLER);
@@ -88,8 +91,8 @@ impl Worker {
         let (host, resolved) = (&host, resolved.as_ref());
         let connect = move || async move {
             let connected = match resolved {
-                Some(resolved) => self.connect_egress(external, resolved, false).await,
-                None => self.connect_external(external, host, address).await,
+                Some(resolved) => self.connect_egress(external, resolved, settings).await,
+                None => self.connect_external(external, host, address, settings).await,
             };
             connected.map_err(|source| SendError::Connect { address, source })
         };
@@ -119,19 +122,21 @@ impl Worker {
     /// Connects to an address of an external service for an authorized caller.
     pub(crate) async fn dial_external(
         &self, config: &ActiveConfig, service: &ServiceName,
-        (external, instance, dialed): (&ExternalService, &str, Option<SocketAddr>), peer: &Peer,
+        (external, instance, hints): (&ExternalService, &str, DialHints), peer: &Peer,
     ) -> Result<AppConnection, RequestError> {
+        let egress = config.options.of(service).egress.as_deref();
+        let mut settings = self.dial_settings(config, service, egress, peer)?;
         if lacks_address(&config.snapshot, service, instance) {
-            let egress = config.options.of(service).egress.as_deref();
             let to = self
-                .resolve_egress_host((service, external), egress, (instance, dialed), peer)
+                .resolve_egress_host((service, external), egress, (instance, hints.address), peer)
                 .await?;
-            let is_by_name = EgressTarget::decode(instance).host.is_some();
-            let connected = self.connect_egress(external, &to, is_by_name).await;
+            settings.is_http = hints.is_http;
+            settings.is_by_name = EgressTarget::decode(instance).host.is_some();
+            let connected = self.connect_egress(external, &to, &settings).await;
             return connected.map_err(|error| unreachable(service, &error));
         }
         let (address, host) = self.external_address(service, instance)?;
-        let connected = self.connect_external(external, &host, address).await;
+        let connected = self.connect_external(external, &host, address, &settings).await;
         connected.map_err(|error| unreachable(service, &error))
     }
 
@@ -149,6 +154,7 @@ impl Worker {
 
     async fn connect_external(
         &self, external: &ExternalService, host: &ExternalHost, address: SocketAddr,
+        settings: &DialSettings<'_>,
     ) -> io::Result<AppConnection> {
         let protocol = external.access.protocol.unwrap_or_default();
         let connecting = async {
@@ -170,7 +176,7 @@ impl Worker {
                 Some(tls) => self
                     .shared
                     .external_roots
-                    .handshake(tls, host, protocol, stream)
+                    .handshake(tls, host, protocol, settings.certificate.as_ref(), stream)
                     .await
                     .map(AppConnection::Tls),
             }

@@ -148,7 +148,7 @@ impl Worker {
                     Box::pin(self.dial_external(
                         &config,
                         service,
-                        (external, address_name, hints.address),
+                        (external, address_name, hints),
                         peer,
                     ))
                     .await

@@ -382,8 +382,7 @@ impl TransparentShared {
         // Without servers, only the very first connections wait.
         let deadline = *self.index_deadline.get_or_init(|| Instant::now() + wait);
         let index = worker.host_index(deadline).await?;
-        let port = destination.port();
-        (index.inspects_port(port, false) || index.names_at_port(port).next().is_some()).then(
+        (index.has_names_at(destination.port()) || index.in_network(destination).is_some()).then(
             || HostMatcher {
                 worker: Arc::clone(worker),
                 index,

@@ -72,7 +72,7 @@ pub(super) struct TcpRouteDecision {
     routed_subset: Option<SubsetName>,
     /// The instance whose address the client dialed.
     instance: Option<Arc<InstanceTarget>>,
-    hints: DialHints,
+    pub(super) hints: DialHints,
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
     connect_timeout: Duration,

@@ -13,7 +13,7 @@ use mesh_core::recording::DecisionStage;
 use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
 use mesh_core::route::{RouteRequest, RouteSelection, find};
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_http::http1::offered_protocols;
+use mesh_http::http1::{OTHER_SCHEME, offered_protocols};
 use mesh_http::message::{Body, Fields, Request, Response, name};
 use mesh_http::{Interim, RecvBody, Reject, declared_length};
 use mesh_link::{RequestHead, Target};
@@ -24,6 +24,7 @@ use mesh_traffic::low_discrepancy::Draw;
 use tokio::time::Instant;
 
 use super::attempt_log::AttemptLog;
+use super::http_proxy::{self, ProxiedHost};
 use super::instance::InstanceTarget;
 use super::recorder::OutboundRecorder;
 use super::request_info::RequestInfo;
@@ -370,11 +371,12 @@ async fn exchange(
     info.method = Some(request.method.clone());
     if request.method == Method::CONNECT && site.is_none() {
         // Boxed, so that other requests do not carry this future's state.
-        let recorded = (&mut info.service, &mut info.flags);
-        return Box::pin(tunnel::open(worker, source, target_mode, &request, recorded)).await;
+        return Box::pin(tunnel::open(worker, source, target_mode, &request, info)).await;
     }
 
     // Parse.
+    let has_url = request.target.authority.is_some() && request.version < http::Version::HTTP_2;
+    let has_other_scheme = has_url && request.fields.contains(OTHER_SCHEME);
     let (normalized, bound, mut body) =
         parse(local, source, site.as_deref_mut(), (request, interim), &mut info.normalized)?;
 
@@ -392,7 +394,25 @@ async fn exchange(
     if let Some(bytes) = site.and_then(SiteRequest::max_body_bytes) {
         limit_body((&normalized.head.fields, &mut body), bytes, &mut info.body_limit)?;
     }
-    let service = requested_service(local, site, normalized)?;
+    let service = match requested_service(local, site, normalized) {
+        Err(RequestError::NoService(..)) if has_other_scheme => {
+            let reason =
+                "the agent forwards only http:// URLs: make the client use CONNECT for HTTPS";
+            return Err(RequestError::NoHost(reason.to_owned()));
+        }
+        Err(RequestError::NoService(..)) if has_url => {
+            // Boxed, so that other requests do not carry the state of these futures.
+            match Box::pin(http_proxy::find(worker, source, normalized.authority())).await? {
+                ProxiedHost::Http(service) => service,
+                ProxiedHost::Tcp(service, host) => {
+                    return Box::pin(local.send_in_stream(service, host, body, interim, info))
+                        .await;
+                }
+            }
+        }
+        found => found?,
+    };
+    spell_upgrade(worker, &service, normalized);
     let is_grpc = grpc::is_grpc_content_type(&normalized.head.fields);
     let routed = (&service, &*normalized, is_grpc);
     let mut decision = select_route(local, source, site, routed, bound, &mut info.service).await?;
@@ -496,24 +516,26 @@ fn fixed_service(target_mode: &TargetMode) -> Option<&ServiceName> {
     }
 }
 
-/// Returns the service that a request is for, and spells its upgrade protocols as that service's
-/// routes expect them.
+/// Returns the service that a request is for.
 fn requested_service(
-    local: &LocalConnection, site: Option<&SiteRequest<'_>>, normalized: &mut NormalizedRequest,
+    local: &LocalConnection, site: Option<&SiteRequest<'_>>, normalized: &NormalizedRequest,
 ) -> Result<ServiceName, RequestError> {
     let LocalConnection { worker, target_mode, .. } = local;
-    let service = match (site, fixed_service(target_mode)) {
-        (Some(site), _) => site.destination()?,
-        (None, Some(service)) => service.clone(),
-        (None, None) => service_for_host(worker, &host_of(normalized.authority()))?,
-    };
+    match (site, fixed_service(target_mode)) {
+        (Some(site), _) => site.destination(),
+        (None, Some(service)) => Ok(service.clone()),
+        (None, None) => service_for_host(worker, &host_of(normalized.authority())),
+    }
+}
+
+/// Spells the upgrade protocols of a request as the routes of `service` expect them.
+fn spell_upgrade(worker: &Worker, service: &ServiceName, normalized: &mut NormalizedRequest) {
     let RequestHead { upgrade, fields, .. } = &mut normalized.head;
     if !upgrade.is_empty() {
         worker.shared.config.read_options(|options| {
-            normalize_upgrade_for_policy(fields, upgrade, options.of(&service))
+            normalize_upgrade_for_policy(fields, upgrade, options.of(service))
         });
     }
-    Ok(service)
 }
 
 /// Selects the route and the backend of a request to `service`.

@@ -33,7 +33,17 @@ pub(super) fn record(
         }),
         denied: false,
     };
-    let matchers = || config.read_options(|all| Matchers::for_routes(routes, all.of(service)));
+    let matchers = || {
+        config.read_options(|all| {
+            let options = all.of(service);
+            match stage {
+                DecisionStage::Site(name) => {
+                    Matchers::for_site(routes, &options.site(name).routes, options)
+                }
+                _ => Matchers::for_routes(routes, options),
+            }
+        })
+    };
     if let Some((entry, request)) = worker.recorder.kinds().count(&sample, &matchers).zip(request) {
         let headers = request.headers(|| {
             matches!(stage, DecisionStage::Site(_))

@@ -10,7 +10,7 @@ use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{path_of, visible_path};
 use mesh_core::name::ServiceName;
 use mesh_core::path::{self, Escapes};
-use mesh_core::policy::{Mirror, OptionsByRoute, RouteOptions, Scheme};
+use mesh_core::policy::{Mirror, OptionsByRoute, PathMatch, RouteOptions, Scheme};
 use mesh_core::resource::{
     Bandwidth, CompiledRoute, Cors, DirectResponse, FieldChanges, Respond, Rewrite, RouteActions,
     ServiceRoutes, preflight,
@@ -22,6 +22,7 @@ use mesh_traffic::low_discrepancy::Draw;
 use super::exchange::{NormalizedRequest, RouteDecision};
 use super::fault::inject_fault;
 use super::mirror::MirrorHold;
+use super::reverse_rewrite::ReverseRewrite;
 use super::{CallerIdentity, mirror};
 use crate::body::ProxyBody;
 use crate::error::RequestError;
@@ -44,6 +45,8 @@ pub(super) struct MatchedRouteActions {
     pub(super) is_preflight: bool,
     /// The request's `Origin` header, if the route has a CORS policy.
     origin: Option<Vec<u8>>,
+    /// The host that the client asked for, if the rewrite is undone in the response.
+    authority: Option<String>,
     /// The injected bandwidth limit, for both directions.
     bandwidth: Option<Bandwidth>,
     /// The mirrored requests that are waiting for this one to finish.
@@ -88,6 +91,7 @@ impl MatchedRouteActions {
             keys: RouteOptions::default(),
             is_preflight: false,
             origin: None,
+            authority: None,
             bandwidth: None,
             mirror_holds: Vec::new(),
         })
@@ -150,6 +154,11 @@ impl MatchedRouteActions {
                 if self.is_of_site { response } else { self.apply_to_response(response) };
             return Ok(ActionOutcome::Respond(response));
         }
+        let authority = self.keys.rewrites_responses.then(|| request.authority().to_owned());
+        if let Some(response) = authority.as_ref().and_then(|_| add_final_slash(route, request)) {
+            flags.add(RequestFlags::ANSWERED);
+            return Ok(ActionOutcome::Respond(response));
+        }
         if let Some(rewrite) = rewrite {
             flags.add(RequestFlags::REWRITTEN);
             apply_rewrite(rewrite, (route, &self.keys), request)?;
@@ -189,6 +198,7 @@ impl MatchedRouteActions {
             holds.extend(copied.1);
         }
         self.mirror_holds = holds;
+        self.authority = authority;
         Ok(ActionOutcome::Forward(body))
     }
 
@@ -266,6 +276,13 @@ impl MatchedRouteActions {
             response = response.map(|body| body.with_bandwidth_limit(bandwidth));
         }
         if let Some(route) = self.route() {
+            if let Some((authority, rewrite)) =
+                self.authority.as_ref().zip(route.steering.rewrite.as_ref())
+            {
+                let knows_prefix = self.keys.forwarded_prefix.is_some();
+                ReverseRewrite::new(rewrite, &route.matches.path, authority, knows_prefix)
+                    .apply(&mut response.fields);
+            }
             if let Err(error) =
                 apply_header_changes(&mut response.fields, &route.steering.headers.response)
             {
@@ -297,24 +314,40 @@ fn route_action_error(reason: &dyn std::fmt::Display) -> RequestError {
     RequestError::BadRequest(format!("the route's changes make the request invalid: {reason}"))
 }
 
+/// Redirects `/app` to `/app/` if the application would take it for a directory, because its
+/// relative links would leave the prefix.
+fn add_final_slash(
+    route: &CompiledRoute, request: &NormalizedRequest,
+) -> Option<Response<ProxyBody>> {
+    let PathMatch::Prefix(prefix) = &route.matches.path else { return None };
+    let is_directory = route.steering.rewrite.as_ref()?.path_prefix.as_ref()?.ends_with('/');
+    let is_page = request.head.method.is_safe() && request.head.upgrade.is_empty();
+    (is_directory && is_page && request.path() == prefix.trim_end_matches('/')).then(|| {
+        let mut response = Response::new(StatusCode::TEMPORARY_REDIRECT, ProxyBody::empty());
+        let location = format!("{}/{}", request.path(), request.query_suffix());
+        response.fields.set("location", &Target::encode_latin1(&location));
+        response
+    })
+}
+
 fn apply_rewrite(
     rewrite: &Rewrite, (route, keys): (&CompiledRoute, &RouteOptions),
     request: &mut NormalizedRequest,
 ) -> Result<(), RequestError> {
-    let path = rewrite
-        .path(&route.matches.path, request.path())
+    let query = keys.query_suffix(&route.matches.path, request.path(), request.query_suffix());
+    let path = keys
+        .rewritten_path(rewrite, &route.matches.path, request.path())
         .map_err(|error| route_action_error(&error))?;
-    if let Some(path) =
-        path.or_else(|| keys.rewrite_path.clone()).filter(|_| request.target() != "*")
-    {
+    let unchanged = || keys.rewrite_query.as_ref().map(|_| path_of(request.target()).to_owned());
+    if let Some(path) = path.or_else(unchanged).filter(|_| request.target() != "*") {
         if !request.head.fields.contains(ORIGINAL_TARGET) {
             let original = request.canonical.target(request.target());
             request.head.fields.set(ORIGINAL_TARGET, &Target::encode_latin1(&original));
         }
         // The unchanged part of the path keeps its spelling, if that does not change the result.
         let spliced = rewrite.splice(&route.matches.path, path_of(request.target()));
-        let target = spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path)
-            + request.query_suffix();
+        let target =
+            spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path) + &query;
         request.canonical.set_target(&target);
         request.head.path = Some(target);
     }
@@ -355,9 +388,14 @@ fn local_response(
             path::canonical_with(path_of(request.target()), &Escapes::ALL)
                 .map_err(|error| route_action_error(&error))?;
             let sent = (request.authority(), request.path());
+            let redirect = &keys
+                .expand_redirect(redirect, &route.matches.path, request.path())
+                .map_err(|error| route_action_error(&error))?;
+            let query =
+                keys.query_suffix(&route.matches.path, request.path(), request.query_suffix());
             let redirect = keys.resolve_redirect(redirect, &route.matches.path, sent, site_scheme);
             let location =
-                redirect.location(request.authority(), &request.canonical.target(request.target()));
+                redirect.location(request.authority(), &format!("{}{query}", request.path()));
             response
                 .fields
                 .append(b"location", &Target::encode_latin1(&location))

@@ -13,7 +13,7 @@ use mesh_core::name::{ServiceName, SubsetName};
 use mesh_core::policy::{Scheme, Site, SiteOptions};
 use mesh_core::recording::DecisionStage;
 use mesh_core::resource::{CompiledRoute, ServiceRoutes};
-use mesh_core::route::{RouteRequest, RouteSelection, find};
+use mesh_core::route::{RouteRequest, RouteSelection, find_in_site};
 use mesh_http::message::{Request, Response, name};
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::low_discrepancy::Draw;
@@ -29,9 +29,10 @@ use crate::upstream::binding::BoundConnection;
 use crate::worker::Worker;
 
 /// What the site's login has decided about a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SiteAdmission {
     /// It has a session, or needs none.
+    #[default]
     Admitted,
     /// The callee's agent must find a user in its token or API key.
     NeedsUser,
@@ -123,10 +124,13 @@ impl<'a> SiteRequest<'a> {
     ) -> Result<ActionOutcome, RequestError> {
         let routes = self.routes;
         // The forwarding headers are the gateway's own.
-        let selection = find(routes, Some(&request.request(source, &request.headers(|| true))));
+        let keys = &self.options.routes;
+        let selection =
+            find_in_site(routes, keys, Some(&request.request(source, &request.headers(|| true))));
         worker.shared.config.read_active(|config| {
             let mut inspector =
-                Inspector::new(None, Some(routes), config.options.of(&routes.service));
+                Inspector::new(None, Some(routes), config.options.of(&routes.service))
+                    .for_site(keys);
             let first = selection.backend(0).map(|backend| &backend.service).or(self.service);
             if let Some(to) = first.and_then(|service| config.snapshot.routes.get(service)) {
                 inspector = inspector.for_destination(to, config.options.of(&to.service));
@@ -199,8 +203,8 @@ impl<'a> SiteRequest<'a> {
 impl LocalConnection {
     /// Gives the gateway's own `response` the headers of the route that `request` matches in `routes`.
     pub(crate) fn apply_site_route<B>(
-        &self, routes: &Arc<ServiceRoutes>, (request, target): (&Request<B>, &ValidatedTarget),
-        response: Response<ProxyBody>,
+        &self, routes: &Arc<ServiceRoutes>, keys: &SiteOptions,
+        (request, target): (&Request<B>, &ValidatedTarget), response: Response<ProxyBody>,
     ) -> Response<ProxyBody> {
         let Ok(source) = &self.source else { return response };
         let host =
@@ -211,7 +215,7 @@ impl LocalConnection {
         let (http, query) = (HttpRequest { method, path, headers }, target.target.split_once('?'));
         let routed =
             RouteRequest { caller: &source.id, http, query: query.map(|(_, query)| query) };
-        let selection = find(routes, Some(&routed));
+        let selection = find_in_site(routes, &keys.routes, Some(&routed));
         match MatchedRouteActions::for_route((routes, &Default::default()), &selection, source) {
             Some(mut actions) => {
                 actions.read_origin(&request.fields);

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use http::StatusCode;
-use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::HostPattern;
 use mesh_http::RecvBody;
 use mesh_http::message::{Request, Response};
@@ -15,22 +14,20 @@ use mesh_http::message::{Request, Response};
 use super::connect::{self, EstablishedStream};
 use super::exchange::service_for_host;
 use super::fault::inject_connection_fault;
-use super::{CallerIdentity, TargetMode};
+use super::request_info::RequestInfo;
+use super::{CallerIdentity, Destination, TargetMode};
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::normalize;
 use crate::http::normalize::protocol_mismatch;
 use crate::tcp::StreamTimeouts;
 use crate::tcp::tunnel::UpgradedStream;
-use crate::telemetry::flags::RequestFlags;
 use crate::worker::Worker;
 
-/// Connects to the service that `request` names, and stores that service in `recorded_service` once it is
-/// known.
+/// Connects to the service that `request` names, and stores that service in `info` once it is known.
 pub(super) async fn open(
     worker: &Arc<Worker>, source: &CallerIdentity, target_mode: &TargetMode,
-    request: &Request<RecvBody>,
-    (recorded_service, flags): (&mut Option<ServiceName>, &mut RequestFlags),
+    request: &Request<RecvBody>, info: &mut RequestInfo,
 ) -> Result<Response<ProxyBody>, RequestError> {
     let (name, port) = normalize::connect_target_host(request)?;
     let (service, host) = match target_mode {
@@ -46,6 +43,18 @@ pub(super) async fn open(
             return Err(RequestError::BadRequest(reason.to_owned()));
         }
     };
+    let destination = Destination { host, ..service.into() };
+    let body = dial(worker, source, destination, false, info).await?;
+    Ok(Response::new(StatusCode::OK, body))
+}
+
+/// Opens a stream, and returns the body that a connection switches to. `is_http` says that it will
+/// carry plain HTTP/1.1.
+pub(super) async fn dial(
+    worker: &Arc<Worker>, source: &CallerIdentity, mut destination: Destination, is_http: bool,
+    RequestInfo { service: recorded_service, flags, .. }: &mut RequestInfo,
+) -> Result<ProxyBody, RequestError> {
+    let service = destination.service.clone();
     let (snapshot, routes) = worker.wait_for_routes(&service).await?;
     *recorded_service = Some(service.clone());
     let declared = routes.protocol.unwrap_or_default();
@@ -55,7 +64,8 @@ pub(super) async fn open(
     let bandwidth = inject_connection_fault(worker, source, &routes, flags).await?;
     super::recording::record_connection(worker, source, &routes);
     let decision = connect::route_tcp(worker, &service, (snapshot, routes)).await?;
-    let decision = decision.with_dialed(&mut super::Destination { host, ..service.into() });
+    let mut decision = decision.with_dialed(&mut destination);
+    decision.hints.is_http = is_http;
     let connected = connect::connect(worker, source, &decision).await?;
     let EstablishedStream { stream, in_flight, permit, fallback_service, .. } = connected;
     flags.add(connected.flags);
@@ -66,5 +76,5 @@ pub(super) async fn open(
     let turns = Some(connected.turns);
     let body =
         ProxyBody::switched(UpgradedStream { stream, service, timeouts, bandwidth, permit, turns });
-    Ok(Response::new(StatusCode::OK, body.with_in_flight(in_flight)))
+    Ok(body.with_in_flight(in_flight))
 }

@@ -7,6 +7,7 @@ use mesh_http::message::Fields;
 
 const MEMBER: &str = crate::http::headers::MEMBER;
 const PRIVILEGED: &str = "x-mesh-privileged";
+const HTTP: &str = "x-mesh-http";
 const ADDRESS: &str = "x-mesh-address";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,6 +16,8 @@ pub(crate) struct DialHints {
     pub(crate) is_for_member: bool,
     /// Whether its source port is below 1024.
     pub(crate) is_privileged: bool,
+    /// Whether the stream carries plain HTTP/1.1, for a client with `HTTP_PROXY`.
+    pub(crate) is_http: bool,
     /// The address of an external service that it has dialed. It only chooses among the allowed ones.
     pub(crate) address: Option<SocketAddr>,
 }
@@ -23,12 +26,14 @@ impl DialHints {
     pub(crate) fn of(fields: &Fields) -> Self {
         let address = fields.get(ADDRESS).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
         let (is_for_member, is_privileged) = (fields.contains(MEMBER), fields.contains(PRIVILEGED));
-        Self { is_for_member, is_privileged, address }
+        Self { is_for_member, is_privileged, is_http: fields.contains(HTTP), address }
     }
 
     pub(crate) fn fields(self) -> Fields {
         let mut fields = Fields::new();
-        for (name, is_set) in [(MEMBER, self.is_for_member), (PRIVILEGED, self.is_privileged)] {
+        for (name, is_set) in
+            [(MEMBER, self.is_for_member), (PRIVILEGED, self.is_privileged), (HTTP, self.is_http)]
+        {
             if is_set {
                 fields.set(name, b"1");
             }

@@ -4,6 +4,7 @@
 
 mod local_address;
 mod name_cache;
+mod pipe;
 mod resolver;
 mod server_name;
 mod tls;
@@ -16,13 +17,14 @@ use std::task::{Context, Poll};
 use hashbrown::HashMap;
 pub(crate) use local_address::is_local_address;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::HostPattern;
+use mesh_core::policy::egress::{EgressOptions, HostPattern};
 use mesh_core::resource::{ExternalHost, ExternalService, ExternalTls};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{PoolKey, Transport, http1, http2};
+pub(crate) use pipe::Pipe;
 pub(crate) use resolver::{CacheLookup, ExternalResolver};
 pub(crate) use server_name::{GuardedStream, begins_hello};
-pub(crate) use tls::ExternalTrust;
+pub(crate) use tls::{ClientCertificate, ExternalTrust};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -34,6 +36,8 @@ pub(crate) enum AppConnection {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
     Guarded(Box<GuardedStream>),
+    /// Plain HTTP for this host, which another task passes on.
+    Piped(Box<Pipe>, Box<HostPattern>),
 }
 
 impl AppConnection {
@@ -41,6 +45,7 @@ impl AppConnection {
     pub(crate) fn host(&self) -> Option<&HostPattern> {
         match self {
             Self::Guarded(guarded) => Some(&guarded.host),
+            Self::Piped(_, host) => Some(host),
             Self::Plain(_) | Self::Tls(_) => None,
         }
     }
@@ -55,17 +60,21 @@ pub(crate) struct ExternalPools {
     /// The settings that the pools were created with. They are not reused once the settings change.
     hosts: Vec<ExternalHost>,
     tls: Option<ExternalTls>,
+    egress: Option<EgressOptions>,
     pub(crate) http1: Arc<http1::Client<AppConnection>>,
     pub(crate) http2: http2::Client,
 }
 
 impl ExternalClients {
     pub(crate) fn clients(
-        &self, service: &ServiceName, external: &ExternalService, runtime: &Handle,
+        &self, service: &ServiceName, external: &ExternalService, egress: Option<&EgressOptions>,
+        runtime: &Handle,
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |existing: &&Arc<ExternalPools>| {
-            is_same_definition(&existing.hosts, &external.hosts) && existing.tls == external.tls
+            is_same_definition(&existing.hosts, &external.hosts)
+                && existing.tls == external.tls
+                && existing.egress.as_ref() == egress
         };
         if let Some(existing) = all.get(service).filter(same) {
             return Arc::clone(existing);
@@ -75,6 +84,7 @@ impl ExternalClients {
         let clients = Arc::new(ExternalPools {
             hosts: external.hosts.clone(),
             tls: external.tls.clone(),
+            egress: egress.cloned(),
             http1: Arc::default(),
             http2: if external.tls.is_some() { http2.over_tls() } else { http2 },
         });
@@ -115,13 +125,14 @@ impl Transport for AppConnection {
             Self::Plain(stream) => stream.abort(),
             Self::Tls(stream) => stream.get_ref().0.abort(),
             Self::Guarded(guarded) => guarded.stream.abort(),
+            Self::Piped(pipe, _) => pipe.abort(),
         }
     }
 
     fn plain_socket(&self) -> Option<&TcpStream> {
         match self {
             Self::Plain(stream) => Some(stream),
-            Self::Tls(_) => None,
+            Self::Tls(_) | Self::Piped(..) => None,
             Self::Guarded(guarded) => Some(&guarded.stream),
         }
     }
@@ -137,6 +148,7 @@ impl Transport for AppConnection {
             Self::Plain(stream) => stream.probe_silence(),
             Self::Tls(stream) => stream.get_ref().0.probe_silence(),
             Self::Guarded(guarded) => guarded.stream.probe_silence(),
+            Self::Piped(..) => false,
         }
     }
 
@@ -145,6 +157,7 @@ impl Transport for AppConnection {
             Self::Plain(stream) => stream.cancel_abort(),
             Self::Tls(stream) => stream.get_ref().0.cancel_abort(),
             Self::Guarded(guarded) => guarded.stream.cancel_abort(),
+            Self::Piped(pipe, _) => pipe.cancel_abort(),
         }
     }
 }
@@ -156,6 +169,7 @@ impl AsyncRead for AppConnection {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Piped(stream, _) => Pin::new(stream).poll_read(cx, buf),
             Self::Guarded(guarded) => Pin::new(&mut guarded.stream).poll_read(cx, buf),
         }
     }
@@ -168,6 +182,7 @@ impl AsyncWrite for AppConnection {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Piped(stream, _) => Pin::new(stream).poll_write(cx, buf),
             Self::Guarded(guarded) => guarded.poll_write(cx, buf),
         }
     }
@@ -178,6 +193,7 @@ impl AsyncWrite for AppConnection {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
+            Self::Piped(stream, _) => Pin::new(stream).poll_write_vectored(cx, slices),
             Self::Guarded(guarded) => guarded
                 .poll_write(cx, slices.iter().find(|one| !one.is_empty()).map_or(&[], |one| one)),
         }
@@ -187,7 +203,7 @@ impl AsyncWrite for AppConnection {
         match self {
             Self::Plain(stream) => stream.is_write_vectored(),
             Self::Tls(stream) => stream.is_write_vectored(),
-            Self::Guarded(_) => false,
+            Self::Guarded(_) | Self::Piped(..) => false,
         }
     }
 
@@ -195,6 +211,7 @@ impl AsyncWrite for AppConnection {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
             Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Piped(stream, _) => Pin::new(stream).poll_flush(cx),
             Self::Guarded(guarded) => Pin::new(&mut guarded.stream).poll_flush(cx),
         }
     }
@@ -203,6 +220,7 @@ impl AsyncWrite for AppConnection {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Piped(stream, _) => Pin::new(stream).poll_shutdown(cx),
             Self::Guarded(guarded) => Pin::new(&mut guarded.stream).poll_shutdown(cx),
         }
     }

@@ -7,6 +7,7 @@
 
 use mesh_core::feature::Feature;
 use mesh_core::name::ServiceName;
+use mesh_core::policy::egress::CertificateSource;
 use mesh_core::policy::{External, ExternalHost, PolicyFile, PolicyObject, ServiceOptions};
 use mesh_core::state::MeshState;
 use mesh_core::trust::Principal;
@@ -36,7 +37,7 @@ pub(super) fn check(
     }
     for object in files.iter().flat_map(|file| &file.objects) {
         if let PolicyObject::Options(table) = object {
-            check_egress(state, table)?;
+            check_egress(state, files, table)?;
         }
         let PolicyObject::External(external) = object else { continue };
         let stored = stored_external(state, &external.service);
@@ -67,13 +68,38 @@ pub(super) fn check(
 
 /// Rejects an operator's new wildcards and `allow_networks`. The networks that an admin has listed
 /// apply only to the gateway that they were listed for.
-fn check_egress(state: &MeshState, table: &ServiceOptions) -> Result<(), Failure> {
+///
+/// A forward proxy reaches hosts whose addresses the gateway cannot check, and `certificate = "caller"`
+/// lends the callers' identities. An admin therefore chooses the hosts of both.
+fn check_egress(
+    state: &MeshState, files: &[PolicyFile], table: &ServiceOptions,
+) -> Result<(), Failure> {
     let Some(new) = &table.options.egress else { return Ok(()) };
     let old = state.egress(&table.service).cloned().unwrap_or_default();
     let is_listed = |network| old.allow_networks.contains(network) && old.via == new.via;
+    let stored = stored_external(state, &table.service);
+    let has_known_hosts = || {
+        files.iter().flat_map(|file| &file.objects).all(|object| match object {
+            PolicyObject::External(external) if external.service == table.service => {
+                stored.is_some_and(|old| old.tls == external.tls)
+                    && external.hosts.iter().all(|host| stored_host(stored, host).is_some())
+            }
+            _ => true,
+        })
+    };
     let problem = match new.wildcards.iter().find(|host| !old.wildcards.contains(host)) {
         Some(host) => format!("has the wildcard {host}"),
         None if !new.allow_networks.iter().all(is_listed) => "has new allow_networks".to_owned(),
+        None if new.proxy.is_some()
+            && !(old.proxy == new.proxy && old.via == new.via && has_known_hosts()) =>
+        {
+            "has a new proxy, or new hosts for it".to_owned()
+        }
+        None if new.certificate == Some(CertificateSource::Caller)
+            && !(old.certificate == new.certificate && has_known_hosts()) =>
+        {
+            "presents its callers' certificates to a new host".to_owned()
+        }
         None => return Ok(()),
     };
     Err(forbidden(format!(

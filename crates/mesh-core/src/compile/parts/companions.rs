@@ -91,6 +91,10 @@ fn lower_sites(edge: Option<&mut ServiceEdge>, options: &mut ProxyOptions, level
 /// An agent cannot use an issuer or an ACME server that it is not told of.
 fn lower_providers(edge: Option<&mut ServiceEdge>, options: &mut ProxyOptions, level: u32) {
     if Feature::ProviderSettings.is_supported_at(level) {
+        options.issuers.retain(|_, keys| {
+            keys.lower_keys(level);
+            keys.has_keys()
+        });
         return;
     }
     let (issuers, acme) = (std::mem::take(&mut options.issuers), std::mem::take(&mut options.acme));

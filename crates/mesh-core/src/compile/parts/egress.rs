@@ -26,11 +26,22 @@ impl AgentPart for EgressPart {
         }
     }
 
-    fn lower(&self, input: &PartInput<'_>, _level: u32, config: &mut AgentConfig) {
-        config.options_mut(input.service).egress = None;
-        // The agent would connect directly.
-        if input.state.egress_gateway(input.service).is_some() {
+    fn lower(&self, input: &PartInput<'_>, level: u32, config: &mut AgentConfig) {
+        let Some(stored) = input.state.egress(input.service) else { return };
+        let sent = &mut config.options_mut(input.service).egress;
+        if !Feature::EgressHosts.is_supported_at(level) {
+            *sent = None;
+        }
+        if let Some(sent) = sent {
+            sent.wildcards.retain(|host| host.network().is_none());
+            sent.proxy = None;
+            sent.certificate = None;
+        }
+        // The agent would connect directly. Only the gateway's own agent decides for a service with one.
+        if stored.via.is_some() && Feature::EgressGateways.denies_at(level) {
             config.expect_own_identity(input.state);
+            config.deny_all();
+        } else if stored.feature().denies_at(level) {
             config.deny_all();
         }
     }

@@ -1,6 +1,7 @@
 //! The index from host names to external services.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::{AgentPart, PartInput};
 use crate::compile::AgentConfig;
@@ -16,7 +17,7 @@ pub(super) struct HostIndexPart;
 
 impl AgentPart for HostIndexPart {
     fn feature(&self, _: &ClusterState, key: &ResourceKey) -> Option<Feature> {
-        is_index(key).then_some(Feature::EgressHosts)
+        is_index(key).then_some(Feature::EgressNetworks)
     }
 
     /// The index depends on every external service. A removed one keeps its entry, or raises
@@ -43,8 +44,12 @@ impl AgentPart for HostIndexPart {
         }
     }
 
-    fn lower(&self, input: &PartInput<'_>, _level: u32, config: &mut AgentConfig) {
-        config.options_mut(input.service).host_index = None;
+    fn lower(&self, input: &PartInput<'_>, level: u32, config: &mut AgentConfig) {
+        let index = &mut config.options_mut(input.service).host_index;
+        match index.as_mut().filter(|_| Feature::EgressHosts.is_supported_at(level)) {
+            Some(index) => Arc::make_mut(index).remove_networks(),
+            None => *index = None,
+        }
     }
 }
 

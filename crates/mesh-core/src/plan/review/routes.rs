@@ -15,6 +15,7 @@ use crate::policy::{
 };
 use crate::recording::{DecisionStage, RecordTarget};
 use crate::resource::{Backend, CompiledRoute, ServiceRoutes};
+use crate::route::unless;
 use crate::secret::SecretId;
 
 /// The index of the route that stands for the requests that match no other.
@@ -56,16 +57,22 @@ impl Review<'_> {
         let is_site = matches!(target.stage, DecisionStage::Site(_));
         let (olds, news) = (with_default(self.before, old), with_default(self.after, new));
         // No request goes past a route with the same conditions, or one without any.
-        let reach = |route: &CompiledRoute, others: &[CompiledRoute]| {
+        let reach = |route: &CompiledRoute, keys, others: &[CompiledRoute], other_keys| {
             let takes_all = |other: &CompiledRoute| {
-                other.matches == route.matches || other.matches == RouteMatch::default()
+                let is_skipped = |matcher| unless(keys, route.index).contains(matcher);
+                (other.matches == route.matches || other.matches == RouteMatch::default())
+                    && unless(other_keys, other.index).iter().all(is_skipped)
             };
             others.iter().position(takes_all).unwrap_or(usize::MAX)
         };
-        let old_reaches = Vec::from_iter(news.iter().map(|route| reach(route, &olds)));
+        let old_reaches =
+            Vec::from_iter(news.iter().map(|route| reach(route, new.2, &olds, old.2)));
         let (old_keys, no_keys) = (old.2, RouteOptions::default());
         for (old_at, old) in olds.iter().enumerate() {
-            let reachable = news.iter().zip(&old_reaches).take(reach(old, &news).saturating_add(1));
+            let reachable = news
+                .iter()
+                .zip(&old_reaches)
+                .take(reach(old, old_keys, &news, new.2).saturating_add(1));
             for (new_at, (route, old_reach)) in reachable.enumerate() {
                 // The service's own review covers these.
                 let is_passed_on =
@@ -75,7 +82,11 @@ impl Review<'_> {
                     continue;
                 }
                 let earlier = olds.iter().take(old_at).chain(news.iter().take(new_at));
+                let skips_nothing = |route: &CompiledRoute| {
+                    [old_keys, new.2].iter().all(|keys| unless(keys, route.index).is_empty())
+                };
                 let by_path = earlier
+                    .filter(|route| skips_nothing(route))
                     .map(|one| &one.matches)
                     .filter(|it| it.methods.is_empty() && is_plain(it));
                 let services = BTreeSet::from_iter(old.backends.iter().map(|to| &to.service));
@@ -88,7 +99,9 @@ impl Review<'_> {
                     is_rewritten: old.steering.rewrite.is_some(),
                     ..Requests::all(target.clone(), services.into_iter().collect())
                 };
-                let is_exact = is_plain(&old.matches) && is_plain(&route.matches);
+                let is_exact = [old, route]
+                    .iter()
+                    .all(|route| is_plain(&route.matches) && skips_nothing(route));
                 let check = TableCheck { is_exact, ..self.check(table.to_owned(), requests) };
                 let keys = [old_keys.get(&old.index), new.2.get(&route.index)];
                 let keys = keys.map(|keys| keys.unwrap_or(&no_keys));
@@ -259,6 +272,12 @@ impl RoutePair<'_> {
                 cors_any_method,
                 max_body_bytes,
                 forwarded_prefix,
+                uses_captures,
+                rewrite_query,
+                redirect_query,
+                rewrites_responses,
+                // Replayed.
+                unless: _,
                 // Judged with the first.
                 mirrors: _,
                 #[cfg(test)]
@@ -270,11 +289,12 @@ impl RoutePair<'_> {
         let unknown = |key, is_risky, why| self.check.unknown(&self.own_key(key), is_risky, why);
         unknown(
             "rewrite",
-            *rewrite_path != old.rewrite_path,
+            (rewrite_path, rewrite_query, uses_captures)
+                != (&old.rewrite_path, &old.rewrite_query, &old.uses_captures),
             "the application would get other paths",
         );
-        let is_moved =
-            (redirect_prefix, redirect_port) != (&old.redirect_prefix, &old.redirect_port);
+        let is_moved = (redirect_prefix, redirect_port, redirect_query)
+            != (&old.redirect_prefix, &old.redirect_port, &old.redirect_query);
         unknown("redirect", is_moved, "callers may not follow the redirect");
         unknown(
             "cors",
@@ -285,6 +305,8 @@ impl RoutePair<'_> {
         self.check.judge(&self.own_key("max_body_size"), is_lower, |traffic| {
             judge::body_size(traffic, *max_body_bytes)
         });
+        let is_changed = *rewrites_responses != old.rewrites_responses;
+        unknown("rewrite.responses", is_changed, "clients would get other redirects and cookies");
         let is_changed = *forwarded_prefix != old.forwarded_prefix;
         unknown("forwarded_prefix", is_changed, "the application would build other links");
     }
@@ -304,6 +326,9 @@ impl RoutePair<'_> {
                 let [_, keys] = self.keys;
                 let path = path.as_ref().or(keys.redirect_prefix.as_ref());
                 let is_same_path = keys.redirect_port.is_none()
+                    && keys.redirect_query.is_none()
+                    && !keys.uses_captures
+                    && keys.unless.is_empty()
                     && path.is_none_or(|path| self.new.matches.path.matches(path));
                 self.check.judge(&self.own_key("redirect"), old != Some(answer), |traffic| {
                     match scheme.is_none() && host.is_none() && is_same_path {

@@ -94,7 +94,10 @@ impl Review<'_> {
         check.unknown("tls", *tls != old.tls, "these TLS settings have not been tried");
         let [old, new] = [old_options, new_options].map(|it| *it.egress.unwrap_or_default());
         // The wildcards are replayed.
-        let EgressOptions { wildcards: _, via, headers, allow_networks } = new;
+        let EgressOptions { wildcards: _, via, headers, allow_networks, proxy, certificate } = new;
+        check.unknown("proxy", proxy != old.proxy, "the hosts have not been tried that way");
+        let is_changed = certificate != old.certificate;
+        check.unknown("tls.certificate", is_changed, "the host may refuse the connection");
         let lacks_gateway = via.is_some() && self.after.usable_egress_gateways(name) == 0;
         check.judge("via", via != old.via, |traffic| match lacks_gateway {
             true => judge::failure(traffic, "no egress gateway of that service is usable"),
@@ -266,6 +269,7 @@ fn check_options(
         failover_bars: _,
         is_counterpart: _,
         remote_members: _,
+        agentless: _,
         exported_to: _,
         peer_trust: _,
     } = new;

@@ -122,10 +122,18 @@ fn check_further_keys(check: &TableCheck<'_>, old: &SiteOptions, new: &SiteOptio
         cookie_domain,
         login_parameters,
         pass_preflights,
+        basic_auth,
+        client_headers,
         #[cfg(test)]
             sample_restriction: _,
     } = new;
     check.unknown("default", old.is_default && !is_default, "requests for other hosts get 404");
+    let is_stricter = (basic_auth.as_ref())
+        .is_some_and(|new| old.basic_auth.as_ref().is_none_or(|old| !old.covers(new)));
+    check.unknown("basic_auth", is_stricter, "clients without a password would get 401");
+    let is_lost =
+        old.client_headers.iter().any(|(name, old)| client_headers.get(name) != Some(old));
+    check.unknown("client_headers", is_lost, "the application may depend on them");
     let why = "the scheme of requests is not recorded";
     check.unknown("require_https", *require_https != old.require_https, why);
     let is_lower = max_body_bytes.unwrap_or(u64::MAX) < old.max_body_bytes.unwrap_or(u64::MAX);

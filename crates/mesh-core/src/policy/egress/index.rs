@@ -1,6 +1,7 @@
 //! The index from host names to external services.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,9 @@ pub struct HostIndex {
     ports: BTreeMap<u16, bool>,
     /// By gateway, the services that name it in `via`.
     relayed: BTreeMap<ServiceName, BTreeSet<ServiceName>>,
+    /// The ports of the networks among the hosts.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    network_ports: BTreeSet<u16>,
     /// The services that did not fit.
     #[serde(skip)]
     omitted: BTreeSet<ServiceName>,
@@ -72,7 +76,9 @@ impl HostIndex {
                 index.omitted.insert(rule.service);
                 continue;
             }
-            if rule.is_opaque && !host.is_address() {
+            if host.network().is_some() {
+                index.network_ports.insert(host.port());
+            } else if rule.is_opaque && !host.is_address() {
                 *index.ports.entry(host.port()).or_default() |= is_marked;
             }
             index.hosts.entry(host).or_default().push(rule);
@@ -107,7 +113,7 @@ impl HostIndex {
     }
 
     /// Returns a service for which the mesh speaks HTTP or TLS to `host` itself.
-    pub(crate) fn originating(&self, host: &HostPattern) -> Option<&ServiceName> {
+    pub fn originating(&self, host: &HostPattern) -> Option<&ServiceName> {
         self.hosts.get(host)?.iter().find(|rule| !rule.is_opaque).map(|rule| &rule.service)
     }
 
@@ -130,6 +136,27 @@ impl HostIndex {
                 "no external service has the host {host}; `mesh policy suggest {caller} --egress` proposes one"
             ),
         }
+    }
+
+    /// Returns `address` as a host, if a declared network has it.
+    pub fn in_network(&self, address: SocketAddr) -> Option<HostPattern> {
+        self.network_ports.get(&address.port())?;
+        let host: HostPattern = address.to_string().parse().ok()?;
+        let is_declared =
+            |pattern: HostPattern| self.hosts.contains_key(&pattern) && pattern.network().is_some();
+        let is_found = host.patterns().any(is_declared);
+        is_found.then_some(host)
+    }
+
+    /// Removes what an agent without `Feature::EgressNetworks` cannot decode.
+    pub(crate) fn remove_networks(&mut self) {
+        self.network_ports.clear();
+        self.hosts.retain(|host, _| host.network().is_none());
+    }
+
+    /// Returns whether the name that a client sends to `port` can matter.
+    pub fn has_names_at(&self, port: u16) -> bool {
+        self.inspects_port(port, false) || self.names_at_port(port).next().is_some()
     }
 
     /// Returns the exact host names with `port`.

@@ -4,13 +4,16 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::intercept::Net;
 use crate::path::host_and_port;
 use crate::policy::ExternalHost;
 
 /// A host and port such as `api.example.com:443`, or a wildcard: `*.example.com:443` or `*:443`. The
-/// asterisk stands for one or more labels.
+/// asterisk stands for one or more labels. A network such as `198.51.100.0/24:5432` or
+/// `[2001:db8::/32]:443` is a wildcard for its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(inline, with = "String"))]
@@ -22,7 +25,7 @@ pub struct HostPattern {
 /// The error for an invalid host or wildcard.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "host is {0:?}, expected a name and a port such as \"api.example.com:443\", or a wildcard such as \"*.example.com:443\""
+    "host is {0:?}, expected a name and a port such as \"api.example.com:443\", a wildcard such as \"*.example.com:443\", or a network without host bits such as \"198.51.100.0/24:5432\""
 )]
 pub struct InvalidHostPattern(String);
 
@@ -49,7 +52,36 @@ impl HostPattern {
 
     /// Returns whether this is a wildcard.
     pub fn is_wildcard(&self) -> bool {
-        self.name.starts_with('*')
+        self.name.starts_with('*') || self.name.contains('/')
+    }
+
+    /// Returns the network, if this is one.
+    pub(crate) fn network(&self) -> Option<IpNet> {
+        self.name().parse().ok()
+    }
+
+    fn of_network(network: IpNet, port: u16) -> Self {
+        let name =
+            if network.addr().is_ipv4() { network.to_string() } else { format!("[{network}]") };
+        Self { name, port }
+    }
+
+    fn parse_network(text: &str) -> Option<Self> {
+        let (name, port) = text.rsplit_once(':')?;
+        let name = name.replace(['[', ']'], "");
+        // It is stricter than `IpNet`.
+        name.parse::<Net>().ok()?;
+        let network =
+            name.parse().ok().filter(|it: &IpNet| it.addr() == it.addr().to_canonical())?;
+        Some(Self::of_network(network, port.parse().ok().filter(|port| *port != 0)?))
+    }
+
+    /// Returns the networks that have this address, the smallest first.
+    fn networks(&self) -> impl Iterator<Item = Self> {
+        let address = self.name().parse::<IpAddr>().ok();
+        let smallest = address.map(|address| IpNet::from(address.to_canonical()));
+        std::iter::successors(smallest, IpNet::supernet)
+            .map(|network| Self::of_network(network, self.port))
     }
 
     /// Returns whether this is an address instead of a name.
@@ -62,7 +94,7 @@ impl HostPattern {
         let dots = self.name.match_indices('.').filter(|_| !self.is_address());
         let suffixes = dots.filter_map(|(at, _)| self.name.get(at..)).chain([""]);
         let wildcards = suffixes.map(|suffix| Self { name: format!("*{suffix}"), port: self.port });
-        [self.clone()].into_iter().chain(wildcards)
+        [self.clone()].into_iter().chain(self.networks()).chain(wildcards)
     }
 }
 
@@ -71,6 +103,9 @@ impl FromStr for HostPattern {
 
     fn from_str(text: &str) -> Result<Self, InvalidHostPattern> {
         let invalid = || InvalidHostPattern(text.to_owned());
+        if text.contains('/') {
+            return Self::parse_network(text).ok_or_else(invalid);
+        }
         // A wildcard is valid if a name that it matches is.
         let rest = text.strip_prefix('*').filter(|rest| rest.starts_with(['.', ':']));
         let sample = rest.map_or_else(|| text.to_owned(), |rest| format!("a{rest}"));

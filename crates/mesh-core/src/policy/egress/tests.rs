@@ -9,7 +9,13 @@ fn wildcard_matches_one_or_more_labels() {
         host.parse::<HostPattern>().unwrap().patterns().map(String::from).collect()
     };
     assert_eq!(patterns("A.b.test.:443"), ["a.b.test:443", "*.b.test:443", "*.test:443", "*:443"]);
-    assert_eq!(patterns("192.0.2.7:25"), ["192.0.2.7:25", "*:25"]);
+    let of_address = patterns("192.0.2.7:25");
+    assert_eq!(of_address[..3], ["192.0.2.7:25", "192.0.2.7/32:25", "192.0.2.6/31:25"]);
+    assert_eq!(of_address[33..], ["0.0.0.0/0:25", "*:25"]);
+    assert!(patterns("[2001:db8::7]:25").contains(&patterns("2001:DB8::/32:25")[0]));
+    for bad in ["192.0.2.7/24:25", "192.0.2.0/24", "010.0.0.0/8:1", "a.test/24:1"] {
+        assert!(bad.parse::<HostPattern>().is_err(), "{bad}");
+    }
     for bad in ["*", "*.test", "a.*.test:443", "*a.test:443", "*.:443", "**:1", "*.0.2.7:1", "*:0"]
     {
         assert!(bad.parse::<HostPattern>().is_err(), "{bad}");
@@ -38,6 +44,9 @@ fn keys_without_effect_are_rejected() {
         ("hosts = ['a.test:443']\nheaders = { a = 'b' }", "without via"),
         ("hosts = ['a.test:443']\nallow_networks = ['10.0.0.0/8']", "without via or a wildcard"),
         ("source = { name = 'k', service = 'a' }\nvia = 'e'", "together with source"),
+        ("hosts = ['a.test:443']\nproxy = 'http://p:3128'", "without via"),
+        ("hosts = ['a.test:443']\nvia = 'e'\nproxy = 'http://u:pw@p:1'", "a secret"),
+        ("hosts = ['a.test:443']\nvia = 'e'\ntls.certificate = 'caller'", "caller's key"),
         ("hosts = ['a.test:443']\nvia = 'x'", "names itself"),
         ("hosts = ['a.test:443']\nvia = 'e'\nheaders = { a = 'b' }", "has headers, but"),
         (&format!("hosts = ['*:443']\n{http}"), "set protocol = \"tcp\""),

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::budget::{Budget, LOOKUP_COST};
 use super::coverage::{covers_caller, covers_conditions, covers_request, covers_route};
-use crate::name::ServiceName;
+use crate::name::{ServiceName, SiteName};
 use crate::policy::AccessMode;
 use crate::policy::{
     ExtensionKind, HttpMatch, Mode, PatternRule, PolicyObject, PolicyTable, Route, Rule, RuleId,
-    RuleKind, ServicePolicy, Source,
+    RuleKind, ServicePolicy, SiteOptions, Source,
 };
+use crate::route::unless;
 
 /// Compares objects with the rest of the policy.
 pub(super) struct OverlapFinder<'a> {
@@ -24,6 +25,7 @@ pub(super) struct OverlapFinder<'a> {
     patterns: Vec<&'a PatternRule>,
     /// The rules that have further keys, which narrow them.
     narrowed: BTreeSet<&'a RuleId>,
+    sites: BTreeMap<&'a SiteName, &'a SiteOptions>,
     budget: Budget,
 }
 
@@ -32,8 +34,8 @@ impl<'a> OverlapFinder<'a> {
     pub(super) fn new(context: &[&'a PolicyObject]) -> Self {
         let budget = Budget::default();
         let patterns = context.iter().copied().filter_map(PatternRule::of).collect();
-        let (services, rules, narrowed) = Default::default();
-        let mut finder = Self { patterns, services, rules, narrowed, budget };
+        let (services, rules, narrowed, sites) = Default::default();
+        let mut finder = Self { patterns, services, rules, narrowed, sites, budget };
         for object in context.iter().copied() {
             match object {
                 PolicyObject::Service(policy) if !policy.routes.is_empty() => {
@@ -42,7 +44,10 @@ impl<'a> OverlapFinder<'a> {
                 PolicyObject::Rule(rule) if rule.mode == Mode::Enforce => {
                     finder.rules.entry((rule.id.kind, &rule.id.service)).or_default().push(rule);
                 }
-                PolicyObject::Options(table) => finder.narrowed.extend(table.options.rules.keys()),
+                PolicyObject::Options(table) => {
+                    finder.narrowed.extend(table.options.rules.keys());
+                    finder.sites.extend(&table.options.sites);
+                }
                 _ => {}
             }
         }
@@ -90,9 +95,14 @@ impl<'a> OverlapFinder<'a> {
     fn shadowed_route(
         &mut self, object: &PolicyObject, index: usize, route: &Route,
     ) -> Option<String> {
-        for earlier in object.routes().iter().take(index) {
+        let keys = match object {
+            PolicyObject::Site(site) => self.sites.get(&site.name).copied(),
+            _ => None,
+        };
+        for (earlier, at) in object.routes().iter().take(index).zip(0..) {
             self.budget.spend(route_size(earlier) * route_size(route))?;
-            if covers_route(&earlier.matches, &route.matches) {
+            let skips_nothing = keys.is_none_or(|keys| unless(&keys.routes, at).is_empty());
+            if skips_nothing && covers_route(&earlier.matches, &route.matches) {
                 return Some(format!(
                     "{}: {} has a route that is never used, because the route at line {} \
                      matches all of its traffic first: put the more specific route first",

@@ -609,17 +609,19 @@ fn patterns(object: &PolicyObject) -> usize {
     let path = |path: &PathMatch| usize::from(matches!(path, PathMatch::Regex(_)));
     let value = |value: &ValueMatch| usize::from(matches!(value, ValueMatch::Regex(_)));
     let headers = |all: &[HeaderMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
+    let query = |all: &[QueryMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
+    let of_route = |m: &RouteMatch| path(&m.path) + headers(&m.headers) + query(&m.query);
     match object {
         PolicyObject::Service(_) | PolicyObject::Site(_) => {
-            let matches = object.routes().iter().map(|route| &route.matches);
-            let query = |all: &[QueryMatch]| all.iter().map(|one| value(&one.value)).sum::<usize>();
-            matches.map(|m| path(&m.path) + headers(&m.headers) + query(&m.query)).sum()
+            object.routes().iter().map(|route| of_route(&route.matches)).sum()
         }
         PolicyObject::Rule(Rule { http, .. }) | PolicyObject::Limit(Limit { http, .. }) => {
             http.iter().map(|m| path(&m.path) + headers(&m.headers)).sum()
         }
         PolicyObject::Options(table) => {
-            table.options.rules.values().flat_map(|rule| rule.claims.values()).map(value).sum()
+            let claims = table.options.rules.values().flat_map(|rule| rule.claims.values());
+            let routes = table.options.sites.values().flat_map(|site| site.routes.values());
+            claims.map(value).chain(routes.flat_map(|keys| &keys.unless).map(of_route)).sum()
         }
         PolicyObject::External(_)
         | PolicyObject::Issuer(_)

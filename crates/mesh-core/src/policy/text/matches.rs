@@ -46,6 +46,27 @@ pub(super) fn read_route_match(
     Some(RouteMatch { path, methods, headers, query, from })
 }
 
+/// Parses `unless`: one match, or a list of them.
+pub(in crate::policy) fn unless(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<Vec<RouteMatch>> {
+    let items = match value.get_ref() {
+        DeValue::Array(_) => reader.array(key, value, EXPECTED, MATCH_PARTS_MAX)?,
+        _ => std::slice::from_ref(value),
+    };
+    let read = |item: &Value<'_>| match read_route_match(reader, item)? {
+        found if found == RouteMatch::default() || !found.from.is_empty() => {
+            reader.mismatch(key, item, "a condition on methods, the path, headers or the query")
+        }
+        found => Some(found),
+    };
+    Some(items.iter().filter_map(read).collect())
+}
+
+pub(in crate::policy) fn print_unless(matches: &[RouteMatch]) -> String {
+    crate::tomltext::list(matches.iter().map(super::print_route_match))
+}
+
 fn request(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> HttpMatch {
     let methods = table.get("methods").map(|value| methods(reader, value)).unwrap_or_default();
     let path = path(reader, table);

@@ -3,7 +3,7 @@
 use super::route_action::{print_fault, print_fields, print_steering};
 use super::{options, provider, resilience, site};
 use crate::path::Spellings;
-use crate::policy::egress::EgressOptions;
+use crate::policy::egress::{CertificateSource, EgressOptions, ForwardProxy};
 use crate::policy::keys::KeyTable;
 use crate::policy::{
     AccessMode, Balance, ConditionalSource, External, ExternalTls, HeaderMatch, HttpMatch, Limit,
@@ -67,6 +67,7 @@ pub fn print(objects: &[PolicyObject]) -> String {
                 if let Some(egress) = &one.options.egress {
                     pair(&mut out, "wildcards", Some(strings(&egress.wildcards)));
                     print_egress(&mut out, egress);
+                    pair(&mut out, "certificate", print_certificate(egress));
                 }
             }
         }
@@ -202,11 +203,30 @@ fn print_external(out: &mut String, external: &External, options: &ProxyOptions)
     let mut pairs = Vec::new();
     pairs.extend(name.as_ref().map(|name| ("name", string(name))));
     pairs.extend(ca.as_ref().map(|ca| ("ca", string(ca))));
+    pairs.extend(
+        options.egress.as_deref().and_then(print_certificate).map(|text| ("certificate", text)),
+    );
     pair(out, "tls", Some(if pairs.is_empty() { "true".to_owned() } else { inline(pairs) }));
 }
 
+fn print_certificate(egress: &EgressOptions) -> Option<String> {
+    Some(match egress.certificate.as_ref()? {
+        CertificateSource::Caller => string("caller"),
+        CertificateSource::Secret(name) => inline([("secret", string(name.as_str()))]),
+    })
+}
+
 fn print_egress(out: &mut String, egress: &EgressOptions) {
-    let EgressOptions { wildcards: _, via, headers, allow_networks } = egress;
+    let EgressOptions { wildcards: _, via, headers, allow_networks, proxy, certificate: _ } =
+        egress;
+    let print_proxy = |ForwardProxy { host, secret }: &ForwardProxy| {
+        let url = string(&format!("http://{host}"));
+        match secret {
+            Some(name) => inline([("url", url), ("secret", string(name.as_str()))]),
+            None => url,
+        }
+    };
+    pair(out, "proxy", proxy.as_ref().map(print_proxy));
     pair(out, "via", via.as_ref().map(|gateway| string(gateway.as_str())));
     pair(out, "headers", (!headers.is_empty()).then(|| print_fields(headers)));
     pair(out, "allow_networks", (!allow_networks.is_empty()).then(|| strings(allow_networks)));

@@ -15,7 +15,7 @@ use crate::policy::keys::KeyTable;
 use crate::policy::{
     Abort, Cors, Delay, DirectResponse, Fault, Field, FieldChanges, FieldName, HeaderChanges,
     Mirror, PathMatch, Percent, Redirect, Respond, Rewrite, RouteActions, RouteOptions, Scheme,
-    Throttle, header_name, origin,
+    Throttle, header_name, origin, template,
 };
 use crate::quantity::parse_size;
 use crate::tomltext::{Keys, Table, TomlReader, Value};
@@ -74,6 +74,40 @@ pub(super) fn read(
         mirror: table.get("mirror").and_then(|value| mirrors(reader, value).into_iter().next()),
         fault: table.get("fault").and_then(|value| fault(reader, value)),
     }
+}
+
+/// Returns the further `keys` of the route in `table`, completed for one of its matches.
+pub(super) fn keys_for_match(
+    reader: &mut TomlReader<'_>, table: &Table<'_, '_>, keys: &RouteOptions, matched: &PathMatch,
+) -> RouteOptions {
+    let action = table.get("rewrite").or(table.get("redirect"));
+    let value = |key: &str| action?.get_ref().as_table()?.get(key);
+    let groups = |key: &str| {
+        template::groups(value(key).and_then(|text| text.get_ref().as_str()).unwrap_or_default())
+    };
+    let uses_captures = groups("path").any(|number| number <= matched.group_count());
+    for key in ["query"].into_iter().chain(uses_captures.then_some("path")) {
+        let missing = groups(key).find(|number| *number > matched.group_count());
+        if let Some((number, text)) = missing.zip(value(key)) {
+            let message =
+                format!("{key} has ${number}, but the route's path_regex has no such group");
+            reader.error(text.span(), message);
+        }
+    }
+    if let Some(responses) = value("responses")
+        && (value("path").is_some() || value("path_prefix").or(value("host")).is_none())
+    {
+        let message = "responses undoes path_prefix or host, and cannot undo path";
+        reader.error(responses.span(), message.to_owned());
+    }
+    RouteOptions { uses_captures, ..keys.clone() }
+}
+
+pub(in crate::policy) fn query(
+    reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
+) -> Option<String> {
+    let expected = "a percent-encoded query without its '?', such as \"id=$1&$args\"";
+    reader.string_if(key, value, expected, template::is_query)
 }
 
 /// Returns whether the route in `table` has a direct response.
@@ -183,6 +217,9 @@ pub(in crate::policy) fn path(
     reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
 ) -> Option<String> {
     let text = reader.string(key, value, "a string such as \"/v2\"")?;
+    if text.contains('?') && matches!(key, "path" | "rewrite.path") {
+        return reader.mismatch(key, value, "only a path: put what follows '?' in the key query");
+    }
     let canonical = match values::encode_non_ascii(text) {
         Some(encoded) => encoded,
         None => reader.accept(value.span(), canonical(text))?.into_owned(),

@@ -230,7 +230,8 @@ pub(super) fn routes(
                 return (routes, options);
             }
             let index = u32::try_from(routes.len()).unwrap_or(u32::MAX);
-            options.extend(keys.has_keys().then(|| (index, keys.clone())));
+            let keys = route_action::keys_for_match(reader, &table, &keys, &matches.path);
+            options.extend(keys.has_keys().then_some((index, keys)));
             routes.push(Route {
                 steering: route_action::read(reader, &table, &matches.path),
                 matches,
@@ -267,6 +268,10 @@ fn route_targets(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> Vec<Targ
     let context = "on the route of a service: set it on the route of a site";
     if let Some(value) = table.get("forwarded_prefix") {
         reader.error(value.span(), format!("forwarded_prefix has no effect {context}"));
+    }
+    if let Some(value) = table.get("unless") {
+        let message = "only the route of a site takes unless: put a route for those requests first";
+        reader.error(value.span(), message.to_owned());
     }
     match table.get("to") {
         Some(value) => targets(reader, value),

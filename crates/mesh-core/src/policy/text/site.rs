@@ -1,5 +1,6 @@
 //! Parses and prints `[site.NAME]` and its routes.
 
+pub(in crate::policy) mod clients;
 pub(in crate::policy) mod login;
 
 use std::collections::BTreeMap;
@@ -69,6 +70,7 @@ fn check_keys(reader: &mut TomlReader<'_>, table: &Table<'_, '_>, site: &Site, k
         SiteMode::Passthrough => {}
     }
     let (Some(value), Some(login)) = (table.get("login"), &site.login) else { return };
+    reader.reject_keys(table, &["basic_auth"], "together with login");
     let is_local = |host: &String| is_loopback_host(host) || host.ends_with(".localhost");
     let problem = if site.mode == SiteMode::Plaintext
         && !keys.require_https

@@ -8,6 +8,7 @@ use crate::command::{
     ScaleChange1, SecretChange1, SourceReport, SourceResult, SyncInstances1, SyncSources1,
     TableChange,
 };
+use crate::consul::agentless::{AgentlessChange, AgentlessCheck, AgentlessNode, AgentlessService};
 use crate::feature::Feature;
 use crate::group::{GroupSettings, JoinProof, JwtJoinRule};
 use crate::hash::sha256;
@@ -79,6 +80,35 @@ pub(super) fn any_table_change(rng: &mut TestRng, state: &ClusterState) -> LogEn
         _ => (TableChange::SyncInstances(sync), by),
     };
     let mut entry = change.proposed_by(by, Some(name("00aa11bb22cc33dd")));
+    entry.set_time(START);
+    entry
+}
+
+pub(super) fn any_agentless(rng: &mut TestRng) -> LogEntry {
+    let text = || "a".to_owned();
+    let service = AgentlessService {
+        name: rng.pick(&["batch-1", "db"]).to_owned(),
+        address: "172.17.0.2".to_owned(),
+        port: 80,
+        tags: vec![text()],
+        meta: [(text(), text())].into(),
+        weights: (1, 1),
+    };
+    let status = rng.pick(&["passing", "warning", "critical"]).to_owned();
+    let check =
+        AgentlessCheck { name: text(), service_id: text(), status, notes: text(), output: text() };
+    let node = AgentlessNode {
+        name: "appliance".to_owned(),
+        address: "172.17.0.1".to_owned(),
+        meta: service.meta.clone(),
+        services: [(text(), service)].into(),
+        checks: [(text(), check)].into(),
+        registrar: Some(name(rng.pick(&["edge", "shop"]))),
+    };
+    let change =
+        AgentlessChange { node, keeps_node: rng.below(2) == 0, is_removal: rng.below(4) == 0 };
+    let mut entry =
+        TableChange::Agentless(Box::new(change)).proposed_by(agent(rng.pick(&HOSTS)), None);
     entry.set_time(START);
     entry
 }

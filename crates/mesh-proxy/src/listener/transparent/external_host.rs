@@ -76,6 +76,19 @@ pub(super) async fn until_forbidden(
 
 impl HostMatcher {
     pub(super) async fn decide(&mut self, client: &mut TcpStream) -> HostMatch {
+        let Some(address) = self.index.in_network(self.destination) else {
+            return self.decide_by_name(client).await;
+        };
+        if self.index.has_names_at(self.destination.port())
+            && let found @ (HostMatch::Found(..) | HostMatch::OnlyByName | HostMatch::Undecided) =
+                self.decide_by_name(client).await
+        {
+            return found;
+        }
+        self.match_host(address).await
+    }
+
+    async fn decide_by_name(&mut self, client: &mut TcpStream) -> HostMatch {
         if let Ok(name) = timeout(NAME_WAIT, self.reader.read(client)).await {
             return self.match_name(name).await;
         }
@@ -156,7 +169,9 @@ impl HostMatcher {
     async fn forbids(&self, host: Option<&HostPattern>) -> bool {
         let literal = self.destination.to_string().parse::<HostPattern>().ok();
         let hosts = match host {
-            Some(host) => vec![host.clone()],
+            Some(host) => Vec::from_iter(
+                [host.clone()].into_iter().chain(self.index.in_network(self.destination)),
+            ),
             None => Vec::from_iter(
                 self.hosts_at_address()
                     .await

@@ -8,12 +8,15 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use mesh_core::resource::{ExternalHost, ExternalTls, Protocol};
+use mesh_net::tls::SvidSource;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::{ResolvesClientCert, Resumption};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// Maximum size of a CA bundle file, in bytes.
@@ -33,6 +36,27 @@ pub(crate) struct ExternalTrust {
 /// A CA file and an ALPN protocol.
 type TlsConfigKey = (PathBuf, Option<&'static [u8]>);
 
+/// What an external host gets if it asks for a certificate.
+pub(crate) enum ClientCertificate<'a> {
+    Caller(Arc<SvidSource>),
+    /// A chain and its key.
+    Pem(&'a [u8]),
+}
+
+impl ClientCertificate<'_> {
+    fn resolver(&self) -> io::Result<Arc<dyn ResolvesClientCert>> {
+        let pem = match self {
+            Self::Caller(source) => return Ok(Arc::clone(source) as _),
+            Self::Pem(pem) => pem,
+        };
+        let chain = CertificateDer::pem_slice_iter(pem).flatten().collect();
+        let key = (PrivateKeyDer::from_pem_slice(pem).ok())
+            .and_then(|key| CertifiedKey::from_der(chain, key, &mesh_net::tls::provider()).ok());
+        let problem = "the secret of tls.certificate must hold a chain and its key, in PEM";
+        Ok(Arc::new(SingleCertAndKey::from(key.ok_or_else(|| io::Error::other(problem))?)))
+    }
+}
+
 impl ExternalTrust {
     pub(crate) fn new(bundle: PathBuf) -> Arc<Self> {
         Arc::new(Self { bundle, cache: Mutex::default() })
@@ -44,11 +68,18 @@ impl ExternalTrust {
     /// Fails if the certificate is not trusted or does not match the name, or if the host does not
     /// support the protocol.
     pub(crate) async fn handshake(
-        &self, tls: &ExternalTls, host: &ExternalHost, protocol: Protocol, stream: TcpStream,
+        &self, tls: &ExternalTls, host: &ExternalHost, protocol: Protocol,
+        certificate: Option<&ClientCertificate<'_>>, stream: TcpStream,
     ) -> io::Result<Box<TlsStream<TcpStream>>> {
         let ca = tls.ca.as_deref().map_or(self.bundle.as_path(), Path::new);
         let alpn = alpn(protocol);
-        let config = self.config(ca, alpn).await?;
+        let mut config = self.config(ca, alpn).await?;
+        if let Some(certificate) = certificate {
+            let config = Arc::make_mut(&mut config);
+            config.client_auth_cert_resolver = certificate.resolver()?;
+            // A resumed session would have the identity of whoever began it.
+            config.resumption = Resumption::disabled();
+        }
         let name = tls.name.as_deref().unwrap_or(host.name()).to_owned();
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let stream = Box::new(TlsConnector::from(config).connect(name, stream).await?);

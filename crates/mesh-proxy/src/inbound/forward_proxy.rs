@@ -1,0 +1,164 @@
+//! Connects an egress gateway to an external host through a company's HTTP proxy.
+//!
+//! Such proxies usually allow `CONNECT` only to port 443, so plain HTTP is sent as requests with an
+//! absolute URL (RFC 9112 §3.2.2). That URL always has the host that policy has allowed.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::StatusCode;
+use mesh_core::policy::egress::HostPattern;
+use mesh_http::http1::{self, Sent};
+use mesh_http::message::{Request, Response, name};
+use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Upstream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::body::ProxyBody;
+use crate::error::RequestError;
+use crate::http::headers;
+use crate::http::normalize::validate_request;
+use crate::upstream::external::{AppConnection, Pipe};
+use crate::worker::Worker;
+
+const HEAD_BYTES_MAX: usize = 16 << 10;
+
+/// Returns the `Proxy-Authorization` for `USER:PASSWORD`.
+pub(super) fn authorization(credentials: &[u8]) -> String {
+    format!("Basic {}", STANDARD.encode(credentials))
+}
+
+/// Turns `proxy` into a tunnel to `host` (RFC 9110 §9.3.6).
+pub(super) async fn open_tunnel(
+    proxy: &mut TcpStream, host: &HostPattern, authorization: Option<&str>,
+) -> io::Result<()> {
+    let header = authorization.map(|value| format!("Proxy-Authorization: {value}\r\n"));
+    let request =
+        format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\n{}\r\n", header.unwrap_or_default());
+    proxy.write_all(request.as_bytes()).await?;
+    // The head is short, and what follows it belongs to the tunnel.
+    let mut head = Vec::new();
+    while !(head.ends_with(b"\n\r\n") || head.ends_with(b"\n\n")) {
+        if head.len() == HEAD_BYTES_MAX {
+            return Err(io::Error::other("the proxy's response has no end"));
+        }
+        head.push(proxy.read_u8().await?);
+    }
+    let status =
+        head.strip_prefix(b"HTTP/1.").and_then(|rest| StatusCode::from_bytes(rest.get(2..5)?).ok());
+    match status {
+        Some(status) if status.is_success() => Ok(()),
+        Some(status) => Err(io::Error::other(format!("the proxy responded with {status}"))),
+        None => Err(io::Error::other("the proxy does not speak HTTP")),
+    }
+}
+
+impl Worker {
+    /// Returns a connection whose HTTP requests go to `host` through `proxy`.
+    pub(super) fn relay_requests(
+        &self, proxy: TcpStream, host: &HostPattern, authorization: Option<String>,
+    ) -> io::Result<AppConnection> {
+        let relay = RequestRelay {
+            address: proxy.peer_addr()?,
+            first: Mutex::new(Some(proxy)),
+            client: Arc::default(),
+            host: host.clone(),
+            authorization,
+        };
+        let [near, far] = Pipe::pair();
+        let shared = Arc::clone(&self.shared);
+        self.spawn(async move {
+            let places = &http1::FutureCache::default();
+            let config =
+                http1::Config { rest: shared.limits.rest, head: shared.limits.head, places };
+            // It ends with the other end of the pipe.
+            http1::serve(far, &relay, &config, &CancellationToken::new()).await;
+        });
+        Ok(AppConnection::Piped(Box::new(near), Box::new(host.clone())))
+    }
+}
+
+struct RequestRelay {
+    address: SocketAddr,
+    /// The connection that has shown the proxy to be reachable.
+    first: Mutex<Option<TcpStream>>,
+    client: Arc<http1::Client>,
+    host: HostPattern,
+    authorization: Option<String>,
+}
+
+impl RequestRelay {
+    async fn forward(
+        &self, mut request: Request<RecvBody>, interim: &dyn Interim,
+    ) -> Result<Response<ProxyBody>, RequestError> {
+        let sent = validate_request(&mut request, None)?;
+        let authority = self.host.to_string();
+        let authority = authority.strip_suffix(":80").unwrap_or(&authority);
+        request.target.path_and_query =
+            format!("http://{authority}{}", sent.target.trim_start_matches('*'));
+        headers::from_caller(&mut request.fields);
+        headers::pass_expectation(&mut request.fields, request.version, "", interim);
+        request.fields.set(name::HOST, authority.as_bytes());
+        if let Some(value) = &self.authorization {
+            // The proxy would echo the request, with the password.
+            request.fields.remove("max-forwards");
+            request.fields.set("proxy-authorization", value.as_bytes());
+        }
+        let connect = move || async move {
+            let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+            match first {
+                Some(stream) => Ok(stream),
+                None => http1::connect(self.address).await,
+            }
+        };
+        let interim = &headers::FromApp(interim);
+        let upstream = Upstream { interim, ..Upstream::at(self.address) };
+        let sent =
+            self.client.send_to(upstream, request.map(ProxyBody::from_caller), connect).await;
+        let proxy = || format!("the proxy at {}", self.address);
+        let mut response = match sent
+            .map_err(|error| RequestError::from_send_error(&proxy(), &error))?
+        {
+            Sent::Answered(response)
+                if response.status != StatusCode::PROXY_AUTHENTICATION_REQUIRED =>
+            {
+                response
+            }
+            refusal => {
+                let text = format!("{}, which responded with {}", proxy(), refusal.status());
+                // The stream itself has not failed, so nothing else would report it.
+                tracing::error!("cannot send requests through {text}: check the secret of proxy");
+                return Err(RequestError::Connect(text));
+            }
+        };
+        headers::from_app(&mut response.fields);
+        // Squid's error pages repeat the request's headers.
+        if self.authorization.is_some() && response.fields.contains("x-squid-error") {
+            let text = format!("{} responded with {}\n", proxy(), response.status);
+            return Ok(Response::new(response.status, ProxyBody::from_bytes(text)));
+        }
+        Ok(response.map(ProxyBody::from_app))
+    }
+}
+
+impl Service for RequestRelay {
+    type Body = ProxyBody;
+
+    fn call(&self, request: Request<RecvBody>) -> impl Future<Output = Response<ProxyBody>> + Send {
+        self.call_with(request, &NoInterim)
+    }
+
+    async fn call_with(
+        &self, request: Request<RecvBody>, interim: &dyn Interim,
+    ) -> Response<ProxyBody> {
+        self.forward(request, interim).await.unwrap_or_else(|error| error.response())
+    }
+
+    fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
+        RequestError::Rejected(reject.clone()).response()
+    }
+}
