@@ -15,7 +15,7 @@ use super::{ExchangeTable, SEPARATOR, lock};
 use crate::state::canaries::GateAttempt;
 
 /// An exchange that has waited this long counts as hanging, and again when it ends.
-const HANGING: Duration = Duration::from_secs(5);
+pub(super) const HANGING: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct JudgedCounts {

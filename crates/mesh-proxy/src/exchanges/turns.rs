@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mesh_core::evidence::AttemptOutcome;
 
+use super::judged::HANGING;
 use super::{Counts, Period, Series};
 use crate::state::canaries::GateAttempt;
 
@@ -127,6 +128,9 @@ struct AllTurns {
     wait: Option<(Period, Instant)>,
     sent_at: Instant,
     replies: u8,
+    /// The caller's writes since the last reply, and the most that came before any reply.
+    unanswered: u64,
+    unanswered_max: u64,
     is_closing: bool,
     gate: Option<Arc<GateAttempt>>,
 }
@@ -150,6 +154,8 @@ impl AllTurns {
             wait,
             sent_at: opened_at,
             replies: 0,
+            unanswered: 0,
+            unanswered_max: 0,
             is_closing: false,
             gate,
         }
@@ -160,7 +166,11 @@ impl AllTurns {
         counts.sample.sent += bytes as u64;
         let now = Instant::now();
         self.sent_at = now;
+        self.unanswered += 1;
         if self.wait.is_some() && self.replies >= REPLIES_MIN && bytes <= PIPELINED_BYTES_MAX {
+            if let Some(judged) = counts.judged.as_mut().filter(|_| self.has_stopped_replying()) {
+                judged.end(Some((AttemptOutcome::Hanging, 0)), None, self.gate.as_deref());
+            }
             return;
         }
         if let Some(judged) = &mut counts.judged {
@@ -171,10 +181,19 @@ impl AllTurns {
         self.wait = Some((counts.begin_wait(), now));
     }
 
+    /// Returns whether a callee that has replied for longer than a handshake takes is far behind its habit.
+    fn has_stopped_replying(&self) -> bool {
+        self.unanswered > 4 * self.unanswered_max
+            && self.wait.is_some_and(|(_, since)| {
+                (since - self.opened_at).min(self.sent_at - since) >= HANGING
+            })
+    }
+
     fn received(&mut self, bytes: usize) {
         let mut counts = self.series.counts();
         counts.sample.received += bytes as u64;
         if self.wait.is_some() {
+            self.unanswered_max = self.unanswered_max.max(std::mem::take(&mut self.unanswered));
             self.replies = self.replies.saturating_add(1);
             end_wait(&mut counts, self.wait.take());
             let waited = self.sent_at.elapsed();
@@ -236,6 +255,28 @@ fn end_wait(counts: &mut Counts, wait: Option<(Period, Instant)>) {
 mod tests {
     use super::*;
     use crate::exchanges::{ExchangeLabels, ExchangeTable};
+
+    #[test]
+    fn callee_has_stopped_replying_only_if_it_used_to_keep_up() {
+        for (replied_for, batch, expected) in [(30, 1, true), (1, 1, false), (30, 50, false)] {
+            let series =
+                ExchangeTable::default().series(ExchangeLabels::of_connection("web", "db"));
+            let mut turns = AllTurns::open(series, None);
+            for _ in 0..20 {
+                (0..batch).for_each(|_| turns.sent(30));
+                turns.received(5);
+            }
+            (0..50).for_each(|_| turns.sent(30));
+            let since = turns.opened_at + Duration::from_secs(replied_for);
+            turns.wait = turns.wait.map(|(period, _)| (period, since));
+            turns.sent_at = since + HANGING;
+            assert_eq!(
+                turns.has_stopped_replying(),
+                expected,
+                "{replied_for} s, {batch} at a time"
+            );
+        }
+    }
 
     #[test]
     fn pipelined_requests_keep_waiting_but_uploads_and_one_way_streams_do_not() {
