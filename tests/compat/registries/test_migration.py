@@ -1,7 +1,8 @@
 """The steps of docs/how-to/migrate-from-consul.md, while Consul and its sidecars carry traffic."""
 
 import json
-from contextlib import contextmanager
+import socket
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -87,3 +88,37 @@ def test_services_move_one_at_a_time_and_can_move_back(lab, cluster, consul, sid
             assert (ours.returncode == 0, theirs.returncode == 0) == (allowed, allowed)
         cluster.mesh("rollback")
         lab.wait_for_traffic("orders", A)
+
+
+def policy_for(name):
+    return (
+        f'[service.{name}]\nprotocol = "http"\ntimeout = "5m"\n[[allow.{name}]]\nfrom = ["web"]\n'
+    )
+
+
+@pytest.mark.parametrize("status", [200, pytest.param(403, marks=pytest.mark.slow)])
+def test_open_request_gets_a_limited_time_after_its_service_has_moved(lab, cluster, status):
+    name = f"stock-{status}"
+    caller = Caller("web", name, "ready")
+    ready = policy_for("ready") + f'[external.ready]\nhosts = ["{A}:{lab.port}"]'
+    cluster.apply("ready", ready)
+    rules = policy_for(name)
+    with socket.create_server((A, 0)) as outside:
+        outside.settimeout(60)
+        cluster.apply(name, f'{rules}[external.{name}]\nhosts = ["{A}:{outside.getsockname()[1]}"]')
+        cluster.add_host(name, f"[instance.{name}]\nservice = '{name}'\nport = {lab.port}")
+        cluster.add_host(f"web-{status}", caller.instance)
+        cluster.processes.wait_until(
+            "it is healthy", lambda: cluster.query("service", "show", name)["summary"]["healthy"]
+        )
+        caller.wait_for(cluster.processes, 200, "ready")
+        with closing(caller.connect(name)) as client:
+            client.request("GET", "/")
+            with outside.accept()[0] as held:
+                held.recv(4096)
+                outside.close()
+                cluster.apply(name, rules)
+                caller.wait_for(cluster.processes, 200, name)
+                if status == 200:
+                    held.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+                assert client.getresponse().status == status

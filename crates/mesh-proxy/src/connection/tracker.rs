@@ -5,6 +5,7 @@
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use http::Method;
@@ -37,6 +38,10 @@ use crate::http::{headers, normalize};
 use crate::state::config_store::ActiveConfig;
 use crate::state::shares::{Account, Role};
 
+/// How long a request to an external service may go on after that service has moved into the mesh. This
+/// host then no longer gets its rules.
+const MOVE_GRACE: Duration = Duration::from_secs(15);
+
 /// The open connections of one worker.
 #[derive(Debug)]
 pub(crate) struct ConnectionTracker {
@@ -47,6 +52,8 @@ pub(crate) struct ConnectionTracker {
     idle: Notify,
     /// The inputs of the most recent check.
     last_inputs: Mutex<Option<AuthzInputs>>,
+    /// The services that were external, with when they moved into the mesh.
+    moved: Mutex<HashMap<ServiceName, Instant>>,
     /// Gets the HTTP requests that are closed here. Relays and links report their own.
     pub(crate) cuts: CutLog,
 }
@@ -174,6 +181,7 @@ impl ConnectionTracker {
             links: AtomicUsize::new(0),
             idle: Notify::new(),
             last_inputs: Mutex::default(),
+            moved: Mutex::default(),
             cuts,
         })
     }
@@ -282,13 +290,40 @@ impl ConnectionTracker {
         };
         let open = self.lock();
         let changed = open.values().filter(|entry| !is_unchanged(&entry.check));
-        let cut_of =
-            |entry: &TrackedConnection| reason_to_close(&entry.check, config, trust, is_replaced);
+        let cut_of = |entry: &TrackedConnection| {
+            let may_finish = || self.may_finish(&entry.check, before.as_ref(), config);
+            reason_to_close(&entry.check, config, trust, is_replaced)
+                .filter(|cut| *cut != Cut::Denied || !may_finish())
+        };
         let closed =
             changed.filter_map(|entry| cut_of(entry).map(|cut| self.close(entry, cut))).count();
         drop(open);
         *last_inputs = Some(inputs);
         closed
+    }
+
+    /// Returns whether `check` is of a request whose external service has just moved into the mesh.
+    fn may_finish(
+        &self, check: &AuthzCheck, before: Option<&AuthzInputs>, now: &ActiveConfig,
+    ) -> bool {
+        let AuthzCheck::Http { service, .. } = check else { return false };
+        let runs_elsewhere = now.snapshot.rules(service).is_none()
+            && now.snapshot.endpoints.get(service).is_some_and(|of| !of.endpoints.is_empty());
+        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        if runs_elsewhere && before.is_some_and(|it| it.config.snapshot.outside(service).is_some())
+        {
+            moved.insert(service.clone(), Instant::now());
+        }
+        runs_elsewhere && moved.contains_key(service)
+    }
+
+    /// Returns whether the time of requests that `may_finish` has run out. The next check then closes them.
+    pub(crate) fn end_grace(&self) -> bool {
+        let mut last_inputs = self.last_inputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_ended = moved.extract_if(|_, at| at.elapsed() >= MOVE_GRACE).count() > 0;
+        last_inputs.take_if(|_| has_ended);
+        has_ended
     }
 
     /// Closes the requests whose end user fails `is_valid`, and returns their number.

@@ -646,7 +646,21 @@ async fn send_or_fall_back(
             ))
             .await
         }
-        None => request.send(head, &mut retryable_body, attempts).await,
+        None => match request.send(head, &mut retryable_body, attempts).await {
+            Err(RequestError::NotHosted(_))
+                if retryable_body.is_sendable() && fallback::has_moved(&request) =>
+            {
+                Box::pin(fallback::send_to_moved(
+                    &request,
+                    session.key,
+                    head,
+                    &mut retryable_body,
+                    attempts,
+                ))
+                .await
+            }
+            sent => sent,
+        },
     };
     match sent {
         Ok(mut response) => {

@@ -84,6 +84,25 @@ pub(super) async fn fallback_response(
     }
 }
 
+/// Returns whether the service of `request` was external when it was routed, and no longer is.
+pub(super) fn has_moved(OutboundRequest { worker, decision, .. }: &OutboundRequest<'_>) -> bool {
+    decision.snapshot.outside(&decision.service).is_some()
+        && worker.load().outside(&decision.service).is_none()
+}
+
+/// Sends `request` to the instances of a service that `has_moved`.
+pub(super) async fn send_to_moved(
+    request: &OutboundRequest<'_>, key: Option<u64>, head: &mut RequestHead,
+    body: &mut RetryableBody, attempts: &mut AttemptLog,
+) -> Result<Response<ProxyBody>, RequestError> {
+    let OutboundRequest { worker, source, decision, client, .. } = request;
+    let routes = worker.wait_for_routes(&decision.service).await?;
+    let decision = fallback_decision(decision, &decision.service, routes);
+    let mut again = OutboundRequest::new(worker, source, &decision, key, *client);
+    again.deadline = request.deadline;
+    again.send(head, body, attempts).await
+}
+
 /// Adapts `decision` to the fallback service `fallback_service` and its settings.
 pub(super) fn fallback_decision(
     decision: &RouteDecision, fallback_service: &ServiceName,

@@ -27,6 +27,9 @@ pub(crate) async fn run_rechecks(workers: Arc<[Arc<Worker>]>, changed: watch::Re
             worker.external_clients.prune(&snapshot);
             worker.task_pool.prune();
             worker.balancer.prune(GROUP_IDLE, &snapshot);
+            if worker.connections.end_grace() {
+                recheck_all_workers(&workers);
+            }
         }
     };
     check_and_prune(changed, || recheck_all_workers(&workers), prune).await;
