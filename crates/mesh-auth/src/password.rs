@@ -84,9 +84,9 @@ impl PasswordFile {
         self.entries.get(&entry.user).is_some_and(|own| own.hash == entry.hash)
     }
 
-    /// Returns whether `verify` has accepted this `Authorization` header before.
-    pub fn has_verified(&self, header: &[u8]) -> bool {
-        decode(header).is_some_and(|(user, password)| self.verified(&user, &password).is_some())
+    /// Returns whether this `Authorization` header names one of its users.
+    pub fn has_user_of(&self, header: &[u8]) -> bool {
+        decode(header).is_some_and(|(user, _)| self.entries.contains_key(&user))
     }
 
     /// Returns the user whom the `Authorization` header of `client` authenticates.

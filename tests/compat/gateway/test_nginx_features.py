@@ -92,6 +92,14 @@ def test_each_hash_of_htpasswd_accepts_only_its_password(cluster, user):
         assert "authorization" not in seen
 
 
+def test_password_does_not_reach_a_public_path_before_the_first_login(cluster, users):
+    set_users(cluster, "".join(users) + "new" + users[0] + "newer" + users[0])
+    wait_for_status(cluster, "gw", "https://shop.test/admin", 200, "-u", f"newB:{PASSWORD}")
+    for password, is_passed_on in ((PASSWORD, False), ("the application's own", True)):
+        seen = get(cluster, "/", "-u", f"newerB:{password}").json()["headers"]
+        assert ("authorization" in seen) == is_passed_on
+
+
 def test_only_the_listed_paths_ask_for_a_password(cluster):
     challenge = get(cluster, "/Admin/x").headers["www-authenticate"]
     assert challenge == 'Basic realm="Staff", charset="UTF-8"'

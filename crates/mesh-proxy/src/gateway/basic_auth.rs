@@ -18,18 +18,18 @@ pub(super) async fn authenticate(
     site: &ServedSite, settings: &BasicAuth, client: IpAddr, path: &str, fields: &mut Fields,
 ) -> Result<Option<Arc<PasswordEntry>>, LocalReply> {
     let offered = site.passwords.as_ref().zip(fields.get(AUTHORIZATION));
-    if !settings.protects(path) {
-        if offered.is_some_and(|(file, header)| file.has_verified(header)) {
+    let is_protected = settings.protects(path);
+    let verified = match offered.filter(|(file, header)| is_protected || file.has_user_of(header)) {
+        Some((file, header)) => file.verify(header, client).await,
+        None => Err(PasswordError::Wrong),
+    };
+    match verified {
+        Ok(entry) => {
             fields.remove(AUTHORIZATION);
+            Ok(is_protected.then_some(entry))
         }
-        return Ok(None);
+        Err(PasswordError::Busy) => Err(LocalReply::Limited { client, retry_after_secs: 1 }),
+        Err(_) if is_protected => Err(LocalReply::PasswordRequired(settings.realm.clone())),
+        Err(_) => Ok(None),
     }
-    let required = || LocalReply::PasswordRequired(settings.realm.clone());
-    let (file, header) = offered.ok_or_else(required)?;
-    let entry = file.verify(header, client).await.map_err(|error| match error {
-        PasswordError::Busy => LocalReply::Limited { client, retry_after_secs: 1 },
-        _ => required(),
-    })?;
-    fields.remove(AUTHORIZATION);
-    Ok(Some(entry))
 }
