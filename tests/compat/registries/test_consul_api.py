@@ -160,7 +160,7 @@ def test_client_is_confined_to_its_service_and_host(api):
 
 
 def test_unsupported_features_say_so(api):
-    for reply in (api.get("query"), api.put("event/fire/a"), api.put("catalog/register")):
+    for reply in (api.get("query"), api.put("event/fire/a"), api.get("acl/tokens")):
         assert (reply.status, "is not supported" in reply.text) == (501, True)
     assert api.get("health/service/orders?filter=Service.Prot==1").status == 400
 

@@ -18,7 +18,7 @@ GRANT = '[[consul.register]]\nby = "web"\nservices = ["db*"]\nnetworks = ["{}"]\
 @pytest.fixture(scope="module")
 def both(cluster, processes):
     real = ConsulApi(Consul(processes, node_name="n1").port)
-    cluster.apply("consul", KV + GRANT.format("0.0.0.0/0"))
+    cluster.apply("consul", KV + GRANT.format("192.0.2.0/24"))
     ours = add_api_host(cluster, "n1", client_instance("web"))
     wait_for_kv(cluster, ours, "a")
     return real, ours
@@ -90,7 +90,10 @@ def test_verbs_of_current_releases(both):
 def test_write_shows_at_once_in_local_health_and_in_the_catalog(both):
     def local(api):
         paths = [f"agent/health/service/{by}" for by in ("id/own", "name/web", "id/x", "name/x")]
-        return [(api.get(f"{path}?format=text")[:2], api.get(path).status) for path in paths]
+        texts = [api.get(f"{path}?format=text") for path in paths]
+        # This release of Consul quotes its text for an unknown ID.
+        texts = [(reply.status, reply.text.strip('"')) for reply in texts]
+        return texts, [api.get(path).status for path in paths]
 
     for api in both:
         api.put("agent/service/deregister/limits")
@@ -162,8 +165,8 @@ def test_node_without_an_agent_outlives_its_registrar_but_not_its_grant(both, cl
     processes.wait_until("both resolve", lambda: dig() == ["127.0.0.1", "192.0.2.1"])
     processes.wait_until("both are listed", lambda: len(reader.get("health/service/db").json) == 2)
     assert list(reader.get("catalog/services").json) == ["db"]
-    cluster.apply("consul", KV + GRANT.format("192.0.2.0/24"))
-    processes.wait_until("only the granted one resolves", lambda: dig() == ["192.0.2.1"])
+    cluster.apply("consul", KV + GRANT.format("192.0.2.128/25"))
+    processes.wait_until("only the granted one resolves", lambda: dig() == ["127.0.0.1"])
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 //! The table of the nodes without an agent. Each stays within a `[[consul.register]]` grant.
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -79,7 +78,7 @@ impl ClusterState {
     }
 }
 
-/// Names a service or an address of `node` that `grant` does not cover. A host name can lead anywhere.
+/// Names a service or an address of `node` that `grant` does not cover.
 fn missing_in(grant: &RegistrarGrant, node: &AgentlessNode) -> Option<String> {
     let is_granted = |service: &&AgentlessService| {
         service
@@ -89,13 +88,14 @@ fn missing_in(grant: &RegistrarGrant, node: &AgentlessNode) -> Option<String> {
     if let Some(service) = node.services.values().find(|service| !is_granted(service)) {
         return Some(format!("the service {:?}", service.name));
     }
-    let covers =
-        |all: &[IpAddr]| grant.networks.iter().any(|net| all.iter().all(|ip| net.contains(*ip)));
     let addresses = node.services.values().map(|service| &service.address).chain([&node.address]);
     addresses.filter(|address| !address.is_empty()).find_map(|address| match address.parse() {
-        Ok(ip) => (!covers(&[ip])).then(|| format!("a network with {ip}")),
-        Err(_) => (!covers(&[Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into()]))
-            .then(|| format!("the network 0.0.0.0/0, which the host name {address:?} needs")),
+        Ok(ip) => (!grant.networks.iter().any(|net| net.contains(ip)))
+            .then(|| format!("a network with {ip}")),
+        Err(_) => grant
+            .networks
+            .is_empty()
+            .then(|| format!("networks, which the host name {address:?} needs")),
     })
 }
 
