@@ -49,8 +49,10 @@ fn rejected(cert: &X509Certificate<'_>, fault: &'static str) -> SiteCertificateE
 }
 
 fn may_have_signed(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>) -> bool {
-    cert.verify_signature(Some(issuer.public_key()))
-        != Err(x509_parser::error::X509Error::SignatureVerificationError)
+    // The library verifies RSA-PSS only with the usual length of salt.
+    cert.signature_algorithm.algorithm == x509_parser::oid_registry::OID_PKCS1_RSASSAPSS
+        || cert.verify_signature(Some(issuer.public_key()))
+            != Err(x509_parser::error::X509Error::SignatureVerificationError)
 }
 
 /// Returns what is wrong with `cert`, which has `depth` certificates below it. webpki checks none of this
