@@ -125,6 +125,11 @@ def test_without_the_helper_status_says_what_is_lost(mesh):
     mesh.processes.wait_until("it is refused", lambda: not connects(client, server.address, PORT))
 
 
+def queue_reader(host):
+    queues = host.output("cat", "/proc/net/netfilter/nfnetlink_queue", user=0)
+    return set(queues.split()[1:2])
+
+
 def test_connect_follows_a_port_that_opens_and_closes(mesh):
     server, client = mesh.add_hosts(2)
     mesh.allow("db", ["db", "web"], "clustered = true")
@@ -153,7 +158,10 @@ def test_connect_follows_a_port_that_opens_and_closes(mesh):
     mesh.processes.wait_until("it is known", lambda: not connects(client, "db.mesh", PORT))
     assert not connects(client, "db.mesh", 7150)
     assert_follows(PORT)
+    # While the queue has no reader, a probe would connect, and could reach the next listener.
+    old_reader = queue_reader(client)
     client.reload()
+    mesh.processes.wait_until("it has a new one", lambda: queue_reader(client) - old_reader)
     assert_follows(7150)
     with listening(server, 7150), pytest.raises(ConnectionResetError):
         client.connect(server.address, 7150).recv(1)
