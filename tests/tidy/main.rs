@@ -242,9 +242,11 @@ fn a_server_connects_only_to_servers() {
         only_in(directory, "hyper::client", &peers);
         only_in(directory, "mesh_net::client", &api_clients);
         // The exception: the providers that an admin has set for host groups and auth methods.
+        // `secrets.rs` only parses password files.
         let providers = [
             "meshd/src/api/auth_methods.rs",
             "meshd/src/api/group_join.rs",
+            "meshd/src/api/secrets.rs",
             "meshd/src/api/sign_in.rs",
             "meshd/src/api/state.rs",
             "meshd/src/auth/providers.rs",

@@ -359,7 +359,8 @@ mod tests {
     fn checks_that_cannot_be_honored_are_rejected() {
         let cases = [
             (r#""script_args":["/bin/true"]"#, "Scripts are disabled"),
-            (r#""ttl":"5s","tcp":"h:1""#, "exactly one of"),
+            (r#""ttl":"5s","tcp":"h:1""#, "Interval and TTL cannot both"),
+            (r#""grpc":"h:1","tcp":"h:1""#, "exactly one of"),
             (r#""http":"http://h:99999""#, "Invalid check"),
             (r#""grpc":"h:1","GRPCUseTLS":true"#, "\"GRPCUseTLS\" is not supported"),
         ];

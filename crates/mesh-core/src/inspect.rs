@@ -13,9 +13,10 @@ use crate::access::{
 };
 use crate::identity::SpiffeId;
 use crate::path::{self, Escapes, PATH_LEN_MAX, PathError};
+pub use crate::policy::is_under_any;
 use crate::policy::{
     HashKey, HttpMatch, HttpRequest, LimitKey, Mode, OptionsByRoute, PathMatch, ProxyOptions,
-    RouteMatch, RuleKind, is_forwarding_header, is_http_upgrade, strip_segment_prefix,
+    RouteMatch, RuleKind, is_forwarding_header, is_http_upgrade,
 };
 use crate::resource::{CompiledRoute, ServiceAccess, ServiceRoutes};
 use crate::route::{NO_ROUTE_KEYS, RouteRequest, find_in_site};
@@ -60,16 +61,6 @@ pub fn visible_path(target: &str) -> Cow<'_, str> {
         }
         Cow::Owned(escaped)
     })
-}
-
-/// Returns whether `path` is under one of `prefixes`, however an application decodes it.
-pub fn is_under_any(prefixes: &[String], path: &str) -> bool {
-    let Ok(canonical) = path::canonical(path) else { return false };
-    let covers = |prefix: &String| {
-        [path, &canonical].iter().all(|path| strip_segment_prefix(prefix, path).is_some())
-    };
-    // Applications disagree on empty and dot segments, whose removal takes away a slash.
-    canonical.matches('/').count() == path.matches('/').count() && prefixes.iter().any(covers)
 }
 
 /// `target` without its query.

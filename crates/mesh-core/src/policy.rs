@@ -64,6 +64,7 @@ pub use headers::{Field, FieldChanges, FieldName, InvalidField};
 pub use lint::lint;
 pub use matcher::{
     HeaderMatch, HttpMatch, HttpRequest, InvalidMatch, Method, PathMatch, QueryMatch, ValueMatch,
+    is_under_any,
 };
 pub(crate) use matcher::{header_name, strip_segment_prefix};
 pub use metering::{CalendarUnit, Meter, Metering, Price, QuotaAmount, QuotaUnit, UsageQuota};

@@ -150,7 +150,12 @@ def curl(mesh, *arguments, proxy=AGENT, user=CLIENT):
 def test_apt_and_pip_install_through_squid(mesh):
     caller = mesh.hosts[0]
     root = caller.files / "root"
-    for directory in ("etc/apt/apt.conf.d", "var/cache/apt/archives", "var/lib/dpkg"):
+    for directory in (
+        "etc/apt/apt.conf.d",
+        "var/cache/apt/archives",
+        "var/lib/dpkg",
+        "var/log/apt",
+    ):
         (root / directory).mkdir(parents=True)
     (root / "var/lib/dpkg/status").touch()
     (root / "etc/apt/sources.list").write_text("deb [trusted=yes] http://deb.example.test/repo ./")

@@ -895,6 +895,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/node/catalog/agentless": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Change a node without an agent, for a registrar on the calling node */
+        post: operations["ChangeAgentless"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/node/conditions": {
         parameters: {
             query?: never;
@@ -2595,6 +2612,140 @@ export interface components {
             /** @description The latest revision that affects a resource that this agent subscribes to. */
             wanted: components["schemas"]["Revision"];
         };
+        /** @description A call of `catalog/register` or `catalog/deregister`. */
+        AgentlessChange: {
+            /**
+             * @description Whether the services and checks of `node` are removed instead, or without any the node.
+             * @default false
+             */
+            is_removal?: boolean;
+            /**
+             * @description Whether an existing node keeps its address and metadata.
+             * @default false
+             */
+            keeps_node?: boolean;
+            /**
+             * @description The node, with the services and checks to add or replace. Its registrar is the caller.
+             * @default {
+             *       "address": "",
+             *       "checks": {},
+             *       "meta": {},
+             *       "name": "",
+             *       "registrar": null,
+             *       "services": {}
+             *     }
+             */
+            node?: components["schemas"]["AgentlessNode"];
+        };
+        /** @description A check whose status only its registrar changes. */
+        AgentlessCheck: {
+            /**
+             * @description Its name.
+             * @default
+             */
+            name?: string;
+            /**
+             * @description Its notes.
+             * @default
+             */
+            notes?: string;
+            /**
+             * @description Its output.
+             * @default
+             */
+            output?: string;
+            /**
+             * @description The service that it belongs to. Empty means the whole node.
+             * @default
+             */
+            service_id?: string;
+            /**
+             * @description `passing`, `warning` or `critical`.
+             * @default
+             */
+            status?: string;
+        };
+        /** @description A node without an agent. */
+        AgentlessNode: {
+            /**
+             * @description An IP address or a host name.
+             * @default
+             */
+            address?: string;
+            /**
+             * @description Its checks, by ID.
+             * @default {}
+             */
+            checks?: {
+                [key: string]: components["schemas"]["AgentlessCheck"];
+            };
+            /**
+             * @description Its metadata.
+             * @default {}
+             */
+            meta?: {
+                [key: string]: string;
+            };
+            /**
+             * @description Its name. Case does not matter.
+             * @default
+             */
+            name?: string;
+            /**
+             * @description The service that changed it last.
+             * @default null
+             */
+            registrar?: components["schemas"]["Name"] | null;
+            /**
+             * @description Its services, by ID.
+             * @default {}
+             */
+            services?: {
+                [key: string]: components["schemas"]["AgentlessService"];
+            };
+        };
+        /** @description A service of a node without an agent. */
+        AgentlessService: {
+            /**
+             * @description Its address. Empty means the node's.
+             * @default
+             */
+            address?: string;
+            /**
+             * @description Its metadata.
+             * @default {}
+             */
+            meta?: {
+                [key: string]: string;
+            };
+            /**
+             * @description Its name, as it was registered.
+             * @default
+             */
+            name?: string;
+            /**
+             * Format: uint16
+             * @description Its port, or 0.
+             * @default 0
+             */
+            port?: number;
+            /**
+             * @description Its tags.
+             * @default []
+             */
+            tags?: string[];
+            /**
+             * @description Its weights while its checks pass, and while one warns.
+             * @default [
+             *       0,
+             *       0
+             *     ]
+             */
+            weights?: [
+                number,
+                number
+            ];
+        };
         /** @description The body of every non-2xx response. */
         ApiError: {
             /** @description A stable error code, such as `not_found`. docs/reference/error-codes.md lists them. */
@@ -3011,6 +3162,8 @@ export interface components {
         };
         /** @description The further fields of `CatalogSummary`. */
         CatalogSummaryExtras: {
+            /** @description The nodes without an agent, with the services that the node's readers may see. */
+            agentless?: components["schemas"]["AgentlessNode"][];
             /**
              * @description The peer of each visible import, and its name there.
              * @default {}
@@ -4517,9 +4670,10 @@ export interface components {
          *     - `check-index`: Fails unless the key's index is `index`.
          *     - `check-session`: Fails unless `session` holds the key's lock.
          *     - `check-not-exists`: Fails if the key exists.
+         *     - `get-or-empty`: Reads the key. A missing one has no value, and the index 0.
          * @enum {string}
          */
-        KvVerb: "set" | "cas" | "lock" | "unlock" | "delete" | "delete-cas" | "delete-tree" | "get" | "get-tree" | "check-index" | "check-session" | "check-not-exists";
+        KvVerb: "set" | "cas" | "lock" | "unlock" | "delete" | "delete-cas" | "delete-tree" | "get" | "get-tree" | "check-index" | "check-session" | "check-not-exists" | "get-or-empty";
         /** @description A newly issued leaf certificate. */
         LeafAnswer: {
             /** @description Certificate and intermediate, as PEM. */
@@ -9945,6 +10099,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["CatalogPage"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ChangeAgentless: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["AgentlessChange"];
+            };
+        };
+        responses: {
+            /** @description Change a node without an agent, for a registrar on the calling node */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
                 };
             };
             /** @description What was wrong */

@@ -150,6 +150,7 @@ impl WhyFlags {
         }
         let (name, port) = url.host_and_port().map_err(|error| error.to_string())?;
         let port = port.map(u16::from).or((url.scheme == "https").then_some(443));
+        let port = port.or((url.scheme == "http").then_some(80));
         let port = port.ok_or("the URL has no port, expected https://HOST or tcp://HOST:PORT")?;
         let host = HostPattern::host(&name, port).map_err(|error| error.to_string())?;
         Ok(WhyHostQuery::new(caller(&self.caller)?, host))

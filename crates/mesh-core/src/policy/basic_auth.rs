@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::strip_segment_prefix;
-use crate::inspect::is_under_any;
+use super::{is_under_any, strip_segment_prefix};
 use crate::name::SecretName;
 use crate::path;
 

@@ -145,6 +145,16 @@ impl PathMatch {
     }
 }
 
+/// Returns whether `path` is under one of `prefixes`, however an application decodes it.
+pub fn is_under_any(prefixes: &[String], path: &str) -> bool {
+    let Ok(canonical) = crate::path::canonical(path) else { return false };
+    let covers = |prefix: &String| {
+        [path, &canonical].iter().all(|path| strip_segment_prefix(prefix, path).is_some())
+    };
+    // Applications disagree on empty and dot segments, whose removal takes away a slash.
+    canonical.matches('/').count() == path.matches('/').count() && prefixes.iter().any(covers)
+}
+
 /// Strips `prefix` from `path` at a segment boundary. The remainder is empty or starts with a
 /// slash.
 pub(crate) fn strip_segment_prefix<'a>(prefix: &str, path: &'a str) -> Option<&'a str> {

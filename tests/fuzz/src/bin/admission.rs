@@ -33,9 +33,14 @@ fn same(seen: &RecordedRequest, wanted: &second::Request) {
     let head = &seen.head;
     assert_eq!(head.method.as_str(), wanted.method);
     assert_eq!(head.version == http::Version::HTTP_11, wanted.one_one);
-    let fields = wanted.fields.iter().map(|(name, value)| (name.as_bytes(), &value[..]));
+    let mut fields =
+        Vec::from_iter(wanted.fields.iter().map(|(name, value)| (name.as_bytes(), &value[..])));
+    let is_http = wanted.target.to_ascii_lowercase().starts_with("http://");
+    if head.target.authority.is_some() && wanted.method != "CONNECT" && !is_http {
+        fields.push((http1::OTHER_SCHEME.as_bytes(), b"1"));
+    }
+    assert_eq!(head.fields.len(), fields.len());
     assert!(head.fields.iter().eq(fields), "{seen:?} {wanted:?}");
-    assert_eq!(head.fields.len(), wanted.fields.len());
     assert!(wanted.body.starts_with(&seen.body), "{seen:?} {wanted:?}");
     if seen.whole {
         assert!(wanted.whole && seen.body == wanted.body, "{seen:?} {wanted:?}");

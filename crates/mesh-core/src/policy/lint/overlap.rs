@@ -15,7 +15,6 @@ use crate::policy::{
     ExtensionKind, HttpMatch, Mode, PatternRule, PolicyObject, PolicyTable, Route, Rule, RuleId,
     RuleKind, ServicePolicy, SiteOptions, Source,
 };
-use crate::route::unless;
 
 /// Compares objects with the rest of the policy.
 pub(super) struct OverlapFinder<'a> {
@@ -101,7 +100,8 @@ impl<'a> OverlapFinder<'a> {
         };
         for (earlier, at) in object.routes().iter().take(index).zip(0..) {
             self.budget.spend(route_size(earlier) * route_size(route))?;
-            let skips_nothing = keys.is_none_or(|keys| unless(&keys.routes, at).is_empty());
+            let skips_nothing =
+                keys.and_then(|keys| keys.routes.get(&at)).is_none_or(|own| own.unless.is_empty());
             if skips_nothing && covers_route(&earlier.matches, &route.matches) {
                 return Some(format!(
                     "{}: {} has a route that is never used, because the route at line {} \
