@@ -140,7 +140,7 @@ features! {
     AccessGains = (6, Ignores, "the list of who gains access in a plan"),
     CanaryStarts = (6, Ignores, "warmup and start_timeout of rollouts"),
     Containers = (6, Ignores, "instances in containers"),
-    SamenessGroups = (6, Ignores, "[sameness_group], failover = false and an empty export"),
+    SamenessGroups = (6, Ignores, "sameness_group, failover = false and an empty export"),
     PeerUsers = (6, Ignores, "the logins, API keys and quotas of peers"),
     ExportDetails = (6, Ignores, "the subsets, rollouts and cluster members of imports"),
     RouteTemplates = (6, Denies, "captures, queries and responses in rewrites, and unless"),

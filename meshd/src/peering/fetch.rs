@@ -150,7 +150,7 @@ impl<'a> Follower<'a> {
 
     /// Returns `update` with its secret sealed for the gateway that uses it.
     fn sealed(&self, update: UserUpdate) -> Result<SealedUserUpdate, String> {
-        let (UserUpdate { id, part, secret }, state) =
+        let (UserUpdate { id, part, secret, .. }, state) =
             (update, self.credentials.node.cluster_state());
         let target = match &id {
             UserPartId::Login(site) => state.peer_login_secret(self.name, site),
@@ -162,7 +162,7 @@ impl<'a> Follower<'a> {
             Ok((gateway.clone(), sealed.ok_or("this server cannot encrypt its login keys")?))
         };
         let secret = secret.zip(target).map(seal).transpose().map_err(str::to_owned)?;
-        Ok(UserUpdate { id, part, secret })
+        Ok(UserUpdate::new(id, part, secret))
     }
 
     /// Stores `response`, and returns a measure of its size.

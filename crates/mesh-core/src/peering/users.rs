@@ -68,6 +68,7 @@ impl UserPart {
 /// A part that has changed, as it travels between meshes or into the log. `S` is the login secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct UserUpdate<S = SecretValue> {
     /// Its name.
     pub id: UserPartId,
@@ -75,6 +76,13 @@ pub struct UserUpdate<S = SecretValue> {
     pub part: Option<Arc<UserPart>>,
     /// See [`UserPart::has_secret`].
     pub secret: Option<S>,
+}
+
+impl<S> UserUpdate<S> {
+    /// Returns the update of the part `id`.
+    pub fn new(id: UserPartId, part: Option<Arc<UserPart>>, secret: Option<S>) -> Self {
+        Self { id, part, secret }
+    }
 }
 
 /// A [`UserUpdate`] whose secret is sealed for the gateway that it names.
