@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mesh_tests::process::output;
@@ -29,17 +30,23 @@ fn agent_sheds_load_at_process_limits_and_survives() {
     let _app = nginx(&scene.mesh, &scene.back, &name(1), port(1));
     scene.apply("");
     let pid = scene.mesh.agent("front").process.as_ref().unwrap().pid();
-    let files = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
+    let files = open_files(pid);
     let memory = address_space(pid);
     println!("measured: when idle, {files} files and {} MiB", memory >> 20);
-    for (limit, at_rest) in [("as", memory + (16 << 20)), ("nofile", files as u64 + 100)] {
-        let set = |to: &str| {
-            let mut command = scene.front.command("prlimit");
+    for (limit, at_rest) in [("as", memory + (16 << 20)), ("nofile", files + 100)] {
+        let set = move |to: &str| {
+            let mut command = Command::new("prlimit");
             command.arg(format!("--pid={pid}")).arg(format!("--{limit}={to}"));
             output(command, Duration::from_secs(5)).good();
         };
         set(&format!("{at_rest}:"));
-        let seen = scene.front.run(flood);
+        // An agent that stops accepting in time has no need to shed, so its limit then comes down to it.
+        let tighten = move || {
+            let used = if limit == "as" { address_space(pid) } else { open_files(pid) };
+            set(&format!("{}:", at_rest.min(used + used / 50)));
+        };
+        let seen = scene.front.run(move || flood(tighten));
+        set(&format!("{at_rest}:"));
         println!("measured: {limit} of {at_rest}: {seen:?}");
         assert!(seen.shed, "{limit}: {seen:?}");
         // New clients are served again.
@@ -65,8 +72,8 @@ struct FloodResult {
     shed: bool,
 }
 
-/// Opens connections as fast as possible and keeps all of them open.
-fn flood() -> FloodResult {
+/// Opens connections as fast as possible and keeps all of them open. Calls `tighten` if that sheds nothing.
+fn flood(tighten: impl Fn()) -> FloodResult {
     let mut before = http::Connection::open(local(WEB_ORDERS), "orders").unwrap();
     let (mut seen, mut clients) = (FloodResult::default(), Vec::new());
     let head = format!("GET / HTTP/1.1\r\nhost: orders\r\nx-much: {}", "m".repeat(HEADER_BYTES));
@@ -84,6 +91,9 @@ fn flood() -> FloodResult {
             }
         }
         if !seen.shed {
+            if began.elapsed() > FLOOD / 3 {
+                tighten();
+            }
             let answer = before.get("/").unwrap();
             seen.shed = answer.headers.contains_key("x-mesh-shed");
             assert!(answer.status == 200 || seen.shed, "{answer:?}");
@@ -93,6 +103,10 @@ fn flood() -> FloodResult {
     }
     seen.clients = clients.len();
     seen
+}
+
+fn open_files(pid: i32) -> u64 {
+    fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count() as u64
 }
 
 /// Returns a process's virtual memory size in bytes, which `RLIMIT_AS` limits.
