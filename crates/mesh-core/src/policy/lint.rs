@@ -63,6 +63,7 @@ pub fn lint<'a>(
         warnings.extend(skipped_routes(object, &peers, &routed));
         warnings.extend(reserved_name(object));
         warnings.extend(ssh_host(object));
+        warnings.extend(nameless_wildcard(object));
         warnings
     })
 }
@@ -82,6 +83,19 @@ fn ssh_host(object: &PolicyObject) -> Option<String> {
     Some(format!(
         "{}: interception never redirects port 22, so the rules for {host} apply only to clients that use the agent as their proxy; block direct connections in your firewall",
         external.origin
+    ))
+}
+
+fn nameless_wildcard(object: &PolicyObject) -> Option<String> {
+    /// FTP, SSH, SMTP, LDAP, SQL Server, MySQL, PostgreSQL and AMQP, whose clients begin without a host name.
+    const PORTS: [u16; 9] = [21, 22, 25, 587, 389, 1433, 3306, 5432, 5672];
+    let PolicyObject::Options(table) = object else { return None };
+    let mut wildcards = table.options.egress.as_ref()?.wildcards.iter();
+    let host =
+        wildcards.find(|host| host.name().starts_with('*') && PORTS.contains(&host.port()))?;
+    Some(format!(
+        "{}: clients of this port name no host, so intercepted connections do not follow the rules for {host}; list the hosts by name, or their network",
+        table.origin
     ))
 }
 
@@ -206,7 +220,8 @@ mod tests {
     }
 
     #[test]
-    fn external_host_on_the_ssh_port_is_reported() {
+    fn external_hosts_that_interception_misses_are_reported() {
+        assert_warning("[external.db]\nhosts = ['*.db.test:5432']", Some("name no host"));
         assert_warning("[external.git]\nhosts = ['git.test:22']", Some("never redirects port 22"));
     }
 
