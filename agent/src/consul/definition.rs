@@ -362,7 +362,7 @@ mod tests {
             (r#""ttl":"5s","tcp":"h:1""#, "Interval and TTL cannot both"),
             (r#""grpc":"h:1","tcp":"h:1""#, "exactly one of"),
             (r#""http":"http://h:99999""#, "Invalid check"),
-            (r#""grpc":"h:1","GRPCUseTLS":true"#, "\"GRPCUseTLS\" is not supported"),
+            (r#""grpc":"h:1","GRPCUseTLS":true"#, "\"GRPCUseTLS\", which is not supported"),
         ];
         for (text, expected) in cases {
             let error = with_check(&format!(r#"{text},"interval":"0.5s""#)).unwrap_err();
