@@ -26,7 +26,10 @@ pub(crate) enum LocalTarget<'a> {
 fn resolve_target<'a>(
     snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target, is_for_member: bool,
 ) -> Result<LocalTarget<'a>, RequestError> {
-    match snapshot.outside(service) {
+    // A caller may learn before this host does that an external service has moved into the mesh.
+    let names_no_instance =
+        || snapshot.hosted.get(target.instance.as_str()).is_none_or(|one| one.service != *service);
+    match snapshot.outside(service).filter(|_| names_no_instance()) {
         Some(external) => Ok(LocalTarget::External(external, &target.instance)),
         None => pick_local_instance(snapshot, service, target, is_for_member)
             .map(|instance| LocalTarget::Instance(instance)),
