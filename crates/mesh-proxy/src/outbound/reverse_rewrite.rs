@@ -14,7 +14,7 @@ pub(super) struct ReverseRewrite<'a> {
     own_prefix: &'a str,
     public_authority: &'a str,
     own_authority: &'a str,
-    /// Whether the application is told the public prefix, and so may have added it.
+    /// Whether the application receives the public prefix, and so may have added it.
     knows_prefix: bool,
 }
 
