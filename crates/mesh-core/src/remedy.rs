@@ -1,8 +1,8 @@
 //! Every next step that a problem or a condition prints, if it has a command or comes from a server.
 //!
 //! A command is complete. A word in capitals stands only for what the mesh cannot know, such as a file.
-//! The CLI's tests parse each command, and `tests/compat/clusters/test_incidents.py` runs those that
-//! its incidents print.
+//! The CLI's tests parse each command, and `tests/compat/clusters/test_remedies.py` runs it in the
+//! state that prints it, or names the test that does, or the reason why none does.
 
 use std::fmt::{self, Display};
 
@@ -65,7 +65,7 @@ remedies! {
     add_slots(service) "add ports to its pools, or hosts; see `mesh scale why {service}`";
     see_sources() "see `mesh service sources`";
     reduce_hosts() "replace hosts by wildcards, or remove unused external services";
-    start_egress_gateway(gateway) "see `mesh service show {gateway}`; an instance needs `egress = true` in its `gateway`, and must not be drained";
+    start_egress_gateway(gateway) "if {gateway} has instances, see `mesh service show {gateway}`; one needs `egress = true` in its `gateway`, and must not be drained";
 
     // Hosts
     allow_on_node(node, service) "allow it with `mesh node allow {node} {service}`";
@@ -148,7 +148,7 @@ remedies! {
     add_kek() "run `mesh server kek add FILE` with another server's key file, and `systemctl restart meshd` there";
     repair_upstream() "repair the command of [ca.upstream] in meshd.toml there, or the CA; `mesh ca renew` tries again at once";
     configure_upstream() "add [ca.upstream] to meshd.toml there and restart meshd, or leave your CA with `mesh ca rotate --self-signed`";
-    verify_upstream() "set root in [ca.upstream], or have the command print the issuers, and use a CA without DNS name constraints; check an exported certificate with `openssl verify`";
+    verify_upstream() "set root in [ca.upstream], or have the command print the issuers, and use a CA without DNS name constraints; check an exported certificate with `openssl verify -CAfile ROOT -untrusted FILE FILE`";
     renew_upstream() "renew that CA's certificate, and run `mesh ca renew`";
     import_upstream() "renew that CA's certificate, and run `mesh ca import FILE` with the new issuers";
 }
