@@ -39,7 +39,10 @@ pub(super) struct KvClient {
     turns: Mutex<BTreeMap<ServiceName, Weak<Semaphore>>>,
     requests: Semaphore,
     renewals: Semaphore,
+    /// Whether a server with a leader responds.
     contact: ServerContact,
+    /// Whether any server does, which is enough for a stale read.
+    stale_contact: ServerContact,
 }
 
 impl KvClient {
@@ -51,6 +54,7 @@ impl KvClient {
             requests: Semaphore::new(REQUESTS_MAX),
             renewals: Semaphore::new(RENEWALS_MAX),
             contact: ServerContact::default(),
+            stale_contact: ServerContact::default(),
         }
     }
 
@@ -70,7 +74,7 @@ impl KvClient {
         timeout(QUEUE_MAX, share.acquire_owned()).await.ok().and_then(Result::ok).ok_or_else(busy)
     }
 
-    /// Sends a read in a turn of `service`. Unless it may be stale, it fails once the servers are lost.
+    /// Sends a read in a turn of `service`. It fails once the servers are lost.
     pub(super) async fn read(
         &self, service: &ServiceName, request: &KvRequest,
     ) -> Result<KvReply, ConsulError> {
@@ -78,11 +82,12 @@ impl KvClient {
             let _turn = self.turn(service).await?;
             self.send(request).await
         };
+        let contact = if request.stale { &self.stale_contact } else { &self.contact };
         // Cancel safe: a read changes nothing.
         tokio::select! {
             biased;
             result = reading => result,
-            () = self.contact.lost(), if !request.stale => {
+            () = contact.lost() => {
                 Err(ConsulError::Failed("No cluster leader: no server with a leader responds".to_owned()))
             }
         }
@@ -112,6 +117,7 @@ impl KvClient {
             let call = client.route::<route::NodeKv>();
             let sent_at = Instant::now();
             let result = if is_safe { call.idempotent() } else { call }.send(request).await;
+            self.stale_contact.record(sent_at, has_reached_server(&result));
             // A server without a leader answers stale reads too.
             if !request.stale {
                 self.contact.record(sent_at, is_answered(&result));
@@ -145,6 +151,7 @@ impl KvClient {
         let sent_at = Instant::now();
         let result = call.send(request).await.inspect_err(|_| client.prefer_next());
         self.contact.record(sent_at, is_answered(&result));
+        self.stale_contact.record(sent_at, has_reached_server(&result));
         Ok(result?.value)
     }
 
@@ -166,6 +173,10 @@ impl KvClient {
 fn is_answered<T>(result: &Result<T, ClientError>) -> bool {
     let kind = result.as_ref().err().map(ClientError::kind);
     !matches!(kind, Some(ErrorKind::Unavailable | ErrorKind::Unknown))
+}
+
+fn has_reached_server<T>(result: &Result<T, ClientError>) -> bool {
+    is_answered(result) || matches!(result, Err(ClientError::Api { .. }))
 }
 
 fn busy() -> ConsulError {

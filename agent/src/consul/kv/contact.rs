@@ -26,7 +26,7 @@ struct ContactState {
 }
 
 impl ServerContact {
-    /// Records whether a server with a leader has answered the request that was sent at `sent_at`.
+    /// Records whether a server has answered the request that was sent at `sent_at`.
     pub(super) fn record(&self, sent_at: Instant, is_answered: bool) {
         self.0.send_if_modified(|state| {
             let before = state.silent_since;
