@@ -3,7 +3,7 @@
 mod callback;
 pub(crate) mod sso;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -12,11 +12,13 @@ use mesh_core::name::{OperatorName, TokenId};
 use mesh_net::client::Client;
 use mesh_net::clock::now;
 use mesh_net::csr;
+use mesh_net::token::Secret;
 
 use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::context::login::Login;
 use crate::error::CliError;
+use crate::output::note;
 use crate::util::time::{parse_duration, relative, whole_seconds};
 
 /// The allowed lifetime of an operator certificate.
@@ -61,7 +63,7 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
     let response = client.login(&LoginRequest { operator, ttl_seconds, csr_pem }).await?;
     let mut login = Login::new(response, &key);
     login.addr = context.given_addresses();
-    login.write(&path)?;
+    save(context, &login, &path).await?;
     let value = serde_json::json!({
         "id": login.id, "expires_at": login.expires_at, "file": path,
     });
@@ -71,6 +73,23 @@ pub(crate) async fn run(context: &Context, args: LoginArgs) -> Result<(), CliErr
             "logged in as {id}; expires {expires}\nthe key is stored in {path}; no token is needed until then"
         )
     })
+}
+
+/// Saves `login`. If it replaces a session of the same person, that one ends, because no logout
+/// could reach it any more.
+async fn save(context: &Context, login: &Login, path: &Path) -> Result<(), CliError> {
+    let replaced = Login::read(path, now()).ok().flatten();
+    login.write(path)?;
+    let Some(Login { id, token: Some(token), addr, .. }) = replaced else { return Ok(()) };
+    let is_own = id == login.id && addr == login.addr;
+    if is_own && super::logout::sign_out(context, &Secret::new(token)).await.is_ok() {
+        note("your previous session has ended, with the tokens that came from it");
+    } else {
+        note(&format!(
+            "the previous session of {id} stays valid until it expires, or until `mesh auth revoke`"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns `$USER` as an operator name, if it is a valid one.

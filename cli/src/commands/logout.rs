@@ -30,7 +30,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     context.output.show(&serde_json::json!({ "was_logged_in": existed }), || text.to_owned())
 }
 
-async fn sign_out(context: &Context, token: &Secret) -> Result<(), CliError> {
+pub(super) async fn sign_out(context: &Context, token: &Secret) -> Result<(), CliError> {
     let client = context.client()?.with_token(token)?;
     match client.route::<route::SignOut>().send(&()).await {
         Err(error) if !error.has_code("token_invalid") => Err(error.into()),

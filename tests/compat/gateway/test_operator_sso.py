@@ -161,6 +161,29 @@ def test_only_the_main_branch_of_the_right_project_applies(cluster, project, mai
     assert deploy.mesh("get").returncode != 0
 
 
+def test_second_login_ends_the_session_that_it_replaces(cluster):
+    with Provider(cluster.authority.issue(LOOPBACK)) as provider:
+        grant = 'claims = { groups = "sre" }\nrole = "admin"'
+        text = f'issuer = "{provider.issuer}"\naudience = "mesh"\n[[grant]]\n{grant}\n'
+        cluster.mesh("auth", "set", "it", "--file", cluster.processes.write("it.toml", text))
+        bea = Person(cluster, "bea")
+
+        def log_in(number):
+            claims = {"sub": "u-8", "aud": "mesh", "groups": ["sre"], "jti": str(number)}
+            (bea.home / "jwt").write_text(provider.sign(claims))
+            return bea.mesh("login", "--sso", "it", "--jwt-file", bea.home / "jwt", *bea.pin)
+
+        log_in(1)
+        child = bea.home / "child"
+        assert bea.mesh("token", "create", "--role", "admin", "--out", child).returncode == 0
+        assert "previous session has ended" in log_in(2).stderr
+    cluster.processes.wait_until(
+        "the token ends", lambda: bea.mesh("services", "--token-file", child).returncode != 0
+    )
+    assert bea.mesh("services").returncode == 0
+    cluster.mesh("auth", "delete", "it")
+
+
 def test_leaver_keeps_only_what_was_handed_to_automation(cluster):
     with Provider(cluster.authority.issue(LOOPBACK)) as provider:
         grant = 'claims = { groups = "sre" }\nrole = "admin"'

@@ -69,7 +69,7 @@ pub(super) async fn run(
         .ok_or_else(|| CliError::Refused("the server returned no token".to_owned()))?;
     let mut login = Login::of_session(&session, token);
     login.addr = context.given_addresses();
-    login.write(&path)?;
+    super::save(context, &login, &path).await?;
     context.output.show(&session, || {
         let (name, expires) =
             (crate::commands::auth::person(&session), relative(session.expires_at, now()));
