@@ -87,7 +87,7 @@ fi
 %post -n mesh-agent
 [ -e /etc/mesh/agent.toml ] || install -D -m 644 /usr/share/mesh-agent/agent.toml /etc/mesh/agent.toml
 # The rules load before /var may be mounted.
-if [ -f /var/lib/mesh-net/rules.nft ]; then cp /var/lib/mesh-net/rules.nft /etc/mesh/rules.nft; fi
+if [ -f /var/lib/mesh-net/rules.nft ]; then cp /var/lib/mesh-net/rules.nft /etc/mesh/mesh-net.generated.nft; fi
 # Only on a new install, because the rule turns on connection tracking. It starts with the agent.
 if [ "$1" = 1 ]; then systemctl --quiet --no-reload enable mesh-virtual-ips.service || :; fi
 if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
@@ -117,6 +117,6 @@ fi
 %postun -n mesh-agent
 # Remove the saved nftables rules with the agent, so that a reinstall starts without them.
 if [ "$1" = 0 ]; then
-    rm -f /var/lib/mesh-net/rules.nft /etc/mesh/rules.nft /etc/systemd/system/*.d/50-mesh-intercept.conf
+    rm -f /var/lib/mesh-net/rules.nft /etc/mesh/mesh-net.generated.nft /etc/systemd/system/*.d/50-mesh-intercept.conf
     if [ -d /run/systemd/system ]; then systemctl daemon-reload || :; fi
 fi

@@ -229,7 +229,11 @@ pub(crate) const CONFIRMED_DIR: &str = "/var/lib/mesh-net";
 /// # Errors
 /// Returns a `CliError` if they cannot be read.
 pub(crate) fn confirmed(dir: &Path) -> Result<Option<String>, CliError> {
-    Ok(read(&dir.join(RULES))?.as_deref().map(with_forwarding_rules))
+    read_rules(&dir.join(RULES))
+}
+
+fn read_rules(path: &Path) -> Result<Option<String>, CliError> {
+    Ok(read(path)?.as_deref().map(with_forwarding_rules))
 }
 
 /// Returns the confirmed rules, from their copy if the state directory is not mounted yet.
@@ -240,15 +244,15 @@ pub(crate) fn confirmed_at_boot(
     Places { etc, state }: &Places,
 ) -> Result<Option<String>, CliError> {
     // A mount point can hide files from before the mount.
-    let is_newer = |dir: &&PathBuf| modified(&dir.join(RULES)) > modified(&state.join(RULES));
-    confirmed(Some(etc).filter(is_newer).unwrap_or(state))
+    let (copy, original) = (etc.join(BOOT_COPY), state.join(RULES));
+    read_rules(if modified(&copy) > modified(&original) { &copy } else { &original })
 }
 
 /// Makes the copy of the confirmed rules agree with them.
 pub(crate) fn copy_for_boot(Places { etc, state }: &Places) {
     let copy = || match read(&state.join(RULES))? {
-        Some(script) => write(&etc.join(RULES), &script),
-        None => remove(&etc.join(RULES)),
+        Some(script) => write(&etc.join(BOOT_COPY), &script),
+        None => remove(&etc.join(BOOT_COPY)),
     };
     if let Err(error) = copy() {
         note(&format!(
@@ -306,6 +310,8 @@ fn remove(path: &Path) -> Result<(), CliError> {
 }
 
 const RULES: &str = "rules.nft";
+/// Operators keep their own files beside it, so it has a name that none of theirs has.
+const BOOT_COPY: &str = "mesh-net.generated.nft";
 const TRIAL: &str = "trial.nft";
 /// The file that holds the trial ID of the running watchdog.
 const GUARD: &str = "guard";
