@@ -4,6 +4,7 @@
 //! proxy serves from that config alone, so no failure in this module stops traffic.
 
 mod acme;
+mod chains;
 mod keys;
 mod logouts;
 mod secret_store;
@@ -21,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Clock;
 use crate::api_clients::ApiClients;
+use crate::status::StatusRegistry;
 
 /// The dependencies of the gateway task.
 pub(crate) struct GatewayDeps {
@@ -30,6 +32,7 @@ pub(crate) struct GatewayDeps {
     pub(crate) auth: Arc<AuthRuntime>,
     pub(crate) dns_command: Option<PathBuf>,
     pub(crate) clock: Clock,
+    pub(crate) status: Arc<StatusRegistry>,
 }
 
 /// Maintains the secrets of this host's gateways until `shutdown`. Only the process that holds the
@@ -41,6 +44,7 @@ pub(crate) async fn run(deps: GatewayDeps, shutdown: CancellationToken) {
         () = follow_config(&deps.config_store, sender) => {}
         () = keys::run(&*deps.clients, config.clone()) => {}
         () = acme::run(&deps, config.clone()) => {}
+        () = chains::run(&deps.status, config.clone()) => {}
         () = logouts::run(&deps.auth, &deps.clients) => {}
         () = shutdown.cancelled() => {}
     }

@@ -323,6 +323,7 @@ impl AgentParts {
             auth: self.auth.clone(),
             dns_command: self.extended.acme_dns_command.clone(),
             clock: self.clock.clone(),
+            status: self.status_registry.clone(),
         };
         group.spawn("gateway", |stop| gateway::run(gateway, stop));
         group.spawn("pools", |stop| pools::run(self.pool_deps(channels), stop));

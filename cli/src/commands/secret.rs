@@ -8,6 +8,7 @@ use mesh_core::api::{DeleteSecretRequest, SecretInfo, SetSecretRequest};
 use mesh_core::name::{SecretName, ServiceName};
 use mesh_core::time::UnixMillis;
 use mesh_net::clock::now;
+use mesh_net::tls::PublicRoots;
 
 use super::print_committed;
 use crate::context::Context;
@@ -89,7 +90,7 @@ pub(crate) async fn run(context: &Context, command: SecretCommand) -> Result<(),
             let message = format!("secret {name} of {service} is set");
             let request = SetSecretRequest { service, name, value: concatenate(&texts), send_to };
             print_committed(context, client.set_secret(&request).await?, &message)?;
-            if lacks_chain(&request.value) {
+            if PublicRoots::load().missing_issuer(request.value.as_bytes()).is_some() {
                 crate::output::note(
                     "warning: the certificate comes without intermediates; unless a root CA has issued it, some clients will reject it: set the full chain",
                 );
@@ -105,15 +106,6 @@ pub(crate) async fn run(context: &Context, command: SecretCommand) -> Result<(),
             let request = DeleteSecretRequest { service, name, force };
             print_committed(context, client.delete_secret(&request).await?, &message)
         }
-    }
-}
-
-/// Returns whether `pem` has a single certificate that is not self-signed.
-fn lacks_chain(pem: &str) -> bool {
-    let blocks = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
-    match &Vec::from_iter(blocks.filter(|block| block.label == "CERTIFICATE"))[..] {
-        [only] => only.parse_x509().is_ok_and(|leaf| leaf.issuer() != leaf.subject()),
-        _ => false,
     }
 }
 

@@ -25,8 +25,6 @@ use crate::provider::documents::{KeyOrigin, Location};
 
 const FETCH_INTERVAL: Duration = Duration::from_secs(10);
 const ISSUERS_MAX: usize = 1024;
-const SYSTEM_CA_BUNDLES: [&str; 2] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
 
 /// Verifies the JWTs of hosts, and caches their issuers' keys. State kind: *derived*.
 pub struct MachineVerifier {
@@ -68,10 +66,8 @@ impl Default for MachineVerifier {
 impl MachineVerifier {
     /// Creates a verifier that trusts the CAs in `ca_bundle`, or else the default ones.
     pub fn new(ca_bundle: Option<PathBuf>, proxy: Option<OutboundProxy>) -> Self {
-        let [debian, red_hat] = SYSTEM_CA_BUNDLES.map(PathBuf::from);
-        let system = if red_hat.exists() { red_hat } else { debian };
-        let bundle = ca_bundle.or_else(|| std::env::var_os("SSL_CERT_FILE").map(PathBuf::from));
-        Self { client: LazyClient::new(bundle.unwrap_or(system), proxy), issuers: Mutex::default() }
+        let bundle = ca_bundle.unwrap_or_else(mesh_net::tls::system_ca_bundle);
+        Self { client: LazyClient::new(bundle, proxy), issuers: Mutex::default() }
     }
 
     /// Checks that `rule` has usable keys, by fetching them if they are not inline.

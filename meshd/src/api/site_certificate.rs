@@ -6,8 +6,7 @@ use std::net::IpAddr;
 
 use mesh_core::secret::CertificateSummary;
 use mesh_core::time::UnixMillis;
-use mesh_net::tls::provider;
-use rustls::sign::CertifiedKey;
+use mesh_net::tls::{PublicRoots, certified_key};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::GeneralName;
@@ -80,7 +79,7 @@ pub(super) fn summarize_path(
     pem: &[u8], is_for_client: bool, now: UnixMillis,
 ) -> Result<CertificateSummary, SiteCertificateError> {
     let mut summary = if is_for_client { read(pem) } else { summarize(pem) }?;
-    let validity = path::check(pem, is_for_client)?;
+    let validity = path::check(pem, is_for_client, &PublicRoots::load())?;
     summary.not_after = millis(validity.not_after);
     // The warning comes in the last part of the life of the certificate that ends first.
     if summary.not_before <= now {
@@ -99,12 +98,11 @@ fn read(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
     let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(pem).map_while(Result::ok).collect();
     let [key] =
         <[_; 1]>::try_from(keys).map_err(|keys| SiteCertificateError::KeyCount(keys.len()))?;
-    let key = provider().key_provider.load_private_key(key);
-    let key = key.map_err(|_| SiteCertificateError::UnsupportedKey)?;
-    match CertifiedKey::new(chain, key).keys_match() {
+    match certified_key(chain, key) {
+        Ok(_) => Ok(summary),
         Err(rustls::Error::InconsistentKeys(_)) => Err(SiteCertificateError::KeyMismatch),
-        Err(_) => Err(SiteCertificateError::Chain),
-        Ok(()) => Ok(summary),
+        Err(rustls::Error::InvalidCertificate(_)) => Err(SiteCertificateError::Chain),
+        Err(_) => Err(SiteCertificateError::UnsupportedKey),
     }
 }
 

@@ -63,7 +63,7 @@ impl TlsSettings {
         let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(CertificateError::Pem)?;
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| CertificateError::Pem)?;
-        let key = Arc::new(CertifiedKey::from_der(chain, key, &provider())?);
+        let key = Arc::new(mesh_net::tls::certified_key(chain, key)?);
         let config = self.config(Arc::clone(&key), &[b"h2", b"http/1.1", b"http/1.0"]);
         Ok(SiteCertificate { key, config, summary: None })
     }

@@ -1,8 +1,9 @@
-//! Checks the path from a leaf through the issuers that come with it (RFC 5280 §6). Its root is the
-//! verifier's choice, so the highest issuer is trusted. Verifiers ignore other certificates.
+//! Checks the path from a leaf through the issuers that come with it (RFC 5280 §6). It ends at a
+//! public root, or else the highest issuer is trusted. Verifiers ignore other certificates.
 
 use std::time::Duration;
 
+use mesh_net::tls::PublicRoots;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
@@ -13,12 +14,20 @@ use super::{SiteCertificateError, millis};
 use crate::ca::upstream::has_weak_digest;
 
 /// Checks the longest-lived path in `pem`, and returns the validity of its first certificate to expire.
-pub(super) fn check(pem: &[u8], is_for_client: bool) -> Result<Validity, SiteCertificateError> {
+pub(super) fn check(
+    pem: &[u8], is_for_client: bool, roots: &PublicRoots,
+) -> Result<Validity, SiteCertificateError> {
     let chain = Vec::from_iter(CertificateDer::pem_slice_iter(pem).map_while(Result::ok));
     let mut all =
         chain.iter().filter_map(|der| Some(x509_parser::parse_x509_certificate(der).ok()?.1));
     let (mut path, mut unused) = (Vec::from_iter(all.next()), Vec::from_iter(all));
     while let Some(last) = path.last().filter(|last| last.issuer() != last.subject()) {
+        // A cross-certificate of a root is only for the clients that lack that root.
+        let trusted = roots.issuers_of(last).into_iter().filter(|root| may_have_signed(root, last));
+        if let Some(root) = trusted.max_by_key(|root| root.validity().not_after) {
+            path.push(root);
+            break;
+        }
         let issuers = unused.extract_if(.., |other| other.subject() == last.issuer());
         let Some(issuer) =
             issuers.max_by_key(|one| (may_have_signed(one, last), one.validity().not_after))
@@ -80,6 +89,9 @@ fn own_fault(
             if basic.path_len_constraint.is_some_and(|max| depth > max as usize + 1) =>
         {
             Some("permits fewer CAs below it")
+        }
+        ParsedExtension::UnsupportedExtension { .. } if extension.critical && depth == 0 => {
+            Some("has an unknown critical extension")
         }
         _ => None,
     })
@@ -146,7 +158,40 @@ mod tests {
             let pem: String =
                 all.map(|(name, by, year)| sign(&params(name, *year), by, &key)).collect();
             let want = date_time_ymd(year, 1, 1).into();
-            assert_eq!(check(pem.as_bytes(), false).unwrap().not_after, want, "{others:?}");
+            assert_eq!(
+                check(pem.as_bytes(), false, &PublicRoots::default()).unwrap().not_after,
+                want,
+                "{others:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn cross_certificate_of_a_public_root_does_not_count() {
+        let key = KeyPair::generate().unwrap();
+        let leaf = sign(&params("leaf", 2040), "root", &key);
+        let pem = leaf.clone() + &sign(&params("root", 2021), "older", &key);
+        let root = params("root", 2045).self_signed(&key).unwrap().der().clone();
+        let (none, public) = (PublicRoots::default(), PublicRoots::from_iter([root]));
+        for (roots, year, missing) in [(none, 2021, Some("CN=root")), (public, 2040, None)] {
+            let want = date_time_ymd(year, 1, 1).into();
+            assert_eq!(check(pem.as_bytes(), false, &roots).unwrap().not_after, want);
+            assert_eq!(roots.missing_issuer(leaf.as_bytes()).as_deref(), missing);
+        }
+    }
+
+    #[test]
+    fn critical_extension_is_refused_only_if_it_is_unknown() {
+        let any_policy = vec![0x30, 8, 0x30, 6, 6, 4, 0x55, 0x1d, 0x20, 0];
+        for (oid, is_accepted) in [([2, 5, 29, 32], true), ([2, 999, 1, 1], false)] {
+            let (key, mut leaf) = (KeyPair::generate().unwrap(), params("leaf", 2040));
+            let mut extension = rcgen::CustomExtension::from_oid_content(&oid, any_policy.clone());
+            extension.set_criticality(true);
+            leaf.custom_extensions.push(extension);
+            let pem = sign(&leaf, "ca", &key) + &key.serialize_pem();
+            let now = mesh_net::clock::now();
+            let result = crate::api::site_certificate::summarize_path(pem.as_bytes(), false, now);
+            assert_eq!(result.is_ok(), is_accepted, "{result:?}");
         }
     }
 
@@ -157,7 +202,10 @@ mod tests {
             let mut ca = params("ca", 2040);
             change(&mut ca);
             let pem = sign(&params("leaf", 2040), "ca", &key) + &sign(&ca, "root", own_key);
-            check(pem.as_bytes(), false).err().map(|error| error.to_string()).unwrap_or_default()
+            check(pem.as_bytes(), false, &PublicRoots::default())
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default()
         };
         let only = |name: &str| {
             let permitted_subtrees = vec![GeneralSubtree::DnsName(name.to_owned())];

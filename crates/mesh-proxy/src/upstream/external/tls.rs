@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::{ResolvesClientCert, Resumption};
-use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// Maximum size of a CA bundle file, in bytes.
@@ -51,7 +51,7 @@ impl ClientCertificate<'_> {
         };
         let chain = CertificateDer::pem_slice_iter(pem).flatten().collect();
         let key = (PrivateKeyDer::from_pem_slice(pem).ok())
-            .and_then(|key| CertifiedKey::from_der(chain, key, &mesh_net::tls::provider()).ok());
+            .and_then(|key| mesh_net::tls::certified_key(chain, key).ok());
         let problem = "the secret of tls.certificate must hold a chain and its key, in PEM";
         Ok(Arc::new(SingleCertAndKey::from(key.ok_or_else(|| io::Error::other(problem))?)))
     }
