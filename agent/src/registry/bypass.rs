@@ -1,5 +1,5 @@
 //! Watches the kernel's sockets for traffic of local services that bypasses the mesh: listeners that
-//! no file lists, open direct connections, and connections past an egress gateway.
+//! no file lists, open direct connections, and connections past egress rules.
 
 mod judge;
 
@@ -16,6 +16,7 @@ use mesh_core::diagnosis::{EGRESS_BYPASS, PLAINTEXT_UNVERIFIED};
 use mesh_core::intercept::{self, Net};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::ServiceName;
+use mesh_core::policy::egress::HostPattern;
 use mesh_core::resource::ExternalHost;
 use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
@@ -34,6 +35,8 @@ const PAUSE_FACTOR: u32 = 200;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the addresses of external hosts are kept.
 const LOOKUP_EVERY: Duration = Duration::from_secs(60);
+/// The most declared hosts on one port that are looked up.
+const HOSTS_MAX: usize = 256;
 /// The ports that Linux gives to clients, unless the host says otherwise.
 const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
@@ -48,7 +51,7 @@ pub(crate) struct BypassWatch {
 }
 
 /// By external host, its addresses and when they were looked up.
-type Lookups = BTreeMap<(String, u16), (Instant, Vec<IpAddr>)>;
+type Lookups = BTreeMap<String, (Instant, Vec<IpAddr>)>;
 
 impl BypassWatch {
     /// Calls `report` after each look.
@@ -63,7 +66,9 @@ impl BypassWatch {
                 .iter()
                 .any(|(id, one)| one.file.plaintext.is_some() && is_on_host(id));
             let (callers, file) = (Arc::clone(&self.callers), self.intercept_file.clone());
-            let with_connections = has_rules || !relayed.is_empty();
+            let with_connections = has_rules
+                || !relayed.is_empty()
+                || self.config.load_active().host_index().is_some();
             let look = move || list_sockets(&callers, &file, with_connections);
             let listed = match host.instances.is_empty() {
                 true => Ok(Ok(SocketTable::default())),
@@ -74,7 +79,7 @@ impl BypassWatch {
                 Ok(mut table) => {
                     table.keep_lasting(&mut seen);
                     let mut found = table.conditions(&host, &options);
-                    found.extend(past_gateways(&table, &relayed, &mut lookups).await);
+                    found.extend(self.past_egress_rules(&table, &relayed, &mut lookups).await);
                     report(found);
                 }
                 Err(error) => {
@@ -96,6 +101,40 @@ impl BypassWatch {
             all.extend(hosts.map(|host| (routes.service.clone(), host)));
         }
         all
+    }
+
+    /// Finds the services that have a connection of their own to a host that policy blocks, or to
+    /// one of the `relayed` hosts.
+    async fn past_egress_rules(
+        &self, table: &SocketTable, relayed: &[(ServiceName, ExternalHost)], lookups: &mut Lookups,
+    ) -> Vec<Condition> {
+        lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_EVERY);
+        let index = self.config.load_active().host_index().unwrap_or_default();
+        let mut found = BTreeMap::new();
+        for (caller, to) in table.direct_calls() {
+            for (external, host) in relayed.iter().filter(|(_, host)| host.port() == to.port()) {
+                if resolves_to(host.name(), to, lookups).await {
+                    let what = format!("{} at {to}, past the egress gateway of", host.name());
+                    found.entry(external.clone()).or_insert((caller, what));
+                }
+            }
+            let mut hosts = Vec::from_iter(index.names_at_port(to.port()).take(HOSTS_MAX).cloned());
+            hosts.extend(to.to_string().parse::<HostPattern>());
+            for host in hosts {
+                if resolves_to(host.name(), to, lookups).await
+                    && let Some(external) = self.config.forbidding_service(caller, &host)
+                {
+                    let what = format!("{} at {to}, against the policy of", host.name());
+                    found.entry(external).or_insert((caller, what));
+                }
+            }
+        }
+        let fix = "send its connections to the agent with HTTPS_PROXY or intercept.toml, restart it, and block direct access with your firewall";
+        let condition = |(external, (caller, what)): (ServiceName, (&ServiceName, String))| {
+            let message = format!("{caller} is connected directly to {what} {external}");
+            Condition::warning(EGRESS_BYPASS, Some(external), message, fix.to_owned())
+        };
+        found.into_iter().map(condition).collect()
     }
 }
 
@@ -148,38 +187,16 @@ fn except_from(file: &Path) -> Vec<Net> {
     settings.map(|settings| settings.except_from).unwrap_or_default()
 }
 
-/// Finds the services that have a connection of their own to one of the `relayed` hosts.
-async fn past_gateways(
-    table: &SocketTable, relayed: &[(ServiceName, ExternalHost)], lookups: &mut Lookups,
-) -> Vec<Condition> {
-    lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_EVERY);
-    let (direct, mut found) = (table.direct_calls(), Vec::new());
-    for (external, host) in relayed {
-        let (name, port) = (host.name().trim_matches(['[', ']']), host.port());
-        let key = (name.to_owned(), port);
-        if direct.iter().all(|(_, to)| to.port() != port) {
-            continue;
-        }
-        if !lookups.contains_key(&key) {
-            let addresses = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, port))).await;
-            let addresses = addresses.into_iter().flatten().flatten().map(|one| one.ip());
-            lookups.insert(key.clone(), (Instant::now(), addresses.collect()));
-        }
-        let is_there = |to: &SocketAddr| {
-            to.port() == port && lookups.get(&key).is_some_and(|(_, all)| all.contains(&to.ip()))
-        };
-        if let Some((caller, to)) = direct.iter().find(|(_, to)| is_there(to)) {
-            let message = format!(
-                "{caller} is connected directly to {name} at {to}, past the egress gateway of {external}"
-            );
-            let fix = "send its connections to the agent with HTTPS_PROXY or intercept.toml, restart it, and block direct access with your firewall";
-            found.push(Condition::warning(
-                EGRESS_BYPASS,
-                Some(external.clone()),
-                message,
-                fix.to_owned(),
-            ));
-        }
+/// Returns whether the host `name`, which may be an address, has the address `to`.
+async fn resolves_to(name: &str, to: SocketAddr, lookups: &mut Lookups) -> bool {
+    let name = name.trim_matches(['[', ']']);
+    if let Ok(address) = name.parse::<IpAddr>() {
+        return address == to.ip();
     }
-    found
+    if !lookups.contains_key(name) {
+        let addresses = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await;
+        let addresses = addresses.into_iter().flatten().flatten().map(|address| address.ip());
+        lookups.insert(name.to_owned(), (Instant::now(), addresses.collect()));
+    }
+    lookups.get(name).is_some_and(|(_, all)| all.contains(&to.ip()))
 }

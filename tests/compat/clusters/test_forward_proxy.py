@@ -208,6 +208,21 @@ def test_network_leaves_through_the_gateway_and_a_smaller_one_is_blocked(mesh):
     assert "external.subnet" in mesh.mesh("why", "web", "http://10.77.0.9:8080").stdout
 
 
+def test_blocked_name_is_not_reached_by_its_address_in_an_allowed_network(mesh):
+    caller, url = mesh.hosts[0], "http://10.77.0.9:8080/"
+    names = caller.write("hosts", "10.77.0.9 private.test\n")
+    caller.run("mount", "--bind", names, "/etc/hosts", user=0)
+    try:
+        mesh.apply("private", '[external.private]\nhosts = ["private.test:8080"]')
+        mesh.processes.wait_until(
+            "the name's rules apply", lambda: "address of private.test" in curl(mesh, url)
+        )
+        assert " from 10." not in curl(mesh, url, proxy="")
+    finally:
+        mesh.apply("private", "service.private = {}")
+        caller.run("umount", "/etc/hosts", user=0)
+
+
 def test_nginx_sees_the_certificate_of_each_caller(mesh):
     def name(service, user):
         pem = unquote(curl(mesh, f"http://{service}.mesh/", user=user))

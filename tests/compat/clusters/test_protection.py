@@ -198,6 +198,10 @@ def test_sockets_that_bypass_the_mesh_are_reported(mesh):
         stack.callback(caller.declare_client, "out")
         stack.enter_context(caller.connect(OUTSIDE, 5432))
         mesh.wait_for_status("web is connected directly to db.test")
+        mesh.apply("late", f'[external.late]\nhosts = ["{UNDECLARED}:5432"]\n')
+        stack.callback(mesh.apply, "late", "service.late = {}")
+        stack.enter_context(caller.connect(UNDECLARED, 5432))
+        mesh.wait_for_status(f"{UNDECLARED}:5432, against the policy of late")
     host.declare("db", f"{keys}\ndirect_ports = [7000, 7001]")
     mesh.processes.wait_until(
         "nothing is reported",
@@ -290,3 +294,17 @@ def test_holders_of_a_lock_never_overlap(mesh, vault_keys, start, fault):
         stack.enter_context(cut)
         mesh.processes.wait_until("the second holder runs", lambda: len(times(second)) > 5, 120)
         assert max(times(first)) < min(times(second))
+
+
+@pytest.mark.slow
+def test_stale_reads_of_a_host_that_is_cut_off_fail_as_early_as_others(mesh):
+    host, url = mesh.hosts[0], "http://127.0.0.1:8500/v1/kv/locks/none?stale"
+
+    def status(seconds):
+        flags = ("-so/dev/null", "-w%{http_code}", f"-m{seconds}")
+        return host.output("curl", *flags, url)
+
+    mesh.processes.wait_until("it reads", lambda: status(30) == "404")
+    with host.losing_packets(to=[SERVER]):
+        mesh.processes.wait_until("the servers are lost", lambda: status(5) == "500")
+    mesh.processes.wait_until("it reads again", lambda: status(30) == "404")

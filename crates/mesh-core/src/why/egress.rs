@@ -6,10 +6,14 @@ use super::{
     ExplainResponse, ExplainStage, HeaderValues, WhyCaller, WhyError, WhyQuery, explain_request,
     is_denied,
 };
+use crate::intercept::SSH_PORT;
 use crate::name::ServiceName;
 use crate::policy::egress::HostPattern;
 use crate::policy::{ExternalHost, Field};
 use crate::state::ClusterState;
+
+/// Its clients name their host.
+const HTTPS_PORT: u16 = 443;
 
 /// `POST /v1/why/host`: a connection that a client makes to a host name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +58,12 @@ pub fn explain_host(
         return Ok(response);
     };
     add_stage(format!("{host} is a host of external.{to}"));
+    let is_exact = index.names_at_port(host.port()).any(|name| name == host) || host.is_address();
+    if host.port() == SSH_PORT {
+        add_stage("interception never redirects port 22, so this holds only for a client that uses the agent as its proxy".to_owned());
+    } else if !is_exact && host.port() != HTTPS_PORT {
+        add_stage("a wildcard matches an intercepted connection only if the client names the host in TLS or HTTP; otherwise intercept_others decides".to_owned());
+    }
     let query = WhyQuery { from: from.clone(), to, http: None };
     let mut call = explain_request(state, &query, HeaderValues::Hidden)?;
     let mut is_allowed = !is_denied(state, &caller);

@@ -1,8 +1,9 @@
 //! Finds the external service that has the host name which a local client asks for.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mesh_core::access::{AccessRequest, RequestContext, decide_with_options};
+use futures_util::future::join_all;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::{HostIndex, HostPattern, RecordedHost, index_service};
 use mesh_core::recording::{DecisionStage, Matchers};
@@ -49,13 +50,7 @@ impl Worker {
     pub(crate) fn allows_connection(
         &self, source: &CallerIdentity, routes: &ServiceRoutes,
     ) -> bool {
-        let (request, config) =
-            (AccessRequest { caller: &source.id, http: None }, self.shared.config.load_active());
-        routes.outside.as_ref().is_some_and(|external| {
-            let options = config.options.of(&routes.service);
-            decide_with_options(&external.access, options, &request, RequestContext::default())
-                .allowed
-        })
+        self.shared.config.load_active().allows_connection(&source.id, routes)
     }
 
     /// Returns whether `source` has `service` among its upstreams.
@@ -75,7 +70,42 @@ impl Worker {
             return Err(RequestError::NoHost(text));
         };
         let service = self.service_of_host(&index, Some(source), host, false).await;
-        service.ok_or_else(|| RequestError::NoHost(index.explain_miss(host, &source.name)))
+        let service =
+            service.ok_or_else(|| RequestError::NoHost(index.explain_miss(host, &source.name)))?;
+        match self.stricter_name(&index, source, host, &service).await {
+            Some(name) => Err(RequestError::NoHost(format!(
+                "{host} is the address of {name}, whose rules apply: ask for it by that name"
+            ))),
+            None => Ok(service),
+        }
+    }
+
+    /// If `host` is an address in a network of `service`, returns a declared name that has this address,
+    /// and denies `source` or has another gateway. An intercepted connection would follow that name too.
+    async fn stricter_name(
+        &self, index: &HostIndex, source: &CallerIdentity, host: &HostPattern,
+        service: &ServiceName,
+    ) -> Option<HostPattern> {
+        let address: SocketAddr = host.to_string().parse().ok()?;
+        index.in_network(address)?;
+        let (_, own) = self.wait_for_routes(service).await.ok()?;
+        let (names, mut lookups) = (&self.shared.resolver.names, Vec::new());
+        for name in index.names_at_port(address.port()) {
+            lookups.push(async move { (name, names.resolves_to(name, address).await) });
+        }
+        for (name, is_there) in join_all(lookups).await {
+            let declares = |service: &ServiceName| self.declares(Some(source), service);
+            let rules = index.candidates(name, declares, true);
+            let Some(rule) = rules.first().filter(|_| is_there == Some(true)) else { continue };
+            let is_as_open = self.wait_for_routes(&rule.service).await.is_ok_and(|(_, routes)| {
+                self.allows_connection(source, &routes)
+                    && routes.gateway().is_none_or(|gateway| own.gateway() == Some(gateway))
+            });
+            if !is_as_open {
+                return Some(name.clone());
+            }
+        }
+        None
     }
 
     fn record_host(&self, source: &CallerIdentity, host: &HostPattern, may_pass: bool) {

@@ -3,17 +3,29 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mesh_core::access::{AccessRequest, RequestContext, decide_with_options};
+use mesh_core::identity::SpiffeId;
 use mesh_core::name::{InstanceId, ServiceName};
-use mesh_core::policy::egress::{HostIndex, index_service};
+use mesh_core::policy::egress::{HostIndex, HostPattern, index_service};
 use mesh_core::resource::ServiceRoutes;
 
 use super::{ActiveConfig, ConfigStore};
 
 impl ActiveConfig {
     /// Returns the index of external hosts, once a server has responded. An older one has none.
-    pub(crate) fn host_index(&self) -> Option<Arc<HostIndex>> {
+    pub fn host_index(&self) -> Option<Arc<HostIndex>> {
         self.snapshot.routes.get(index_service())?;
         Some(self.options.of(index_service()).host_index.clone().unwrap_or_default())
+    }
+
+    /// Returns whether the rules of the external service with `routes` allow `caller` a connection.
+    pub(crate) fn allows_connection(&self, caller: &SpiffeId, routes: &ServiceRoutes) -> bool {
+        let (request, options) =
+            (AccessRequest { caller, http: None }, self.options.of(&routes.service));
+        routes.outside.as_ref().is_some_and(|external| {
+            decide_with_options(&external.access, options, &request, RequestContext::default())
+                .allowed
+        })
     }
 }
 
@@ -25,6 +37,25 @@ impl ConfigStore {
 
     pub(crate) fn declares(&self, caller: &ServiceName, upstream: &ServiceName) -> bool {
         self.declared_upstreams.load().contains(&(caller.clone(), upstream.clone()))
+    }
+
+    /// Returns the external service whose rules or gateway forbid `caller` a direct connection to
+    /// `host`. It requests the rules that this agent lacks, so that a later call has them.
+    pub fn forbidding_service(
+        &self, caller: &ServiceName, host: &HostPattern,
+    ) -> Option<ServiceName> {
+        let config = self.load_active();
+        let (index, id) = (config.host_index()?, config.snapshot.host.service_id(caller));
+        let rules = index.candidates(host, |service| self.declares(caller, service), true);
+        let forbids = |service: &ServiceName| match config.snapshot.routes.get(service) {
+            Some(routes) => routes.gateway().is_some() || !config.allows_connection(&id, routes),
+            None => {
+                self.want(service);
+                false
+            }
+        };
+        let first = rules.first()?.service.clone();
+        rules.iter().all(|rule| forbids(&rule.service)).then_some(first)
     }
 
     /// Returns this host's egress gateways, each with its service.
