@@ -77,8 +77,48 @@ impl AcmeError {
         problem.r#type.as_ref().is_some_and(|kind| kind.rsplit(':').next() == Some(name))
     }
 
+    /// Returns the one of `hosts` that the CA has refused or could not validate.
+    pub(super) fn failed_host<'a>(
+        &self, mut hosts: impl Iterator<Item = &'a String>,
+    ) -> Option<String> {
+        match self {
+            Self::Validation { host, .. } => Some(host.clone()),
+            // Not every CA sends subproblems (RFC 8555 §6.7.1), but each quotes the name.
+            Self::Ca(instant_acme::Error::Api(problem)) if self.has_type("rejectedIdentifier") => {
+                let text = problem.to_string();
+                hosts.find(|host| text.contains(&format!("{host:?}"))).cloned()
+            }
+            _ => None,
+        }
+    }
+
     /// Returns whether the CA denies knowing the requested resource.
     pub(super) fn is_gone(&self) -> bool {
         matches!(self, Self::Ca(instant_acme::Error::Api(problem)) if matches!(problem.status, Some(401 | 403 | 404 | 410)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn refused_name_is_found_in_the_detail_or_in_a_subproblem() {
+        let hosts = ["shop.test", "old.shop.test"].map(str::to_owned);
+        let subproblems = json!([{ "identifier": { "type": "dns", "value": "old.shop.test" } }]);
+        for (kind, detail, subproblems, want) in [
+            ("rejectedIdentifier", "refused: \"old.shop.test\"", json!([]), Some("old.shop.test")),
+            ("rejectedIdentifier", "some names are refused", subproblems, Some("old.shop.test")),
+            ("rateLimited", "too many for \"shop.test\"", json!([]), None),
+        ] {
+            let kind = format!("urn:ietf:params:acme:error:{kind}");
+            let problem = json!({ "type": kind, "detail": detail, "subproblems": subproblems });
+            let error = instant_acme::Error::Api(serde_json::from_value(problem).unwrap());
+            assert_eq!(AcmeError::Ca(error).failed_host(hosts.iter()).as_deref(), want);
+        }
     }
 }

@@ -36,11 +36,7 @@ pub(super) async fn complete(
     let Err(failure) = obtain(deps, site, (&account, transport), lease).await else {
         return Ok(());
     };
-    let failed_name = |error: &AcmeError| match error {
-        AcmeError::Validation { host, .. } => Some(host.clone()),
-        _ => None,
-    };
-    let (mut part, mut failed) = (site.clone(), failed_name(&failure));
+    let (mut part, mut failed) = (site.clone(), failure.failed_host(site.wanted.hosts.iter()));
     for _ in 0..FAILED_NAMES_MAX {
         let is_smaller = failed.is_some_and(|host| part.wanted.hosts.remove(&host));
         if !is_smaller || !plan::should_order_part(site, &part.wanted.hosts, (deps.clock)()) {
@@ -55,7 +51,7 @@ pub(super) async fn complete(
                 break;
             }
             Err(error @ AcmeError::LeaseLost) => return Err(error),
-            Err(error) => failed = failed_name(&error),
+            Err(error) => failed = error.failed_host(part.wanted.hosts.iter()),
         }
     }
     Err(failure)

@@ -181,8 +181,10 @@ impl TokenExchange<'_> {
     fn report_token_error(&self, error: &FetchError) -> LoginError {
         let cause = format!("its token endpoint failed: {}", error.with_causes());
         match (error, self.old_session()) {
-            // The user has been disabled, or has logged out.
-            (FetchError::Status { code, .. }, Some(_)) if code == "invalid_grant" => {
+            // The user has been disabled, or has logged out. Some providers send no code for that.
+            (FetchError::Status { status, code, .. }, Some(_))
+                if code == "invalid_grant" || (status.as_u16(), &**code) == (400, "none") =>
+            {
                 return LoginError::Refused(code.clone());
             }
             // Anyone can send a wrong code.
