@@ -3,6 +3,7 @@
 //! An exchange on a known route costs one lookup and no allocation. Its locks are contended only while
 //! the counts are taken.
 
+mod backlog;
 mod judged;
 mod metrics;
 mod report;

@@ -16,7 +16,7 @@ WITHHELD = {
     # They only send this type.
     "AttemptOutcome": {
         *("short_lived", "dropped", "unreachable", "connect_failed", "no_endpoint"),
-        *("circuit_open", "injected_fault", "denied", "no_content"),
+        *("circuit_open", "injected_fault", "denied", "no_content", "backlogged"),
     },
     "KvVerb": {"get-or-empty"},
     # Only a client that states its feature level gets this.

@@ -2854,10 +2854,11 @@ export interface components {
          *     - `injected_fault`: Policy injected an error.
          *     - `denied`: A rule or a rate limit rejected it.
          *     - `no_content`: A successful response had no body. Only rollouts count this.
+         *     - `backlogged`: A pipelined TCP request stood behind others that had no reply yet. A client that publishes and subscribes on one connection can look the same.
          *     - `unknown`: An outcome of a later release, which is ignored.
          * @enum {string}
          */
-        AttemptOutcome: "redirect" | "client_error" | "server_error" | "grpc_status" | "no_response" | "abandoned" | "hanging" | "reset" | "closed_early" | "short_lived" | "dropped" | "unreachable" | "connect_failed" | "no_endpoint" | "circuit_open" | "injected_fault" | "denied" | "no_content" | "unknown";
+        AttemptOutcome: "redirect" | "client_error" | "server_error" | "grpc_status" | "no_response" | "abandoned" | "hanging" | "reset" | "closed_early" | "short_lived" | "dropped" | "unreachable" | "connect_failed" | "no_endpoint" | "circuit_open" | "injected_fault" | "denied" | "no_content" | "backlogged" | "unknown";
         /** @description `PUT /v1/node/attributes`. */
         AttributeSyncRequest: {
             /** @description The attributes of those in `instances.upsert` that have any, by instance. */
@@ -6291,6 +6292,12 @@ export interface components {
              * @default []
              */
             outcomes?: components["schemas"]["OutcomeCount"][];
+            /**
+             * Format: uint64
+             * @description The TCP writes that followed another without a reply between them, handshakes aside.
+             * @default 0
+             */
+            pipelined?: number;
             /**
              * Format: uint64
              * @description The bytes that callers received, in response bodies and on TCP connections.

@@ -52,8 +52,8 @@ enum Cause<'a> {
     /// The problem at this index, which the catalog or a host shows.
     Known(usize),
     Service(&'a str),
-    /// A caller that sends much more than usual.
-    Flood(&'a str),
+    /// A caller that sends much more than usual, or gives up sooner.
+    Caller(&'a str),
     /// The reports that would show it have not arrived yet.
     Unknown,
 }
@@ -137,8 +137,10 @@ fn relevant_symptoms(observed: Observed<'_>, flows: &FailingFlows) -> Vec<Sympto
             (None, _) => state.has_service(&symptom.dst),
         };
         // Anyone outside can give up requests.
-        symptom.is_firm &= symptom.outcome() != Some(AttemptOutcome::Abandoned)
-            || !gateways.contains(symptom.src.as_str()) && symptom.instance.is_none();
+        let is_given_up = symptom.outcome() == Some(AttemptOutcome::Abandoned)
+            || matches!(symptom.change, Change::Impatient { .. });
+        symptom.is_firm &=
+            !is_given_up || !gateways.contains(symptom.src.as_str()) && symptom.instance.is_none();
         all.extend(is_relevant.then_some(symptom));
     }
     all
@@ -162,7 +164,7 @@ impl<'a> Inquiry<'a> {
 
     fn cause(&self, root: &'a Symptom) -> Cause<'a> {
         if !root.is_harm() {
-            return Cause::Flood(&root.src);
+            return Cause::Caller(&root.src);
         }
         let (service, Observed { symptoms, now, .. }) = (root.dst.as_str(), self.observed);
         let own = self.graph.of(service).filter(|other| may_be_passed_on(other));
@@ -227,10 +229,10 @@ impl<'a> Inquiry<'a> {
                     .to_owned(),
                 remedy::await_cause(),
             ),
-            Cause::Service(_) | Cause::Flood(_) if !case.roots.iter().any(|it| shows(it)) => {
+            Cause::Service(_) | Cause::Caller(_) if !case.roots.iter().any(|it| shows(it)) => {
                 headline::of_other_team(root, case.is_outage)
             }
-            Cause::Service(_) | Cause::Flood(_) => self.problem(root, case),
+            Cause::Service(_) | Cause::Caller(_) => self.problem(root, case),
         };
         let mut incident = Incident::new(TrafficProblem { since: Some(since), ..problem });
         incident.is_observed = true;

@@ -114,3 +114,20 @@ fn caller_of_many_services_that_share_the_cause_is_affected() {
     };
     assert_eq!((&incident.problem.service, incident.affected.len()), (&Some(name("s8")), 8));
 }
+
+#[test]
+fn impatient_caller_and_backlogged_store_are_named() {
+    let backlog = AttemptOutcome::Backlogged;
+    let cases = [
+        (Change::Impatient { share: 0.9, us: 200_000 }, "service s1 gives up 90% of its"),
+        (
+            Change::Outcomes { outcome: backlog, code: 0, share: 0.9, usual: None },
+            "s2 on host is slow",
+        ),
+    ];
+    for (change, text) in cases {
+        let call = Symptom { change, is_firm: false, ..errors(1, 2, 3.0) };
+        let [incident] = &*incidents(vec![errors(0, 1, 3.0), call], |_| true) else { panic!() };
+        assert!(incident.problem.message.contains(text), "{incident:?}");
+    }
+}

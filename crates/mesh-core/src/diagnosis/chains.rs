@@ -103,10 +103,11 @@ impl<'a> SymptomGraph<'a> {
         let service = symptom.dst.as_str();
         if let Change::Surge { .. } = symptom.change {
             // A caller that gets more requests, or has lost its cache, only passes the load on.
-            let inbound = self.of(&symptom.src).filter(|other| !other.is_harm());
+            let inbound =
+                self.of(&symptom.src).filter(|other| matches!(other.change, Change::Surge { .. }));
             let lost =
                 self.from(&symptom.src).filter(|it| it.mostly_fails() && it.dst != symptom.dst);
-            return inbound.filter(|other| other.change != Change::Silent).chain(lost).collect();
+            return inbound.chain(lost).collect();
         }
         if !may_be_passed_on(symptom) {
             return Vec::new();
@@ -165,7 +166,8 @@ impl<'a> SymptomGraph<'a> {
     /// Returns whether `call`, which a service makes, is bad enough to cause that service's `trouble`.
     fn explains(&self, call: &Symptom, trouble: &Trouble) -> bool {
         let on_edge = self.from(&call.src).filter(|other| other.dst == call.dst && other.is_harm());
-        let is_later = on_edge.map(|other| other.since.0).all(|it| it > trouble.since_ms + LAG_MS);
+        let mut starts = on_edge.map(|other| other.since.0).chain([call.since.0]);
+        let is_later = starts.all(|since| since > trouble.since_ms + LAG_MS);
         let is_old_habit = !call.is_firm
             && call.outcome().is_none()
             && call.since.0 + HARMLESS_MS < trouble.since_ms;
@@ -177,6 +179,11 @@ impl<'a> SymptomGraph<'a> {
         let is_needed = call.is_tcp || call.rate.max(call.usual_rate) >= enough;
         match (call.change, trouble.change) {
             (Change::Surge { .. } | Change::Silent, _) => false,
+            (Change::Impatient { .. }, _) => call.rate >= enough,
+            (
+                Change::Outcomes { outcome: AttemptOutcome::Backlogged, .. },
+                Change::Outcomes { outcome, .. },
+            ) => call.mostly_fails() && outcome != AttemptOutcome::NoEndpoint,
             (Change::Stuck { .. }, _) => is_needed || call.usual_rate == 0.0,
             (
                 Change::Outcomes { .. },

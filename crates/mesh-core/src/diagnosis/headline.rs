@@ -29,6 +29,9 @@ pub(super) fn of(
     let usually =
         |usual: Option<String>| usual.map(|it| format!(" (usually {it})")).unwrap_or_default();
     let message = match symptom.change {
+        Change::Outcomes { outcome: outcome @ AttemptOutcome::Backlogged, share, .. } => {
+            format!("{subject} is slow: {} of {calls} {}", format_share(share), outcome.describe(0))
+        }
         Change::Outcomes { outcome, code, share, usual } => {
             let calls = if outcome.is_close() { "new connections" } else { &calls };
             let from = if outcome == AttemptOutcome::Denied {
@@ -50,6 +53,11 @@ pub(super) fn of(
         Change::Stuck { waiting } => {
             format!("{subject} hangs: {waiting} {calls} have waited for over 5 s, and few end")
         }
+        Change::Impatient { share, us } => format!(
+            "service {src} gives up {} of its {calls} to {dst} after about {}, although {dst} usually takes longer",
+            format_share(share),
+            format_time(us)
+        ),
         Change::Surge { .. } => load(symptom),
         Change::Silent => format!(
             "service {src} has stopped calling {dst} (usually {:.1} calls per second)",
@@ -100,18 +108,20 @@ pub(super) fn effect(symptom: &Symptom) -> String {
         Change::Outcomes { outcome: AttemptOutcome::NoEndpoint, .. } => {
             "no usable endpoint".to_owned()
         }
+        Change::Outcomes { outcome: AttemptOutcome::Backlogged, .. } => "slow".to_owned(),
         Change::Outcomes { .. } if symptom.is_of_route => "errors on one route".to_owned(),
         Change::Outcomes { share, .. } => format!("{} errors", format_share(share)),
         Change::Slow { us, .. } => format!("slow, {}", format_time(us)),
         Change::Stuck { .. } => "hangs".to_owned(),
-        Change::Surge { .. } | Change::Silent => String::new(),
+        Change::Impatient { .. } | Change::Surge { .. } | Change::Silent => String::new(),
     }
 }
 
 fn kind_of(symptom: &Symptom, is_outage: bool) -> ProblemKind {
     match symptom.change {
         _ if is_outage => ProblemKind::FailingRequests,
-        Change::Outcomes { .. } => ProblemKind::ElevatedErrors,
+        Change::Outcomes { outcome: AttemptOutcome::Backlogged, .. } => ProblemKind::SlowResponses,
+        Change::Outcomes { .. } | Change::Impatient { .. } => ProblemKind::ElevatedErrors,
         Change::Slow { .. } | Change::Stuck { .. } => ProblemKind::SlowResponses,
         Change::Surge { .. } => ProblemKind::TrafficSurge,
         Change::Silent => ProblemKind::TrafficStopped,

@@ -4,12 +4,12 @@
 //! counts only if it is also worse than its siblings.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::compare::evidence;
 use super::pace::Pace;
 use super::track::{Context, Kind, Onset, Past, SLOT_MS, Track};
-use super::{ExchangeReport, InstanceSample, RouteSample, Sample, Symptom, Symptoms};
+use super::{Change, ExchangeReport, InstanceSample, RouteSample, Sample, Symptom, Symptoms};
 use crate::flow::OTHER;
 use crate::name::{InstanceId, NodeName, ServiceName};
 use crate::time::UnixMillis;
@@ -137,6 +137,14 @@ impl Monitor {
         for (service, siblings) in self.instances.iter().filter(|(_, all)| all.len() > 1) {
             found.all.extend(instance_symptoms(service, siblings));
         }
+        // The consumers of an empty queue wait too, but its producers do not.
+        let unhindered = self.edges.iter().filter(|(_, edge)| edge.is_unhindered(now));
+        let queues = BTreeSet::from_iter(unhindered.map(|((_, dst), _)| dst));
+        for symptom in &mut found.all {
+            if symptom.is_tcp && matches!(symptom.change, Change::Stuck { .. }) {
+                symptom.is_firm &= symptom.instance.is_none() && !queues.contains(&symptom.dst);
+            }
+        }
         found.all.sort_by_key(|one| (!one.is_firm, !one.is_harm(), Reverse(one.since)));
         found.all.truncate(SYMPTOMS_MAX);
         found
@@ -144,6 +152,14 @@ impl Monitor {
 }
 
 impl Edge {
+    /// Returns whether it is a regular TCP caller that does not wait.
+    fn is_unhindered(&self, now: UnixMillis) -> bool {
+        self.is_tcp
+            && self.total.past().is_some()
+            && now.since(self.total.active_at) <= IDLE_MS
+            && self.total.onsets.iter().all(|onset| onset.kind != Kind::Stuck)
+    }
+
     fn symptoms(&self, src: &str, dst: &ServiceName, now: UnixMillis) -> Vec<Symptom> {
         let new = |track: &Track, onset: &Onset| Symptom {
             is_tcp: self.is_tcp,

@@ -51,6 +51,9 @@ pub enum AttemptOutcome {
     Denied,
     /// A successful response had no body. Only rollouts count this.
     NoContent,
+    /// A pipelined TCP request stood behind others that had no reply yet. A client that publishes and
+    /// subscribes on one connection can look the same.
+    Backlogged,
     /// An outcome of a later release, which is ignored.
     #[serde(other)]
     Unknown,
@@ -107,6 +110,7 @@ impl AttemptOutcome {
             Self::InjectedFault => "injected_fault",
             Self::Denied => "denied",
             Self::NoContent => "no_content",
+            Self::Backlogged => "backlogged",
             Self::Unknown => "unknown",
         }
     }
@@ -132,6 +136,7 @@ impl AttemptOutcome {
             | Self::Dropped
             | Self::Denied
             | Self::NoContent
+            | Self::Backlogged
             | Self::Unknown => false,
         }
     }
@@ -171,6 +176,7 @@ impl AttemptOutcome {
             Self::InjectedFault => "got an injected fault",
             Self::Denied => "were denied or rate limited",
             Self::NoContent => "got an empty response",
+            Self::Backlogged => "waited behind pipelined requests",
         }
         .to_owned()
     }

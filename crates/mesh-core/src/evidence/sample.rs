@@ -33,6 +33,8 @@ pub struct Sample {
     pub sent: u64,
     /// The bytes that callers received, in response bodies and on TCP connections.
     pub received: u64,
+    /// The TCP writes that followed another without a reply between them, handshakes aside.
+    pub pipelined: u64,
 }
 
 impl Sample {
@@ -44,8 +46,18 @@ impl Sample {
 
     /// Adds `other`.
     pub fn add(&mut self, other: &Self) {
-        let Self { count, outcomes, time, time_us, waiting, connections, open, sent, received } =
-            other;
+        let Self {
+            count,
+            outcomes,
+            time,
+            time_us,
+            waiting,
+            connections,
+            open,
+            sent,
+            received,
+            pipelined,
+        } = other;
         for (sum, more) in [
             (&mut self.count, count),
             (&mut self.time_us, time_us),
@@ -54,6 +66,7 @@ impl Sample {
             (&mut self.open, open),
             (&mut self.sent, sent),
             (&mut self.received, received),
+            (&mut self.pipelined, pipelined),
         ] {
             *sum = sum.saturating_add(*more);
         }

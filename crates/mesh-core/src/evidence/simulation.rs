@@ -283,3 +283,64 @@ fn queue_that_runs_empty_is_not_slow_but_a_database_is() {
         assert_eq!([330_000, 3_000].map(is_slow), [false, true], "{route}");
     }
 }
+
+/// Plays `phases` of slots, in which each caller of `db` has a sample. Returns the firm changes.
+fn firm_changes(route: &str, phases: &[(u64, &[Sample])]) -> Vec<Change> {
+    let (mut monitor, mut now) = (Monitor::default(), UnixMillis(START_MS));
+    for (slots, samples) in phases {
+        let mut report = ExchangeReport::default();
+        for (caller, sample) in samples.iter().enumerate() {
+            let db = "db".parse().unwrap();
+            report.push_route(format!("caller-{caller}"), db, route.to_owned(), sample.clone());
+        }
+        for _ in 0..*slots {
+            now = now.plus(SLOT_MS);
+            monitor.add(&report, now);
+            monitor.step(now);
+        }
+    }
+    let firm = monitor.symptoms().all.into_iter().filter(|symptom| symptom.is_firm);
+    firm.map(|symptom| symptom.change).collect()
+}
+
+fn turns(count: u64, us: f64) -> Sample {
+    Sample { received: 100 * count, ..sample(&mut Random(1), count, 0.0, (us, 0.0)) }
+}
+
+#[test]
+fn database_that_hangs_is_found_but_an_idle_connection_is_not() {
+    let (busy, waiting) = (|| turns(100, 900.0), || Sample { waiting: 1, ..Sample::default() });
+    let hangs = |phases: &[(u64, &[Sample])]| match firm_changes("", phases)[..] {
+        [] => false,
+        [Change::Stuck { .. }, ..] => true,
+        ref other => panic!("{other:?}"),
+    };
+    assert!(hangs(&[(12, &[busy()]), (8, &[waiting()])]));
+    assert!(hangs(&[(12, &[busy(), busy()]), (8, &[waiting(), waiting()])]));
+    assert!(!hangs(&[(12, &[busy(), busy()]), (8, &[waiting()])]), "a producer is idle");
+    let with_notices = Sample { pipelined: 10, ..busy() };
+    assert!(!hangs(&[(12, &[with_notices]), (8, &[waiting()])]), "some messages need no reply");
+    let (run, pause) = ([busy()], [waiting()]);
+    assert!(!hangs(&[(12, &run), (2, &pause), (12, &run), (8, &pause)]), "it has waited before");
+}
+
+#[test]
+fn rejected_logins_are_found_but_a_caller_without_a_pool_is_not() {
+    for (turns_each, is_found) in [(2, true), (20, false)] {
+        let mut short = Sample { connections: 5, ..turns(5 * turns_each, 900.0) };
+        short.record((AttemptOutcome::ShortLived, 0), 5);
+        let found = firm_changes("", &[(12, &[turns(100, 900.0)]), (12, &[short])]);
+        assert_eq!(!found.is_empty(), is_found, "{found:?}");
+    }
+}
+
+#[test]
+fn caller_that_gives_up_sooner_is_told_from_a_callee_that_hangs() {
+    for (usual_us, is_impatient) in [(400_000.0, true), (5_000.0, false)] {
+        let mut given_up = Sample { count: 0, ..turns(20, 150_000.0) };
+        given_up.record((AttemptOutcome::Abandoned, 0), 20);
+        let found = firm_changes("GET /", &[(12, &[turns(20, usual_us)]), (8, &[given_up])]);
+        let kinds = Vec::from_iter(found.iter().map(|it| matches!(it, Change::Impatient { .. })));
+        assert_eq!(kinds, [is_impatient], "{found:?}");
+    }
+}

@@ -50,6 +50,8 @@ pub(crate) enum Change {
     Slow { share: f64, us: u64, usual_us: Option<u64> },
     /// Exchanges are `waiting`, and few end.
     Stuck { waiting: u64 },
+    /// The caller gives up the `share` of exchanges after `us` microseconds, which they usually take.
+    Impatient { share: f64, us: u64 },
     /// The rate is `factor` times the usual one.
     Surge { factor: f64 },
     /// A steady edge has no traffic.
@@ -87,9 +89,9 @@ impl Symptom {
         matches!(self.change, Change::Outcomes { share, .. } if share > 0.5)
     }
 
-    /// Returns whether exchanges go badly, which a surge or silence does not say.
+    /// Returns whether the callee does badly. The other changes are the caller's.
     pub(crate) fn is_harm(&self) -> bool {
-        !matches!(self.change, Change::Surge { .. } | Change::Silent)
+        !matches!(self.change, Change::Impatient { .. } | Change::Surge { .. } | Change::Silent)
     }
 }
 

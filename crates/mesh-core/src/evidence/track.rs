@@ -34,8 +34,12 @@ const QUIET_MS: u64 = 30_000;
 const OVERDUE: f64 = 5.0;
 /// A symptom that has ended still explains others this long, because callers recover later.
 const LINGER_MS: u64 = 20_000;
+/// Waits are firm after this long.
+const STUCK_MS: u64 = 4 * SLOT_MS;
 const ACCEPT_FIRM_MS: u64 = 24 * 3_600_000;
 const ACCEPT_SUSPECT_MS: u64 = 600_000;
+/// A TCP edge whose long wait has ended harmlessly is taken for a queue this long.
+const QUEUE_MS: u64 = 24 * 3_600_000;
 
 /// Without a past, a median of this many microseconds is suspect.
 const PLAINLY_SLOW_US: u64 = 1_000_000;
@@ -108,6 +112,8 @@ pub(super) struct Track {
     lapsed: Option<Onset>,
     /// When the last one that is over was last seen. The next is judged without it.
     cleared_at: UnixMillis,
+    /// When a long wait last ended before it was firm.
+    waited_at: Option<UnixMillis>,
 }
 
 /// What else is known when a track is judged.
@@ -134,6 +140,11 @@ impl Past {
         let long_us = if has_slowed { LONG_POLL_US } else { PLAINLY_SLOW_US };
         let may_block = is_tcp || self.sample.time.percentile(90) >= Some(long_us);
         may_block && busy_us < 2.0 * self.per_second(self.sample.time_us)
+    }
+
+    /// Returns whether every message of the callers has had a prompt reply.
+    fn is_request_reply(&self) -> bool {
+        self.sample.waiting == 0 && self.sample.pipelined <= self.sample.count / 50
     }
 
     /// Returns the mean per second of a sum over its slots.
@@ -206,10 +217,15 @@ impl Track {
         }
         found.into_iter().for_each(|(_, onset)| self.note(onset));
         self.onsets.retain_mut(|onset| {
+            let has_ended = now.since(onset.seen_at) > LINGER_MS;
+            if has_ended && onset.kind == Kind::Stuck && onset.seen_at.since(onset.since) < STUCK_MS
+            {
+                self.waited_at = Some(now);
+            }
             if onset.is_firm && onset.seen_at != now {
                 (self.lapsed, onset.is_firm) = (Some(*onset), false);
             }
-            now.since(onset.seen_at) <= LINGER_MS
+            !has_ended
         });
         self.settle(now);
     }
@@ -217,7 +233,9 @@ impl Track {
     fn forget_what_is_over(&mut self) {
         let Some(Onset { change, measure, seen_at, .. }) = self.lapsed else { return };
         let share = match change {
-            Change::Outcomes { share, .. } | Change::Slow { share, .. } => share.min(0.9),
+            Change::Outcomes { share, .. }
+            | Change::Slow { share, .. }
+            | Change::Impatient { share, .. } => share.min(0.9),
             Change::Stuck { .. } | Change::Surge { .. } | Change::Silent => 0.5,
         };
         let (bad, of) = measure.count(&self.sum_since(seen_at.plus(SLOT_MS)));
@@ -269,9 +287,15 @@ impl Track {
             {
                 share >= 0.25
             }
-            // The caller ends these, and may simply have changed its habits.
-            (_, Change::Outcomes { outcome: AttemptOutcome::ShortLived, .. }) => false,
-            // So may the clients of a site.
+            // The caller ends these. If it had only changed its habits, it would still get its data.
+            (_, Change::Outcomes { outcome: AttemptOutcome::ShortLived, share, usual, .. }) => {
+                let usual_bytes = past.map_or(0.0, |past| past.per_second(past.sample.received));
+                share >= 0.9
+                    && usual.is_some_and(|usual| usual < 0.1)
+                    && sum.received as f64 / seconds < usual_bytes / 2.0
+            }
+            (Kind::Outcome(AttemptOutcome::Backlogged), _) => false,
+            // The clients of a site may have changed their habits.
             (
                 Kind::Outcome(AttemptOutcome::ClientError | AttemptOutcome::GrpcStatus)
                 | Kind::SlightlySlow,
@@ -308,7 +332,9 @@ impl Track {
         let known = self.onsets.iter().find(|onset| onset.kind == Kind::Stuck);
         let since = known.map_or(UnixMillis(newest.at.0.saturating_sub(SLOT_MS)), |it| it.since);
         // An idle TCP connection looks the same, if its caller's last message needs no reply.
-        let is_firm = !is_tcp && self.past().is_some() && now.since(since) >= 4 * SLOT_MS;
+        let is_queue = self.waited_at.is_some_and(|at| now.since(at) < QUEUE_MS);
+        let is_due = |past: &Past| !is_tcp || count == 0 && past.is_request_reply() && !is_queue;
+        let is_firm = self.past().is_some_and(is_due) && now.since(since) >= STUCK_MS;
         let (change, rate) = (Change::Stuck { waiting }, self.usual_rate());
         let (kind, measure) = (Kind::Stuck, Measure::Slower(SLOT_MS * 1000));
         is_stuck.then_some(Onset { kind, change, since, is_firm, rate, measure, seen_at: now })
@@ -331,9 +357,9 @@ impl Track {
         let notable = || self.onsets.iter().filter(|onset| onset.kind != Kind::SlightlySlow);
         let is_accepted = |onset: &Onset| {
             // Failures are judged by a plain bound too, so they stay a symptom.
+            let lasts = onset.is_firm || onset.kind == Kind::Outcome(AttemptOutcome::Backlogged);
             onset.kind != Kind::Failures
-                && now.since(onset.since)
-                    > if onset.is_firm { ACCEPT_FIRM_MS } else { ACCEPT_SUSPECT_MS }
+                && now.since(onset.since) > if lasts { ACCEPT_FIRM_MS } else { ACCEPT_SUSPECT_MS }
         };
         if notable().any(is_accepted) {
             let mut recent = Past::default();
@@ -365,14 +391,15 @@ impl Track {
 }
 
 fn kind_of(bound: Bound) -> Option<Kind> {
-    use AttemptOutcome::{Abandoned, ClientError, ClosedEarly, Denied, GrpcStatus};
+    use AttemptOutcome::{Abandoned, Backlogged, ClientError, ClosedEarly, Denied, GrpcStatus};
     match bound.measure {
         Measure::Failures => Some(Kind::Failures),
         Measure::Closes => Some(Kind::Closes),
         Measure::Slower(_) => Some(Kind::Slow),
-        Measure::Outcome(outcome @ (Abandoned | ClientError | ClosedEarly | Denied), _) => {
-            Some(Kind::Outcome(outcome))
-        }
+        Measure::Outcome(
+            outcome @ (Abandoned | Backlogged | ClientError | ClosedEarly | Denied),
+            _,
+        ) => Some(Kind::Outcome(outcome)),
         Measure::Outcome(GrpcStatus, code) if !GrpcStatus.is_failure(code) => {
             Some(Kind::Outcome(GrpcStatus))
         }
@@ -398,6 +425,13 @@ fn describe(measure: Measure, sample: &Sample, usual: Option<&Sample>) -> Option
         let mean = sample.time_us.saturating_sub(of_others) / slow.max(1);
         let us = mean.clamp(median / 4 * 3, median / 4 * 5).max(limit_us);
         return Some(Change::Slow { share, us, usual_us });
+    }
+    if measure == Measure::Outcome(AttemptOutcome::Abandoned, 0)
+        && let Some(us) = sample.time.percentile((100.0 - share * 50.0) as u8)
+        && let Some((slower, of)) = usual.map(|usual| Measure::Slower(us).count(usual))
+        && slower as f64 > of as f64 * share / 2.0
+    {
+        return Some(Change::Impatient { share, us });
     }
     let included = sample.outcomes.iter().filter(|one| measure.includes(one.outcome, one.code));
     let commonest = included.max_by_key(|one| one.count)?;

@@ -152,7 +152,7 @@ impl Drop for RequestTimer {
                 (AttemptOutcome::Redirect, _) => split.redirect.unwrap_or(outcome),
                 _ => outcome,
             });
-            let is_empty = self.received == 0 && split.status >= 200;
+            let is_empty = self.received == 0 && (200..300).contains(&split.status);
             let exact = exact.or(is_empty.then_some((AttemptOutcome::NoContent, 0)));
             judged.end(exact, time, Some(&split.gate));
             if is_long && outcome.is_none() && elapsed.is_some() {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use mesh_core::evidence::AttemptOutcome;
 
+use super::backlog::Backlog;
 use super::judged::HANGING;
 use super::{Counts, Period, Series};
 use crate::state::canaries::GateAttempt;
@@ -126,11 +127,14 @@ struct AllTurns {
     lead: Duration,
     /// Since when a reply is due. Pipelined requests do not move it, or they would hide a hang.
     wait: Option<(Period, Instant)>,
+    /// The caller's first and last write since the last reply.
+    asked_at: Instant,
     sent_at: Instant,
     replies: u8,
     /// The caller's writes since the last reply, and the most that came before any reply.
     unanswered: u64,
     unanswered_max: u64,
+    backlog: Option<Box<Backlog>>,
     is_closing: bool,
     gate: Option<Arc<GateAttempt>>,
 }
@@ -152,10 +156,12 @@ impl AllTurns {
             opened_at,
             lead,
             wait,
+            asked_at: opened_at,
             sent_at: opened_at,
             replies: 0,
             unanswered: 0,
             unanswered_max: 0,
+            backlog: None,
             is_closing: false,
             gate,
         }
@@ -167,9 +173,13 @@ impl AllTurns {
         let now = Instant::now();
         self.sent_at = now;
         self.unanswered += 1;
+        if self.unanswered == 1 || bytes > PIPELINED_BYTES_MAX {
+            self.asked_at = now;
+        }
         if self.wait.is_some() && self.replies >= REPLIES_MIN && bytes <= PIPELINED_BYTES_MAX {
+            counts.sample.pipelined += 1;
             if let Some(judged) = counts.judged.as_mut().filter(|_| self.has_stopped_replying()) {
-                judged.end(Some((AttemptOutcome::Hanging, 0)), None, self.gate.as_deref());
+                judged.end(Some((AttemptOutcome::Backlogged, 0)), None, self.gate.as_deref());
             }
             return;
         }
@@ -192,16 +202,19 @@ impl AllTurns {
     fn received(&mut self, bytes: usize) {
         let mut counts = self.series.counts();
         counts.sample.received += bytes as u64;
+        let requests = std::mem::take(&mut self.unanswered);
+        let is_late = (requests > 1 || self.backlog.is_some())
+            && Backlog::is_late(&mut self.backlog, self.asked_at.elapsed(), requests, bytes as u64);
         if self.wait.is_some() {
-            self.unanswered_max = self.unanswered_max.max(std::mem::take(&mut self.unanswered));
+            self.unanswered_max = self.unanswered_max.max(requests);
             self.replies = self.replies.saturating_add(1);
             end_wait(&mut counts, self.wait.take());
             let waited = self.sent_at.elapsed();
-            counts.end(None, Some(waited + std::mem::take(&mut self.lead)));
-            counts
-                .judged
-                .iter_mut()
-                .for_each(|judged| judged.end(None, Some(waited), self.gate.as_deref()));
+            let outcome = is_late.then_some((AttemptOutcome::Backlogged, 0));
+            counts.end(outcome, Some(waited + std::mem::take(&mut self.lead)));
+            if let Some(judged) = &mut counts.judged {
+                judged.end(outcome, Some(waited), self.gate.as_deref());
+            }
         }
     }
 
