@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::api::RolloutDetail;
 use crate::compile;
+use crate::evidence::AttemptOutcome;
 use crate::name::NodeName;
 use crate::resource::Endpoint;
 use crate::rollout::history::selects;
@@ -23,6 +24,10 @@ const START_TIMEOUT_MS_DEFAULT: u64 = 600_000;
 const OPEN_MS: u64 = 5_000;
 /// Connections are pooled if each new one comes with this many exchanges on stable.
 const POOLED_TURNS: u64 = 10;
+/// The counts for the gates arrive apart from the exchanges, and this much later at most.
+const GATE_LAG_MS: u64 = 3_000;
+/// After this long without a reply, waiting for more of them does not help.
+const UNANSWERED_MS: u64 = 20_000;
 const UNSEEN_MAX: usize = 100;
 
 /// What the leader does next about a rollout.
@@ -64,6 +69,10 @@ pub struct CanaryAnalysis {
     ready_since: Option<u64>,
     /// By calling host, the time of its report and its TCP connections to stable and canary.
     open: BTreeMap<NodeName, (u64, [u64; 2])>,
+    /// Since when the canary has had connections or failures, and no good exchange.
+    unanswered_since: Option<u64>,
+    /// Why the comparison has failed the canary, and since when.
+    failure: Option<(String, u64)>,
 }
 
 impl CanaryAnalysis {
@@ -80,6 +89,8 @@ impl CanaryAnalysis {
             starting_since: None,
             ready_since: None,
             open: BTreeMap::new(),
+            unanswered_since: None,
+            failure: None,
         }
     }
 
@@ -122,6 +133,11 @@ impl CanaryAnalysis {
         if self.total.canary.time.calls() == 0 && rows.iter().any(|row| row.is_warming_up) {
             self.is_warming_up = true;
             self.progress.restart_step(record, now);
+        }
+        if sums.canary.count > sums.canary.count_where(|_, _| true) {
+            self.unanswered_since = None;
+        } else if sums.canary.count > 0 || sums.canary.open > 0 {
+            self.unanswered_since.get_or_insert(now);
         }
         let earlier_turns = self.further_turns();
         self.total.stable.add(&sums.stable);
@@ -204,6 +220,10 @@ impl CanaryAnalysis {
             .into_iter()
             .chain(self.slices.judge())
             .max_by_key(|(certainty, _)| *certainty);
+        let worst = match (&self.failure, worst) {
+            (Some((reason, _)), _) if self.has_stable => Some((Certainty::Clear, reason.clone())),
+            (_, worst) => worst,
+        };
         let wait = match (next, &worst) {
             (NextMove::RollBack(reason), _) => {
                 return RolloutDecision::act(RolloutAction::Abort, reason);
@@ -215,11 +235,17 @@ impl CanaryAnalysis {
                     WaitReason::Instance(record.spec.from.clone())
                 ));
             }
-            (_, Some((Certainty::Clear, reason))) => {
-                return RolloutDecision::act(RolloutAction::Abort, reason.clone());
-            }
+            (_, Some((Certainty::Clear, reason))) => return self.roll_back(reason.clone(), now),
             (NextMove::Wait(approval @ WaitReason::Approval(_)), _) => Some(approval),
-            (NextMove::Wait(wait), _) => return RolloutDecision::wait(self.explain(record, &wait)),
+            (
+                NextMove::Wait(WaitReason::Proof(..) | WaitReason::Requests(_)),
+                Some((Certainty::Probable, text)),
+            ) if self.total.canary.count_where(is_backlogged) > 0 => {
+                return RolloutDecision::wait(doubt(record, text));
+            }
+            (NextMove::Wait(wait), _) => {
+                return RolloutDecision::wait(self.explain(record, &wait, now));
+            }
             (NextMove::Advance, _) => None,
         };
         match (self.objection(record, worst, now), wait) {
@@ -234,6 +260,19 @@ impl CanaryAnalysis {
         }
     }
 
+    /// Rolls back for `reason`, once the gates have seen the same failures. A gate that the operator has
+    /// set is then the reason, whichever report came first, and the status has its figures.
+    fn roll_back(&mut self, reason: String, now: u64) -> RolloutDecision {
+        let canary = &self.total.canary;
+        let gates_lag =
+            canary.failed() > 0 && self.progress.counts().canary.requests < canary.count;
+        let (_, since) = self.failure.get_or_insert((reason.clone(), now));
+        match gates_lag && now.saturating_sub(*since) < GATE_LAG_MS {
+            true => RolloutDecision::wait(format!("about to roll back: {reason}")),
+            false => RolloutDecision::act(RolloutAction::Abort, reason),
+        }
+    }
+
     /// Returns why a step that the gates allow must wait.
     fn objection(
         &mut self, record: &RolloutRecord, worst: Option<(Certainty, String)>, now: u64,
@@ -242,7 +281,7 @@ impl CanaryAnalysis {
         let [stable, canary] =
             [&self.total.stable, &self.total.canary].map(|side| side.time.calls());
         if canary < TIMED_MIN && (self.is_warming_up || is_last && stable >= TIMED_MIN) {
-            return Some(self.explain(record, &WaitReason::Requests(TIMED_MIN - canary)));
+            return Some(self.explain(record, &WaitReason::Requests(TIMED_MIN - canary), now));
         }
         // Without traffic to stable, nothing would settle a doubt.
         if record.share() == Percent::ALL || !self.has_stable {
@@ -257,7 +296,7 @@ impl CanaryAnalysis {
             (false, false) => Certainty::Probable,
         };
         if let Some((_, text)) = worst.filter(|(certainty, _)| *certainty >= least) {
-            return Some(format!("waiting for more evidence: {text}; {}", override_hint(record)));
+            return Some(doubt(record, &text));
         }
         let awaited = self.slices.awaited(now).filter(|_| is_patient)?;
         Some(format!(
@@ -267,8 +306,9 @@ impl CanaryAnalysis {
     }
 
     /// Says what the rollout waits for, and what will help if waiting does not.
-    fn explain(&self, record: &RolloutRecord, wait: &WaitReason) -> String {
+    fn explain(&self, record: &RolloutRecord, wait: &WaitReason, now: u64) -> String {
         let (spec, [on_stable, on_canary]) = (&record.spec, self.open_connections());
+        let unanswered_ms = self.unanswered_since.map_or(0, |since| now.saturating_sub(since));
         match wait {
             WaitReason::Proof(..) | WaitReason::Requests(_)
                 if self.is_pooled() && self.has_only_failed() =>
@@ -284,6 +324,16 @@ impl CanaryAnalysis {
                 format!(
                     "waiting cannot help while callers keep their {on_stable} connections to {}: restart a caller or recycle its pool, or run `mesh rollout promote {} --full`",
                     spec.from, spec.service
+                )
+            }
+            WaitReason::Proof(..) | WaitReason::Requests(_)
+                if on_canary > 0 && unanswered_ms >= UNANSWERED_MS =>
+            {
+                format!(
+                    "waiting may not help: {} has sent no reply on its {on_canary} connections for {} s; if it hangs, run `mesh rollout abort {service}`, and if its callers only send, check it yourself and run `mesh rollout promote {service} --full`",
+                    spec.to,
+                    unanswered_ms / 1000,
+                    service = spec.service
                 )
             }
             WaitReason::Time(_) | WaitReason::Requests(_) if self.is_warming_up => {
@@ -368,6 +418,14 @@ impl CanaryAnalysis {
         let stable = &self.total.stable;
         self.open_connections()[0] > 0 && stable.count / POOLED_TURNS >= stable.connections
     }
+}
+
+fn is_backlogged(outcome: AttemptOutcome, _code: u8) -> bool {
+    outcome == AttemptOutcome::Backlogged
+}
+
+fn doubt(record: &RolloutRecord, difference: &str) -> String {
+    format!("waiting for more evidence: {difference}; {}", override_hint(record))
 }
 
 fn override_hint(record: &RolloutRecord) -> String {

@@ -162,7 +162,9 @@ impl Sides {
         let may_have_tripled =
             is_time && excess > 0.15 + repaired && evidence(bad, count, 0.5) > -STEP_EVIDENCE;
         let is_enough = bad >= if is_time { SLOW_MIN } else { BAD_MIN };
-        if is_enough && against >= threshold(ROLLBACK_EVIDENCE, slices) {
+        // Only a person can tell these from a subscription that has gone quiet.
+        let is_ambiguous = bound.measure == Measure::Outcome(AttemptOutcome::Backlogged, 0);
+        if is_enough && !is_ambiguous && against >= threshold(ROLLBACK_EVIDENCE, slices) {
             Some(Certainty::Clear)
         } else if bad >= BAD_MIN && against >= threshold(STEP_EVIDENCE, slices) {
             Some(Certainty::Probable)

@@ -280,3 +280,48 @@ fn pool_holds_back_only_the_last_step_until_one_connection_moves() {
         })
         .unwrap();
 }
+
+/// Returns the row of one TCP connection that has had `good` turns, and `bad` ones with `outcome`.
+fn connection(canary: Option<&str>, good: u64, bad: u64, outcome: AttemptOutcome) -> SliceRow {
+    let canary = canary.map(str::to_owned);
+    let mut row = SliceRow { caller: "web".to_owned(), canary, ..SliceRow::default() };
+    (row.sample.count, row.sample.open) = (good, 1);
+    (0..good).for_each(|_| row.sample.time.record(900));
+    (0..bad).for_each(|_| row.sample.record((outcome, 0), 1));
+    row
+}
+
+#[test]
+fn canary_without_timely_replies_is_held_with_the_reason() {
+    let backlogged = AttemptOutcome::Backlogged;
+    for (bad, text) in [(500, "waited behind pipelined requests"), (0, "has sent no reply")] {
+        let mut simulation = Simulation::new(&cluster(KEYS));
+        for round in 0..30 {
+            let canary = match round {
+                0..2 => connection(Some("a/two"), 10, 0, backlogged),
+                _ => connection(Some("a/two"), 0, bad, backlogged),
+            };
+            simulation
+                .report(Comparison::default(), vec![connection(None, 500, 0, backlogged), canary]);
+        }
+        let Simulation { record, message, .. } = &simulation;
+        assert!(record.phase == Progressing && record.step < 3, "{message}");
+        assert!(message.contains(text) && message.contains("--full"), "{message}");
+    }
+}
+
+#[test]
+fn gate_is_the_reason_even_if_its_counts_arrive_last() {
+    let mut simulation = Simulation::new(&cluster(KEYS));
+    simulation.record.act(Promote, UnixMillis(0)).unwrap();
+    let rows = [(None, 500, 0), (Some("a/two"), 0, 50)];
+    let rows = rows.map(|(canary, good, bad)| connection(canary, good, bad, ServerError));
+    simulation.report(Comparison::default(), rows.to_vec());
+    assert_eq!(simulation.record.phase, Progressing, "{}", simulation.message);
+    let (mut counts, gates) = (Comparison::default(), &simulation.record.spec.gates);
+    (0..500).for_each(|_| counts.stable.add(&Counts::of_attempt(gates, 900, false)));
+    (0..50).for_each(|_| counts.canary.add(&Counts::of_attempt(gates, 900, true)));
+    simulation.report(counts, Vec::new());
+    assert_eq!(simulation.record.phase, RolledBack);
+    assert!(simulation.message.contains("errors < 1%"), "{}", simulation.message);
+}
