@@ -35,6 +35,8 @@ pub(super) struct Effect {
     pub(super) description: String,
     /// How long one attempt may take, or 0.
     pub(super) timeout_ms: u64,
+    /// The index of the route, if it is one.
+    pub(super) route: Option<u32>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -242,7 +244,7 @@ impl Action {
 
 impl Effect {
     fn new(action: Action, description: impl Into<String>) -> Self {
-        Self { action, description: description.into(), timeout_ms: 0 }
+        Self { action, description: description.into(), timeout_ms: 0, route: None }
     }
 
     fn rejected() -> Self {
@@ -262,7 +264,12 @@ impl Effect {
         let forwarding = Forwarding { backends, actions, rewritten };
         let description = forwarding.describe(route.index);
         let timeout_ms = route.resilience.per_try_timeout_ms.unwrap_or(route.timeout_ms);
-        Self { action: Action::Route(Box::new(forwarding)), description, timeout_ms }
+        Self {
+            action: Action::Route(Box::new(forwarding)),
+            description,
+            timeout_ms,
+            route: Some(route.index),
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use crate::state::ClusterState;
 /// The characters with which the variable part of a recorded path, or of a flow's, can begin.
 const VARIABLE: [char; 11] = ['*', '{', '[', '(', '.', '+', '?', '^', '$', '|', '\\'];
 
-/// The methods that may be repeated (RFC 9110 /// The evidence by which9.2.2).
+/// The methods that may be repeated (RFC 9110 §9.2.2).
 const IDEMPOTENT: [&str; 6] = ["GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"];
 
 /// The evidence by which settings are judged.

@@ -6,6 +6,7 @@ use super::service::{FAILURES_TOLERATED, capacity};
 use super::{Review, TableCheck, loses};
 use crate::api::PlanVerdict;
 use crate::name::{SecretName, ServiceName};
+use crate::plan::decider::Decider;
 use crate::plan::judge;
 use crate::plan::observed::Requests;
 use crate::policy::{
@@ -178,6 +179,23 @@ impl RoutePair<'_> {
         self.key(key, |_| false)
     }
 
+    /// Returns false if the record shows that no request has taken the old route.
+    fn may_have_taken_old_route(&self) -> bool {
+        let (review, target) = (self.check.review, &self.check.requests.target);
+        review.targets.borrow_mut().insert(target.clone());
+        let is_known = target.stage == DecisionStage::Route && review.seen.is_recorded(target);
+        let routes =
+            is_known.then(|| Decider::for_routes(review.before, &target.service)).flatten();
+        let Some((routes, recorded)) = routes.zip(review.seen.history.get(target)) else {
+            return true;
+        };
+        recorded.callers.iter().any(|(caller, kinds)| {
+            let own = routes.for_caller(caller);
+            let mut branches = kinds.keys().flat_map(|kind| own.branches(kind));
+            branches.any(|branch| branch.effect.route == Some(self.old.index))
+        })
+    }
+
     fn check_all(&self) {
         let CompiledRoute {
             index: _,
@@ -230,7 +248,8 @@ impl RoutePair<'_> {
         let is_unpinned = is_pinned
             && *matches != self.new.matches
             && (!is_plain(matches) || matches!(matches.path, PathMatch::Regex(_)))
-            && backends.iter().any(|to| to.weight > 0 && !is_known(to));
+            && backends.iter().any(|to| to.weight > 0 && !is_known(to))
+            && self.may_have_taken_old_route();
         let why = "requests that a route has kept on a subset would also go to other instances";
         check.unknown(&self.own_key("to"), is_unpinned && !is_switched, why);
         for to in backends.iter().filter(|to| to.weight > 0 && !is_known(to)) {

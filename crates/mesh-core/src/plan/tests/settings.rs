@@ -133,3 +133,13 @@ fn deleting_a_route_that_keeps_requests_on_a_subset_is_unknown() {
         assert_eq!(findings(&pinned, &format!("{pinned}\ntimeout = '50s'"), true), []);
     }
 }
+
+#[test]
+fn deleting_a_route_that_no_request_has_taken_passes() {
+    let subset = "subset.v2.meta.version = '2'";
+    for matcher in ["from = ['tester']", "path_regex = '/test.*'"] {
+        let unused =
+            format!("{subset}\nroute = [{{ match.{matcher}, to = [{{ subset = 'v2' }}] }}]");
+        assert_eq!(findings(&unused, subset, true), [], "{matcher}");
+    }
+}
