@@ -25,9 +25,12 @@ pub(super) fn quotas(
         let most =
             state.used_parts(quota, now).reduce(f64::max).filter(|most| *most >= QUOTA_WARNING)?;
         let (service, end) = (&quota.service, Period::containing(quota.per, now).end());
+        // Whole tenths of the limit, enough to end the warning.
+        let tenths = ((most / QUOTA_WARNING - 1.0) * 10.0) as u64 + 1;
+        let extra = quota.limit.count.div_ceil(10).saturating_mul(tenths);
         let amount = match quota.limit.unit {
-            QuotaUnit::Requests => quota.limit.count.div_ceil(10).to_string(),
-            QuotaUnit::Bytes => format!("{}KiB", quota.limit.count.div_ceil(10 << 10)),
+            QuotaUnit::Requests => extra.to_string(),
+            QuotaUnit::Bytes => format!("{}KiB", extra.div_ceil(1 << 10)),
         };
         // The list shows which caller or route needs it.
         let keys = String::from_iter(quota.key.iter().map(|key| format!(" --key {key}=VALUE")));
