@@ -29,7 +29,7 @@ SCENES = [
     purge, by_rpm, lintian,
 ]
 # Scenes that --short leaves out.
-LONG = [repackaged, *CONTAINERS, *SCENES[SCENES.index(upgrade) :]]
+LONG = [repackaged, typed, playbooks, *CONTAINERS, *SCENES[SCENES.index(again) :]]
 # The scenes of --released.
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 # Scenes on hosts of their own, which go on beside the others.
