@@ -132,11 +132,12 @@ def bootstrap(fleet: Fleet) -> None:
     there = [host for host in HOSTS if fleet.sh(host, "ls -d /etc/mesh /usr/bin/mesh* 2>/dev/null || true")]
     expect(not there, f"a check has changed {there}")
     # As wordy as can be: no token may stand there, nor in what the hosts log, nor among arguments.
-    with arguments() as words:
+    with arguments(fleet) as words:
         said = fleet.play("bootstrap.yml", "-vvv")
     told = (fleet.home / "bootstrap.yml.log").read_text()
     told += "".join(fleet.sh(host, "journalctl --no-pager") for host in said)
-    expect(any(b"ansible" in line for line in words), "no process was seen")
+    for program in (b"ansible-playbook", b"/usr/bin/meshd"):
+        expect(any(program in line for line in words), f"{program} was not seen")
     secrets = re.findall(TOKEN, told + b"\n".join(words).decode(errors="replace"))
     expect(not secrets, f"secrets were told, such as {secrets[:3]}")
     expect(set(said) == set(HOSTS), f"done on {sorted(said)}")
@@ -152,15 +153,21 @@ def bootstrap(fleet: Fleet) -> None:
 
 
 @contextlib.contextmanager
-def arguments():
-    """The command lines of all processes meanwhile: this machine sees those of its hosts."""
+def arguments(fleet: Fleet):
+    """The command lines of the playbook's and the hosts' processes meanwhile. Other suites run on this machine too."""
     seen, over = set(), threading.Event()
+    hosts = {fleet.sh(host, "readlink /proc/1/ns/pid").strip() for host in HOSTS}
+    playbook = f"ANSIBLE_HOME={fleet.home / 'ansible'}\0".encode()
 
     def look() -> None:
         while not over.wait(0.02):
             for path in pathlib.Path("/proc").glob("[0-9]*/cmdline"):
                 with contextlib.suppress(OSError):
-                    seen.add(path.read_bytes())
+                    line = path.read_bytes()
+                    if line not in seen and (
+                        os.readlink(path.parent / "ns/pid") in hosts or playbook in (path.parent / "environ").read_bytes()
+                    ):
+                        seen.add(line)
 
     looking = threading.Thread(target=look, daemon=True)
     looking.start()
