@@ -37,7 +37,7 @@ def is_echoed(client, port):
     return True
 
 
-@pytest.mark.parametrize("is_redirected", [True, False])
+@pytest.mark.parametrize("is_redirected", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_port_of_a_name_outlives_its_instances(mesh, is_redirected):
     server, client = strict_pair(mesh)
     if is_redirected:
@@ -93,6 +93,7 @@ def test_failed_reload(mesh):
     wait_until_well(mesh)
 
 
+@pytest.mark.slow
 def test_member_that_is_not_intercepted(mesh):
     members = first, second = mesh.add_hosts(2)
     mesh.allow("db", ["db"], "clustered = true")

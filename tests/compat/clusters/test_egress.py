@@ -195,6 +195,7 @@ def test_suggested_policy_allows_what_was_observed(mesh):
     assert "404" in curl(mesh, "https://api.example.test/")
 
 
+@pytest.mark.slow
 def test_draining_a_gateway_and_losing_the_servers_loses_no_request(mesh):
     replies, stop = [], threading.Event()
 

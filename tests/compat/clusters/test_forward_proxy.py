@@ -147,6 +147,7 @@ def curl(mesh, *arguments, proxy=AGENT, user=CLIENT):
     return mesh.hosts[0].output("curl", "-sS", "-m30", "-x", proxy, *arguments, user=user)
 
 
+@pytest.mark.slow
 def test_apt_and_pip_install_through_squid(mesh):
     caller = mesh.hosts[0]
     root = caller.files / "root"

@@ -422,6 +422,7 @@ def test_removing_a_peer_closes_its_connections(west, east, web, remover):
     open_echo(web).close()
 
 
+@pytest.mark.slow
 def test_postgresql_replicates_and_fails_over(west, east, web):
     primary, standby = east.hosts[0], west.hosts[1]
     check = 'check = [{ tcp = true, interval = "500ms", timeout = "500ms" }]'

@@ -25,6 +25,7 @@ def test_remote_caller_is_not_trusted_as_local(mesh):
     assert "preserve_source_address" not in server.output(*doctor, user=0)
 
 
+@pytest.mark.slow
 def test_libpq_reaches_a_promoted_standby(mesh):
     primary, standby, client = mesh.add_hosts(3)
     create_database(primary)

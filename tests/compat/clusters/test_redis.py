@@ -3,6 +3,7 @@
 import time
 from itertools import pairwise
 
+import pytest
 import redis
 
 
@@ -10,6 +11,7 @@ def start_redis(host, *options):
     host.start("redis", "redis-server", "--protected-mode", "no", "--save", "", *options, port=6379)
 
 
+@pytest.mark.slow
 def test_cluster_forms_and_redirects(mesh):
     *members, client = mesh.add_hosts(4)
     mesh.allow("redis", ["redis", "web"], "clustered = true")
@@ -31,6 +33,7 @@ def test_cluster_forms_and_redirects(mesh):
         assert sorted(node.name for node in cluster.get_nodes()) == addresses
 
 
+@pytest.mark.slow
 def test_sentinel_replaces_only_a_stopped_primary(mesh):
     *members, client = mesh.add_hosts(4)
     primary = members[0]

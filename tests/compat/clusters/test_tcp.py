@@ -237,6 +237,7 @@ def test_link_through_a_relay_notices_that_the_far_hop_is_dead(mesh):
     assert_echoes(established)
 
 
+@pytest.mark.slow
 def test_client_notices_that_an_external_host_is_cut_off(mesh):
     (client,), outside = mesh.add_hosts(1), Host(mesh, 9)
     external = f'[external.out]\nhosts = ["{outside.address}:9092"]'

@@ -248,7 +248,12 @@ def status_of(connection, path, host=None):
 
 @pytest.mark.parametrize(
     ("front", "site"),
-    [("gw", "wiki"), ("nginx", "shop"), ("haproxy", "wiki"), ("haproxy-v2", "shop")],
+    [
+        pytest.param("gw", "wiki", marks=pytest.mark.slow),
+        ("nginx", "shop"),
+        pytest.param("haproxy", "wiki", marks=pytest.mark.slow),
+        pytest.param("haproxy-v2", "shop", marks=pytest.mark.slow),
+    ],
 )
 def test_chromium_logs_in_and_posts_a_form_to_django(cluster, processes, front, site):
     host, address = f"{site}.test", f"{cluster.addresses[front]}:{cluster.https}"

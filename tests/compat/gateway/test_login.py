@@ -161,7 +161,9 @@ def visitor(cluster, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("user", "parts"), [("alice", []), ("member", [f"{SESSION}.1"])], ids=["2 groups", "200 groups"]
+    ("user", "parts"),
+    [pytest.param("alice", [], marks=pytest.mark.slow), ("member", [f"{SESSION}.1"])],
+    ids=["2 groups", "200 groups"],
 )
 def test_chromium_logs_in_on_one_gateway_and_continues_on_another(cluster, processes, user, parts):
     gateways = [f"{cluster.addresses[node]}:{cluster.https}" for node in ("one", "two")]
@@ -246,6 +248,7 @@ def test_no_restore_brings_back_rotated_login_keys(cluster, visitor):
     assert visitor.get(SHOP).status == 200
 
 
+@pytest.mark.slow
 def test_stream_outlives_its_assertion(visitor):
     visitor.log_in("alice")
     with visitor.stream(SHOP) as stream:

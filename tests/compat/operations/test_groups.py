@@ -114,6 +114,7 @@ def script(cluster, text):
     return path
 
 
+@pytest.mark.slow
 def test_fifty_hosts_race_for_twenty_uses_and_half_of_them_vanish(cluster, group):
     token = create_token(cluster, group, "--uses", 20)
     hosts = [Host(cluster, group) for _ in range(50)]
@@ -192,6 +193,7 @@ def test_a_program_supplies_the_jwt(cluster, group, issuer):
     host.kill()
 
 
+@pytest.mark.slow
 def test_the_hook_adds_a_host_and_removes_a_replaced_one(cluster, processes, group):
     def scale(minimum):
         rule = f'min = {minimum}\nmax = 6\ntarget = {{ rate = "5/s" }}\nshrink_after = "1s"'

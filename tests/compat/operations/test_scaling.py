@@ -448,6 +448,7 @@ def test_hung_instance_is_replaced(lab):
     assert lab.web.call("hung").text != unit
 
 
+@pytest.mark.slow
 def test_restart_fails_no_request_and_stops_at_a_broken_build(lab):
     files = [lab.pool(host, "rolled", keys='start_timeout = "4s"') for host in HOSTS]
     lab.deploy("rolled", "min = 2\ntarget.in_flight = 100", hosts=[])

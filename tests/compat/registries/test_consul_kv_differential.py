@@ -103,12 +103,13 @@ class Client:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 5))]
+    ("seed", "steps"),
+    [(0, STEPS // 3), *(pytest.param(n, STEPS, marks=pytest.mark.slow) for n in range(1, 5))],
 )
-def test_responses_and_wake_ups_match(both, processes, seed):
+def test_responses_and_wake_ups_match(both, processes, seed, steps):
     real, ours = (Client(api, seed) for api in both)
     before = real.read_all(), ours.read_all()
-    for step in range(STEPS):
+    for step in range(steps):
         expected = real.step()
         assert ours.step() == expected, step
         after = real.read_all(), ours.read_all()

@@ -278,7 +278,7 @@ def test_externals_failover_and_limits(cluster):
 
 @pytest.mark.parametrize("server", ["consul", "denying_consul"])
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 10))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 10))]
 )
 def test_rules_agree_with_intention_check(cluster, request, monkeypatch, server, seed):
     consul, rng = request.getfixturevalue(server), random.Random(f"{server}{seed}")
