@@ -21,7 +21,7 @@ def podman(fleet: Fleet) -> None:
 
 
 def pod_is_drained(host: ContainerHost) -> None:
-    host.sh("mesh agent containers install podman --service web,orders")
+    host.sh("mesh agent containers install podman --service web,orders,job")
     labels = "-l mesh.service=orders -l mesh.port=8080"
     create = "podman pod create --infra-image localhost/box --infra-command '/bin/sleep 9999'"
     host.sh(f"{create} --name plain; {create} --name shop {labels}")

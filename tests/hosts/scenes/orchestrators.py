@@ -67,6 +67,11 @@ kubectl config set-cluster c --server=https://127.0.0.1:6443 --certificate-autho
 kubectl config set-credentials admin --token=admin
 kubectl config set-context c --cluster=c --user=admin; kubectl config use-context c
 """
+# The lab has no cgroup controllers, so pods get their cgroups next to that of containerd.
+USE_PODS_SLICE = """
+systemctl stop containerd
+systemd-run -q --unit=runtime --slice=kubepods.slice -p Type=notify -p Delegate=yes containerd
+"""
 SOURCE = """
 kubectl create token mesh >/etc/mesh/kube.token
 cat >>/etc/mesh/agent.toml <<'END'
@@ -155,6 +160,9 @@ def kubernetes(fleet: Fleet) -> None:
         address = kube.sh("kubectl get pod one -o jsonpath='{.status.podIP}'")
         direct = in_pod(kube, "plain", f"wget -qO- {address}:8080/health")
         expect("refused" in direct, f"another pod reaches it directly: {direct}")
+        dock.reports("in no known cgroup")
+        kube.sh(USE_PODS_SLICE)
+        dock.is_well()
         start_pod(kube, "on-host", {"mesh.example.com/role": "ingress"}, hostNetwork=True)
         kube.sh("kubectl wait --for=jsonpath='{.status.phase}'=Running --timeout=60s pod/on-host")
         direct = in_pod(kube, "on-host", f"wget -qO- {address}:8080/health")

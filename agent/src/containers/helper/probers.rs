@@ -12,6 +12,8 @@ const ADDRESSES_MAX: usize = 64;
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 const WORKLOAD_CGROUPS: [&str; 5] =
     ["kubepods.slice", "kubepods", "kubelet.slice/kubelet-kubepods.slice", "k8s.io", "nomad.slice"];
+pub(super) const NO_CGROUP: &str =
+    "pods and tasks are in no known cgroup, so use cgroup v2 and the default cgroup root";
 
 /// Returns the host's addresses, without those of loopback and of links.
 pub(super) fn host_addresses() -> BTreeSet<IpAddr> {

@@ -445,7 +445,8 @@ impl ContainerTable {
         };
         pods.sort();
         pods.dedup();
-        let script = rules::kubelet_script(&pods, &probers::workload_cgroups());
+        let cgroups = probers::workload_cgroups();
+        let script = rules::kubelet_script(&pods, &cgroups);
         let is_missing =
             async || self.host.load(&format!("list table {KUBELET_TABLE}\n")).await.is_err();
         if script != *loaded || checks_table && !pods.is_empty() && is_missing().await {
@@ -454,12 +455,12 @@ impl ContainerTable {
             let plain = rules::kubelet_script(&pods, &[]);
             let has_plain = result.is_err() && self.host.load(&plain).await.is_ok();
             *loaded = if result.is_ok() { script } else { String::new() };
-            let effect = match has_plain {
+            let effect = match has_plain || result.is_ok() {
                 true => "pods that run as root on the host's network can bypass the mesh",
                 false => "the health checks of the kubelet and Nomad are refused",
             };
-            let message =
-                result.err().filter(|_| !pods.is_empty()).map(|it| format!("{effect}: {it}"));
+            let cause = result.err().or(cgroups.is_empty().then(|| probers::NO_CGROUP.to_owned()));
+            let message = cause.filter(|_| !pods.is_empty()).map(|it| format!("{effect}: {it}"));
             self.report(
                 "kubelet",
                 message.map(|it| (it, remedy::read_errors("mesh-containers").into())),
