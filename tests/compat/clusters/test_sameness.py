@@ -265,8 +265,10 @@ def test_members_talk_through_the_mesh(sites, users):
 
 
 def test_name_leads_to_one_site(sites, users):
-    curl = ("curl", "--silent", "etcd-at-east.mesh:2379/version")
-    wait_for(sites[0], lambda: "etcdserver" in sites[0].hosts[1].output(*curl, user=DATABASE), True)
+    host, curl = sites[0].hosts[1], ("curl", "--silent", "etcd-at-east.mesh:2379/version")
+    # The packages load this rule. Without it, the local etcd would take the port of the name.
+    host.run(host.mesh.cli, "net", "--etc", host.home, "up", "--only", "virtual-ips", user=0)
+    wait_for(sites[0], lambda: "etcdserver" in host.output(*curl, user=DATABASE), True)
 
 
 def test_revocation_reaches_every_site(sites, users):
