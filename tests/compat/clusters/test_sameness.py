@@ -4,6 +4,7 @@ In each site, h1 has the gateway and the identity provider. h2 has shop, api and
 """
 
 import json
+import time
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection
@@ -287,7 +288,8 @@ def test_quota_is_shared(sites, users):
 
     sites[1].processes.wait_until("the other site knows", is_exhausted)
     before = users.billable["trial"]
-    wait_for(sites[1], lambda: users.api(sites[1], "trial"), 429)
+    # A host admits a new key until its next exchange of balances, which is once a second.
+    wait_for(sites[1], lambda: time.sleep(1) or users.api(sites[1], "trial"), 429)
     assert users.billable["trial"] - before < TRIAL_REQUESTS
 
 
