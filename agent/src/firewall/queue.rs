@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use mesh_core::intercept::{HOLD_QUEUE, Handshake};
+use mesh_core::intercept::{HOLD_QUEUES, Handshake};
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
@@ -15,12 +15,16 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 /// Maximum number of held handshakes. Further ones complete at once.
 const HELD_MAX: u32 = 8_192;
 
-/// How long the helper of the previous agent process may keep the queue.
+/// How long a queue is kept after its agent has gone, for the next one to take over. Its packets are
+/// dropped meanwhile, and the listener repeats them after a second.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// How long the helpers of earlier agent processes may keep both queues.
 const BIND_WITHIN: Duration = Duration::from_secs(20);
 const BIND_PAUSE: Duration = Duration::from_millis(10);
 
 /// How often the reader checks whether it is to stop.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A queued packet's ID and bytes.
 type Packet = (u32, Vec<u8>);
@@ -29,6 +33,7 @@ type Packet = (u32, Vec<u8>);
 pub(super) struct HandshakeQueue {
     socket: OwnedFd,
     held: Mutex<BTreeMap<Handshake, Packet>>,
+    number: AtomicU16,
     is_closed: AtomicBool,
 }
 
@@ -40,11 +45,11 @@ impl HandshakeQueue {
         set_socket_timeout(&socket, Timeout::Recv, Some(READ_TIMEOUT))?;
         // With a smaller buffer, a part of a large burst would not be held.
         let _unprivileged = set_socket_recv_buffer_size_force(&socket, 4 << 20);
-        Ok(Self { socket, held: Mutex::default(), is_closed: false.into() })
+        Ok(Self { socket, held: Mutex::default(), number: 0.into(), is_closed: false.into() })
     }
 
-    /// Takes the queue, once no other process has it.
-    pub(super) fn bind(&self) -> io::Result<()> {
+    /// Takes a queue that no other process has, and returns its number.
+    pub(super) fn bind(&self) -> io::Result<u16> {
         let settings = [
             attribute(CONFIG_COMMAND, &[BIND, 0, 0, 0]),
             attribute(CONFIG_COPY, &[0, 0, 0, COPIED_BYTES, COPY_PACKET]),
@@ -53,14 +58,18 @@ impl HandshakeQueue {
             attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
         ];
         let (deadline, mut buffer) = (Instant::now() + BIND_WITHIN, [0; 4096]);
+        let mut numbers = HOLD_QUEUES;
         loop {
+            let number = numbers[0];
+            numbers.reverse();
+            self.number.store(number, Ordering::Relaxed);
             self.send(CONFIG, WANTS_ACK, &settings.concat())?;
             // A packet may precede the acknowledgment.
             let code = loop {
                 let (len, _) =
                     rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())?;
                 match parse_packet(&buffer[..len]) {
-                    Some((id, _)) => self.send_verdict(id, ACCEPT, None),
+                    Some((id, _)) => self.send_verdict(id, DROP, None),
                     None => {
                         break i32::from_ne_bytes([buffer[16], buffer[17], buffer[18], buffer[19]]);
                     }
@@ -69,7 +78,7 @@ impl HandshakeQueue {
             let error = io::Error::from_raw_os_error(code.saturating_neg());
             let is_taken = matches!(Errno::from_io_error(&error), Some(Errno::PERM | Errno::BUSY));
             match code {
-                0 => return Ok(()),
+                0 => return Ok(number),
                 _ if is_taken && Instant::now() < deadline && !self.is_closed() => {
                     std::thread::sleep(BIND_PAUSE)
                 }
@@ -78,7 +87,7 @@ impl HandshakeQueue {
         }
     }
 
-    /// Calls `report` for each new handshake, until the queue is closed.
+    /// Calls `report` for each new handshake, until the queue is closed. Returns after `LINGER`.
     pub(super) fn run(&self, report: impl Fn(Handshake) -> io::Result<()>) {
         let mut buffer = [0; 4096];
         while !self.is_closed() {
@@ -94,11 +103,21 @@ impl HandshakeQueue {
             let earlier = self.held().insert(handshake, (id, packet.to_vec()));
             match earlier {
                 Some((id, _)) => self.send_verdict(id, DROP, None),
-                None if report(handshake).is_err() => self.release(handshake, true),
-                None => {}
+                None => _ = report(handshake),
             }
         }
-        self.close();
+        for (id, _) in std::mem::take(&mut *self.held()).into_values() {
+            self.send_verdict(id, DROP, None);
+        }
+        let closed_at = Instant::now();
+        while closed_at.elapsed() < LINGER {
+            if let Ok((len, _)) =
+                rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())
+                && let Some((id, _)) = parse_packet(&buffer[..len])
+            {
+                self.send_verdict(id, DROP, None);
+            }
+        }
     }
 
     /// Lets `handshake` complete if it `is_accepted`, and otherwise resets it.
@@ -107,14 +126,9 @@ impl HandshakeQueue {
         self.send_verdict(id, ACCEPT, Handshake::refusal(packet).filter(|_| !is_accepted));
     }
 
-    /// Lets all held handshakes complete, and gives up the queue.
+    /// Leaves all handshakes to the next agent process.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
-        for (id, _) in std::mem::take(&mut *self.held()).into_values() {
-            self.send_verdict(id, ACCEPT, None);
-        }
-        // Its acknowledgment wakes the reader.
-        let _unbound = self.send(CONFIG, WANTS_ACK, &attribute(CONFIG_COMMAND, &[UNBIND, 0, 0, 0]));
     }
 
     fn send_verdict(&self, id: u32, verdict: u32, replacement: Option<Vec<u8>>) {
@@ -128,7 +142,8 @@ impl HandshakeQueue {
     fn send(&self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
         let len = ((HEADER_LEN + body.len()) as u32).to_ne_bytes();
         let (kind, flags) = (kind.to_ne_bytes(), (REQUEST | flags).to_ne_bytes());
-        let message = [&len[..], &kind, &flags, &[0; 10], &HOLD_QUEUE.to_be_bytes(), body].concat();
+        let number = self.number.load(Ordering::Relaxed).to_be_bytes();
+        let message = [&len[..], &kind, &flags, &[0; 10], &number, body].concat();
         Ok(rustix::net::send(&self.socket, &message, SendFlags::empty()).map(drop)?)
     }
 
@@ -184,7 +199,6 @@ const CONFIG_MASK: u16 = 4;
 const CONFIG_FLAGS: u16 = 5;
 
 const BIND: u8 = 1;
-const UNBIND: u8 = 2;
 const COPY_PACKET: u8 = 2;
 /// More than the headers of any SYN-ACK.
 const COPIED_BYTES: u8 = 200;

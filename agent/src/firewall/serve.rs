@@ -13,7 +13,7 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Mutex, PoisonError};
 
 use mesh_core::intercept::{
-    HOLD_QUEUE, HOLD_TTL, HelperEvent, HelperRequest, MemberRules, hold_script, stamp_script,
+    HOLD_TTL, HelperEvent, HelperRequest, MemberRules, hold_script, stamp_script,
 };
 use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
@@ -72,18 +72,18 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> 
     std::thread::scope(|scope| {
         let send = &send;
         scope.spawn(move || {
-            let (mut is_reading, mut can_queue) = (false, true);
+            let (mut bound, mut can_queue) = (None, true);
             for request in queued {
                 let result = match request {
-                    HelperRequest::Hold(addresses) => match is_reading {
-                        true => Ok(()),
-                        false => queue.bind().map(|()| {
-                            is_reading = true;
+                    HelperRequest::Hold(addresses) => match bound {
+                        Some(number) => Ok(number),
+                        None => queue.bind().inspect(|number| {
+                            bound = Some(*number);
                             scope.spawn(|| queue.run(|held| send(HelperEvent::Held(held))));
                         }),
                     }
-                    .map_err(|error| format!("cannot use netfilter queue {HOLD_QUEUE}: {error}"))
-                    .and_then(|()| hold(&addresses, &mut can_queue)),
+                    .map_err(|error| format!("cannot use a netfilter queue: {error}"))
+                    .and_then(|number| hold(&addresses, number, &mut can_queue)),
                     HelperRequest::Stamp(users) => run_nft(&stamp_script(&users)),
                     _ => Err("the firewall helper does not understand the request".to_owned()),
                 };
@@ -106,23 +106,25 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> 
 }
 
 /// Queues the handshakes with `addresses`. If nftables cannot, iptables queues what that marks.
-fn hold(addresses: &BTreeSet<(IpAddr, u16, u16)>, can_queue: &mut bool) -> Result<(), String> {
-    if *can_queue && run_nft(&hold_script(addresses, true)).is_ok() {
+fn hold(
+    addresses: &BTreeSet<(IpAddr, u16, u16)>, queue: u16, can_queue: &mut bool,
+) -> Result<(), String> {
+    if *can_queue && run_nft(&hold_script(addresses, Some(queue))).is_ok() {
         return Ok(());
     }
-    run_nft(&hold_script(addresses, false))?;
+    run_nft(&hold_script(addresses, None))?;
     *can_queue = false;
     let programs = addresses
         .iter()
         .map(|(ip, ..)| if ip.is_ipv4() { ("iptables", "ttl") } else { ("ip6tables", "hl") });
     BTreeSet::from_iter(programs).into_iter().try_for_each(|(program, ttl)| {
 let rule = format!(
-"INPUT -i lo -p tcp --tcp-flags SYN,ACK SYN,ACK -m {ttl} --{ttl}-eq {HOLD_TTL} -j NFQUEUE --queue-num {HOLD_QUEUE} --queue-bypass"
+"INPUT -i lo -p tcp --tcp-flags SYN,ACK SYN,ACK -m {ttl} --{ttl}-eq {HOLD_TTL} -j NFQUEUE --queue-num {queue} --queue-bypass"
 );
         let change = |verb| run(program, &format!("-t mangle {verb} {rule}"), "");
         // An earlier rule could accept the packet.
         let first = run(program, "-t mangle -S INPUT 1", "").unwrap_or_default();
-        if first.contains(&format!("--queue-num {HOLD_QUEUE} ")) {
+        if first.contains(&format!("--queue-num {queue} ")) {
             return Ok(());
         }
         let _absent = change("-D");

@@ -230,11 +230,13 @@ impl RunningAgent {
             predecessor.serving(&self.parts.old_processes).await?;
             handover.listeners.lead();
         }
+        self.proxy.hold_handshakes(firewall::connector(firewall::socket_path()));
         handover.settle().await;
         if predecessor.is_some() {
             self.parts.take_names().await;
         } else {
             self.proxy.allow_fin_filters(true);
+            self.proxy.set_only_acceptor(true);
         }
         if let Some(admin_state) = self.admin_state.take() {
             let in_flight = self.in_flight_counts();
@@ -262,6 +264,7 @@ impl RunningAgent {
                     publish_listeners(&self.parts.status_registry, &self.proxy);
                     // By now the other process of a hot restart has stopped accepting.
                     self.proxy.allow_fin_filters(true);
+                    self.proxy.set_only_acceptor(true);
                     if started_at.elapsed() >= UNCLAIMED {
                         handover.listeners.close_unclaimed();
                     }
@@ -341,8 +344,10 @@ impl RunningAgent {
         tasks::shut_down_all([self.proxy_tasks, self.writer_tasks]).await
     }
 
-    /// Removes the listeners' filters if the next process may be of an earlier release.
+    /// Expects another process on the listeners, and removes their filters if it may be of an earlier
+    /// release.
     fn prepare_listeners_for_next_process(&self) {
+        self.proxy.set_only_acceptor(false);
         if is_binary_replaced() {
             self.proxy.allow_fin_filters(false);
         }

@@ -20,7 +20,7 @@ pub(crate) use cidr::read_client_networks;
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
 pub use forwarding::with_forwarding_rules;
 pub use helper::{
-    HOLD_QUEUE, HOLD_SECONDS, HOLD_TTL, Handshake, HelperEvent, HelperRequest, hold_script,
+    HOLD_QUEUES, HOLD_SECONDS, HOLD_TTL, Handshake, HelperEvent, HelperRequest, hold_script,
     stamp_script, stamped_user,
 };
 pub use members::{MEMBER_TABLE, MemberRules};

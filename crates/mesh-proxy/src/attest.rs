@@ -131,12 +131,19 @@ impl Callers {
 
     /// Returns whether a local socket at `client` is still trying to connect to `server`.
     pub(crate) fn is_connecting(&self, client: SocketAddr, server: SocketAddr) -> bool {
-        self.sock_diag.state(client, server) == Some(TcpState::SYN_SENT)
+        self.sock_diag.find(client, server, TcpState::SYN_SENT).is_some()
+    }
+
+    /// Returns who owns the local socket at `client` that is trying to connect to `server`.
+    pub(crate) fn connecting_caller(
+        &self, client: SocketAddr, server: SocketAddr,
+    ) -> Option<Caller> {
+        Some(self.owner_of(&self.sock_diag.find(client, server, TcpState::SYN_SENT)?))
     }
 
     /// Returns whether a socket of this host listens on `address`.
     pub(crate) fn has_listener(&self, address: SocketAddr) -> bool {
-        self.sock_diag.state(address, (address.ip(), 0).into()) == Some(TcpState::LISTEN)
+        self.sock_diag.find(address, (address.ip(), 0).into(), TcpState::LISTEN).is_some()
     }
 
     /// Records that a request or connection was refused because of who made it.

@@ -3,7 +3,8 @@
 //! callers' addresses.
 //!
 //! The firewall helper holds the caller's handshake while the member's agent is asked whether the port
-//! is open. No answer is kept for the next connection, and health plays no part.
+//! is open, and then while the connection is made. No answer is kept for the next connection, and
+//! health plays no part.
 
 mod addresses;
 mod probe;
@@ -30,20 +31,21 @@ use crate::worker::Worker;
 /// How often the addresses are sent again. They expire otherwise, so a helper that hangs is bypassed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(HOLD_SECONDS / 3);
 
-/// How long the helper may take. After a reload, it waits for the previous process to stop.
+/// How long the helper may take. After reloads in quick succession, it waits for an earlier one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// Decides on the handshakes with members. It needs no helper while there are none.
-pub(crate) async fn hold_handshakes(worker: Arc<Worker>, helper: HelperConnector) {
+pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperConnector) {
+    let worker = &workers[0];
     let mut changed = worker.shared.config.changed();
     loop {
         if held_addresses(&worker.shared.config.load_active()).is_empty() {
             if changed.changed().await.is_err() {
                 return;
             }
-        } else if let Err(error) = run_session(&worker, &helper).await {
+        } else if let Err(error) = run_session(&workers, &helper).await {
             let message = format!(
                 "`connect` to a member of a cluster succeeds there even if its port is closed, because the firewall helper cannot hold handshakes: {error}"
             );
@@ -56,13 +58,13 @@ pub(crate) async fn hold_handshakes(worker: Arc<Worker>, helper: HelperConnector
 }
 
 /// Serves one connection to the helper, until no member is left.
-async fn run_session(worker: &Worker, helper: &HelperConnector) -> io::Result<()> {
-    let (config, index) = (&worker.shared.config, AddressIndex::default());
+async fn run_session(workers: &[Arc<Worker>], helper: &HelperConnector) -> io::Result<()> {
+    let (config, index) = (&workers[0].shared.config, AddressIndex::default());
     let (mut session, mut changed) = (HelperSession::open(helper, &[])?, config.changed());
     let (mut wanted, mut sent) = (held_addresses(&config.load_active()), BTreeSet::new());
     let (mut sent_at, mut is_waiting, mut decisions) =
         (Instant::now(), false, FuturesUnordered::new());
-    let mut is_changed = true;
+    let (mut is_changed, mut turn) = (true, 0);
     while !wanted.is_empty() {
         if !is_waiting && std::mem::take(&mut is_changed) {
             session.send(&HelperRequest::Hold(wanted.clone())).await?;
@@ -72,7 +74,10 @@ async fn run_session(worker: &Worker, helper: &HelperConnector) -> io::Result<()
         // Cancel safe: no branch consumes anything that it does not return.
         tokio::select! {
             event = session.next_event() => match event? {
-                HelperEvent::Held(handshake) => decisions.push(probe::decide(worker, &index, handshake)),
+                HelperEvent::Held(handshake) => {
+                    turn = (turn + 1) % workers.len();
+                    decisions.push(probe::decide(&workers[0], &workers[turn], &index, handshake));
+                }
                 HelperEvent::Done(result) => is_waiting = result.map(|()| false).map_err(io::Error::other)?,
                 _ => {}
             },
@@ -87,5 +92,5 @@ async fn run_session(worker: &Worker, helper: &HelperConnector) -> io::Result<()
             },
         }
     }
-    Ok(())
+    session.send(&HelperRequest::Hold(wanted)).await
 }

@@ -13,6 +13,7 @@ mod exchange;
 mod failover;
 mod fallback;
 mod fault;
+pub(crate) mod held;
 mod http_proxy;
 pub(crate) mod instance;
 mod metered;
@@ -170,15 +171,7 @@ pub(crate) async fn serve_target(
     mut destination: Destination, registration: Registration,
 ) -> ServeFuture {
     let mut routes = worker.wait_for_routes(&destination.service).await;
-    let is_member_port = || {
-        worker
-            .shared
-            .config
-            .read_options(|all| destination.is_member_port(all.of(&destination.service)))
-    };
-    let is_http =
-        routes.as_ref().is_ok_and(|(_, routes)| routes.protocol.is_some_and(|p| p.is_http()));
-    if is_http && !is_member_port() {
+    if routes.as_ref().is_ok_and(|(_, routes)| destination.is_http(&worker, routes)) {
         let Destination { service, instance, port, .. } = destination;
         let target_mode = instance.map_or(TargetMode::Fixed(service), TargetMode::Instance);
         return ServeFuture(Box::pin(serve_http(
@@ -202,12 +195,18 @@ pub(crate) async fn serve_target(
             routes = worker.wait_for_routes(&destination.service).await;
         }
     }
-    let config = &worker.shared.config;
-    destination.is_privileged = config
-        .read_options(|all| all.of(&destination.service).preserves_source_address())
-        && stream.peer_addr().is_ok_and(|peer| peer.port() < 1024);
+    destination.keep_privilege(&worker, || stream.peer_addr().ok());
+    let is_clustered =
+        worker.shared.config.read_options(|all| all.of(&destination.service).clustered);
     ServeFuture(Box::pin(async move {
         let close = &registration.close;
+        let stream = match source.as_ref().ok().filter(|_| is_clustered) {
+            Some(source) => {
+                Box::pin(held::hand_over(&worker, stream, (source, &destination), close)).await
+            }
+            None => Some(stream),
+        };
+        let Some(stream) = stream else { return };
         // Boxed, because an `async fn` stores its arguments twice.
         Box::pin(stream::serve(&worker, stream, source, (destination, false), routes, close)).await;
     }))

@@ -217,12 +217,24 @@ impl ProxyHandle {
         self.workers[0].shared.members.firewall.take_requests()
     }
 
-    /// Starts what needs the firewall helper: holding the handshakes with members of clusters, and
-    /// identifying callers that close at once.
+    /// Starts holding the handshakes with members of clusters, in place of any earlier process.
+    pub fn hold_handshakes(&self, helper: HelperConnector) {
+        let (first, holding) =
+            (&self.workers[0], members::hold_handshakes(Arc::clone(&self.workers), helper));
+        let stopped = first.shared.closing.clone().run_until_cancelled_owned(holding);
+        first.spawn(async move { _ = stopped.await });
+    }
+
+    /// Says whether this is the only process that accepts on the listeners.
+    pub fn set_only_acceptor(&self, is_only: bool) {
+        let handoffs = &self.workers[0].shared.handoffs;
+        handoffs.is_only_acceptor.store(is_only, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// Starts identifying callers that close at once.
     pub fn use_helper(&self, helper: HelperConnector) {
         let first = &self.workers[0];
-        let tasks = futures_util::future::join3(
-            members::hold_handshakes(Arc::clone(first), Arc::clone(&helper)),
+        let tasks = futures_util::future::join(
             closing_callers::filter_listeners(Arc::clone(first), Arc::clone(&helper)),
             closing_callers::stamp_users(Arc::clone(first), helper),
         );
@@ -254,6 +266,7 @@ fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>, count: usize) -> Share
         resilience: ResilienceRegistry::new(deps.metrics.resilience(), Arc::clone(&resolver)),
         resolver,
         members: Arc::default(),
+        handoffs: Default::default(),
         name_ports: Default::default(),
         overload: OverloadState::default(),
         shares: HostShares::new(count),

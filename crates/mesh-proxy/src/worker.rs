@@ -24,6 +24,7 @@ use self::route_state::RouteState;
 use self::task_pool::StreamTaskPool;
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits};
+use crate::connection::handoff::Handoffs;
 use crate::connection::peer::VerifiedPeer;
 use crate::connection::tracker::{AuthzCheck, ConnectionTracker, Registration};
 use crate::non_service_limit::NonServiceLimit;
@@ -63,6 +64,7 @@ pub(crate) struct Shared {
     pub(crate) resolver: Arc<ExternalResolver>,
     pub(crate) resilience: Arc<ResilienceRegistry>,
     pub(crate) members: Arc<MemberState>,
+    pub(crate) handoffs: Handoffs,
     pub(crate) name_ports: NamePorts,
     pub(crate) overload: OverloadState,
     pub(crate) shares: HostShares,

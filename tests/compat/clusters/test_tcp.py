@@ -6,7 +6,7 @@ import signal
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 
 import pytest
 
@@ -125,11 +125,6 @@ def test_without_the_helper_status_says_what_is_lost(mesh):
     mesh.processes.wait_until("it is refused", lambda: not connects(client, server.address, PORT))
 
 
-def queue_reader(host):
-    queues = host.output("cat", "/proc/net/netfilter/nfnetlink_queue", user=0)
-    return set(queues.split()[1:2])
-
-
 def test_connect_follows_a_port_that_opens_and_closes(mesh):
     server, client = mesh.add_hosts(2)
     mesh.allow("db", ["db", "web"], "clustered = true")
@@ -158,10 +153,11 @@ def test_connect_follows_a_port_that_opens_and_closes(mesh):
     mesh.processes.wait_until("it is known", lambda: not connects(client, "db.mesh", PORT))
     assert not connects(client, "db.mesh", 7150)
     assert_follows(PORT)
-    # While the queue has no reader, a probe would connect, and could reach the next listener.
-    old_reader = queue_reader(client)
-    client.reload()
-    mesh.processes.wait_until("it has a new one", lambda: queue_reader(client) - old_reader)
+    with ThreadPoolExecutor() as pool:
+        reloading = pool.submit(lambda: [client.reload() for _ in range(2)])
+        while not reloading.done():
+            assert not connects(client, server.address, PORT, user=DATABASE)
+        reloading.result()
     assert_follows(7150)
     with listening(server, 7150), pytest.raises(ConnectionResetError):
         client.connect(server.address, 7150).recv(1)
@@ -177,6 +173,24 @@ def test_connect_follows_a_port_that_opens_and_closes(mesh):
         slow.sendall(b"late")
         slow.shutdown(socket.SHUT_WR)
         assert next_message(listener) == b"late"
+
+
+def test_member_has_the_connection_when_connect_returns(mesh):
+    server, client = mesh.add_hosts(2)
+    mesh.allow("db", ["web"], "clustered = true")
+    server.declare_member("db", f"port = {PORT}")
+    client.declare_client("db")
+    mesh.processes.wait_until("it is refused", lambda: not connects(client, server.address, PORT))
+
+    for number in range(30):
+        with listening(server) as listener, client.connect(server.address, PORT) as sender:
+            with frozen(server, "agent") if number < 3 else nullcontext():
+                listener.setblocking(False)
+                accepted = listener.accept()[0]
+                listener.close()
+            sender.sendall(b"%d" % number)
+        with accepted, accepted.makefile("rb") as stream:
+            assert stream.read() == b"%d" % number
 
 
 def with_keepalives(connection):

@@ -187,4 +187,5 @@ def test_server_with_a_full_backlog_gets_every_message(paths, seconds):
                     missing -= set(server.recv(1))
 
     with ThreadPoolExecutor(len(paths)) as pool:
-        list(pool.map(deliver, paths.keys() - {"direct"}))
+        # On the other two, `connect` waits for room in the backlog.
+        list(pool.map(deliver, paths.keys() - {"direct", "clustered"}))

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{MemberRules, Ports};
 
-/// The netfilter queue of held handshakes.
-pub const HOLD_QUEUE: u16 = 28_005;
+/// The netfilter queues of held handshakes. A new process takes the one that its predecessor has not.
+pub const HOLD_QUEUES: [u16; 2] = [28_005, 28_006];
 /// The TTL of a packet that another rule must queue. Many firewalls would overwrite a mark.
 pub const HOLD_TTL: u8 = 213;
 /// How long an address is held unless it is requested again, in seconds.
@@ -64,12 +64,12 @@ pub enum HelperEvent {
     Held(Handshake),
 }
 
-/// Returns the script for [`HelperRequest::Hold`]. Unless nftables `can_queue`, it only marks the
+/// Returns the script for [`HelperRequest::Hold`]. Without a `queue`, it only marks the
 /// packets. It deletes no chain, because that would drop those that are held.
-pub fn hold_script(addresses: &BTreeSet<(IpAddr, u16, u16)>, can_queue: bool) -> String {
-    let [action4, action6] = ["ip ttl", "ip6 hoplimit"].map(|field| match can_queue {
-        true => format!("queue num {HOLD_QUEUE} bypass"),
-        false => format!("{field} set {HOLD_TTL}"),
+pub fn hold_script(addresses: &BTreeSet<(IpAddr, u16, u16)>, queue: Option<u16>) -> String {
+    let [action4, action6] = ["ip ttl", "ip6 hoplimit"].map(|field| match queue {
+        Some(number) => format!("queue num {number} bypass"),
+        None => format!("{field} set {HOLD_TTL}"),
     });
     let mut script = format!(
         "table {HOLD_TABLE} {{
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn overlapping_ports_become_one_element() {
         let ip = IpAddr::from([10, 0, 0, 1]);
-        let script = hold_script(&[(ip, 7, 9), (ip, 8, 8), (ip, 10, 10)].into(), true);
+        let script = hold_script(&[(ip, 7, 9), (ip, 8, 8), (ip, 10, 10)].into(), None);
         assert!(script.ends_with(
             "}\nadd element inet mesh_handshakes held4 { 10.0.0.1 . 7-10 timeout 30s }\n"
         ));

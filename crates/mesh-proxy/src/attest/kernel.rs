@@ -50,9 +50,13 @@ impl SockDiagPool {
         self.look_up_owner(accepted, original_dst).inspect_err(|_| _ = release_fin(accepted))
     }
 
-    /// Returns the state of the socket from `local` to `remote`, if the kernel knows one.
-    pub(super) fn state(&self, local: SocketAddr, remote: SocketAddr) -> Option<TcpState> {
-        Some(self.query(|diag| diag.lookup(local, remote).map(Ok)).ok()??.state)
+    /// Returns the socket from `local` to `remote`, if the kernel knows one in `state`.
+    pub(super) fn find(
+        &self, local: SocketAddr, remote: SocketAddr, state: TcpState,
+    ) -> Option<SocketInfo> {
+        self.query(|diag| diag.lookup(local, remote).map(Ok))
+            .ok()?
+            .filter(|found| found.state == state)
     }
 
     fn look_up_owner(

@@ -1,5 +1,6 @@
 //! Finds out whether a connection that a caller is opening would reach a member.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -14,6 +15,7 @@ use super::addresses::{candidates, destination};
 use crate::http::headers;
 use crate::listener::transparent::addresses::AddressIndex;
 use crate::outbound::Destination;
+use crate::outbound::held::dial_held;
 use crate::upstream::pool::{LinkKey, remaining};
 use crate::worker::Worker;
 
@@ -31,9 +33,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const HOLD_MAX: Duration = Duration::from_secs(120);
 
 /// Returns the verdict on `handshake`. A silent host makes the caller wait, as it would without the
-/// mesh, until the caller gives up or the servers declare that host gone.
+/// mesh, until the caller gives up or the servers declare that host gone. The connection is made by
+/// `dialer`, and only once a member listens, so that one that is down costs no attempts.
 pub(super) async fn decide(
-    worker: &Worker, index: &AddressIndex, handshake: Handshake,
+    worker: &Worker, dialer: &Arc<Worker>, index: &AddressIndex, handshake: Handshake,
 ) -> HelperRequest {
     let deadline = Instant::now() + HOLD_MAX;
     while worker.shared.callers.is_connecting(handshake.client, handshake.server) {
@@ -52,14 +55,17 @@ pub(super) async fn decide(
         for (member, position) in members.iter().zip(0..) {
             answers.push(ask((member, position)));
         }
-        let mut has_silent = false;
+        let mut verdict = Some(false);
         while let Some(answer) = answers.next().await {
             if answer == Some(true) {
-                return HelperRequest::Accept(handshake);
+                verdict = dial_held(dialer, handshake, to.clone()).await;
+                break;
             }
-            has_silent |= answer.is_none();
+            verdict = verdict.and(answer);
         }
-        if !has_silent || Instant::now() >= deadline {
+        if verdict == Some(true) {
+            return HelperRequest::Accept(handshake);
+        } else if verdict.is_some() || Instant::now() >= deadline {
             return HelperRequest::Refuse(handshake);
         }
         sleep(RETRY_PAUSE).await;

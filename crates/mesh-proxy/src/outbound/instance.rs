@@ -10,7 +10,7 @@ use std::sync::Arc;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::HostPattern;
 use mesh_core::policy::name_at;
-use mesh_core::resource::{Endpoint, EndpointState, ProxyOptions, ServiceEndpoints};
+use mesh_core::resource::{Endpoint, EndpointState, ProxyOptions, ServiceEndpoints, ServiceRoutes};
 use tokio::net::TcpStream;
 
 use super::{CallerIdentity, ServeFuture, serve_target};
@@ -42,6 +42,22 @@ impl From<ServiceName> for Destination {
 }
 
 impl Destination {
+    /// Returns whether its connections carry HTTP requests, each of which is routed.
+    pub(super) fn is_http(&self, worker: &Worker, routes: &ServiceRoutes) -> bool {
+        routes.protocol.is_some_and(|protocol| protocol.is_http())
+            && !worker.shared.config.read_options(|all| self.is_member_port(all.of(&self.service)))
+    }
+
+    /// Notes a source port of `client` below 1024, if the application is shown its callers' addresses.
+    pub(super) fn keep_privilege(
+        &mut self, worker: &Worker, client: impl FnOnce() -> Option<SocketAddr>,
+    ) {
+        let config = &worker.shared.config;
+        self.is_privileged = config
+            .read_options(|all| all.of(&self.service).preserves_source_address())
+            && client().is_some_and(|client| client.port() < 1024);
+    }
+
     /// Returns whether the port is one of `member_ports`.
     pub(super) fn is_member_port(&self, options: &ProxyOptions) -> bool {
         self.port != 0

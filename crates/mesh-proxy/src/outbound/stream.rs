@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::ServiceRoutes;
+use mesh_core::resource::{Bandwidth, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::Transport;
 use mesh_net::tls::{PeerIdentity, Svid};
@@ -72,18 +72,47 @@ pub(super) async fn relay_upgraded(
 /// Serves one TCP connection to `destination`, or resets it if it is rejected.
 pub(super) async fn serve(
     worker: &Arc<Worker>, mut caller: impl Transport, source: Result<CallerIdentity, RequestError>,
-    (mut destination, is_from_gateway): (Destination, bool),
+    destination: (Destination, bool),
     routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
 ) {
-    let started_at = Instant::now();
     // Unless the relay finishes, the caller gets a reset.
     caller.abort();
+    let end = &mut caller;
+    let has_left = move || has_closed(end);
+    // Boxed, so that this state is freed once relaying starts.
+    let dialed = Box::pin(dial(worker, source, destination, routes, (has_left, close))).await;
+    serve_dialed(worker, caller, dialed, close).await;
+}
+
+/// The outcome of connecting for a caller.
+pub(super) struct Dialed {
+    summary: StreamSummary,
+    is_for_instance: bool,
+    pub(super) connected: Result<(EstablishedStream, Option<Bandwidth>, StreamTimeouts), RequestError>,
+}
+
+/// What is recorded of a connection when it ends.
+struct StreamSummary {
+    started_at: Instant,
+    src: String,
+    service: ServiceName,
+    flags: RequestFlags,
+}
+
+/// Routes a connection and connects to its upstream. `has_left` tells whether the caller has closed.
+pub(super) async fn dial(
+    worker: &Arc<Worker>, source: Result<CallerIdentity, RequestError>,
+    (mut destination, is_from_gateway): (Destination, bool),
+    routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>,
+    (has_left, close): (impl FnMut() -> bool, &CloseSignal),
+) -> Box<Dialed> {
+    let started_at = Instant::now();
     if let Err(error) = &source {
         worker.report_refused_caller(error);
     }
     let src = caller_name(&source).to_owned();
     let mut flags = RequestFlags::default();
-    let stream = async {
+    let connected = async {
         let source = source?;
         let (snapshot, routes) = routes?;
         let bandwidth = match routes.fault {
@@ -100,72 +129,96 @@ pub(super) async fn serve(
         destination.service = decision.service.clone();
         let idle = worker.shared.limits.idle;
         let timeouts = StreamTimeouts::of_stream(decision.resilience(), idle, is_from_gateway);
-        let connected = connect_patiently(worker, &source, &decision, &mut caller, close).await?;
+        let connected = connect_patiently(worker, &source, &decision, has_left, close).await?;
         Ok((connected, bandwidth, timeouts))
     };
-    // Boxed, so that this state is freed once relaying starts.
-    let connected = Box::pin(stream).await;
-    let Destination { mut service, instance, .. } = destination;
-    let mut refusal = None;
-    let (ended, copied, error): (_, _, Option<RequestError>) = match connected {
-        Ok((connected, bandwidth, timeouts)) => {
-            let EstablishedStream { stream, endpoint, fallback_service, .. } = connected;
-            // Held until the connection ends.
-            let (in_flight, _permit) = (connected.in_flight, connected.permit);
-            let mut turns = connected.turns;
-            turns.set_accepted(started_at.into_std());
-            let turns = Some(turns);
-            flags.add(connected.flags);
-            service = fallback_service.unwrap_or(service);
-            let _open = worker.recorder.count_open_stream(Side::Outbound, &src, service.as_str());
-            tracing::debug!(dst = %service, endpoint, "relaying connection");
-            let (ended, copied) = match bandwidth {
-                None => relay(worker, caller, (stream, turns), (timeouts, close)).await,
-                Some(rate) => {
-                    let throttled = ThrottledIo::new(caller, rate);
-                    Box::pin(relay(worker, throttled, (stream, turns), (timeouts, close))).await
-                }
-            };
-            if let Some(gate) = in_flight.gate() {
-                let received = Some(copied.is_none_or(|bytes| bytes.received > 0));
-                gate.count_stream_end(started_at.elapsed(), ended == StreamEnd::Broken, received);
-            }
-            (Some(ended), copied, None)
-        }
+    let connected = connected.await;
+    let Destination { service, instance, .. } = destination;
+    let summary = StreamSummary { started_at, src, service, flags };
+    Box::new(Dialed { summary, is_for_instance: instance.is_some(), connected })
+}
+
+/// Relays between `caller` and what was `dialed` for it, or resets it if that has failed.
+pub(super) async fn serve_dialed(
+    worker: &Arc<Worker>, caller: impl Transport, dialed: Box<Dialed>, close: &CloseSignal,
+) {
+    let Dialed { mut summary, is_for_instance, connected } = *dialed;
+    let (connected, bandwidth, timeouts) = match connected {
+        Ok(connected) => connected,
         Err(error) => {
-            let labels = ExchangeLabels::of_connection(&src, service.as_str());
-            worker.recorder.exchanges.count_error(labels, &error);
+            summary.record(worker, Err(&error));
             // The client of a member should try its next host as soon as possible.
-            refusal = (instance.is_none() && !close.is_closed())
-                .then(|| Box::pin(reset_once_connected(caller)));
-            (None, None, Some(error))
+            if !is_for_instance && !close.is_closed() {
+                Box::pin(reset_once_connected(caller)).await;
+            }
+            return;
         }
     };
-    {
+    let EstablishedStream { stream, endpoint, fallback_service, .. } = connected;
+    // Held until the connection ends.
+    let (in_flight, _permit) = (connected.in_flight, connected.permit);
+    let mut turns = connected.turns;
+    turns.set_accepted(summary.started_at.into_std());
+    let turns = Some(turns);
+    summary.flags.add(connected.flags);
+    summary.service = fallback_service.unwrap_or(summary.service);
+    let open =
+        worker.recorder.count_open_stream(Side::Outbound, &summary.src, summary.service.as_str());
+    tracing::debug!(dst = %summary.service, endpoint, "relaying connection");
+    let (ended, copied) = match bandwidth {
+        None => relay(worker, caller, (stream, turns), (timeouts, close)).await,
+        Some(rate) => {
+            let throttled = ThrottledIo::new(caller, rate);
+            Box::pin(relay(worker, throttled, (stream, turns), (timeouts, close))).await
+        }
+    };
+    if let Some(gate) = in_flight.gate() {
+        let received = Some(copied.is_none_or(|bytes| bytes.received > 0));
+        gate.count_stream_end(summary.started_at.elapsed(), ended == StreamEnd::Broken, received);
+    }
+    drop(open);
+    summary.record(worker, Ok((ended, copied)));
+}
+
+impl Dialed {
+    /// Records a failure of which the caller learns by its `connect`.
+    pub(super) fn record_refusal(&self, worker: &Worker) {
+        if let Err(error) = &self.connected {
+            self.summary.record(worker, Err(error));
+        }
+    }
+}
+
+impl StreamSummary {
+    fn record(
+        &self, worker: &Worker, outcome: Result<(StreamEnd, Option<RelayedBytes>), &RequestError>,
+    ) {
+        let ends = (self.src.as_str(), self.service.as_str());
         // The callee's agent has already counted what its rules rejected, unless it is a peer's.
-        let (is_of_peer, ends) =
-            (worker.load().is_import(&service), (src.as_str(), service.as_str()));
-        let flow = match &error {
-            Some(error) => (is_of_peer || !error.is_counted_by_callee())
-                .then(|| Flow::outbound(ends, None, None, Some(error))),
-            None => is_of_peer.then(|| Flow::outbound(ends, None, None, None).over_link()),
+        let is_of_peer = worker.load().is_import(&self.service);
+        let flow = match outcome {
+            Err(error) => {
+                let labels = ExchangeLabels::of_connection(ends.0, ends.1);
+                worker.recorder.exchanges.count_error(labels, error);
+                (is_of_peer || !error.is_counted_by_callee())
+                    .then(|| Flow::outbound(ends, None, None, Some(error)))
+            }
+            Ok(_) => is_of_peer.then(|| Flow::outbound(ends, None, None, None).over_link()),
         };
+        let (ended, copied) = outcome.ok().unzip();
         let record = RequestRecord {
-            error: error.as_ref(),
-            duration: started_at.elapsed(),
-            bytes: RelayedBytes::sizes(copied),
+            error: outcome.err(),
+            duration: self.started_at.elapsed(),
+            bytes: RelayedBytes::sizes(copied.flatten()),
             flow,
             cut: ended.and_then(StreamEnd::cut),
             ..RequestRecord::new(
                 Side::Outbound,
-                (&src, service.as_str()),
+                ends,
                 ended.map_or("refused", |ended| ended.as_str()),
             )
         };
-        worker.recorder.observe_with_flags(&record, flags);
-    }
-    if let Some(refusal) = refusal {
-        refusal.await;
+        worker.recorder.observe_with_flags(&record, self.flags);
     }
 }
 
@@ -173,7 +226,7 @@ pub(super) async fn serve(
 /// and after any timeout if the caller has written and left.
 async fn connect_patiently(
     worker: &Arc<Worker>, source: &CallerIdentity, decision: &connect::TcpRouteDecision,
-    caller: &mut impl Transport, close: &CloseSignal,
+    mut has_closed: impl FnMut() -> bool, close: &CloseSignal,
 ) -> Result<EstablishedStream, RequestError> {
     const PAUSE: Duration = Duration::from_millis(200);
     let (started_at, mut has_left) = (Instant::now(), None);
@@ -184,8 +237,7 @@ async fn connect_patiently(
         };
         let waited = started_at.elapsed();
         // A caller that closes later has given up.
-        let has_left =
-            *has_left.get_or_insert_with(|| waited >= UNANSWERED_AFTER && has_closed(caller));
+        let has_left = *has_left.get_or_insert_with(|| waited >= UNANSWERED_AFTER && has_closed());
         let is_busy = decision.met_full_backlog.swap(false, std::sync::atomic::Ordering::Relaxed);
         if !(is_busy || has_left)
             || waited >= CONNECT_MAX
