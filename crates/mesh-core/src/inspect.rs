@@ -65,7 +65,7 @@ pub fn visible_path(target: &str) -> Cow<'_, str> {
 
 /// `target` without its query.
 pub fn path_of(target: &str) -> &str {
-    target.split_once('?').map_or(target, |(path, _)| path)
+    target.bytes().position(|byte| byte == b'?').and_then(|at| target.get(..at)).unwrap_or(target)
 }
 
 impl<'a> Inspector<'a> {

@@ -64,7 +64,7 @@ pub(crate) use upgrade::normalize_upgrade_for_policy;
 
 use crate::body::ProxyBody;
 use crate::connection::cut::Cut;
-use crate::connection::peer::Peer;
+use crate::connection::peer::{Peer, PeerTransport};
 use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
 use crate::error::{AuthFailure, RequestError};
 use crate::http::headers::Annotations;
@@ -340,9 +340,12 @@ impl Worker {
             };
             sent.map_err(|error| RequestError::from_send_error(APPLICATION, &error))
         });
-        while_allowed(registration, service, future)
-            .await
-            .map(|sent| sent.over(AppConnection::Plain))
+        // A caller on this host has its own deadline, which ends this future.
+        let sent = match params.context.peer.transport {
+            PeerTransport::Host => unless_withdrawn(registration, service, future).await,
+            _ => while_allowed(registration, service, future).await,
+        };
+        sent.map(|sent| sent.over(AppConnection::Plain))
     }
 
     /// Allows or denies a request or connection according to `access`, the rules of `service`. This
@@ -438,16 +441,24 @@ async fn while_allowed<T>(
     registration: &Registration, service: &ServiceName,
     future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
 ) -> Result<T, RequestError> {
-    let result = tokio::select! {
+    let result = timeout(INBOUND_IDLE_TIMEOUT, unless_withdrawn(registration, service, future)).await;
+    let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+    result.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
+}
+
+/// Like `while_allowed`, without a limit of time.
+async fn unless_withdrawn<T>(
+    registration: &Registration, service: &ServiceName,
+    future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
+) -> Result<T, RequestError> {
+    tokio::select! {
         biased;
-        () = registration.close.closed() => return Err(match registration.close.cut() {
+        () = registration.close.closed() => Err(match registration.close.cut() {
             Cut::Evicted => RequestError::Shed,
             _ => RequestError::Withdrawn(service.to_string()),
         }),
-        result = timeout(INBOUND_IDLE_TIMEOUT, future) => result,
-    };
-    let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-    result.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
+        result = future => result,
+    }
 }
 
 /// Rewrites or rejects anything in `request` that could make the application see something other

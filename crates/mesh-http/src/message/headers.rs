@@ -38,9 +38,9 @@ pub mod name {
 pub struct Fields {
     block: Vec<u8>,
     count: u16,
-    /// A bitmap of the name lengths present. Most lookups are for absent names, and this lets them
+    /// A bitmap of the hashes of the names present. Most lookups are for absent names, and this lets them
     /// skip the scan.
-    name_lengths: u32,
+    name_bits: u64,
     style: Option<Box<Style>>,
 }
 
@@ -65,12 +65,12 @@ pub enum FieldError {
 impl Fields {
     /// Creates an empty set of fields.
     pub const fn new() -> Self {
-        Self { block: Vec::new(), count: 0, name_lengths: 0, style: None }
+        Self { block: Vec::new(), count: 0, name_bits: 0, style: None }
     }
 
     /// Creates an empty set of fields with capacity for `bytes` of encoded names and values.
     pub fn with_capacity(bytes: usize) -> Self {
-        Self { block: Vec::with_capacity(bytes), count: 0, name_lengths: 0, style: None }
+        Self { block: Vec::with_capacity(bytes), count: 0, name_bits: 0, style: None }
     }
 
     /// Copies `count` encoded fields from `block`, which the caller must have validated. Reserves
@@ -78,8 +78,15 @@ impl Fields {
     pub fn from_block(block: &[u8], count: u16) -> Self {
         let mut owned = Vec::with_capacity(block.len() + PROXY_HEADERS_RESERVE_BYTES);
         owned.extend_from_slice(block);
-        let lengths = Iter(block).fold(0, |lengths, (name, _)| lengths | length_bit(name));
-        Self { block: owned, count, name_lengths: lengths, style: None }
+        let name_bits = Iter(block).fold(0, |bits, (name, _)| bits | name_bit(name));
+        Self { block: owned, count, name_bits, style: None }
+    }
+
+    /// Like `clone`, with extra capacity for the headers that the proxy adds.
+    pub fn clone_for_forwarding(&self) -> Self {
+        let mut block = Vec::with_capacity(self.block.len() + PROXY_HEADERS_RESERVE_BYTES);
+        block.extend_from_slice(&self.block);
+        Self { block, style: self.style.clone(), ..*self }
     }
 
     /// Returns the encoded fields.
@@ -122,6 +129,7 @@ impl Fields {
     ///
     /// # Errors
     /// Returns `FieldError` if a size limit is exceeded. Nothing is added in that case.
+    #[inline]
     pub fn append(&mut self, name: &[u8], value: &[u8]) -> Result<(), FieldError> {
         let name_start = self.block.len() + 1;
         self.append_lowercase(name, value)?;
@@ -137,7 +145,7 @@ impl Fields {
         let name_len = name_len.ok_or(FieldError::Name)?;
         let value_len = u16::try_from(value.len()).map_err(|_| FieldError::Value)?;
         self.count = self.count.checked_add(1).ok_or(FieldError::Count)?;
-        self.name_lengths |= length_bit(name);
+        self.name_bits |= name_bit(name);
         self.block.reserve(name.len() + value.len() + 3);
         self.block.push(name_len);
         self.block.extend_from_slice(name);
@@ -148,11 +156,18 @@ impl Fields {
 
     /// Replaces all values of `name` with `value`. Intended for headers that the proxy generates,
     /// which are known to be short.
+    #[inline]
     pub fn set(&mut self, name: &'static str, value: &[u8]) {
+        if !self.may_contain(name) || !self.overwrite(name, value) {
+            let added = self.append(name.as_bytes(), value);
+            debug_assert!(added.is_ok(), "{name} is too long");
+        }
+    }
+
+    /// Overwrites the only value of `name` if `value` has its length. Otherwise removes all.
+    fn overwrite(&mut self, name: &str, value: &[u8]) -> bool {
         let (mut from, mut value_range, mut count) = (0, 0..0, 0);
-        while self.may_contain(name)
-            && let Some((found, old, rest)) = self.block.get(from..).and_then(split)
-        {
+        while let Some((found, old, rest)) = self.block.get(from..).and_then(split) {
             from = self.block.len() - rest.len();
             if found == name.as_bytes() {
                 count += 1;
@@ -160,15 +175,14 @@ impl Fields {
             }
         }
         match self.block.get_mut(value_range) {
-            // Overwrite in place if there is a single value of the same length.
             Some(old) if count == 1 && old.len() == value.len() => {
-                return old.copy_from_slice(value);
+                old.copy_from_slice(value);
+                return true;
             }
             Some(_) | None if count > 0 => self.retain(|found, _| found != name.as_bytes()),
             Some(_) | None => {}
         }
-        let added = self.append(name.as_bytes(), value);
-        debug_assert!(added.is_ok(), "{name} is too long");
+        false
     }
 
     /// Like `set`, with a numeric value.
@@ -209,13 +223,13 @@ impl Fields {
     /// Keeps only the fields for which `keep` returns `true`.
     pub fn retain(&mut self, mut keep: impl FnMut(&[u8], &[u8]) -> bool) {
         let (mut from, mut to, mut kept) = (0, 0, 0);
-        self.name_lengths = 0;
+        self.name_bits = 0;
         while let Some(rest) = self.block.get(from..)
             && let Some((name, value, _)) = split(rest)
         {
             let len = name.len() + value.len() + 3;
             if keep(name, value) {
-                self.name_lengths |= length_bit(name);
+                self.name_bits |= name_bit(name);
                 if from != to {
                     self.block.copy_within(from..from + len, to);
                 }
@@ -235,11 +249,12 @@ impl Fields {
     }
 
     /// Iterates over the lower-case names and their values.
+    #[inline]
     pub fn iter(&self) -> Iter<'_> {
         Iter(&self.block)
     }
 
-    /// Returns all fields, or an empty iterator if the length bitmap rules out `name`.
+    /// Returns all fields, or an empty iterator if the bitmap rules out `name`.
     #[inline]
     fn candidates_for(&self, name: &str) -> Iter<'_> {
         Iter(if self.may_contain(name) { &self.block } else { &[] })
@@ -247,14 +262,15 @@ impl Fields {
 
     #[inline]
     fn may_contain(&self, name: &str) -> bool {
-        self.name_lengths & length_bit(name.as_bytes()) != 0
+        self.name_bits & name_bit(name.as_bytes()) != 0
     }
 }
 
-/// Returns the bit that represents the length of `name` in the length bitmap.
+/// Returns the bit that represents `name`, in any letter case. It is a constant for a literal name.
 #[inline]
-fn length_bit(name: &[u8]) -> u32 {
-    1 << (name.len() % 32)
+fn name_bit(name: &[u8]) -> u64 {
+    let [first, last] = [name.first(), name.last()].map(|byte| usize::from(byte.unwrap_or(&0) | 0x20));
+    1 << ((name.len() * 3 + first * 4 + last) % 64)
 }
 
 /// An iterator over the names and values in `Fields`.
@@ -264,6 +280,7 @@ pub struct Iter<'a>(&'a [u8]);
 impl<'a> Iterator for Iter<'a> {
     type Item = (&'a [u8], &'a [u8]);
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let (name, value, rest) = split(self.0)?;
         self.0 = rest;
@@ -289,6 +306,7 @@ impl fmt::Debug for Fields {
 
 /// Splits the first field off `block` and returns its name, its value and the remainder. Returns
 /// `None` if the field is incomplete.
+#[inline]
 pub fn split(block: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let (len, rest) = block.split_first()?;
     let (name, rest) = rest.split_at_checked(usize::from(*len))?;
@@ -323,6 +341,7 @@ pub fn alias_of(name: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns whether `name` is a hop-by-hop header (RFC 9110 §7.6.1, §11.7; RFC 9113 §8.2.2).
+#[inline]
 pub fn is_hop_by_hop(name: &[u8]) -> bool {
     matches!(
         name,

@@ -76,6 +76,7 @@ pub(super) fn list_items(value: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Adds a header. Unlike `Fields::set`, it keeps existing values and does not search for them.
+#[inline]
 pub(super) fn append(fields: &mut Fields, name: &str, value: &[u8]) {
     if let Err(error) = fields.append(name.as_bytes(), value) {
         tracing::debug!(%error, name, "cannot add a header");

@@ -305,7 +305,7 @@ impl OutboundRequest<'_> {
         // Cloned, because another attempt may need the head again.
         let path = message::Target::path(head.path.clone().unwrap_or_default());
         let mut request = Request::new(head.method.clone(), path, body);
-        request.fields = head.fields.clone();
+        request.fields = head.fields.clone_for_forwarding();
         let canonical = inbound::validate_link_request(
             &mut request,
             head.authority.as_deref().unwrap_or_default(),
