@@ -122,6 +122,8 @@ pub struct ExtendedConfig {
     pub(crate) outbound_proxy: Option<OutboundProxy>,
     /// The program that adds and removes the DNS records of ACME challenges.
     pub(crate) acme_dns_command: Option<PathBuf>,
+    /// The socket of the SPIFFE Workload API. `None` disables it.
+    pub(crate) workload_socket: Option<PathBuf>,
     old_processes: Option<usize>,
 }
 
@@ -236,7 +238,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESH_AGENT", keys: &KEYS };
 
-const KEYS: [Key; 42] = [
+const KEYS: [Key; 43] = [
     Key::new("node", Kind::Text, "\"web-7\"", "Name of this node [default: the host's name]"),
     Key::new("servers", Kind::List, "[\"ctl-1:7300\"]", "Control servers, as host:port"),
     Key::new("token_file", Kind::Text, "\"/etc/mesh/join.token\"", "File with the join token"),
@@ -298,6 +300,12 @@ const KEYS: [Key; 42] = [
         Kind::List,
         "[\"80\"]",
         "Ports on service virtual IPs to leave to other programs",
+    ),
+    Key::new(
+        "workload_socket",
+        Kind::Text,
+        "\"/run/mesh-workload/api.sock\"",
+        "Socket of the SPIFFE Workload API [default: off]",
     ),
     Key::new(
         "consul_http",
@@ -481,6 +489,10 @@ impl ConfigReader<'_> {
                 })
                 .unwrap_or_default(),
             outbound_proxy: OutboundProxy::read(&mut self.0),
+            workload_socket: match self.0.text("workload_socket") {
+                Some("") => None,
+                _ => self.0.path("workload_socket"),
+            },
             acme_dns_command: self.0.path("acme_dns_command"),
             consul_http: self
                 .0

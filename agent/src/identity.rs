@@ -13,7 +13,7 @@ mod revalidate;
 mod store;
 
 pub use enrol::{EnrolError, Join, credential, load_or_enrol};
-pub(crate) use export::IdentityExporter;
+pub(crate) use export::{IdentityExporter, check_export};
 pub(crate) use follow::CertFollower;
 pub(crate) use manager::{CertManager, restore, run, used_leaves};
 use mesh_core::identity::SpiffeId;

@@ -17,6 +17,7 @@ pub mod containers;
 mod pools;
 mod reconcile;
 mod usage;
+mod workload;
 
 pub mod args;
 

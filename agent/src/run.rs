@@ -45,6 +45,7 @@ use crate::pools::Pools;
 use crate::reconcile::LocalPublisher;
 use crate::registry::HostState;
 use crate::status::StatusRegistry;
+use crate::workload::TokenStore;
 use crate::{Clock, generation, identity};
 
 /// The dependencies that the caller of `run` provides.
@@ -136,6 +137,7 @@ struct AgentParts {
     store: IdentityStore,
     identities: Arc<Identities>,
     clients: Arc<ApiClients>,
+    jwts: Arc<TokenStore>,
     config_store: Arc<ConfigStore>,
     auth: Arc<AuthRuntime>,
     limiter: Arc<Limiter>,
@@ -194,9 +196,15 @@ impl AgentParts {
         let config_store = ConfigStore::kept(snapshot);
         config_store.set_options(cache.options());
         config_store.set_edges(cache.edges());
+        let clients = Arc::new(clients);
         Ok(Self {
             identities: Arc::new(Identities::new(node, trust)),
-            clients: Arc::new(clients),
+            jwts: Arc::new(TokenStore::open(
+                &config.data_dir,
+                config_store.clone(),
+                clients.clone(),
+            )),
+            clients,
             auth: AuthRuntime::with_proxy(
                 config.ca_bundle.clone(),
                 Some(config.data_dir.join("issuers")),

@@ -67,6 +67,8 @@ pub(crate) enum AgentRequest {
     ServiceDrained { name: String },
     /// Exports the certificate and key of a service.
     Certificate { service: String },
+    /// Exports the JWTs of a service.
+    Jwt { service: String },
     /// Reports connections that bypass the agent, and the ports on which they are counted.
     PlainCalls { watched: Vec<u16>, calls: Vec<PlaintextConnections> },
     /// Logs that a command runs as a service, and returns what identifies it as that service.

@@ -32,6 +32,7 @@ pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod intercept;
 pub(crate) mod join;
+pub(crate) mod jwt;
 pub(crate) mod kek;
 pub(crate) mod key;
 pub(crate) mod kv;

@@ -24,6 +24,7 @@ mod exchanges;
 mod flows;
 mod group_join;
 mod groups;
+mod jwts;
 mod kek;
 mod keys;
 mod kv;

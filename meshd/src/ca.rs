@@ -9,6 +9,7 @@ pub mod authority;
 pub mod csr;
 mod import;
 pub mod issue;
+pub(crate) mod jwt;
 pub mod kek;
 mod key;
 pub mod seal;

@@ -5,6 +5,7 @@ pub(crate) mod autopilot;
 pub(crate) mod backups;
 pub(crate) mod ca_rotation;
 pub(crate) mod feature_level;
+pub(crate) mod jwt_keys;
 pub(crate) mod quota;
 pub(crate) mod rollouts;
 pub(crate) mod scale;

@@ -62,6 +62,7 @@ fn visit(state: &mut ClusterState, mut replace: impl FnMut(&str, &SealedKey) -> 
             }
             SealedName::Secret(service, id) => secrets::aad(service, id),
             SealedName::AuthMethod(method) => secrets::client_secret_aad(method),
+            SealedName::JwtKey(id) => crate::ca::jwt::aad(id),
             // Such a value counts as unreadable, which stops a rotation.
             _ => String::new(),
         };

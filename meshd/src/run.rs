@@ -28,6 +28,7 @@ use crate::controllers::auto_rollback;
 use crate::controllers::autopilot::{self, Autopilot};
 use crate::controllers::backups::{self, Backups};
 use crate::controllers::ca_rotation::{self, CaController};
+use crate::controllers::jwt_keys::JwtKeyController;
 use crate::controllers::quota::{self, QuotaAllocator};
 use crate::controllers::rollouts::RolloutController;
 use crate::controllers::scale::{self, Autoscaler};
@@ -437,10 +438,19 @@ fn spawn_tasks(server: &Arc<Server>, listener: Listener) -> Tasks<Infallible> {
     );
     tasks.spawn("providers", Arc::clone(&server.providers).run(tasks.stop_signal()));
     tasks.spawn("upstream CA", Arc::clone(&server.upstream_ca).run(tasks.stop_signal()));
+    let jwt_keys =
+        Arc::new(JwtKeyController::new(Arc::clone(&credentials), Arc::clone(&server.providers)));
+    tasks.spawn("JWT keys", Arc::clone(&jwt_keys).run(tasks.stop_signal()));
     let (tracker, parts) = (Arc::clone(&server.liveness), Arc::clone(server));
     let own = move || {
         let upstream = parts.upstream_ca.conditions();
-        [parts.credentials.conditions(), parts.providers.conditions(), upstream].concat()
+        [
+            parts.credentials.conditions(),
+            parts.providers.conditions(),
+            upstream,
+            jwt_keys.conditions(),
+        ]
+        .concat()
     };
     let (flows, stop) = (Arc::clone(&server.flows), tasks.stop_signal());
     tasks.spawn("conditions", liveness::conditions::report_own(tracker, own, flows, stop));

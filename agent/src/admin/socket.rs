@@ -107,6 +107,11 @@ pub enum Request {
         /// The service.
         service: ServiceName,
     },
+    /// Returns the JWTs of a local service, to the same users.
+    Jwt {
+        /// The service.
+        service: ServiceName,
+    },
     /// Reports whether callers know of a drain, and how many requests are still in flight.
     ServiceDrained {
         /// An instance, or a service, meaning all of its local instances.
@@ -211,7 +216,19 @@ pub fn bind(path: &Path, listeners: &Listeners) -> Result<Listening<StdListener>
     listeners.unix(path, || create_listener(path)).map_err(to_error)
 }
 
-fn create_listener(path: &Path) -> io::Result<StdListener> {
+/// Like `bind`, for a socket to which every user may connect.
+pub(crate) fn bind_public(
+    path: &Path, listeners: &Listeners,
+) -> Result<Listening<StdListener>, SocketError> {
+    let create = || {
+        let listener = replace_socket(path)?;
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).map(|()| listener)
+    };
+    listeners.unix(path, create).map_err(|source| SocketError { path: path.to_owned(), source })
+}
+
+/// Listens at `path`, in place of a socket on which nobody does.
+fn replace_socket(path: &Path) -> io::Result<StdListener> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir)?;
     }
@@ -221,7 +238,11 @@ fn create_listener(path: &Path) -> io::Result<StdListener> {
         }
         std::fs::remove_file(path)?;
     }
-    let listener = StdListener::bind(path)?;
+    StdListener::bind(path)
+}
+
+fn create_listener(path: &Path) -> io::Result<StdListener> {
+    let listener = replace_socket(path)?;
     if let Some(gid) = accounts::group_id(GROUP) {
         // Only root may change the group. Otherwise the socket keeps the agent's own group.
         if let Err(error) = std::os::unix::fs::chown(path, None, Some(gid)) {
@@ -250,6 +271,7 @@ pub(crate) struct SocketService {
     /// Counts connections that bypassed the agent.
     pub(crate) plaintext_flows: Arc<PlaintextFlows>,
     pub(crate) identity: IdentityExporter,
+    pub(crate) jwts: Arc<crate::workload::TokenStore>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) clients: Arc<ApiClients>,
@@ -362,6 +384,9 @@ fn authorize_request(request: &Request, uid: u32, agent_uid: u32) -> Result<(), 
     if matches!(request, Request::Certificate { .. }) && uid != 0 && uid != agent_uid {
         return Err("only root may read a private key".to_owned());
     }
+    if matches!(request, Request::Jwt { .. }) && uid != 0 && uid != agent_uid {
+        return Err("only root may read a service's JWTs".to_owned());
+    }
     if matches!(request, Request::Exec { .. } | Request::Leave) && uid != 0 {
         return Err(format!("only root may do this, not user {uid}"));
     }
@@ -423,6 +448,9 @@ impl SocketService {
             Request::Certificate { service } => {
                 let exported = self.identity.export(&service).await?;
                 serde_json::to_value(exported).map_err(|error| error.to_string())
+            }
+            Request::Jwt { service } => {
+                serde_json::to_value(self.jwts.export(&service)?).map_err(|error| error.to_string())
             }
             Request::PlainCalls(report) => {
                 let (host, options) = (self.host.borrow().clone(), self.options.borrow().clone());
@@ -506,6 +534,7 @@ mod tests {
             (r#"{"op":"exec","service":"web","program":"curl"}"#, [true, false, false]),
             (r#"{"op":"leave"}"#, [true, false, false]),
             (r#"{"op":"certificate","service":"web"}"#, [true, true, false]),
+            (r#"{"op":"jwt","service":"web"}"#, [true, true, false]),
             (r#"{"op":"catalog"}"#, [true, true, true]),
             (r#"{"op":"why","query":{"from":{"service":"web"},"to":"db"}}"#, [true, true, true]),
         ];

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use mesh_core::catalog::KeyHash;
 use mesh_core::hash::sha256;
-use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::ServiceName;
 use mesh_net::pem;
 use serde_json::{Value, json};
@@ -91,16 +90,14 @@ impl CertificateReader {
     fn leaf(&self, ConsulClient { service, origin }: &ConsulClient) -> Result<Value, ConsulError> {
         let denied =
             |fix: &str| Err(ConsulError::Denied(format!("the leaf includes a private key: {fix}")));
-        match origin {
-            ClientOrigin::Process(_) => self.check_export(service)?,
-            ClientOrigin::Container(key) => {
-                let options = self.deps.options.borrow();
-                if !options.values().any(|of| of.network() == Some(key) && of.export_key) {
-                    return denied("give the container the label mesh.export_key=true to allow it");
-                }
-            }
+        let network = match origin {
+            ClientOrigin::Process(_) => None,
+            ClientOrigin::Container(key) => Some(&**key),
             ClientOrigin::Token(_) => return denied("it does not leave this host"),
-        }
+        };
+        let (host, options) = (self.deps.host.borrow().clone(), self.deps.options.borrow().clone());
+        crate::identity::check_export((&host, &options), service, network)
+            .map_err(ConsulError::Denied)?;
         let missing = || ConsulError::Failed(format!("{service} has no certificate yet"));
         let svid = self.deps.identities.service(service).ok_or_else(missing)?.current();
         Ok(json!({
@@ -112,34 +109,6 @@ impl CertificateReader {
             "ValidAfter": svid.not_before.to_string(),
             "ValidBefore": svid.not_after.to_string(),
         }))
-    }
-
-    /// Attestation names a service and not an instance, so every unit and user that it may have
-    /// matched must have opted in.
-    fn check_export(&self, service: &ServiceName) -> Result<(), ConsulError> {
-        let host = self.deps.host.borrow().clone();
-        let options = self.deps.options.borrow().clone();
-        let (allowed, others): (Vec<&InstanceFile>, Vec<_>) = (host.instances.values())
-            .map(|declared| &declared.file)
-            .filter(|file| file.service == *service && (file.unit.is_some() || file.user.is_some()))
-            .filter(|file| options.get(&file.id).is_none_or(|options| options.calls_as.is_none()))
-            .partition(|file| options.get(&file.id).is_some_and(|options| options.export_key));
-        let lacking = others.into_iter().find(|file| {
-            !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
-        });
-        match lacking {
-            Some(file) if file.pool_name().is_some() => Err(ConsulError::Denied(format!(
-                "{service} has a pool on this host, and a pool cannot read its private key"
-            ))),
-            Some(file) => Err(ConsulError::Denied(format!(
-                "the leaf includes a private key: set export_key = true in [instance.{}] to allow it",
-                file.id
-            ))),
-            None if allowed.is_empty() => {
-                Err(ConsulError::Denied(format!("{service} has left this host")))
-            }
-            None => Ok(()),
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mesh_core::api::UpstreamChainInfo;
 use mesh_core::api_routes::route;
+use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Bundle, CertDer};
@@ -15,6 +16,7 @@ use serde::Serialize;
 
 use super::{Identities, IdentityStore};
 use crate::api_clients::ApiClients;
+use crate::registry::{HostOptions, HostState};
 
 /// How long an export waits for the servers before it uses the chains on disk.
 const FETCH_MAX: Duration = Duration::from_secs(3);
@@ -96,6 +98,35 @@ impl IdentityExporter {
             chains
         };
         tokio::task::spawn_blocking(merge).await.unwrap_or_default()
+    }
+}
+
+/// Checks that the processes of `service`, or its container with the `network`, may read its key.
+/// Attestation names a service and not an instance, so every unit and user that it may have matched must
+/// have opted in.
+pub(crate) fn check_export(
+    (host, options): (&HostState, &HostOptions), service: &ServiceName, network: Option<&str>,
+) -> Result<(), String> {
+    let denied = |fix: &str| Err(format!("the leaf includes a private key: {fix} to allow it"));
+    if network.is_some() {
+        return match options.values().any(|of| of.network() == network && of.export_key) {
+            true => Ok(()),
+            false => denied("give the container the label mesh.export_key=true"),
+        };
+    }
+    let (allowed, others): (Vec<&InstanceFile>, Vec<_>) = (host.instances.values())
+        .map(|declared| &declared.file)
+        .filter(|file| file.service == *service && (file.unit.is_some() || file.user.is_some()))
+        .filter(|file| options.get(&file.id).is_none_or(|options| options.calls_as.is_none()))
+        .partition(|file| options.get(&file.id).is_some_and(|options| options.export_key));
+    let lacking = others.into_iter().find(|file| {
+        !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
+    });
+    match lacking.map(|file| (file, file.pool_name())) {
+        Some((_, Some(pool))) => denied(&format!("set export_key = true in [pool.{pool}]")),
+        Some((file, None)) => denied(&format!("set export_key = true in [instance.{}]", file.id)),
+        None if allowed.is_empty() => Err(format!("{service} has left this host")),
+        None => Ok(()),
     }
 }
 

@@ -345,6 +345,11 @@ fn start(host: &Host) -> Running {
         handover,
         plaintext_flows: plain,
         identity,
+        jwts: Arc::new(crate::workload::TokenStore::open(
+            &socket.with_extension("data"),
+            ConfigStore::new(mesh_proxy::testing::empty()),
+            Arc::clone(&clients),
+        )),
         callers: Arc::new(Callers::new(None, Vec::new()).unwrap()),
         config_store: ConfigStore::new(mesh_proxy::testing::empty()),
         clients,

@@ -108,7 +108,7 @@ impl RunningAgent {
         let store = HealthStore::new(&parts.config.data_dir);
         let channels = TaskChannels::new(health::initial(&host, &store), host);
         channels.options.send_replace(Arc::new(options));
-        let aux_listeners = AuxListeners::open(&parts.config, listeners)?;
+        let aux_listeners = AuxListeners::open(&parts, listeners)?;
         // Apply the host's own config before the first connection is accepted.
         let mut publisher = parts.local(&channels);
         publisher.publish();

@@ -25,7 +25,6 @@ use super::sd_notify::notify_systemd;
 use super::{AgentParts, TaskChannels};
 use crate::admin::{self, Admin};
 use crate::app_metrics::AppMetrics;
-use crate::config::Config;
 use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
 use crate::control::cache::{self, Cache};
@@ -98,10 +97,15 @@ pub(super) async fn shut_down_all<const N: usize>(groups: [TaskGroup; N]) -> Res
 pub(super) struct AuxListeners {
     socket: Option<Listening<StdUnix>>,
     admin: Option<Listening<StdTcp>>,
+    workload: Option<Listening<StdUnix>>,
 }
 
 impl AuxListeners {
-    pub(super) fn open(config: &Config, listeners: &Listeners) -> Result<Self, RunError> {
+    pub(super) fn open(parts: &AgentParts, listeners: &Listeners) -> Result<Self, RunError> {
+        let AgentParts { config, extended, .. } = parts;
+        let workload = extended.workload_socket.as_deref();
+        let workload =
+            workload.map(|path| admin::socket::bind_public(path, listeners)).transpose()?;
         let socket = config
             .socket
             .as_deref()
@@ -109,7 +113,7 @@ impl AuxListeners {
             .transpose()?;
         let admin =
             |address| listeners.tcp(address).map_err(|source| RunError::Admin { address, source });
-        Ok(Self { socket, admin: config.admin.map(admin).transpose()? })
+        Ok(Self { socket, admin: config.admin.map(admin).transpose()?, workload })
     }
 }
 
@@ -308,6 +312,7 @@ impl AgentParts {
             cache::run_reporting(cache, self.config_store.clone(), persisted, report, stop)
         });
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
+        group.spawn_until_stopped("jwts", self.jwts.clone().run(self.status_registry.clone()));
         group.spawn("register", |stop| register::run(registrar, stop));
         if self.extended.consul_http.is_some() {
             let (clients, connected) = (self.clients.clone(), channels.connected.subscribe());
@@ -481,7 +486,7 @@ impl AgentParts {
     ) -> Result<TaskGroup, RunError> {
         let AdminState {
             usage,
-            aux_listeners: AuxListeners { socket, admin: admin_listener },
+            aux_listeners: AuxListeners { socket, admin: admin_listener, workload },
             viewer,
             dns_server,
             consul,
@@ -511,6 +516,7 @@ impl AgentParts {
                 callers: self.callers.clone(),
                 config_store: self.config_store.clone(),
                 clients: self.clients.clone(),
+                jwts: self.jwts.clone(),
                 identity: identity::IdentityExporter {
                     store,
                     identities,
@@ -519,6 +525,22 @@ impl AgentParts {
             };
             group.spawn("socket", |stop| async move {
                 admin::socket::serve(listener, service, stop).await;
+                drop(listening);
+            });
+        }
+        if let Some(listening) = workload {
+            let listener = listening.try_clone().and_then(UnixListener::from_std);
+            let listener = listener.map_err(RunError::Accept)?;
+            let api = crate::workload::WorkloadApi::new(
+                self.callers.clone(),
+                channels.host.subscribe(),
+                channels.options.subscribe(),
+                self.config_store.clone(),
+                self.identities.clone(),
+                self.jwts.clone(),
+            );
+            group.spawn("workload", |stop| async move {
+                crate::workload::serve(listener, api, stop).await;
                 drop(listening);
             });
         }

@@ -10,8 +10,9 @@ use super::{Cli, spellings};
 use crate::commands::adopt::args::DurationArgs;
 use crate::commands::auth::{self, AuthArgs};
 use crate::commands::ca;
-use crate::commands::ca::args::{RenewArgs, SelfSignedArgs};
+use crate::commands::ca::args::{RenewArgs, RotateFlags};
 use crate::commands::containers::{self, ContainersArgs};
+use crate::commands::jwt::{self, BundleArgs, ExportArgs};
 use crate::commands::kek::{self, KekArgs};
 use crate::commands::kv::{self, KvArgs};
 use crate::commands::login::sso::SsoArgs;
@@ -133,11 +134,21 @@ pub(crate) const ADDITIONS: &[Addition] = &[
         args: ContainersArgs::augment_args,
         run: Some(|context| Box::pin(containers::run(context))),
     },
-    Addition { path: &["ca", "rotate"], args: SelfSignedArgs::augment_args, run: None },
+    Addition { path: &["ca", "rotate"], args: RotateFlags::augment_args, run: None },
     Addition {
         path: &["ca", "renew"],
         args: RenewArgs::augment_args,
         run: Some(|context| Box::pin(ca::renew(context))),
+    },
+    Addition {
+        path: &["ca", "bundle"],
+        args: BundleArgs::augment_args,
+        run: Some(|context| Box::pin(jwt::bundle(context))),
+    },
+    Addition {
+        path: &["agent", "jwt"],
+        args: |command| ExportArgs::augment_args(ForceArgs::add(command, "MESH_AGENT_JWT_FORCE")),
+        run: Some(|context| Box::pin(jwt::export(context))),
     },
     Addition {
         path: &["auth"],

@@ -21,6 +21,7 @@ mod fetch;
 pub mod fuzzing;
 mod jwks;
 mod jwt;
+mod jwt_svid;
 mod login;
 mod machine;
 mod oauth;
@@ -38,6 +39,7 @@ pub use credential::{
 pub use error::{AuthError, LoginError};
 pub use fetch::{FetchError, OutboundProxy};
 pub use jwt::unverified_claims;
+pub use jwt_svid::verify_jwt_svid;
 pub use login::{
     CALLBACK_PATH, LOGOUT_PATH, LoginKeys, LoginRequest, LoginStep, Session, login_link,
     remove_domain_cookies,

@@ -175,6 +175,9 @@ routes! {
         UpstreamChains "GET" "/v1/ca/upstream" Public false Empty, Json(Vec<UpstreamChainInfo>), "List the certificates that lead from the mesh's roots to an upstream CA";
         RenewUpstream "POST" "/v1/ca/renew" Admin false Empty, Json(Vec<UpstreamChainInfo>), "Have the upstream CA certify the mesh's root again now";
         RotateCaSelfSigned "POST" "/v1/ca/rotate/self-signed" Admin false Empty, Json(CaWriteResponse), "Start rotating to a root that no upstream CA has certified";
+        JwtIssuer "GET" "/v1/ca/jwt" Read false Empty, Json(JwtIssuerInfo), "Get the keys that sign JWT-SVIDs, and the issuer's public documents";
+        RotateJwtKey "POST" "/v1/ca/jwt/rotate" Admin false Json(RotateJwtKeyRequest), Json(JwtIssuerInfo), "Start rotating the key that signs JWT-SVIDs";
+        IssueJwts "POST" "/v1/node/jwts" Node false Json(JwtRequest), Json(IssuedJwts), "Issue JWT-SVIDs for a service of the calling node";
         AuthMethods "GET" "/v1/auth/methods" Admin false Empty, Json(Vec<AuthMethodInfo>), "List auth methods, without their secrets";
         SetAuthMethod "PUT" "/v1/auth/methods/{method}" Admin false Json(SetAuthMethodRequest), Json(SetAuthMethodResponse), "Create or replace an auth method; a change ends its sessions";
         DeleteAuthMethod "DELETE" "/v1/auth/methods/{method}" Admin false Empty, Json(WriteResponse), "Delete an auth method, and end its sessions";

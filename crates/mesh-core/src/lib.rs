@@ -97,6 +97,7 @@ pub mod pseudo_service;
 
 pub mod compile;
 pub mod consul;
+pub mod jwt_issuer;
 pub mod kv;
 pub mod sso;
 pub mod upstream_ca;

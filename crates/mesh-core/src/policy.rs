@@ -34,6 +34,7 @@ mod scale;
 mod service;
 mod shared;
 mod site;
+mod spiffe;
 mod stripped_headers;
 mod template;
 mod unused_settings;
@@ -87,6 +88,7 @@ use serde::{Deserialize, Serialize};
 pub use service::{AccessMode, Protocol, Route, RouteMatch, ServicePolicy, Subset, Target};
 pub use shared::{Defaults, PatternRule};
 pub use site::{AcmeChallenge, AcmeProvider, Site, SiteLogin, SiteMode};
+pub use spiffe::SpiffePolicy;
 pub(crate) use stripped_headers::strip_reason;
 pub use stripped_headers::{is_forwarding_header, stripped_header_warnings};
 pub use unused_settings::unused;
@@ -128,6 +130,8 @@ extension::added_tables! {
     Peer(PeerPolicy) = Peers,
     /// `[sameness_group]`.
     Sameness(SamenessGroup) = SamenessGroups,
+    /// `[spiffe]`.
+    Spiffe(SpiffePolicy) = WorkloadJwts,
 }
 
 /// A policy object.

@@ -75,6 +75,9 @@ pub struct StateExtensions {
     /// When one of them last changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) agentless_modified: Option<Revision>,
+    /// By key ID.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) jwt_keys: OrdMap<String, Arc<crate::jwt_issuer::JwtKey>>,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }
@@ -99,8 +102,9 @@ impl StateExtensions {
         let peers = (!self.peers.is_empty()).then(|| self.peers.feature());
         let usage = (!self.peer_usage.is_empty()).then_some(Feature::PeerUsers);
         let agentless = self.agentless_modified.map(|_| Feature::AgentlessNodes);
+        let jwt = (!self.jwt_keys.is_empty()).then_some(Feature::WorkloadJwts);
         let others =
-            [withdrawals, large, releases, shares, kv, chains, sso, peers, usage, agentless]
+            [withdrawals, large, releases, shares, kv, chains, sso, peers, usage, agentless, jwt]
                 .into_iter()
                 .flatten();
         Feature::newest(features.chain(others)).unwrap_or(Feature::StateExtensions)

@@ -14,6 +14,7 @@ mod diff;
 mod events;
 mod groups;
 mod history;
+mod jwt_keys;
 mod kv;
 mod live_catalog;
 mod logins;

@@ -175,6 +175,8 @@ pub fn poll_write_slices<W: AsyncWrite + Unpin + ?Sized>(
 #[cfg(any(test, feature = "testing"))]
 impl Transport for tokio::io::DuplexStream {}
 
+impl Transport for tokio::net::UnixStream {}
+
 impl<T: Transport> Transport for Box<T> {
     fn abort(&self) {
         T::abort(self);

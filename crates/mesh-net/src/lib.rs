@@ -46,6 +46,7 @@ pub mod metrics;
 
 pub mod notify;
 
+pub mod jwk;
 pub mod listeners;
 
 pub mod fair_pool;

@@ -11,6 +11,7 @@ mod matching;
 mod refusals;
 mod sockets;
 mod starts;
+mod unix;
 mod users;
 
 use std::io;
@@ -30,6 +31,7 @@ use mesh_core::api::Condition;
 use mesh_sys::sock_diag::TcpState;
 use refusals::Refusals;
 pub use sockets::{SocketLister, SocketsError};
+pub use unix::UnixClient;
 pub use users::{GETENT_TIMEOUT, UserError, uid_of};
 
 /// Identifies the local service behind a connection. All workers share one instance.
@@ -190,15 +192,21 @@ impl Callers {
     fn caller_at(&self, uid: Option<u32>, cgroup_id: Option<u64>, is_closed: bool) -> Caller {
         let rule_index = self.rule_index.load();
         let found = rule_index.find(cgroup_id, is_closed);
-        let cgroup = match &found {
-            Some(CgroupLookup::At(path)) => CallerCgroup::At(path),
-            Some(CgroupLookup::Elsewhere) => CallerCgroup::Elsewhere,
-            Some(CgroupLookup::Unresolved) => CallerCgroup::Unresolved,
-            None => CallerCgroup::Unavailable,
-        };
+        let cgroup = CgroupLookup::place(found.as_ref());
         match uid {
             Some(uid) => resolve(AttestedCaller { uid, place: cgroup }, &rule_index.rules),
             None => matching::resolve_any_user(cgroup, &rule_index.rules),
+        }
+    }
+}
+
+impl CgroupLookup {
+    fn place(found: Option<&Self>) -> CallerCgroup<'_> {
+        match found {
+            Some(Self::At(path)) => CallerCgroup::At(path),
+            Some(Self::Elsewhere) => CallerCgroup::Elsewhere,
+            Some(Self::Unresolved) => CallerCgroup::Unresolved,
+            None => CallerCgroup::Unavailable,
         }
     }
 }

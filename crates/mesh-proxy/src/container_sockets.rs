@@ -98,6 +98,14 @@ async fn open(key: &str, purpose: SocketPurpose) -> io::Result<(OwnedFd, Ipv4Add
     Ok((fds.pop().ok_or(io::ErrorKind::InvalidData)?, address))
 }
 
+/// Returns the cookie of the network namespace of the container `key`. The caller must apply a timeout.
+///
+/// # Errors
+/// Fails if the helper cannot be reached, or does not know the container.
+pub async fn network_cookie(key: &str) -> io::Result<u64> {
+    mesh_sys::unix_peer::network_cookie(open(key, SocketPurpose::App).await?.0)
+}
+
 /// Runs `attempt` on the container's own address, and on its loopback address if that is refused. Many
 /// images trust clients on loopback more than others.
 async fn reach<T, F: Future<Output = io::Result<T>>>(

@@ -441,7 +441,8 @@ async fn while_allowed<T>(
     registration: &Registration, service: &ServiceName,
     future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
 ) -> Result<T, RequestError> {
-    let result = timeout(INBOUND_IDLE_TIMEOUT, unless_withdrawn(registration, service, future)).await;
+    let result =
+        timeout(INBOUND_IDLE_TIMEOUT, unless_withdrawn(registration, service, future)).await;
     let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
     result.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
 }

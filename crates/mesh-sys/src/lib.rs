@@ -3,8 +3,8 @@
 //! the kernel.
 //!
 //! This is the only crate that may use `unsafe`, and each block has a `SAFETY` comment and a test.
-//! Only `inherited` and `process` need it: rustix wraps every other call, and netlink messages are
-//! encoded and parsed as plain bytes.
+//! It is used only for calls that rustix lacks, and netlink messages are encoded
+//! and parsed as plain bytes.
 
 pub mod fd_pass;
 pub mod inherited;
@@ -12,3 +12,4 @@ pub mod original_dst;
 pub mod process;
 pub mod sock_diag;
 pub mod tcp_info;
+pub mod unix_peer;

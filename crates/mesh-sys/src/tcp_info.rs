@@ -58,11 +58,17 @@ fn field<const N: usize>(info: &[u8; 152], at: usize) -> [u8; N] {
 
 /// Returns the value of a TCP option, and its length.
 fn get<const N: usize>(socket: impl AsFd, name: c_int) -> io::Result<([u8; N], usize)> {
+    get_at(socket, IPPROTO_TCP, name)
+}
+
+/// Like `get`, for an option of any `level`.
+pub(crate) fn get_at<const N: usize>(
+    socket: impl AsFd, level: c_int, name: c_int,
+) -> io::Result<([u8; N], usize)> {
     let (mut bytes, mut len, fd) = ([0_u8; N], N as u32, socket.as_fd().as_raw_fd());
     // SAFETY: the kernel writes at most `len` bytes to `bytes`, which has that size.
     #[allow(unsafe_code, reason = "rustix lacks these options")]
-    let status =
-        unsafe { getsockopt(fd, IPPROTO_TCP, name, (&raw mut bytes).cast(), &raw mut len) };
+    let status = unsafe { getsockopt(fd, level, name, (&raw mut bytes).cast(), &raw mut len) };
     if status == 0 { Ok((bytes, len as usize)) } else { Err(io::Error::last_os_error()) }
 }
 

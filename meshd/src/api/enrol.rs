@@ -3,6 +3,7 @@
 //! A certificate request only supplies a public key and proof of possession. The identity in the
 //! certificate comes from the state.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::api::{
@@ -11,7 +12,7 @@ use mesh_core::api::{
 use mesh_core::catalog::KeyHash;
 use mesh_core::command::{CommandKind, EnrolNode1, Outcome, Rejected};
 use mesh_core::identity::{CaRole, SpiffeId};
-use mesh_core::name::{NodeName, TokenId};
+use mesh_core::name::{NodeName, ServiceName, TokenId};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
@@ -130,6 +131,22 @@ pub(super) fn renew(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
 
 pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let IssueRequest { service, csr_pem } = request.json()?;
+    let (node, state) = calling_host(request, &service).await?;
+    let key = CsrKey::from_pem(&csr_pem)?;
+    request
+        .server
+        .attempt_limits
+        .take_issue(&format!("node {node}"), renewal_allowance(request, &state, &node))?;
+    let id = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
+    let leaf = sign_for_holder(request, &state, Some(&caller_key(request)?), (&id, &key))?;
+    tracing::info!(%node, %service, serial = leaf.serial, "issued a certificate");
+    leaf_response(&state, &leaf)
+}
+
+/// Returns the calling node and the latest state, if that node may have the identity of `service`.
+pub(super) async fn calling_host(
+    request: &ApiRequest, service: &ServiceName,
+) -> Result<(NodeName, Arc<MeshState>), Failure> {
     let node = calling_node(request)?;
     // Use the latest state. A partitioned server must not certify something that has since been
     // removed, and a lagging server must not reject something that was just registered.
@@ -141,24 +158,16 @@ pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failu
         return Err(Failure::new(FailureKind::Forbidden, "forbidden", text));
     }
     let hosts_service =
-        state.services.get(&service).is_some_and(|of| of.instances.contains_key(&node));
+        state.services.get(service).is_some_and(|of| of.instances.contains_key(&node));
     if !hosts_service {
         let text = format!("node {node} has registered no instance of service {service}");
         return Err(Failure::new(FailureKind::Forbidden, "not_registered", text));
     }
-    if !node_record.policy.allows(&service) {
+    if !node_record.policy.allows(service) {
         let text = format!("the node policy of {node} does not allow service {service}");
         return Err(Failure::new(FailureKind::Forbidden, "node_policy", text));
     }
-    let key = CsrKey::from_pem(&csr_pem)?;
-    request
-        .server
-        .attempt_limits
-        .take_issue(&format!("node {node}"), renewal_allowance(request, &state, &node))?;
-    let id = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
-    let leaf = sign_for_holder(request, &state, Some(&node_record.key), (&id, &key))?;
-    tracing::info!(%node, %service, serial = leaf.serial, "issued a certificate");
-    leaf_response(&state, &leaf)
+    Ok((node, state))
 }
 
 /// Rejects a client that does not present the secret of token `id`. Expiry, use count and scope are

@@ -57,6 +57,9 @@ RUN_BY = {
         "partition": "open_path",
         "resolver down": "repair_resolver",
     },
+    "compat/gateway/test_workload_identity.py": {
+        "test_status_follows_keys_that_are_published_by_hand": "publish_jwt_keys"
+    },
     "compat/gateway/test_kek.py": {"test_server_with_an_outdated_key_file_is_reported": "add_kek"},
     "hosts/rehearsal/operations.py": {
         "narrow_node_policy": "allow_on_node",

@@ -267,6 +267,8 @@ OF_THE_MESH = [
     'consul.catalog = ["web"]',
     'peer.west.export = ["S", "a-*"]',
     "peer.west.trust_users = true",
+    'spiffe = { issuer = "https://id.test", site = "id", jwt_ttl = "10m" }\nservice.S.jwt.a = "a"\n'
+    'site.id = { gateway = "edge", hosts = ["id.test"], tls = false, to = "S" }',
     'sameness_group = { members = ["west"], services = ["S"], failover = ["S"], spill = "70%", '
     'return_after = "30s", trust_users = ["west"] }',
     'consul.kv = [{ prefix = "a/", read = ["web"], write = ["edge"], max_size = "1MiB" }]',

@@ -19,8 +19,9 @@ from scenes.single_host import single_host
 from scenes.sparing import intercepted, locked_out
 from scenes.typed import typed
 from scenes.web_server import port_80
+from scenes.workload_identity import workload_identity
 
-CONTAINERS = [podman, kubernetes, nomad, container_features, container_failures, bridge_recipe]
+CONTAINERS = [podman, kubernetes, nomad, container_features, container_failures, bridge_recipe, workload_identity]
 SCENES = [
     packages, repackaged, typed, newcomer, single_host, docker, *CONTAINERS, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,

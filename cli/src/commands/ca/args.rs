@@ -79,7 +79,7 @@ pub struct CaRotateArgs {
 
 /// The further flags of `mesh ca rotate`.
 #[derive(Args)]
-pub(crate) struct SelfSignedArgs {
+pub(crate) struct RotateFlags {
     /// Rotate even though the new root will not verify against your own CA
     #[arg(
         long,
@@ -88,6 +88,17 @@ pub(crate) struct SelfSignedArgs {
         conflicts_with_all = ["intermediates", "force", "abort", "compromised"]
     )]
     pub(super) self_signed: bool,
+    /// Rotate the key that signs JWTs instead; the new one signs after a day
+    #[arg(
+        long,
+        env = "MESH_CA_ROTATE_JWT",
+        value_parser = FalseyValueParser::new(),
+        conflicts_with_all = ["plan", "intermediates", "force", "abort", "self_signed"]
+    )]
+    pub(super) jwt: bool,
+    /// With --jwt, let the new key sign at once; verifiers that cache keys may reject its tokens
+    #[arg(long, env = "MESH_CA_ROTATE_IMMEDIATE", value_parser = FalseyValueParser::new(), requires = "jwt")]
+    pub(super) immediate: bool,
 }
 
 /// Have the upstream CA certify the mesh's root again now

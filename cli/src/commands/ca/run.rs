@@ -11,8 +11,9 @@ use mesh_core::api_routes::route;
 use mesh_core::rotation::Scope;
 use mesh_net::clock::now;
 
-use super::args::{CaCommand, CaRotateArgs, SelfSignedArgs};
+use super::args::{CaCommand, CaRotateArgs, RotateFlags};
 use super::render;
+use crate::commands::jwt;
 use crate::commands::output_file::OutputKind;
 use crate::context::Context;
 use crate::error::CliError;
@@ -39,9 +40,11 @@ async fn status(context: &Context) -> Result<(), CliError> {
     let conditions = client.route::<route::Conditions>().send(&()).await;
     let mut conditions = conditions.map(|response| response.value).unwrap_or_default();
     conditions.retain(|one| one.condition.kind == CA_UPSTREAM);
+    let jwts = jwt::status(context).await?.unwrap_or_default();
     context.output.show(&status, || {
         let upstream = render::upstream(upstream.as_ref(), &conditions, now());
-        format!("{}\n\n{upstream}", render::ca(&status, now())).trim_end().to_owned()
+        let parts = [&render::ca(&status, now()), &upstream, &jwts].map(|part| part.trim_end());
+        Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n\n")
     })
 }
 
@@ -71,7 +74,13 @@ async fn fetch_status(context: &Context) -> Result<CaStatus, CliError> {
 async fn rotate(context: &Context, args: CaRotateArgs) -> Result<(), CliError> {
     let scope = if args.intermediates { Scope::Intermediates } else { Scope::Root };
     let client = context.client()?;
-    let is_self_signed = context.added_args()?.is_some_and(|args: SelfSignedArgs| args.self_signed);
+    let flags: Option<RotateFlags> = context.added_args()?;
+    if let Some(flags) = flags.as_ref().filter(|flags| flags.jwt) {
+        let mut request = mesh_core::api::RotateJwtKeyRequest::default();
+        (request.immediate, request.compromised) = (flags.immediate, args.compromised);
+        return jwt::rotate(context, &request, args.yes).await;
+    }
+    let is_self_signed = flags.is_some_and(|flags| flags.self_signed);
     let step = |number, step| CaStepRequest { number, step };
     match (args.plan, args.force, args.abort) {
         (true, _, _) => {

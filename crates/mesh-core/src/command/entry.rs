@@ -120,6 +120,8 @@ pub enum TableChange {
     PeerUsage(crate::name::Datacenter, crate::usage::QuotaReply),
     /// Changes a node without an agent.
     Agentless(Box<crate::consul::agentless::AgentlessChange>),
+    /// Changes the keys that sign JWT-SVIDs.
+    JwtKeys(crate::jwt_issuer::JwtKeyChange),
 }
 
 /// What a table tells the proposer of a change besides the outcome.
@@ -153,6 +155,7 @@ impl TableChange {
                 }
                 _ => Feature::KvStore,
             },
+            Self::JwtKeys(_) => Feature::WorkloadJwts,
             Self::Agentless(_) => Feature::AgentlessNodes,
             Self::SetUpstreamChain(_) => Feature::UpstreamCa,
             Self::Sso(change) => change.feature(),
@@ -167,7 +170,7 @@ impl TableChange {
         match self {
             Self::RotateLoginKeys(_) => permits(by, Permission::WritePolicy),
             Self::Reseal(_) | Self::PurgeUsage(_) => permits(by, Permission::Admin),
-            Self::SetUpstreamChain(_) => {
+            Self::SetUpstreamChain(_) | Self::JwtKeys(_) => {
                 matches!(by, Principal::Server(_)) || permits(by, Permission::Admin)
             }
             Self::Peer(_, change) if change.is_by_admin() => permits(by, Permission::Admin),

@@ -13,6 +13,7 @@ mod egress;
 mod failover_bars;
 mod host_index;
 mod imports;
+mod jwt_issuer;
 mod metering;
 mod peer_trust;
 mod rollouts;
@@ -51,6 +52,7 @@ pub(super) const PARTS: &[&dyn AgentPart] = &[
     &companions::CompanionsPart,
     &failover_bars::FailoverBarsPart,
     &agentless::AgentlessPart,
+    &jwt_issuer::JwtIssuerPart,
     #[cfg(test)]
     &sample::SamplePart,
 ];

@@ -32,7 +32,8 @@ pub struct InstanceOptions {
     pub public: bool,
     /// The TCP and UDP ports on which the service is meant to be reached without the mesh.
     pub direct_ports: std::collections::BTreeSet<u16>,
-    /// Whether the instance's processes may read the service's private key from Consul's API.
+    /// Whether the instance's processes may read the service's private key from Consul's API or the
+    /// Workload API.
     pub export_key: bool,
     /// The service that the instance's processes call as, if it is not the instance's own.
     pub calls_as: Option<ServiceName>,

@@ -35,6 +35,7 @@ const POOL: Keys = Keys {
         "plaintext",
         "metrics",
         "tags",
+        "export_key",
     ],
     reserved: &[],
 };
@@ -103,7 +104,12 @@ impl Pool {
         (file.checks, file.metrics, file.plaintext) = (Vec::new(), None, None);
         file.unit = instantiate(&self.unit, *self.ports.start());
         file.meta.insert(POOL_KEY.to_owned(), self.name.to_string());
-        let options = InstanceOptions { pool: Some(Arc::new(self)), ..InstanceOptions::default() };
+        let export_key = self.template.options.export_key;
+        let options = InstanceOptions {
+            pool: Some(Arc::new(self)),
+            export_key,
+            ..InstanceOptions::default()
+        };
         InstanceDefinition { file, options }
     }
 
@@ -248,7 +254,8 @@ fn template(
         table.get("weight").and_then(|v| reader.integer("weight", v, 1..=INSTANCE_WEIGHT_MAX));
     let address = table.get("address").and_then(|v| instance::address(reader, v));
     let upstreams = table.get("upstreams").map(|v| instance::upstreams(reader, v, listens, false));
-    let (checks, options) = slot_checks(reader, table_name, table);
+    let (checks, mut options) = slot_checks(reader, table_name, table);
+    options.export_key = super::consul::export_key(reader, table);
     let file = InstanceFile {
         port: 0,
         unit: None,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::companions::{print_texts, quoted};
 use super::keys::{Key, KeyTable, key};
-use super::text::{authorize, options as text, peer, user};
+use super::text::{authorize, options as text, peer, spiffe, user};
 use super::{
     AcmeOptions, ExternalAuthz, Failover, IssuerOptions, Mirror, OptionsByRoute, Origin,
     PeerService, RouteOptions, RuleId, RuleOptions, SiteOptions, Source, UserSource,
@@ -152,6 +152,12 @@ pub struct ProxyOptions {
     /// The healthy instances of `catalog/register`. Servers add them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub agentless: Vec<crate::consul::agentless::AgentlessService>,
+    /// The audiences for which the service gets JWTs, by the names of their files.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub jwt: BTreeMap<String, String>,
+    /// The issuer of the mesh's JWTs. Servers add it for the service's hosts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jwt_issuer: Option<std::sync::Arc<crate::jwt_issuer::JwtIssuer>>,
 }
 
 /// The values of `on_unhealthy`.
@@ -194,6 +200,7 @@ impl KeyTable for ProxyOptions {
         key!("ports", ports, ServicePorts, text::ports, text::print_ports),
         key!("import", import, Peers, peer::import, peer::print_import, optional),
         key!("failover", failover, Peers, peer::failover, peer::print_failover, optional),
+        key!("jwt", jwt, WorkloadJwts, spiffe::audiences, print_texts),
     ];
 }
 
@@ -264,6 +271,8 @@ impl ProxyOptions {
         exported_to: BTreeSet::new(),
         peer_trust: None,
         agentless: Vec::new(),
+        jwt: BTreeMap::new(),
+        jwt_issuer: None,
     };
 
     /// Moves the part that agents get with the access rules to `other`.
@@ -274,6 +283,7 @@ impl ProxyOptions {
         other.acme.append(&mut self.acme);
         other.claim_headers.append(&mut self.claim_headers);
         other.exported_to.append(&mut self.exported_to);
+        other.jwt_issuer = self.jwt_issuer.take().or(other.jwt_issuer.take());
     }
 
     /// Returns the further keys of the site `name`.

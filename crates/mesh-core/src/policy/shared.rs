@@ -133,10 +133,13 @@ impl PolicyObject {
         PatternRule::of(self).is_some_and(PatternRule::is_mandatory)
     }
 
-    /// Returns whether the object is `[defaults]`, `[sameness_group]` or a rule for a pattern.
+    /// Returns whether the object is `[defaults]`, `[sameness_group]`, `[spiffe]` or a rule for a pattern.
     pub fn is_shared(&self) -> bool {
         matches!(self, Self::Extension(Extension::Defaults(_) | Extension::PatternRule(_)))
-            || matches!(self.added_table(), Some(super::AddedTable::Sameness(_)))
+            || matches!(
+                self.added_table(),
+                Some(super::AddedTable::Sameness(_) | super::AddedTable::Spiffe(_))
+            )
     }
 }
 

@@ -30,6 +30,7 @@ mod scale;
 mod service;
 mod shared;
 pub(super) mod site;
+pub(super) mod spiffe;
 pub(super) mod user;
 mod values;
 
@@ -66,6 +67,7 @@ const TOP: Keys = Keys {
         "acme",
         "peer",
         "sameness_group",
+        "spiffe",
     ],
     reserved: &[],
 };
@@ -108,6 +110,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
             "acme" => parsed.extend(tables_with_options(reader, key, value, provider::read_acme)),
             "consul" => consul::read(reader, value, &mut parsed),
             "peer" => parsed.extend(named_tables(reader, key, value, peer::read)),
+            "spiffe" => parsed.extend(spiffe::read(reader, value)),
             "sameness_group" => parsed.extend(sameness::read(reader, value)),
             "rollout" => parsed.extend(tables_with_options(reader, key, value, rollout::read)),
             "scale" => parsed.extend(named_tables(reader, key, value, scale::read)),

@@ -168,6 +168,7 @@ tables! {
         for Table: TableChange::PeerUsage(name, balances) => (name, balances);
     super::agentless::AgentlessNodes { agentless, agentless_modified }
         for Table: TableChange::Agentless(change) => change;
+    super::jwt_keys::JwtKeys { jwt_keys } for Table: TableChange::JwtKeys(change) => change;
 }
 
 impl ClusterState {

@@ -269,7 +269,8 @@ impl Fields {
 /// Returns the bit that represents `name`, in any letter case. It is a constant for a literal name.
 #[inline]
 fn name_bit(name: &[u8]) -> u64 {
-    let [first, last] = [name.first(), name.last()].map(|byte| usize::from(byte.unwrap_or(&0) | 0x20));
+    let [first, last] =
+        [name.first(), name.last()].map(|byte| usize::from(byte.unwrap_or(&0) | 0x20));
     1 << ((name.len() * 3 + first * 4 + last) % 64)
 }
 

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use http::StatusCode;
 use mesh_auth::{LoginError, login_link};
+use mesh_core::jwt_issuer::JwtIssuer;
 use mesh_http::RecvBody;
 use mesh_http::message::{Fields, Request, Response, name};
 
@@ -16,6 +17,7 @@ use crate::http::{grpc, headers};
 use crate::outbound::LocalConnection;
 use crate::telemetry::client::{ClientSource, REQUEST_ID};
 use crate::telemetry::metrics::{RequestRecord, Side};
+use crate::worker::Worker;
 
 /// Why the gateway responds to a request itself.
 pub(super) enum LocalReply {
@@ -50,6 +52,18 @@ impl LocalReply {
         status: StatusCode, code: &'static str, reason: impl Into<String>,
     ) -> Self {
         Self::Reject(RequestError::Gateway { status, code, reason: reason.into() })
+    }
+
+    /// Responds with the public document `name` of `issuer`.
+    #[cold]
+    pub(super) fn issuer_document(issuer: &JwtIssuer, name: &str, worker: &Worker) -> Self {
+        let bundle = worker.shared.identities.trust().bundle();
+        let document = issuer.documents(&mesh_net::jwk::of_roots(&bundle.roots)).remove(name);
+        let body = ProxyBody::from_bytes(document.unwrap_or_default().to_string());
+        let mut response = Response::new(StatusCode::OK, body);
+        response.fields.set(name::CONTENT_TYPE, b"application/json");
+        response.fields.set("cache-control", b"max-age=60");
+        Self::respond(response)
     }
 
     pub(super) fn no_site() -> Self {

@@ -117,6 +117,12 @@ impl SiteService {
             .and_then(|site| Ok((site, origin.admit((sites, site), &host, &target)?)));
         let (site, permit) = admitted
             .map_err(|reply| (self.reply(request, Some(&target), site, reply).into(), site))?;
+        if let Some(issuer) = &site.jwt_issuer
+            && let Some(name) = issuer.document_at(path_of(&target.target))
+        {
+            let reply = LocalReply::issuer_document(issuer, name, &self.outbound.worker);
+            return Err((self.reply(request, Some(&target), Some(site), reply).into(), Some(site)));
+        }
         if let Some(chain) = self.client.chain.as_ref().filter(|_| site.verifier.is_some()) {
             headers::append(
                 &mut request.fields,

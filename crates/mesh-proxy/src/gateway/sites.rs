@@ -8,6 +8,7 @@ use std::time::Instant;
 use hashbrown::HashMap;
 use mesh_auth::PasswordFile;
 use mesh_core::intercept::Net;
+use mesh_core::jwt_issuer::JwtIssuer;
 use mesh_core::name::{ServiceName, SiteName};
 use mesh_core::policy::{ProxyOptions, Site, SiteMode, SiteOptions};
 use mesh_core::resource::{ServiceEdge, ServiceRoutes};
@@ -48,6 +49,8 @@ pub(super) struct ServedSite {
     pub(super) verifier: Option<Verifier>,
     /// `None` without `basic_auth`, and if its secret is missing.
     pub(super) passwords: Option<Arc<PasswordFile>>,
+    /// The issuer of the mesh's JWTs, if this site serves its documents.
+    pub(super) jwt_issuer: Option<Arc<JwtIssuer>>,
     pub(super) series: SiteSeries,
     buckets: Arc<ClientBuckets>,
 }
@@ -88,6 +91,8 @@ impl SiteTable {
                 options: Arc::clone(options),
                 verifier,
                 passwords: load_passwords(edge, keys, previous),
+                jwt_issuer: (options.of(service).jwt_issuer.clone())
+                    .filter(|issuer| issuer.site.as_ref() == Some(&policy.name)),
                 series: SiteSeries::default(),
                 routes: Arc::clone(&compiled.routes),
                 edge: Arc::clone(edge),

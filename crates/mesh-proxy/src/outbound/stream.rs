@@ -88,7 +88,8 @@ pub(super) async fn serve(
 pub(super) struct Dialed {
     summary: StreamSummary,
     is_for_instance: bool,
-    pub(super) connected: Result<(EstablishedStream, Option<Bandwidth>, StreamTimeouts), RequestError>,
+    pub(super) connected:
+        Result<(EstablishedStream, Option<Bandwidth>, StreamTimeouts), RequestError>,
 }
 
 /// What is recorded of a connection when it ends.

@@ -270,6 +270,8 @@ fn check_options(
         is_counterpart: _,
         remote_members: _,
         agentless: _,
+        jwt,
+        jwt_issuer: _,
         exported_to: _,
         peer_trust: _,
     } = new;
@@ -286,6 +288,12 @@ fn check_options(
     let limit_or_none = |limit: Option<u32>| limit.unwrap_or(u32::MAX);
     let is_lower = limit_or_none(*host_connection_limit) < limit_or_none(old.host_connection_limit);
     check.unknown("host_connection_limit", is_lower, "open connections are not measured");
+    let is_lost = old.jwt.iter().any(|(name, audience)| jwt.get(name) != Some(audience));
+    check.unknown(
+        "jwt",
+        is_lost,
+        "a token would no longer be renewed, and its use is not recorded",
+    );
     // As in `headers`, a further one is harmless.
     let is_lost =
         old.claim_headers.iter().any(|(name, claim)| claim_headers.get(name) != Some(claim));

@@ -9,7 +9,7 @@ use crate::plan::widening::keeps_issuer_options;
 use crate::policy::{
     AcmeOptions, AcmeProvider, AddedTable, ConsulPolicy, Defaults, Extension, ExtensionKind,
     KvPrefix, Meter, PatternRule, PeerPolicy, PolicyObject, PolicyTable, RegistrarGrant, Rollout,
-    ScalePolicy, ScaleTarget, ServiceOptions, Site, UsageQuota,
+    ScalePolicy, ScaleTarget, ServiceOptions, Site, SpiffePolicy, UsageQuota,
 };
 use crate::state::ClusterState;
 
@@ -135,6 +135,32 @@ impl Review<'_> {
             // Judged with each service.
             AddedTable::Peer(PeerPolicy { name: _, export: _, trust_users: _, origin: _ })
             | AddedTable::Sameness(_) => false,
+            AddedTable::Spiffe(table) => {
+                let SpiffePolicy { issuer, site, jwt_ttl_ms, origin: _ } = table;
+                let Some(old) = old.and_then(SpiffePolicy::of) else { return };
+                for (key, is_changed, effect) in [
+                    (
+                        "issuer",
+                        new.is_none() || old.issuer != *issuer,
+                        "verifiers trust the current one",
+                    ),
+                    (
+                        "site",
+                        old.site.is_some() && old.site != *site,
+                        "verifiers fetch the keys from the current one",
+                    ),
+                    (
+                        "jwt_ttl",
+                        *jwt_ttl_ms < old.jwt_ttl_ms,
+                        "applications must read their tokens more often",
+                    ),
+                ] {
+                    if is_changed {
+                        self.unknown(format!("{id}/{key}"), effect);
+                    }
+                }
+                false
+            }
             AddedTable::KvPrefix(table) => self.narrows_kv(table, new.is_some()),
             AddedTable::Registrar(RegistrarGrant {
                 by: _,

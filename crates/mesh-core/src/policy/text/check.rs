@@ -25,7 +25,7 @@ use crate::policy::{
     CheckContext, Defaults, DirectResponse, Extension, ExtensionKind, External, Fallback,
     HeaderChanges, HeaderMatch, Limit, Mirror, Origin, PathMatch, PolicyFile, PolicyObject,
     Protocol, QueryMatch, Resilience, Respond, Route, RouteActions, RouteMatch, Rule, RuleKind,
-    SamenessGroup, ServiceOptions, ServicePolicy, Target, ValueMatch,
+    SamenessGroup, ServiceOptions, ServicePolicy, SpiffePolicy, Target, ValueMatch,
 };
 
 /// An error in a policy as a whole.
@@ -117,7 +117,9 @@ pub(crate) fn run_checks(
     let index = PolicyIndex::new(files.iter().flat_map(|file| &file.objects));
     let defaults = files.iter().flat_map(|file| file.shared_objects()).find_map(Defaults::of);
     let group = files.iter().flat_map(|file| file.shared_objects()).find_map(SamenessGroup::of);
+    let spiffe = files.iter().flat_map(|file| file.shared_objects()).find_map(SpiffePolicy::of);
     let mut checker = Checker {
+        has_jwt_issuer: spiffe.is_some(),
         findings: Vec::new(),
         services: BTreeMap::new(),
         externals: BTreeMap::new(),
@@ -150,6 +152,16 @@ pub(crate) fn run_checks(
                     checker.options(file_index, options);
                     checker.import(file_index, options);
                     checker.failover(file_index, options);
+                }
+                _ if mode.is_proposed && scope.is_none() && SpiffePolicy::of(object).is_some() => {
+                    let objects = files.iter().flat_map(|file| &file.objects);
+                    let sites = objects.filter_map(|object| match object {
+                        PolicyObject::Site(site) => Some(&**site),
+                        _ => None,
+                    });
+                    if let Some(fault) = spiffe.and_then(|spiffe| spiffe.site_fault(sites)) {
+                        checker.error(file_index, object.origin().line, fault);
+                    }
                 }
                 PolicyObject::Options(options) => checker.egress(file_index, options),
                 PolicyObject::Site(site) => checker.site(file_index, site),
@@ -196,6 +208,7 @@ struct Checker<'a> {
     externals: BTreeMap<&'a ServiceName, &'a Origin>,
     default_protocol: Option<Protocol>,
     allows_external_sites: bool,
+    has_jwt_issuer: bool,
     index: PolicyIndex<'a>,
 }
 
@@ -334,6 +347,11 @@ impl<'a> Checker<'a> {
                         "external.{name} is outside of the mesh, where callers are not disclosed"
                     )
                 }
+                ("jwt", _) if self.externals.contains_key(name) => {
+                    format!("external.{name} is outside of the mesh, where no agent runs: remove the key")
+                }
+                ("jwt", _) if self.has_jwt_issuer => continue,
+                ("jwt", _) => "no file has [spiffe]: an admin must add it, with an issuer".to_owned(),
                 ("users" | "authorize", _) if self.externals.contains_key(name) => {
                     format!("external.{name} is outside of the mesh, where no agent enforces it")
                 }

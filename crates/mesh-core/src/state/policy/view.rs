@@ -12,7 +12,7 @@ use crate::name::{Datacenter, ServiceName, SiteName};
 use crate::policy::{
     AcmeProvider, Defaults, ExtensionKind, Issuer, PatternRule, PeerPolicy, PeerService,
     PolicyObject, Protocol, ProxyOptions, Rule, SamenessGroup, ServiceOptions, ServicePolicy, Site,
-    SiteMode, SiteOptions, UserSource, may_be_implicit_import,
+    SiteMode, SiteOptions, SpiffePolicy, UserSource, may_be_implicit_import,
 };
 use crate::replicated::policy_index::{PolicyIndex, Position, is_found};
 use crate::state::{ClusterState, MeshState};
@@ -119,6 +119,11 @@ impl<'a> PolicyView<'a> {
     pub(crate) fn sameness_group(self) -> Option<&'a SamenessGroup> {
         let found = self.shared::<SamenessGroup>(std::iter::once(None));
         found.into_iter().find_map(|position| SamenessGroup::of(object_at(position)?))
+    }
+
+    pub(crate) fn spiffe(self) -> Option<&'a SpiffePolicy> {
+        let found = self.shared::<SpiffePolicy>(std::iter::once(None));
+        found.into_iter().find_map(|position| SpiffePolicy::of(object_at(position)?))
     }
 
     /// Returns the group, if `service` is one of its services.

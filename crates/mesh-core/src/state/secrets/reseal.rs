@@ -27,6 +27,8 @@ pub enum SealedName<'a> {
     Secret(&'a ServiceName, &'a SecretId),
     /// The client secret of an auth method.
     AuthMethod(&'a AuthMethodName),
+    /// The key with this ID, which signs JWT-SVIDs.
+    JwtKey(&'a str),
 }
 
 impl ClusterState {
@@ -50,6 +52,12 @@ impl ClusterState {
             if let Some(sealed) = old.and_then(|old| replace(SealedName::AuthMethod(name), old)) {
                 let new = AuthMethod { secret: Some(sealed), ..AuthMethod::clone(method) };
                 self.extensions.sso.methods.insert(name.clone(), Arc::new(new));
+            }
+        }
+        for (id, key) in &self.extensions.jwt_keys.clone() {
+            if let Some(sealed) = replace(SealedName::JwtKey(id), &key.sealed) {
+                let new = crate::jwt_issuer::JwtKey { sealed, ..(**key).clone() };
+                self.extensions.jwt_keys.insert(id.clone(), Arc::new(new));
             }
         }
         for (service, entry) in self.secrets().clone().iter() {

@@ -12,6 +12,7 @@ use crate::consul::agentless::{AgentlessChange, AgentlessCheck, AgentlessNode, A
 use crate::feature::Feature;
 use crate::group::{GroupSettings, JoinProof, JwtJoinRule};
 use crate::hash::sha256;
+use crate::jwt_issuer::{JwtKey, JwtKeyChange, JwtKeyState};
 use crate::policy::{DiscoveredEndpoint, GateSet};
 use crate::rollout::{RolloutAction, RolloutChange1};
 use crate::secret::{CertificateSummary, PendingChallenge, SecretId, SecretMeta};
@@ -80,6 +81,21 @@ pub(super) fn any_table_change(rng: &mut TestRng, state: &ClusterState) -> LogEn
         _ => (TableChange::SyncInstances(sync), by),
     };
     let mut entry = change.proposed_by(by, Some(name("00aa11bb22cc33dd")));
+    entry.set_time(START);
+    entry
+}
+
+pub(super) fn any_jwt_key(rng: &mut TestRng) -> LogEntry {
+    let (state, sealed) = (JwtKeyState::Staged, SealedKey(vec![7; 40]));
+    let key = Box::new(JwtKey { modulus: "AQ".to_owned(), sealed, state, since: START });
+    let id = rng.pick(&["a", "b"]).to_owned();
+    let change = match rng.below(8) {
+        0..=2 => JwtKeyChange::Stage(id, key),
+        3 | 4 => JwtKeyChange::Activate(id),
+        5 | 6 => JwtKeyChange::Withdraw(id),
+        _ => JwtKeyChange::Replace(id, key),
+    };
+    let mut entry = TableChange::JwtKeys(change).proposed_by(admin(), None);
     entry.set_time(START);
     entry
 }
