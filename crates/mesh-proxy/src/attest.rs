@@ -133,19 +133,26 @@ impl Callers {
 
     /// Returns whether a local socket at `client` is still trying to connect to `server`.
     pub(crate) fn is_connecting(&self, client: SocketAddr, server: SocketAddr) -> bool {
-        self.sock_diag.find(client, server, TcpState::SYN_SENT).is_some()
+        self.sock_diag.find(client, server).is_some_and(|found| found.state == TcpState::SYN_SENT)
+    }
+
+    /// Returns whether the kernel knows a local socket from `client` to `server`, in any state.
+    pub(crate) fn has_socket(&self, client: SocketAddr, server: SocketAddr) -> bool {
+        self.sock_diag.find(client, server).is_some()
     }
 
     /// Returns who owns the local socket at `client` that is trying to connect to `server`.
     pub(crate) fn connecting_caller(
         &self, client: SocketAddr, server: SocketAddr,
     ) -> Option<Caller> {
-        Some(self.owner_of(&self.sock_diag.find(client, server, TcpState::SYN_SENT)?))
+        let found = self.sock_diag.find(client, server)?;
+        (found.state == TcpState::SYN_SENT).then(|| self.owner_of(&found))
     }
 
     /// Returns whether a socket of this host listens on `address`.
     pub(crate) fn has_listener(&self, address: SocketAddr) -> bool {
-        self.sock_diag.find(address, (address.ip(), 0).into(), TcpState::LISTEN).is_some()
+        let found = self.sock_diag.find(address, (address.ip(), 0).into());
+        found.is_some_and(|found| found.state == TcpState::LISTEN)
     }
 
     /// Records that a request or connection was refused because of who made it.

@@ -4,9 +4,10 @@ import ftplib
 import os
 import signal
 import socket
+import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -184,13 +185,18 @@ def test_member_has_the_connection_when_connect_returns(mesh):
 
     for number in range(30):
         with listening(server) as listener, client.connect(server.address, PORT) as sender:
-            with frozen(server, "agent") if number < 3 else nullcontext():
-                listener.setblocking(False)
-                accepted = listener.accept()[0]
-                listener.close()
+            listener.setblocking(False)
+            accepted = listener.accept()[0]
+            listener.close()
             sender.sendall(b"%d" % number)
         with accepted, accepted.makefile("rb") as stream:
             assert stream.read() == b"%d" % number
+
+    with listening(server) as listener:
+        with client.connect(server.address, PORT) as checker:
+            checker.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with pytest.raises(ConnectionResetError):
+            next_message(listener)
 
 
 def with_keepalives(connection):

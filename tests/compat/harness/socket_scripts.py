@@ -70,6 +70,9 @@ def generate(seed):
     if ending != "close":
         # TCP promises nothing for a connection that is reset before it has been accepted.
         steps.append(("accept", "server", None))
+    if (ending, end) == ("reset", "client") and "server" in sending:
+        # A member of a cluster accepts before the client's agent does.
+        steps += [("send", "server", b"\0"), ("receive", "client", 1)]
     for _ in range(draw.randint(0, 2)):
         send(end)
     if ending == "close unread":

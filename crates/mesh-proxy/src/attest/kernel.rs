@@ -50,13 +50,9 @@ impl SockDiagPool {
         self.look_up_owner(accepted, original_dst).inspect_err(|_| _ = release_fin(accepted))
     }
 
-    /// Returns the socket from `local` to `remote`, if the kernel knows one in `state`.
-    pub(super) fn find(
-        &self, local: SocketAddr, remote: SocketAddr, state: TcpState,
-    ) -> Option<SocketInfo> {
-        self.query(|diag| diag.lookup(local, remote).map(Ok))
-            .ok()?
-            .filter(|found| found.state == state)
+    /// Returns the socket from `local` to `remote`, if the kernel knows one.
+    pub(super) fn find(&self, local: SocketAddr, remote: SocketAddr) -> Option<SocketInfo> {
+        self.query(|diag| diag.lookup(local, remote).map(Ok)).ok()?
     }
 
     fn look_up_owner(

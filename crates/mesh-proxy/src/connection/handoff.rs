@@ -51,15 +51,17 @@ impl Handoffs {
         self.is_only_acceptor.load(Relaxed)
     }
 
-    /// Calls `release`, and waits for the connection of `client`.
+    /// Calls `release`, and waits for the connection of `client` until that is `gone`.
     pub(crate) async fn receive(
         &self, client: SocketAddr, call: Call, release: impl FnOnce(),
+        gone: impl Future<Output = ()>,
     ) -> Option<Accepted> {
         let (sender, mut receiver) = oneshot::channel();
         self.waiting().insert(client, (call, sender));
         release();
-        if let Ok(accepted) = timeout(CLAIM_WITHIN, &mut receiver).await {
-            return accepted.ok();
+        tokio::select! {
+            accepted = &mut receiver => return accepted.ok(),
+            _ = timeout(CLAIM_WITHIN, gone) => {}
         }
         receiver.close();
         self.waiting().retain(|_, (_, sender)| !sender.is_closed());

@@ -23,8 +23,8 @@ use crate::error::RequestError;
 use crate::tcp::patience::UNANSWERED_AFTER;
 use crate::worker::Worker;
 
-/// How often a slow attempt checks that its caller still waits.
-const CALLER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often an attempt checks that its caller is still there.
+const CALLER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether `handshake` is to complete, or `None` if nothing has answered. The connection is
 /// served by `worker`. It completes without an attempt if requests, not connections, are routed.
@@ -88,7 +88,15 @@ async fn dial_and_serve(
     if !is_waiting() {
         return;
     }
-    let accepted = worker.shared.handoffs.receive(client, call, || _ = verdict.send(true)).await;
+    // A socket that is reset before it is accepted cannot be identified, and claims nothing.
+    let is_reset = async {
+        sleep(CALLER_CHECK_INTERVAL).await;
+        while worker.shared.callers.has_socket(client, server) {
+            sleep(CALLER_CHECK_INTERVAL).await;
+        }
+    };
+    let release = || _ = verdict.send(true);
+    let accepted = worker.shared.handoffs.receive(client, call, release, is_reset).await;
     let Some(Accepted { stream, close, open: _open }) = accepted else { return };
     match TcpStream::from_std(stream) {
         Ok(caller) => Box::pin(stream::serve_dialed(&worker, caller, dialed, &close)).await,
