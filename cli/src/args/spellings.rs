@@ -172,6 +172,22 @@ pub(crate) fn visible_tree(released: &Command) -> Command {
     super::help::describe(edit(root, "server", &|server| server.alias(None)))
 }
 
+/// What people type for a command that has another name. A similar spelling would mislead them.
+const GUESSES: &[(&str, &str)] = &[
+    ("backup", "server snapshot save"),
+    ("restore", "server snapshot restore"),
+    ("dashboard", "ui"),
+    ("drain", "node drain"),
+    ("health", "status"),
+    ("logs", "traffic tap"),
+    ("upgrade", "agent reload"),
+    ("register", "service add"),
+    ("node join", "join"),
+    ("server status", "server list"),
+    ("service register", "service add"),
+    ("service deregister", "service remove"),
+];
+
 /// Makes the tip of a usage error name a visible spelling. `words` are in the released spelling.
 pub(crate) fn correct_tip(root: &Command, words: &[OsString], error: &mut clap::Error) {
     let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
@@ -192,6 +208,14 @@ pub(crate) fn correct_tip(root: &Command, words: &[OsString], error: &mut clap::
             }
             _ => {}
         }
+    }
+    let is_typed = |path: &str| {
+        path.rsplit(' ').next() == Some(&unknown) && find_path(words, &positions, path).is_some()
+    };
+    if let Some((_, meant)) = GUESSES.iter().find(|(typed, _)| is_typed(typed)) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        let tip = format!("you may be looking for 'mesh {meant}'");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
 }
 

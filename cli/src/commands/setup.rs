@@ -86,7 +86,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<(), CliErr
 }
 
 async fn init(node: &NodeName, host: Option<&str>) -> Result<(), CliError> {
-    let mut words = vec!["init".to_owned()];
+    let mut words = vec!["server".to_owned(), "init".to_owned()];
     // An existing meshd.toml has the addresses, and `mesh server init` rejects flags beside it.
     if host.is_some() || sets_nothing(&read_config_or_empty(Path::new(SERVER_CONFIG))?) {
         let host = host.unwrap_or(node.as_str());

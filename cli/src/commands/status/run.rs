@@ -37,7 +37,13 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
     let health = match health(context).await {
         Ok(health) => health,
         Err(error) => {
-            warn_if_agent_is_stale(socket).await;
+            // Most hosts that run the CLI have no agent.
+            if let Ok(agent) = agent_socket::query_agent(socket, &AgentRequest::Status).await {
+                if context.prefers_agent() {
+                    note(&describe_host(&agent));
+                }
+                warn_if_stale(agent);
+            }
             return Err(error);
         }
     };
@@ -50,12 +56,33 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
     }
 }
 
-/// Warns if the local agent at `socket` is serving a config that no server confirms.
-async fn warn_if_agent_is_stale(socket: &Path) {
-    // Ignore errors, because most hosts that run the CLI have no agent.
-    let Ok(agent) = agent_socket::query_agent::<Status>(socket, &AgentRequest::Status).await else {
-        return;
+/// Describes this host. It says nothing about the rest of the mesh, so the command still fails.
+fn describe_host(agent: &Status) -> String {
+    let connection = match &agent.server {
+        Some(server) => format!("is connected to {server}"),
+        None => format!(
+            "is not connected: {}",
+            agent.stream_error.as_deref().unwrap_or("it is starting")
+        ),
     };
+    let mut lines =
+        vec![format!("this host, {}, runs agent {} and {connection}", agent.node, agent.version)];
+    for (id, instance) in &agent.instances {
+        let failing = instance.failing.iter().map(|(check, output)| format!("{check}: {output}"));
+        let faults = failing.chain(instance.out.clone()).chain(agent.refused.get(id).cloned());
+        let state = faults.fold(format!("{:?}", instance.health).to_lowercase(), |state, fault| {
+            format!("{state}; {fault}")
+        });
+        lines.push(format!("  {id}, of service {}: {state}", instance.service));
+    }
+    lines.extend(agent.problems.iter().map(|problem| format!("  {}", problem.message)));
+    lines
+        .push("`mesh doctor` checks this host; the rest of the mesh needs an API token".to_owned());
+    Vec::from_iter(lines.iter().map(|line| sanitize(line))).join("\n")
+}
+
+/// Warns if the local agent is serving a config that no server confirms.
+fn warn_if_stale(agent: Status) {
     if agent.is_removed() {
         note(agent.stream_error.as_deref().unwrap_or_default());
     } else if let Some(since) = agent.stale_since {
