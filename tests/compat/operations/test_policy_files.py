@@ -115,3 +115,13 @@ def test_tests_run_offline(run, processes):
     failed = run("test", "test", "--datacenter", "dc2", "--github")
     assert failed.returncode == 1
     assert failed.stdout.startswith("::error file=test/t.toml,line=1::test.db-1/n: expected allow")
+
+
+@pytest.mark.parametrize("setup", sorted(ROOT.glob("examples/*/")), ids=lambda path: path.name)
+def test_example_lints_without_warnings_and_passes_its_tests(run, setup):
+    for files in (setup / "policy", *setup.glob("hosts/*")):
+        done = run("policy", "lint", files)
+        assert done.returncode == 0 and "warning" not in done.stdout + done.stderr, done
+    assert "[[test." in "".join(file.read_text() for file in setup.glob("policy/*.toml"))
+    done = run("policy", "test", "--datacenter", "west", setup / "policy")
+    assert done.returncode == 0, done
