@@ -43,7 +43,8 @@ async fn status(context: &Context) -> Result<(), CliError> {
     let jwts = jwt::status(context).await?.unwrap_or_default();
     context.output.show(&status, || {
         let upstream = render::upstream(upstream.as_ref(), &conditions, now());
-        let parts = [&render::ca(&status, now()), &upstream, &jwts].map(|part| part.trim_end());
+        let ca = render::ca(&status, now());
+        let parts = [&ca, &upstream, &jwts].map(|part| part.trim_end());
         Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join("\n\n")
     })
 }

@@ -70,9 +70,8 @@ fn describe_host(agent: &Status) -> String {
     for (id, instance) in &agent.instances {
         let failing = instance.failing.iter().map(|(check, output)| format!("{check}: {output}"));
         let faults = failing.chain(instance.out.clone()).chain(agent.refused.get(id).cloned());
-        let state = faults.fold(format!("{:?}", instance.health).to_lowercase(), |state, fault| {
-            format!("{state}; {fault}")
-        });
+        let state = faults
+            .fold(instance.health.as_str().to_owned(), |state, fault| format!("{state}; {fault}"));
         lines.push(format!("  {id}, of service {}: {state}", instance.service));
     }
     lines.extend(agent.problems.iter().map(|problem| format!("  {}", problem.message)));
