@@ -294,6 +294,40 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/ca/jwt": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get the keys that sign JWT-SVIDs, and the issuer's public documents */
+        get: operations["JwtIssuer"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/ca/jwt/rotate": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Start rotating the key that signs JWT-SVIDs */
+        post: operations["RotateJwtKey"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/ca/renew": {
         parameters: {
             query?: never;
@@ -958,6 +992,23 @@ export interface paths {
         /** Add, update or remove instances of the calling node */
         put: operations["SyncInstances"];
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/node/jwts": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Issue JWT-SVIDs for a service of the calling node */
+        post: operations["IssueJwts"];
         delete?: never;
         options?: never;
         head?: never;
@@ -4322,6 +4373,21 @@ export interface components {
             /** @description A service that the calling node hosts. */
             service: components["schemas"]["Name"];
         };
+        /** @description The tokens of one service. It does not implement `Debug`, because they are credentials. */
+        IssuedJwts: {
+            /** @description When they expire. */
+            expires_at: components["schemas"]["Millis"];
+            /** @description When they were issued. */
+            issued_at: components["schemas"]["Millis"];
+            /** @description Their `iss`. */
+            issuer: string;
+            /** @description The ID of the key that has signed them. */
+            key_id: string;
+            /** @description The tokens, by audience. */
+            tokens: {
+                [key: string]: string;
+            };
+        };
         /** @description Asks to join a group. */
         JoinGroupRequest: {
             /** @description A token of the group, or a JWT. */
@@ -4395,6 +4461,19 @@ export interface components {
             /** @description The start of the usage that is not on disk. */
             since: components["schemas"]["Millis"];
         };
+        /** @description The response of `GET /v1/ca/jwt`. */
+        JwtIssuerInfo: {
+            /** @description The public documents as JSON text, by their paths below the issuer's URL. */
+            documents: {
+                [key: string]: string;
+            };
+            /** @description The issuer's URL. */
+            issuer: string;
+            /** @description The published keys. */
+            keys: components["schemas"]["JwtKeyInfo"][];
+            /** @description The site that serves it. */
+            site: string | null;
+        };
         /** @description The JWTs that admit a host to a group. */
         JwtJoinRule: {
             /** @description A value that the `aud` claim must have. */
@@ -4411,6 +4490,34 @@ export interface components {
             jwks: string | null;
             /** @description The URL of the issuer's keys, instead of discovery. */
             jwks_url: string | null;
+        };
+        /** @description A key that signs JWT-SVIDs. */
+        JwtKeyInfo: {
+            /** @description Its `kid`. */
+            id: string;
+            /** @description When it entered that state. */
+            since: components["schemas"]["Millis"];
+            /** @description Its state. */
+            state: components["schemas"]["JwtKeyState"];
+        };
+        /**
+         * @description Where a signing key is in its life.
+         *
+         *     - `staged`: It is published, and does not sign yet.
+         *     - `active`: It signs.
+         *     - `retired`: It is published until its last tokens have expired.
+         * @enum {string}
+         */
+        JwtKeyState: "staged" | "active" | "retired";
+        /** @description The body of `POST /v1/node/jwts`. */
+        JwtRequest: {
+            /**
+             * @description The audiences that one token is to have together. Without any, each listed one gets its own.
+             * @default []
+             */
+            audiences?: string[];
+            /** @description A service that the calling node hosts. */
+            service: components["schemas"]["Name"];
         };
         /** @description One key-encryption key. */
         KekInfo: {
@@ -6128,6 +6235,19 @@ export interface components {
              * @description The requests during the rollout, including retries.
              */
             requests: number;
+        };
+        /** @description The body of `POST /v1/ca/jwt/rotate`. */
+        RotateJwtKeyRequest: {
+            /**
+             * @description Whether all other keys are withdrawn too.
+             * @default false
+             */
+            compromised?: boolean;
+            /**
+             * @description Whether the new key, or the one that is staged, signs at once.
+             * @default false
+             */
+            immediate?: boolean;
         };
         /** @description `POST /v1/kek/rotate`. */
         RotateKekRequest: {
@@ -8793,6 +8913,68 @@ export interface operations {
             };
         };
     };
+    JwtIssuer: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Get the keys that sign JWT-SVIDs, and the issuer's public documents */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JwtIssuerInfo"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    RotateJwtKey: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RotateJwtKeyRequest"];
+            };
+        };
+        responses: {
+            /** @description Start rotating the key that signs JWT-SVIDs */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JwtIssuerInfo"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     RenewUpstream: {
         parameters: {
             query?: never;
@@ -10272,6 +10454,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    IssueJwts: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JwtRequest"];
+            };
+        };
+        responses: {
+            /** @description Issue JWT-SVIDs for a service of the calling node */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["IssuedJwts"];
                 };
             };
             /** @description What was wrong */

@@ -249,14 +249,14 @@ fn guessed_command_gets_a_tip_that_exists() {
         crate::args::additions::command_tree(crate::args::additions::ADDITIONS),
         crate::args::additions::visible_commands(),
     );
-    for (typed, meant) in super::GUESSES {
+    for (typed, meant) in GUESSES {
         let words = Vec::from_iter(["mesh"].into_iter().chain(typed.split(' ')).map(Into::into));
         let mut error = visible.clone().try_get_matches_from(&words).unwrap_err();
-        super::correct_tip(&released, &words, &mut error);
+        correct_tip(&released, &words, &mut error);
         let text = error.to_string();
         assert!(text.contains(&format!("'mesh {meant}'")) && !text.contains("similar"), "{text}");
         assert!(
-            meant.split(' ').try_fold(&visible, clap::Command::find_subcommand).is_some(),
+            meant.split(' ').try_fold(&visible, Command::find_subcommand).is_some(),
             "{meant}"
         );
     }
