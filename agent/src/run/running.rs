@@ -230,13 +230,13 @@ impl RunningAgent {
             predecessor.serving(&self.parts.old_processes).await?;
             handover.listeners.lead();
         }
+        self.proxy.resume_callers();
         self.proxy.hold_handshakes(firewall::connector(firewall::socket_path()));
         handover.settle().await;
         if predecessor.is_some() {
             self.parts.take_names().await;
         } else {
             self.proxy.allow_fin_filters(true);
-            self.proxy.set_only_acceptor(true);
         }
         if let Some(admin_state) = self.admin_state.take() {
             let in_flight = self.in_flight_counts();
@@ -264,7 +264,6 @@ impl RunningAgent {
                     publish_listeners(&self.parts.status_registry, &self.proxy);
                     // By now the other process of a hot restart has stopped accepting.
                     self.proxy.allow_fin_filters(true);
-                    self.proxy.set_only_acceptor(true);
                     if started_at.elapsed() >= UNCLAIMED {
                         handover.listeners.close_unclaimed();
                     }
@@ -300,8 +299,10 @@ impl RunningAgent {
         if let Err(error) = mem::take(&mut self.writer_tasks).shut_down().await {
             tracing::warn!("{}", Chain(&error));
         }
+        self.proxy.pause_callers().await;
         let transferred = successor.transfer_lock(lock).await;
         if transferred.is_err() {
+            self.proxy.resume_callers();
             self.writer_tasks =
                 self.parts.spawn_writers(&self.channels, &self.files, &self.advertise);
             // The new process may have reported something else to the servers.
@@ -344,10 +345,8 @@ impl RunningAgent {
         tasks::shut_down_all([self.proxy_tasks, self.writer_tasks]).await
     }
 
-    /// Expects another process on the listeners, and removes their filters if it may be of an earlier
-    /// release.
+    /// Removes the listeners' filters if the next process may be of an earlier release.
     fn prepare_listeners_for_next_process(&self) {
-        self.proxy.set_only_acceptor(false);
         if is_binary_replaced() {
             self.proxy.allow_fin_filters(false);
         }
@@ -386,6 +385,7 @@ impl RunningAgent {
                 self.proxy.rests().await;
             };
             let _timed_out = timeout(drain_timeout, idle).await;
+            self.proxy.pause_callers().await;
             self.stop_proxy.cancel();
             self.proxy.closed().await;
             // The old processes exit with this one, so give their connections the full drain time.

@@ -279,6 +279,11 @@ impl Listeners {
         }
     }
 
+    /// Returns whether this process has yet to replace the one whose sockets it shares.
+    pub fn has_predecessor(&self) -> bool {
+        self.lock().fd_store == FdStore::Deferred
+    }
+
     /// Records that this process has become the service's main process, whose notifications systemd
     /// accepts.
     pub fn lead(&self) {

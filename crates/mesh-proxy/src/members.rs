@@ -25,6 +25,7 @@ pub(crate) use self_check::run as check_own_members;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::listener::transparent::addresses::AddressIndex;
+use crate::state::config_store::ConfigStore;
 use crate::state::firewall::{HelperConnector, HelperSession};
 use crate::worker::Worker;
 
@@ -36,12 +37,16 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
+pub(crate) fn holds_handshakes(config: &ConfigStore) -> bool {
+    !held_addresses(&config.load_active()).is_empty()
+}
+
 /// Decides on the handshakes with members. It needs no helper while there are none.
 pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperConnector) {
     let worker = &workers[0];
     let mut changed = worker.shared.config.changed();
     loop {
-        if held_addresses(&worker.shared.config.load_active()).is_empty() {
+        if !holds_handshakes(&worker.shared.config) {
             if changed.changed().await.is_err() {
                 return;
             }

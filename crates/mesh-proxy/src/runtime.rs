@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits, TransparentSettings};
+use crate::connection::handoff::Handoffs;
 use crate::connection::tracker::ConnectionTracker;
 use crate::error::ProxyError;
 use crate::listener::container::ContainerListeners;
@@ -225,10 +226,17 @@ impl ProxyHandle {
         first.spawn(async move { _ = stopped.await });
     }
 
-    /// Says whether this is the only process that accepts on the listeners.
-    pub fn set_only_acceptor(&self, is_only: bool) {
-        let handoffs = &self.workers[0].shared.handoffs;
-        handoffs.is_only_acceptor.store(is_only, std::sync::atomic::Ordering::Relaxed);
+    /// Leaves new local callers to the next process, if this host holds handshakes.
+    pub async fn pause_callers(&self) {
+        let shared = &self.workers[0].shared;
+        if members::holds_handshakes(&shared.config) {
+            shared.handoffs.finish_and_pause().await;
+        }
+    }
+
+    /// Accepts local callers, after a pause or in place of the previous process.
+    pub fn resume_callers(&self) {
+        self.workers[0].shared.handoffs.set_paused(false);
     }
 
     /// Starts identifying callers that close at once.
@@ -256,6 +264,8 @@ impl ProxyHandle {
 
 fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>, count: usize) -> Shared {
     let resolver = Arc::<ExternalResolver>::default();
+    let handoffs = Handoffs::default();
+    handoffs.set_paused(deps.listeners.has_predecessor() && members::holds_handshakes(&deps.live));
     Shared {
         config: Arc::clone(&deps.live),
         identities: Arc::clone(&deps.identities),
@@ -266,7 +276,7 @@ fn shared_state(deps: &ProxyDeps, auth: Arc<AuthRuntime>, count: usize) -> Share
         resilience: ResilienceRegistry::new(deps.metrics.resilience(), Arc::clone(&resolver)),
         resolver,
         members: Arc::default(),
-        handoffs: Default::default(),
+        handoffs,
         name_ports: Default::default(),
         overload: OverloadState::default(),
         shares: HostShares::new(count),

@@ -183,14 +183,21 @@ def test_member_has_the_connection_when_connect_returns(mesh):
     client.declare_client("db")
     mesh.processes.wait_until("it is refused", lambda: not connects(client, server.address, PORT))
 
-    for number in range(30):
+    def send_to_port_that_closes():
         with listening(server) as listener, client.connect(server.address, PORT) as sender:
             listener.setblocking(False)
             accepted = listener.accept()[0]
             listener.close()
-            sender.sendall(b"%d" % number)
+            sender.sendall(b"once")
         with accepted, accepted.makefile("rb") as stream:
-            assert stream.read() == b"%d" % number
+            assert stream.read() == b"once"
+
+    send_to_port_that_closes()
+    with ThreadPoolExecutor() as pool:
+        reloading = pool.submit(lambda: [client.reload() for _ in range(3)])
+        while not reloading.done():
+            send_to_port_that_closes()
+        reloading.result()
 
     with listening(server) as listener:
         with client.connect(server.address, PORT) as checker:

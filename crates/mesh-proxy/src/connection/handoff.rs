@@ -1,21 +1,32 @@
 //! Hands an accepted socket to the task that connected for it while its handshake was held.
+//!
+//! That works only within one process. While a host holds handshakes, the two processes of a hot
+//! restart therefore take turns to accept its callers, instead of both accepting for a while.
 
+use std::future::poll_fn;
+use std::io;
 use std::net::{SocketAddr, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use hashbrown::HashMap;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
-use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::net::TcpListener;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{sleep, timeout};
 
 use super::close_signal::CloseSignal;
 use crate::state::members::InstanceTarget;
 
 /// How long an upstream connection waits for its caller. One that comes later gets a new one.
 const CLAIM_WITHIN: Duration = Duration::from_secs(10);
+
+/// How long the attempts in progress may delay a pause.
+const FINISH_WITHIN: Duration = Duration::from_secs(2);
+const FINISH_POLL: Duration = Duration::from_millis(2);
 
 /// All that must agree between a held handshake and the connection that is accepted later.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,16 +50,52 @@ pub(crate) struct Accepted {
 #[derive(Debug, Default)]
 pub(crate) struct Handoffs {
     waiting: Mutex<Waiting>,
-    /// Whether no other process accepts on the listeners, as one does during a hot restart.
-    pub(crate) is_only_acceptor: AtomicBool,
+    /// Each attempt holds a clone until its caller is accepted.
+    attempts: Arc<()>,
+    stops_attempts: AtomicBool,
+    /// Whether local callers wait in the backlog, for another process.
+    is_paused: watch::Sender<bool>,
 }
 
 type Waiting = HashMap<SocketAddr, (Call, oneshot::Sender<Accepted>)>;
 
 impl Handoffs {
-    /// Returns whether a connection that is made for a held handshake would be claimed.
-    pub(crate) fn is_usable(&self) -> bool {
-        self.is_only_acceptor.load(Relaxed)
+    /// Returns the token of a new attempt, unless another process is to make it.
+    pub(crate) fn begin_attempt(&self) -> Option<Arc<()>> {
+        Some(Arc::clone(&self.attempts)).filter(|_| !self.stops_attempts.load(SeqCst))
+    }
+
+    /// Lets the attempts in progress finish, and then stops accepting local callers.
+    pub(crate) async fn finish_and_pause(&self) {
+        self.stops_attempts.store(true, SeqCst);
+        let finished = async {
+            while Arc::strong_count(&self.attempts) > 1 {
+                sleep(FINISH_POLL).await;
+            }
+        };
+        let _late = timeout(FINISH_WITHIN, finished).await;
+        self.set_paused(true);
+    }
+
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.stops_attempts.store(is_paused, SeqCst);
+        self.is_paused.send_replace(is_paused);
+    }
+
+    /// Accepts a local caller, but never during a pause. Cancel safe.
+    pub(crate) async fn accept(
+        &self, listener: &TcpListener,
+    ) -> io::Result<(tokio::net::TcpStream, SocketAddr)> {
+        loop {
+            let accepted = poll_fn(|cx| match *self.is_paused.borrow() {
+                true => Poll::Ready(None),
+                false => listener.poll_accept(cx).map(Some),
+            });
+            match accepted.await {
+                Some(accepted) => return accepted,
+                None => drop(self.is_paused.subscribe().wait_for(|is_paused| !is_paused).await),
+            }
+        }
     }
 
     /// Calls `release`, and waits for the connection of `client` until that is `gone`.

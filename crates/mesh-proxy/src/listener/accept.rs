@@ -54,7 +54,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let max = workers.first().map_or(0, |first| first.shared.limits.connections_max);
-    start(workers, (0..workers.len(), max), (listener, false), spread, stop, serve)
+    start(workers, (0..workers.len(), max), (listener, ListenerKind::Other), spread, stop, serve)
 }
 
 /// Like `accept`, for local callers, whose services share the connection limit. Only the workers in
@@ -83,12 +83,25 @@ where
     }
     // A full listener still accepts, to find out whose connection it is.
     let max = capacity + 2 * fair_share::margin(capacity);
-    start(workers, (acceptors, max), (listener, identifies), ConnectionSpread::Near, stop, serve)
+    start(
+        workers,
+        (acceptors, max),
+        (listener, ListenerKind::Callers { identifies }),
+        ConnectionSpread::Near,
+        stop,
+        serve,
+    )
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ListenerKind {
+    Callers { identifies: bool },
+    Other,
 }
 
 fn start<F>(
     workers: &[Arc<Worker>], (acceptors, max): (Range<usize>, usize),
-    (listener, identifies): (&std::net::TcpListener, bool), spread: ConnectionSpread,
+    (listener, kind): (&std::net::TcpListener, ListenerKind), spread: ConnectionSpread,
     stop: &CancellationToken,
     serve: impl Fn(Arc<Worker>, TcpStream, SocketAddr) -> F + Clone + Send + Sync + 'static,
 ) -> io::Result<()>
@@ -97,6 +110,7 @@ where
 {
     // Accepted sockets inherit this. Without it, the kernel takes urgent bytes out of the stream.
     rustix::net::sockopt::set_socket_oobinline(listener, true)?;
+    let identifies = kind == ListenerKind::Callers { identifies: true };
     let permits = Arc::new(Semaphore::new(max));
     let limit_warnings = Arc::new(LogThrottle::per_minute(1));
     let open: Arc<[AtomicUsize]> = workers.iter().map(|_| AtomicUsize::new(0)).collect();
@@ -106,6 +120,7 @@ where
     for ((own_index, worker), listener) in accepting.zip(files) {
         let accepting = AcceptLoop {
             workers: workers.to_vec(),
+            kind,
             own_index,
             open: Arc::clone(&open),
             spread,
@@ -133,6 +148,7 @@ where
 /// One worker's accept loop for one listener.
 struct AcceptLoop {
     workers: Vec<Arc<Worker>>,
+    kind: ListenerKind,
     /// The index of this worker.
     own_index: usize,
     /// The number of this listener's connections that are open on each worker.
@@ -153,9 +169,15 @@ impl AcceptLoop {
     {
         loop {
             let accepted = async {
-                self.workers[self.own_index].shared.overload.wait_until_accepting().await;
+                let shared = &self.workers[self.own_index].shared;
+                shared.overload.wait_until_accepting().await;
                 let permit = self.acquire_permit(listener).await;
-                (listener.accept().await, permit)
+                match self.kind {
+                    ListenerKind::Callers { .. } => {
+                        (shared.handoffs.accept(listener).await, permit)
+                    }
+                    ListenerKind::Other => (listener.accept().await, permit),
+                }
             };
             let (accepted, permit) = tokio::select! {
                 accepted = accepted => accepted,

@@ -26,13 +26,12 @@ use crate::worker::Worker;
 /// How often an attempt checks that its caller is still there.
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns whether `handshake` is to complete, or `None` if nothing has answered. The connection is
+/// Returns whether `handshake` is to complete, or `None` if that is still open. The connection is
 /// served by `worker`. It completes without an attempt if requests, not connections, are routed.
 pub(crate) async fn dial_held(
     worker: &Arc<Worker>, handshake: Handshake, destination: Destination,
 ) -> Option<bool> {
-    let source = worker.shared.handoffs.is_usable().then(|| identify(worker, handshake));
-    let Some(source) = source.flatten() else { return Some(true) };
+    let Some(source) = identify(worker, handshake) else { return Some(true) };
     let (verdict, decided) = oneshot::channel();
     worker.spawn(dial_and_serve(Arc::clone(worker), handshake, source, destination, verdict));
     decided.await.ok()
@@ -63,6 +62,7 @@ async fn dial_and_serve(
         let _abandoned = verdict.send(true);
         return;
     }
+    let Some(attempt) = worker.shared.handoffs.begin_attempt() else { return };
     destination.keep_privilege(&worker, || Some(client));
     let (call, started_at) = (call_of(&source, &destination), Instant::now());
     let is_waiting = || worker.shared.callers.is_connecting(client, server);
@@ -97,6 +97,7 @@ async fn dial_and_serve(
     };
     let release = || _ = verdict.send(true);
     let accepted = worker.shared.handoffs.receive(client, call, release, is_reset).await;
+    drop(attempt);
     let Some(Accepted { stream, close, open: _open }) = accepted else { return };
     match TcpStream::from_std(stream) {
         Ok(caller) => Box::pin(stream::serve_dialed(&worker, caller, dialed, &close)).await,
