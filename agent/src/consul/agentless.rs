@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::ConsulDeps;
 use super::checks::CRITICAL;
-use super::definition::{check_namespace, check_result, weights};
+use super::definition::{check_namespace, check_result, oversized_meta, weights};
 use super::fields::JsonFields;
 use super::own_writes::CATCH_UP_MAX;
 use super::request::{ConsulError, invalid};
@@ -84,6 +84,13 @@ fn service(mut fields: JsonFields) -> Result<(String, AgentlessService), ConsulE
     service.port = fields.take("Port")?.unwrap_or(0);
     service.tags = fields.take("Tags")?.unwrap_or_default();
     service.meta = fields.take("Meta")?.unwrap_or_default();
+    let too_many = "Node metadata cannot contain more than 64 key/value pairs".to_owned();
+    if let Some(problem) = (service.meta.len() > 64)
+        .then_some(too_many)
+        .or_else(|| oversized_meta(&service.meta, |_| true))
+    {
+        return failed(&format!("Invalid Service Meta: {problem}"));
+    }
     service.weights = weights(fields.child("Weights")?)?;
     let id = fields.take("ID")?.unwrap_or_else(|| service.name.clone());
     check_namespace(&mut fields)?;

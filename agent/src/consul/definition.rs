@@ -147,22 +147,27 @@ pub(super) fn check_result(status: &str, output: &str) -> Result<ProbeResult, Co
     }
 }
 
+/// Returns Consul's text for a key that is too long, or a value that is and for which that `counts`.
+pub(super) fn oversized_meta(meta: &Meta, counts: impl Fn(&str) -> bool) -> Option<String> {
+    meta.iter().find_map(|(key, value)| {
+        let problem = match (key.len(), value.len()) {
+            (129.., _) => "Key is too long (limit: 128 characters)",
+            (_, 513..) if counts(value) => "Value is too long (limit: 512 characters)",
+            _ => return None,
+        };
+        let [key, value] = [key, value].map(|text| text.escape_debug());
+        Some(format!("Couldn't load metadata pair ('{key}', '{value}'): {problem}"))
+    })
+}
+
 /// Returns the metadata and the tags that the mesh can store. The others go into `shown`.
 fn meta_and_tags(fields: &mut JsonFields, shown: &mut ConsulService) -> Result<Meta, ConsulError> {
     let all: Meta = fields.take("Meta")?.unwrap_or_default();
     if let Some(key) = all.keys().find(|key| key.starts_with(labels::PREFIX)) {
         return invalid(format!("Invalid Service Meta: the key {key:?} is reserved"));
     }
-    for (key, value) in &all {
-        let problem = match (key.len(), value.len()) {
-            (129.., _) => "Key is too long (limit: 128 characters)",
-            (_, 513..) if labels::is_tag(value) => "Value is too long (limit: 512 characters)",
-            _ => continue,
-        };
-        let [key, value] = [key, value].map(|text| text.escape_debug());
-        return invalid(format!(
-            "Invalid Service Meta: Couldn't load metadata pair ('{key}', '{value}'): {problem}"
-        ));
+    if let Some(problem) = oversized_meta(&all, labels::is_tag) {
+        return invalid(format!("Invalid Service Meta: {problem}"));
     }
     let (mut meta, other_meta): (Meta, Meta) = all.into_iter().partition(|(key, value)| {
         labels::is_tag(value) && ![POOL_KEY, WAKE_KEY].contains(&key.as_str())

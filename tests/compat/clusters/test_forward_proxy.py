@@ -198,6 +198,19 @@ def test_client_can_choose_neither_another_host_nor_plaintext_for_https(mesh):
     assert "use CONNECT" in curl(mesh, *as_url)
 
 
+def test_intercepted_http_on_another_port_reaches_squid_as_requests(mesh):
+    address = ("--resolve", "b_1.example.test:8080:10.77.0.77")
+    page = mesh.hosts[0].output("curl", "-sS", *address, "http://b_1.example.test:8080/")
+    assert " from 127." in page, page
+
+
+def test_remedy_for_a_shared_secret_keeps_its_other_destinations(mesh):
+    proxy = 'proxy = { url = "http://10.77.0.9:3128", secret = "squid" }'
+    mesh.apply("third", f'[external.third]\nhosts = ["third.test:80"]\nvia = "egress"\n{proxy}\n')
+    mesh.wait_for_status("--send-to mirrors --send-to api --send-to third --file FILE")
+    mesh.mesh("policy", "delete", "third.toml")
+
+
 def test_error_page_of_squid_does_not_show_the_password(mesh):
     assert curl(mesh, "http://deb.example.test:81/").strip().endswith("503 Service Unavailable")
 

@@ -39,7 +39,7 @@ fn of_service(state: &ClusterState, service: &ServiceName) -> Vec<TrafficProblem
         if !secret.is_some_and(|secret| secret.meta.send_to.contains(service)) {
             problems.push(ProblemKind::MissingSecret.problem(
                 format!("external service {service} needs the secret {name}, which {gateway} lacks or may not send to it"),
-                remedy::share_secret(name, gateway, service),
+                super::secrets::share(state, name, gateway.as_str(), service),
             ));
         }
     }

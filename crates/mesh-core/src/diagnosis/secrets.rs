@@ -65,12 +65,24 @@ pub(super) fn problems(state: &ClusterState) -> Vec<TrafficProblem> {
                 format!(
                     "{user} of {service} uses the secret {name}, which no caller may send to it"
                 ),
-                remedy::share_secret(name, only_caller(state, service), service),
+                share(state, name, only_caller(state, service), service),
             );
             problems.push(TrafficProblem { service: Some(service.clone()), ..problem });
         }
     }
     problems
+}
+
+/// Returns how `owner` gets to send a secret to `service` too. The command replaces all destinations.
+pub(super) fn share(
+    state: &ClusterState, name: &SecretName, owner: &str, service: &ServiceName,
+) -> remedy::Remedy {
+    let id = SecretId::Named(name.clone());
+    let stored = owner.parse().ok().and_then(|owner| state.secrets().get(&owner, &id));
+    let others =
+        stored.into_iter().flat_map(|secret| &secret.meta.send_to).filter(|to| *to != service);
+    let all = Vec::from_iter(others.chain([service]).map(ServiceName::as_str));
+    remedy::share_secret(name, owner, all.join(" --send-to "))
 }
 
 /// Returns the service that lists `service` among its upstreams, or `CALLER` unless there is just one.

@@ -82,6 +82,15 @@ impl Worker {
     }
 }
 
+/// Returns whether `response` is the proxy's own. Tinyproxy answers a wrong password with 401, and
+/// adds `Via` only to what it has forwarded.
+fn refuses_password<B>(Response { status, fields, .. }: &Response<B>) -> bool {
+    let is_of_tinyproxy =
+        fields.get("server").is_some_and(|server| server.starts_with(b"tinyproxy"));
+    *status == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+        || *status == StatusCode::UNAUTHORIZED && is_of_tinyproxy && !fields.contains("via")
+}
+
 struct RequestRelay {
     address: SocketAddr,
     /// The connection that has shown the proxy to be reachable.
@@ -123,11 +132,7 @@ impl RequestRelay {
         let mut response = match sent
             .map_err(|error| RequestError::from_send_error(&proxy(), &error))?
         {
-            Sent::Answered(response)
-                if response.status != StatusCode::PROXY_AUTHENTICATION_REQUIRED =>
-            {
-                response
-            }
+            Sent::Answered(response) if !refuses_password(&response) => response,
             refusal => {
                 let text = format!("{}, which responded with {}", proxy(), refusal.status());
                 // The stream itself has not failed, so nothing else would report it.

@@ -316,7 +316,7 @@ impl TransparentShared {
     ) -> ServeFuture {
         let destination = outside.destination;
         let (mut found, mut sent) = (HostMatch::Unknown, BytesMut::new());
-        let (mut slot, mut callee, mut name) = (None, None, None);
+        let (mut slot, mut callee, mut name, mut is_plain_http) = (None, None, None, false);
         let changes = worker.shared.config.changed();
         let take_slot = || admit(&self.passthrough_slots, &caller, &registration);
         if let Some(mut matcher) = self.host_matcher(&worker, &caller, destination).await {
@@ -329,7 +329,7 @@ impl TransparentShared {
                     () = registration.close.closed() => HostMatch::Undecided,
                 };
             }
-            name = matcher.reader.name();
+            (name, is_plain_http) = (matcher.reader.name(), matcher.reader.is_plain_http());
             sent = matcher.reader.sent;
         }
         let admitted = match found {
@@ -338,7 +338,12 @@ impl TransparentShared {
                 let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
                 let stream = Raw::with_buffered(stream, sent);
                 let host = Some(Box::new(host));
-                let target = Destination { host, address: Some(destination), ..service.into() };
+                let target = Destination {
+                    host,
+                    address: Some(destination),
+                    is_plain_http,
+                    ..service.into()
+                };
                 return by_name::serve(worker, stream, source, target, registration);
             }
             HostMatch::Unknown if self.passthrough => {

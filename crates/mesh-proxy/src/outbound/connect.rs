@@ -117,6 +117,7 @@ impl TcpRouteDecision {
             self.host = destination.host.take();
             self.hints.address = destination.address;
             self.hints.is_privileged = destination.is_privileged;
+            self.hints.is_http = destination.is_plain_http;
         }
         self
     }

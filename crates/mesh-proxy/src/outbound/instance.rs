@@ -33,11 +33,21 @@ pub(crate) struct Destination {
     pub(crate) address: Option<SocketAddr>,
     /// Whether the application is to see a source port below 1024, as the client has one.
     pub(crate) is_privileged: bool,
+    /// Whether an intercepted client has begun to send HTTP/1 requests to that host.
+    pub(crate) is_plain_http: bool,
 }
 
 impl From<ServiceName> for Destination {
     fn from(service: ServiceName) -> Self {
-        Self { service, instance: None, port: 0, host: None, address: None, is_privileged: false }
+        Self {
+            service,
+            instance: None,
+            port: 0,
+            host: None,
+            address: None,
+            is_privileged: false,
+            is_plain_http: false,
+        }
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) struct DialHints {
     pub(crate) is_for_member: bool,
     /// Whether its source port is below 1024.
     pub(crate) is_privileged: bool,
-    /// Whether the stream carries plain HTTP/1.1, for a client with `HTTP_PROXY`.
+    /// Whether the stream carries plain HTTP/1.1, which a forward proxy gets as requests.
     pub(crate) is_http: bool,
     /// The address of an external service that it has dialed. It only chooses among the allowed ones.
     pub(crate) address: Option<SocketAddr>,

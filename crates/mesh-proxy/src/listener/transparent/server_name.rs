@@ -53,6 +53,13 @@ impl NameReader {
         }
     }
 
+    /// Returns whether the client has begun an HTTP/1 request that keeps to that protocol.
+    pub(super) fn is_plain_http(&self) -> bool {
+        let offers_upgrade =
+            self.sent.windows(9).any(|text| text.eq_ignore_ascii_case(b"\nupgrade:"));
+        matches!(http_host(&self.sent), Opening::Complete(Some(_))) && !offers_upgrade
+    }
+
     /// Returns whether the client speaks TLS or HTTP, and has not named its host yet.
     pub(super) fn has_begun(&self) -> bool {
         self.opening == Opening::Begun
