@@ -123,8 +123,13 @@ fn random_logs_reach_every_stored_field_and_variant() {
         ("ServiceOptions", "edge_change"),
         ("ProxyOptions", "host_index"),
     ];
-    /// It takes tens of megabytes of usage.
-    const NOT_REACHED: [Member; 1] = [("Ledger", "days_kept_from")];
+    /// The first takes tens of megabytes of usage. The others take a shared service with a running
+    /// rollout or a cluster, and a peer that exports it.
+    const NOT_REACHED: [Member; 3] = [
+        ("Ledger", "days_kept_from"),
+        ("ExportDetails", "rollout_keys"),
+        ("ProxyOptions", "remote_members"),
+    ];
     let mut members = Members::default();
     let expected = BTreeSet::from_iter(NEVER_STORED.into_iter().chain(NOT_REACHED));
     let missing = |members: &Members| &members.declared - &members.filled;

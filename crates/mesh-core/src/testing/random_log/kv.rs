@@ -43,6 +43,7 @@ fn any_op(rng: &mut TestRng) -> KvOp {
         DeleteCas,
         DeleteTree,
         Get,
+        GetOrEmpty,
         GetTree,
         CheckIndex,
         CheckSession,

@@ -2,6 +2,7 @@
 
 use super::fleet::any_node;
 use super::{HOSTED, HOSTS, Proposal};
+use crate::catalog::ContainerPlatform::{Docker, Kubernetes, Nomad, Podman};
 use crate::catalog::{ConsulService, InstanceAttributes, KeyHash, Liveness};
 use crate::command::{
     CommandKind, DrainNode1, EnrolNode1, GroupChange1, InstanceSync, LogEntry, Reseal,
@@ -48,7 +49,7 @@ pub(super) fn any_table_change(rng: &mut TestRng, state: &ClusterState) -> LogEn
     let attributes = InstanceAttributes {
         ports: (0..rng.byte(2)).map(|n| 9000 + u16::from(n)).collect(),
         egress_gateway: rng.byte(4) == 0,
-        container: has_ranges.then_some(crate::catalog::ContainerPlatform::Docker),
+        container: has_ranges.then(|| *rng.pick(&[&Docker, &Podman, &Kubernetes, &Nomad])),
         member_ports: (0..rng.byte(3)).map(|n| 9100 + u16::from(n)).collect(),
         port_ranges: has_ranges.then_some((9200, 9299)).into_iter().collect(),
         member_port_ranges: has_ranges.then_some((9300, 9399)).into_iter().collect(),
