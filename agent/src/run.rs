@@ -198,12 +198,13 @@ impl AgentParts {
         config_store.set_edges(cache.edges());
         let clients = Arc::new(clients);
         Ok(Self {
-            identities: Arc::new(Identities::new(node, trust)),
             jwts: Arc::new(TokenStore::open(
                 &config.data_dir,
                 config_store.clone(),
                 clients.clone(),
+                trust.clone(),
             )),
+            identities: Arc::new(Identities::new(node, trust)),
             clients,
             auth: AuthRuntime::with_proxy(
                 config.ca_bundle.clone(),

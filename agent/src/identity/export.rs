@@ -123,6 +123,9 @@ pub(crate) fn check_export(
         !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
     });
     match lacking.map(|file| (file, file.pool_name())) {
+        Some((file, _)) if options.get(&file.id).is_some_and(|of| of.container.is_some()) => {
+            denied(&format!("give the container of {} the label mesh.export_key=true", file.id))
+        }
         Some((_, Some(pool))) => denied(&format!("set export_key = true in [pool.{pool}]")),
         Some((file, None)) => denied(&format!("set export_key = true in [instance.{}]", file.id)),
         None if allowed.is_empty() => Err(format!("{service} has left this host")),

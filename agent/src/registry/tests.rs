@@ -349,6 +349,7 @@ fn start(host: &Host) -> Running {
             &socket.with_extension("data"),
             ConfigStore::new(mesh_proxy::testing::empty()),
             Arc::clone(&clients),
+            ca.trust(),
         )),
         callers: Arc::new(Callers::new(None, Vec::new()).unwrap()),
         config_store: ConfigStore::new(mesh_proxy::testing::empty()),

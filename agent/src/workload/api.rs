@@ -105,6 +105,10 @@ impl WorkloadApi {
         let response = async {
             let workload = self.identify(client).await?;
             let service = &workload.service;
+            let id = self.config.load().host.service_id(service);
+            if self.tokens.is_revoked(&id) {
+                return Err(Status::denied(format!("{id} is revoked")));
+            }
             let message = match method {
                 Method::FetchX509Svid => self.x509_svid(&workload)?.encode_to_vec(),
                 Method::FetchX509Bundles => {
@@ -193,6 +197,9 @@ impl WorkloadApi {
         let claims = claims.map_err(Status::invalid)?;
         let spiffe_id =
             claims.get("sub").and_then(|subject| subject.as_str()).unwrap_or_default().to_owned();
+        if spiffe_id.parse().is_ok_and(|id| self.tokens.is_revoked(&id)) {
+            return Err(Status::invalid(format!("{spiffe_id} is revoked")));
+        }
         let fields = claims.into_iter().map(|(name, value)| (name, value.into())).collect();
         Ok(ValidateJwtSvidResponse { spiffe_id, claims: Some(Struct { fields }) })
     }

@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use mesh_core::api::{Condition, IssuedJwts, JwtRequest};
 use mesh_core::api_routes::route;
+use mesh_core::catalog::KeyHash;
+use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::ProxyOptions;
 use mesh_core::time::UnixMillis;
 use mesh_net::telemetry::Chain;
+use mesh_net::tls::TrustStore;
 use mesh_net::{clock, files, msgpack};
 use mesh_proxy::state::config_store::ConfigStore;
 use serde::Serialize;
@@ -33,6 +36,7 @@ pub(crate) struct TokenStore {
     tokens: Mutex<Tokens>,
     config: Arc<ConfigStore>,
     clients: Arc<ApiClients>,
+    trust: Arc<TrustStore>,
 }
 
 /// The tokens of a service by the names of their files. It holds credentials, so it has no `Debug`.
@@ -52,12 +56,17 @@ struct Failure {
 impl TokenStore {
     /// Reads the stored tokens. Unreadable ones are fetched again.
     pub(crate) fn open(
-        data_dir: &Path, config: Arc<ConfigStore>, clients: Arc<ApiClients>,
+        data_dir: &Path, config: Arc<ConfigStore>, clients: Arc<ApiClients>, trust: Arc<TrustStore>,
     ) -> Self {
         let path = data_dir.join("keys/jwts");
         let stored = files::read_checked(&path, FILE_BYTES_MAX).ok();
         let tokens = stored.and_then(|bytes| msgpack::from_slice(&bytes).ok()).unwrap_or_default();
-        Self { path, tokens: Mutex::new(tokens), config, clients }
+        Self { path, tokens: Mutex::new(tokens), config, clients, trust }
+    }
+
+    /// Returns whether the deny list has the identity `id`, whatever its key.
+    pub(super) fn is_revoked(&self, id: &SpiffeId) -> bool {
+        self.trust.is_named(id, &KeyHash([0; 32]), "")
     }
 
     /// Returns the valid token of `service` for `audience`, with its expiry.
@@ -65,6 +74,7 @@ impl TokenStore {
         &self, service: &ServiceName, audience: &str,
     ) -> Option<(String, UnixMillis)> {
         let (config, tokens) = (self.config.load_active(), self.tokens());
+        (!self.is_revoked(&config.snapshot.host.service_id(service))).then_some(())?;
         let issued = tokens
             .get(service)
             .filter(|issued| is_valid(issued, config.options.of(service), clock::now()))?;
@@ -116,7 +126,9 @@ impl TokenStore {
                 hosted.filter(|service| !config.options.of(service).jwt.is_empty()),
             );
             let count = self.tokens().len();
-            self.tokens().retain(|service, _| wanted.contains(service));
+            let is_revoked =
+                |service: &_| self.is_revoked(&config.snapshot.host.service_id(service));
+            self.tokens().retain(|service, _| wanted.contains(service) && !is_revoked(service));
             let mut is_changed = self.tokens().len() != count;
             let is_due = |service: &ServiceName| {
                 self.tokens()
@@ -137,7 +149,11 @@ impl TokenStore {
                         // This counts only if they are still due in the next round.
                         "the new ones do not match this host's clock or configuration".to_owned()
                     }
-                    Err(reason) => reason,
+                    Err(reason) if failure.is_some_and(|last| last.reason == reason) => reason,
+                    Err(reason) => {
+                        tracing::warn!(%service, reason, "cannot renew the JWTs");
+                        reason
+                    }
                 };
                 let retry_at = Instant::now() + since.elapsed().min(RETRY_MAX);
                 failures.insert((*service).clone(), Failure { since, retry_at, reason });

@@ -26,6 +26,7 @@ use crate::util::time::relative;
 
 const COMPROMISED: &str =
     "This withdraws every key that has signed JWTs, and agents fetch new tokens at once.
+Exported files follow within a minute, or when you start mesh-jwt@SERVICE.service on their host.
 A verifier that has cached a withdrawn key accepts its tokens, forged ones too, until it drops that
 key. Restart such verifiers, and revoke what they have issued in exchange for tokens.";
 

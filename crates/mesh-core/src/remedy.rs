@@ -147,7 +147,7 @@ remedies! {
     repair_provider(method) "repair the provider, or correct the method with `mesh auth set {method} --file FILE`; `ca_bundle` and `outbound_proxy` in meshd.toml say how it is reached";
     add_kek() "run `mesh server kek add FILE` with another server's key file, and `systemctl restart meshd` there";
     publish_jwt_keys(issuer) "run `mesh ca bundle --out DIR`, and serve that directory at {issuer}";
-    restore_jwt_site() "correct that site, or remove site from [spiffe] and publish the keys yourself";
+    restore_jwt_site() "make the site serve the issuer's URL to everyone, or remove site from [spiffe] and publish the keys yourself";
     repair_upstream() "repair the command of [ca.upstream] in meshd.toml there, or the CA; `mesh ca renew` tries again at once";
     configure_upstream() "add [ca.upstream] to meshd.toml there and restart meshd, or leave your CA with `mesh ca rotate --self-signed`";
     verify_upstream() "set root in [ca.upstream], or have the command print the issuers, and use a CA without DNS name constraints; check an exported certificate with `openssl verify -CAfile ROOT -untrusted FILE FILE`";

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mesh_core::api::{JwtIssuerInfo, JwtKeyInfo, JwtKeyState, JwtRequest, RotateJwtKeyRequest};
 use mesh_core::command::TableChange;
 use mesh_core::jwt_issuer::JwtKeyChange;
+use mesh_core::trust::Revoked;
 use mesh_net::clock;
 use tokio::task::spawn_blocking;
 
@@ -36,6 +37,17 @@ pub(super) async fn issue(request: &ApiRequest) -> Result<HandlerResponse, Failu
     check_clock(request)?;
     let (kek, revision) = (require_active(&request.server)?, state.revision);
     let subject = state.service_id(&service).ok_or_else(Failure::not_initialised)?;
+    if state
+        .revoked
+        .iter()
+        .any(|entry| matches!(&entry.what, Revoked::Identity(id) if *id == subject))
+    {
+        return Err(Failure::new(
+            FailureKind::Forbidden,
+            "forbidden",
+            format!("{subject} is revoked"),
+        ));
+    }
     let signing = spawn_blocking(move || {
         let key = state.jwt_key(JwtKeyState::Active)?;
         jwt::sign(&kek, key, state.spiffe()?, &subject, &audiences, clock::now())

@@ -4,12 +4,13 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use mesh_core::api::Condition;
+use mesh_core::api::{Condition, Severity};
 use mesh_core::command::TableChange;
-use mesh_core::jwt_issuer::{JwtKeyChange, JwtKeyStep, next_step};
+use mesh_core::jwt_issuer::{JwtKeyChange, JwtKeyState, JwtKeyStep, next_step};
 use mesh_core::policy::SpiffePolicy;
 use mesh_core::remedy;
 use mesh_core::state::ClusterState;
+use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
@@ -22,8 +23,11 @@ use crate::credentials::Credentials;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How often the issuer's URL is fetched while it shows all keys, and while it does not.
-const FETCH_EVERY: Duration = Duration::from_secs(300);
+const FETCH_EVERY: Duration = Duration::from_secs(30);
 const RETRY_EVERY: Duration = Duration::from_secs(10);
+
+/// How long gateways get to receive a change, before the URL is fetched.
+const GATEWAYS_WITHIN: Duration = Duration::from_secs(2);
 
 const UNPUBLISHED: &str = "jwt_keys_unpublished";
 
@@ -37,8 +41,11 @@ pub(crate) struct JwtKeyController {
 /// What an issuer's URL has shown.
 struct Fetched {
     issuer: String,
+    began_at: UnixMillis,
     at: Instant,
     key_ids: Result<Vec<String>, String>,
+    /// Whether this server has ever reached it.
+    was_reached: bool,
 }
 
 impl JwtKeyController {
@@ -71,26 +78,32 @@ impl JwtKeyController {
         let node = &self.credentials.node;
         let state = node.is_leader().then(|| node.cluster_state())?;
         let (policy, keys) = (state.spiffe()?, Vec::from_iter(state.jwt_keys()));
-        let fault = match policy.site {
-            Some(_) => policy.site_fault(state.sites()).map(|fault| {
+        let fault = match policy.site_fault(state.sites()) {
+            Some(fault) => {
                 let message = format!("verifiers cannot fetch the keys of JWTs: {fault}");
-                Condition::outage(UNPUBLISHED, None, message, remedy::restore_jwt_site().into())
-            }),
+                Some(Condition::outage(
+                    UNPUBLISHED,
+                    None,
+                    message,
+                    remedy::restore_jwt_site().into(),
+                ))
+            }
             None if keys.is_empty() => None,
             None => self.watch_url(&state, policy, fetched).await,
         };
-        let change =
-            match next_step(&keys, policy.site.is_some(), |_| fault.is_none(), clock::now()) {
-                None => return fault,
-                Some(JwtKeyStep::Activate(id)) => JwtKeyChange::Activate(id.to_owned()),
-                Some(JwtKeyStep::Withdraw(id)) => JwtKeyChange::Withdraw(id.to_owned()),
-                Some(JwtKeyStep::Generate) => {
-                    // A server without the key-encryption key reports that by itself.
-                    let kek = self.credentials.sealing_kek()?;
-                    let (id, key) = spawn_blocking(move || jwt::generate(&kek)).await.ok()??;
-                    JwtKeyChange::Stage(id, Box::new(key))
-                }
-            };
+        let is_published =
+            |_: &str| fault.as_ref().is_none_or(|fault| fault.severity == Severity::Notice);
+        let change = match next_step(&keys, policy.site.is_some(), is_published, clock::now()) {
+            None => return fault,
+            Some(JwtKeyStep::Activate(id)) => JwtKeyChange::Activate(id.to_owned()),
+            Some(JwtKeyStep::Withdraw(id)) => JwtKeyChange::Withdraw(id.to_owned()),
+            Some(JwtKeyStep::Generate) => {
+                // A server without the key-encryption key reports that by itself.
+                let kek = self.credentials.sealing_kek()?;
+                let (id, key) = spawn_blocking(move || jwt::generate(&kek)).await.ok()??;
+                JwtKeyChange::Stage(id, Box::new(key))
+            }
+        };
         let entry =
             TableChange::JwtKeys(change).proposed_by(Principal::Server(node.name().clone()), None);
         if let Err(error) = node.propose_entry(entry).await {
@@ -104,36 +117,62 @@ impl JwtKeyController {
         &self, state: &ClusterState, policy: &SpiffePolicy, fetched: &mut Option<Fetched>,
     ) -> Option<Condition> {
         let issuer = &policy.issuer;
+        fetched.take_if(|last| last.issuer != *issuer);
+        // A change of the keys must not be judged by an earlier fetch.
         let is_fresh = |last: &Fetched| {
-            let interval = if compare(state, last).is_none() { FETCH_EVERY } else { RETRY_EVERY };
-            last.issuer == *issuer && last.at.elapsed() < interval
+            let is_right =
+                compare(state, policy, last).is_none_or(|fault| fault.severity == Severity::Notice);
+            last.at.elapsed() < if is_right { FETCH_EVERY } else { RETRY_EVERY }
+                && state.jwt_keys().all(|(_, key)| key.since < last.began_at)
         };
         if !fetched.as_ref().is_some_and(is_fresh) {
+            let began_at = clock::now();
+            sleep(GATEWAYS_WITHIN).await;
             let key_ids = self.providers.verifier.published_key_ids(issuer).await;
-            *fetched = Some(Fetched { issuer: issuer.clone(), at: Instant::now(), key_ids });
+            let was_reached =
+                key_ids.is_ok() || fetched.as_ref().is_some_and(|last| last.was_reached);
+            *fetched = Some(Fetched {
+                issuer: issuer.clone(),
+                began_at,
+                at: Instant::now(),
+                key_ids,
+                was_reached,
+            });
         }
-        compare(state, fetched.as_ref()?)
+        compare(state, policy, fetched.as_ref()?)
     }
 }
 
-fn compare(state: &ClusterState, Fetched { issuer, key_ids, .. }: &Fetched) -> Option<Condition> {
-    use mesh_core::jwt_issuer::JwtKeyState::{Active, Staged};
-    let fix = String::from(remedy::publish_jwt_keys(issuer));
-    let shown = match key_ids {
+fn compare(state: &ClusterState, policy: &SpiffePolicy, fetched: &Fetched) -> Option<Condition> {
+    let (issuer, has_site) = (&policy.issuer, policy.site.is_some());
+    let fix = if has_site { remedy::restore_jwt_site() } else { remedy::publish_jwt_keys(issuer) };
+    let warning = |message| Some(Condition::warning(UNPUBLISHED, None, message, fix.to_string()));
+    let shown = match &fetched.key_ids {
         Ok(shown) => shown,
+        // Servers often have no way to a public address.
+        Err(error) if has_site && !fetched.was_reached => {
+            let message =
+                format!("this server cannot check that {issuer} shows the keys of JWTs: {error}");
+            return Some(Condition::notice(UNPUBLISHED, None, message));
+        }
         Err(error) => {
-            let message = format!(
+            return warning(format!(
                 "the keys of JWTs cannot be fetched from {issuer}, so verifiers may lack them: {error}"
-            );
-            return Some(Condition::warning(UNPUBLISHED, None, message, fix));
+            ));
         }
     };
     let lacks = |key| state.jwt_key(key).is_some_and(|(id, _)| !shown.iter().any(|one| one == id));
-    if lacks(Active) {
+    if lacks(JwtKeyState::Active) {
         let message = format!("{issuer} lacks the key that signs JWTs, so verifiers reject them");
-        return Some(Condition::outage(UNPUBLISHED, None, message, fix));
+        Some(Condition::outage(UNPUBLISHED, None, message, fix.to_string()))
+    } else if lacks(JwtKeyState::Staged) {
+        warning(format!(
+            "the rotation of the JWT signing key waits until {issuer} shows the new key"
+        ))
+    } else {
+        let foreign = shown.iter().find(|shown| state.jwt_keys().all(|(id, _)| id != *shown))?;
+        warning(format!(
+            "{issuer} shows the key {foreign:?}, which the mesh has withdrawn or never had"
+        ))
     }
-    let message =
-        format!("the rotation of the JWT signing key waits until {issuer} shows the new key");
-    lacks(Staged).then(|| Condition::warning(UNPUBLISHED, None, message, fix))
 }

@@ -1,4 +1,4 @@
-"""A service's JWTs and the Workload API, with the Python `spiffe` library, Vault, MinIO and boto3."""
+"""A service's JWTs and the Workload API, with the `spiffe` library, Vault, MinIO and boto3."""
 
 import json
 import os
@@ -93,7 +93,7 @@ def lab(tmp_path_factory, binaries):
 def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     cluster, file = lab.cluster, lab.export()
     first = file.read_text()
-    assert file.stat().st_mode & 0o777 == 0o600
+    assert file.stat().st_mode & 0o777 == 0o640
     assert lab.verify(first)["sub"].endswith("/svc/web")
     assert lab.verify(lab.export("aws").read_text(), "sts.amazonaws.com")
     uses = sorted(key["use"] for key in lab.get("spiffe-bundle.json")["keys"])
@@ -118,7 +118,7 @@ def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     cluster.mesh("snapshot", "restore", "earlier.snap", "--yes")
     cluster.wait_for_agents()
     assert [key["kid"] for key in lab.get("jwks.json")["keys"]] == [key_of(third)]
-    log = cluster.mesh("audit").stdout
+    log = cluster.mesh("audit", "list").stdout
     assert all(f"{verb}_jwt_key" in log for verb in ("add", "activate", "replace")), log
 
     for old, new, key in (("/prod", "/next", "spiffe/issuer"), ('vault = "vault", ', "", "jwt")):
@@ -134,6 +134,7 @@ def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     assert lab.verify(lab.export().read_text())
 
 
+@pytest.mark.slow
 def test_status_follows_keys_that_are_published_by_hand(lab):
     cluster, port = lab.cluster, free_port()
     certificate, key = cluster.authority.issue("localhost")
@@ -156,6 +157,14 @@ def test_status_follows_keys_that_are_published_by_hand(lab):
         lab.processes.wait_until("it has ended", lambda: not reports("mesh ca bundle"))
         assert lab.verify(lab.export().read_text())
         cluster.mesh("ca", "rotate", "--jwt")
+
+    published = cluster.home / "www/.well-known/jwks.json"
+    withdrawn = json.loads(published.read_text())["keys"]
+    cluster.mesh("ca", "rotate", "--jwt", "--compromised", "--yes")
+    cluster.mesh("ca", "bundle", "--out", "www")
+    keys = json.loads(published.read_text())["keys"] + withdrawn
+    published.write_text(json.dumps({"keys": keys}))
+    lab.processes.wait_until("it is reported", lambda: reports("the mesh has withdrawn"))
 
 
 def test_library_gets_only_its_own_identity_and_follows_it(lab):
@@ -186,8 +195,8 @@ def test_library_gets_only_its_own_identity_and_follows_it(lab):
             with pytest.raises(grpc.RpcError, match="INVALID_ARGUMENT"):
                 without_metadata(b"\n\x05vault")
         program = f"import spiffe; spiffe.WorkloadApiClient('unix://{lab.socket}').fetch_jwt_svid"
-        same_user_elsewhere = ("unshare", "--net", sys.executable, "-c", program + "({'vault'})")
-        assert "belongs to no service" in lab.processes.run(*same_user_elsewhere, check=False).stderr
+        elsewhere = ("unshare", "--net", sys.executable, "-c", program + "({'vault'})")
+        assert "belongs to no service" in lab.processes.run(*elsewhere, check=False).stderr
 
         lab.allow_key()
         updates = queue.Queue()
@@ -208,6 +217,16 @@ def test_library_gets_only_its_own_identity_and_follows_it(lab):
         while updates.get(timeout=60).default_svid.leaf == first.leaf:
             pass
         stream.cancel()
+
+        lab.cluster.mesh("ca", "revoke", str(svid.spiffe_id))
+        lab.cluster.mesh("wait")
+        for call in (client.fetch_x509_svid, lambda: client.fetch_jwt_svid({"vault"})):
+            with pytest.raises(PySpiffeError, match="is revoked"):
+                call()
+    # The agent drops the tokens and asks again, and the server refuses.
+    log = lab.cluster.home / "host.log"
+    lab.processes.wait_until("it is logged", lambda: "svc/web is revoked" in log.read_text())
+    assert "no valid JWT" in lab.agent("jwt", "web", "--out", "jwts", check=False).stderr
 
 
 @pytest.mark.slow

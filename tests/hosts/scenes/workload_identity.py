@@ -37,7 +37,7 @@ print(client.fetch_jwt_svid({{"vault"}}).spiffe_id)
 
 
 def workload_identity(fleet: Fleet) -> None:
-    """A unit and a container get their own identities from the Workload API, and nobody else does."""
+    """A unit and a container get their identities from the Workload API, and nobody else does."""
     pip = ["python3", "-m", "pip", "install", "--quiet", "--upgrade", "--target"]
     run([*pip, TOOLS / "spiffe", "spiffe>=0.4"], 600)
     with container_hosts(fleet, "dock") as (host,):

@@ -245,19 +245,13 @@ fn find_files(path: &Path, files: &mut Vec<PathBuf>) {
 
 #[test]
 fn guessed_command_gets_a_tip_that_exists() {
-    let (released, visible) = (
-        crate::args::additions::command_tree(crate::args::additions::ADDITIONS),
-        crate::args::additions::visible_commands(),
-    );
+    let (released, visible) = (command_tree(ADDITIONS), visible_commands());
     for (typed, meant) in GUESSES {
         let words = Vec::from_iter(["mesh"].into_iter().chain(typed.split(' ')).map(Into::into));
         let mut error = visible.clone().try_get_matches_from(&words).unwrap_err();
         correct_tip(&released, &words, &mut error);
         let text = error.to_string();
         assert!(text.contains(&format!("'mesh {meant}'")) && !text.contains("similar"), "{text}");
-        assert!(
-            meant.split(' ').try_fold(&visible, Command::find_subcommand).is_some(),
-            "{meant}"
-        );
+        assert!(meant.split(' ').try_fold(&visible, Command::find_subcommand).is_some(), "{meant}");
     }
 }

@@ -53,6 +53,10 @@ pub(super) fn explain(
     let keys = state.view().site_options(site).cloned().unwrap_or_default();
     check_scheme(site, &keys, &url, report);
     describe_keys(&keys, report);
+    let issuer = state.jwt_issuer().filter(|issuer| issuer.site.as_ref() == Some(&site.name));
+    if issuer.is_some_and(|issuer| issuer.document_at(path_of(&url.target)).is_some()) {
+        report.reject(Some(200), "the gateway responds with a public document of [spiffe]");
+    }
     check_login(state, site, &url, scenario, report);
     if let Some(settings) = keys.basic_auth.as_ref().filter(|it| it.protects(path_of(&url.target)))
     {

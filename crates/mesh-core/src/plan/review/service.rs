@@ -75,6 +75,16 @@ impl Review<'_> {
         check_guards(&check, &old.resilience, resilience, is_http);
         let (old_options, new_options) = (options(self.before, name), options(self.after, name));
         check_options(&check, (&old_options, &old_access), (&new_options, &new_access));
+        if old_options
+            .jwt
+            .iter()
+            .any(|(name, audience)| new_options.jwt.get(name) != Some(audience))
+        {
+            self.unknown(
+                format!("{table}/jwt"),
+                "a token would no longer be issued, and its use is not recorded",
+            );
+        }
         let target = RecordTarget { service: name.clone(), stage: DecisionStage::Route };
         self.routes(
             &table,
@@ -270,7 +280,8 @@ fn check_options(
         is_counterpart: _,
         remote_members: _,
         agentless: _,
-        jwt,
+        // Judged whatever its traffic is.
+        jwt: _,
         jwt_issuer: _,
         exported_to: _,
         peer_trust: _,
@@ -288,12 +299,6 @@ fn check_options(
     let limit_or_none = |limit: Option<u32>| limit.unwrap_or(u32::MAX);
     let is_lower = limit_or_none(*host_connection_limit) < limit_or_none(old.host_connection_limit);
     check.unknown("host_connection_limit", is_lower, "open connections are not measured");
-    let is_lost = old.jwt.iter().any(|(name, audience)| jwt.get(name) != Some(audience));
-    check.unknown(
-        "jwt",
-        is_lost,
-        "a token would no longer be renewed, and its use is not recorded",
-    );
     // As in `headers`, a further one is harmless.
     let is_lost =
         old.claim_headers.iter().any(|(name, claim)| claim_headers.get(name) != Some(claim));
