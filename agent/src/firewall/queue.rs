@@ -19,9 +19,9 @@ const HELD_MAX: u32 = 8_192;
 /// dropped meanwhile, and the listener repeats them after a second.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// How long the helpers of earlier agent processes may keep both queues.
+/// How long the helpers of earlier agent processes may keep all queues.
 const BIND_WITHIN: Duration = Duration::from_secs(20);
-const BIND_PAUSE: Duration = Duration::from_millis(10);
+const BIND_PAUSE: Duration = Duration::from_millis(2);
 
 /// How often the reader checks whether it is to stop.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -58,10 +58,9 @@ impl HandshakeQueue {
             attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
         ];
         let (deadline, mut buffer) = (Instant::now() + BIND_WITHIN, [0; 4096]);
-        let mut numbers = HOLD_QUEUES;
+        let mut numbers = HOLD_QUEUES.cycle();
         loop {
-            let number = numbers[0];
-            numbers.reverse();
+            let number = numbers.next().unwrap_or_default();
             self.number.store(number, Ordering::Relaxed);
             self.send(CONFIG, WANTS_ACK, &settings.concat())?;
             // A packet may precede the acknowledgment.

@@ -194,7 +194,7 @@ def test_member_has_the_connection_when_connect_returns(mesh):
 
     send_to_port_that_closes()
     with ThreadPoolExecutor() as pool:
-        reloading = pool.submit(lambda: [client.reload() for _ in range(3)])
+        reloading = pool.submit(lambda: [client.reload() for _ in range(4)])
         while not reloading.done():
             send_to_port_that_closes()
         reloading.result()

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{MemberRules, Ports};
 
-/// The netfilter queues of held handshakes. A new process takes the one that its predecessor has not.
-pub const HOLD_QUEUES: [u16; 2] = [28_005, 28_006];
+/// The netfilter queues of held handshakes. A new process takes one that no earlier one still has.
+pub const HOLD_QUEUES: std::ops::Range<u16> = 28_000..28_010;
 /// The TTL of a packet that another rule must queue. Many firewalls would overwrite a mark.
 pub const HOLD_TTL: u8 = 213;
 /// How long an address is held unless it is requested again, in seconds.
