@@ -203,6 +203,7 @@ impl AgentParts {
                 config_store.clone(),
                 clients.clone(),
                 trust.clone(),
+                status_registry.clone(),
             )),
             identities: Arc::new(Identities::new(node, trust)),
             clients,

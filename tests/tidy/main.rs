@@ -12,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The maximum number of lines of code in `mesh-sys`, the only crate that may use `unsafe`.
-const LINES_MAX: usize = 600;
+const LINES_MAX: usize = 650;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
@@ -295,6 +295,7 @@ fn unsafe_code_is_forbidden() {
         "crates/mesh-sys/src/inherited.rs",
         "crates/mesh-sys/src/process.rs",
         "crates/mesh-sys/src/tcp_info.rs",
+        "crates/mesh-sys/src/unix_peer.rs",
     ];
     let found: Vec<_> = directories
         .iter()

@@ -312,7 +312,7 @@ impl AgentParts {
             cache::run_reporting(cache, self.config_store.clone(), persisted, report, stop)
         });
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
-        group.spawn_until_stopped("jwts", self.jwts.clone().run(self.status_registry.clone()));
+        group.spawn_until_stopped("jwts", self.jwts.clone().run());
         group.spawn("register", |stop| register::run(registrar, stop));
         if self.extended.consul_http.is_some() {
             let (clients, connected) = (self.clients.clone(), channels.connected.subscribe());

@@ -107,7 +107,7 @@ impl WorkloadApi {
             let service = &workload.service;
             let id = self.config.load().host.service_id(service);
             if self.tokens.is_revoked(&id) {
-                return Err(Status::denied(format!("{id} is revoked")));
+                return Err(Status::denied(format!("{id} is revoked, or this node was removed")));
             }
             let message = match method {
                 Method::FetchX509Svid => self.x509_svid(&workload)?.encode_to_vec(),

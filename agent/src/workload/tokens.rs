@@ -37,6 +37,7 @@ pub(crate) struct TokenStore {
     config: Arc<ConfigStore>,
     clients: Arc<ApiClients>,
     trust: Arc<TrustStore>,
+    status: Arc<StatusRegistry>,
 }
 
 /// The tokens of a service by the names of their files. It holds credentials, so it has no `Debug`.
@@ -56,17 +57,18 @@ struct Failure {
 impl TokenStore {
     /// Reads the stored tokens. Unreadable ones are fetched again.
     pub(crate) fn open(
-        data_dir: &Path, config: Arc<ConfigStore>, clients: Arc<ApiClients>, trust: Arc<TrustStore>,
+        data_dir: &Path, config: Arc<ConfigStore>, clients: Arc<ApiClients>,
+        trust: Arc<TrustStore>, status: Arc<StatusRegistry>,
     ) -> Self {
         let path = data_dir.join("keys/jwts");
         let stored = files::read_checked(&path, FILE_BYTES_MAX).ok();
         let tokens = stored.and_then(|bytes| msgpack::from_slice(&bytes).ok()).unwrap_or_default();
-        Self { path, tokens: Mutex::new(tokens), config, clients, trust }
+        Self { path, tokens: Mutex::new(tokens), config, clients, trust, status }
     }
 
-    /// Returns whether the deny list has the identity `id`, whatever its key.
+    /// Returns whether the deny list has the identity `id`, whatever its key. A removed node has none.
     pub(super) fn is_revoked(&self, id: &SpiffeId) -> bool {
-        self.trust.is_named(id, &KeyHash([0; 32]), "")
+        self.trust.is_named(id, &KeyHash([0; 32]), "") || self.status.status().is_removed()
     }
 
     /// Returns the valid token of `service` for `audience`, with its expiry.
@@ -90,6 +92,8 @@ impl TokenStore {
         let audiences = &config.options.of(service).jwt;
         if !config.snapshot.hosted.values().any(|instance| instance.service == *service) {
             return Err(format!("no service file of this host declares {service}"));
+        } else if self.is_revoked(&config.snapshot.host.service_id(service)) {
+            return Err(format!("the identity of {service} is revoked, or this node was removed"));
         } else if audiences.is_empty() {
             return Err(format!(
                 "{service} has no JWTs: list their audiences under jwt in [service.{service}]"
@@ -116,7 +120,7 @@ impl TokenStore {
     }
 
     /// Renews the tokens until the future is dropped. It sleeps while no service has any.
-    pub(crate) async fn run(self: Arc<Self>, status: Arc<StatusRegistry>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let (mut changed, mut failures) = (self.config.changed(), BTreeMap::<_, Failure>::new());
         let mut was_failing = false;
         loop {
@@ -168,7 +172,7 @@ impl TokenStore {
                 lasting.map(|(service, failure)| self.condition(service, &failure.reason)),
             );
             if std::mem::replace(&mut was_failing, !conditions.is_empty()) || was_failing {
-                status.report_all("jwts", conditions);
+                self.status.report_all("jwts", conditions);
             }
             let is_idle = wanted.is_empty();
             drop(config);
@@ -188,8 +192,11 @@ impl TokenStore {
             .jwt
             .values()
             .map(|audience| Some(self.get(service, audience)?.1));
-        let fix =
-            "restore this host's connection to the servers, or correct what they report".to_owned();
+        let fix = match self.is_revoked(&config.snapshot.host.service_id(service)) {
+            true => "remove jwt from its policy, or stop running it here",
+            false => "restore this host's connection to the servers, or correct what they report",
+        };
+        let fix = fix.to_owned();
         match expiries.try_fold(UnixMillis(0), |_, expiry| expiry) {
             Some(expiry) => {
                 let message = format!(

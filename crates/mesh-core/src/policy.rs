@@ -34,7 +34,7 @@ mod scale;
 mod service;
 mod shared;
 mod site;
-mod spiffe;
+pub(crate) mod spiffe;
 mod stripped_headers;
 mod template;
 mod unused_settings;

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use x509_parser::public_key::PublicKey;
 
 /// Returns each of `roots` with its key, unless a JWK cannot express that.
-pub fn of_roots(roots: &[CertDer]) -> Vec<(&CertDer, Value)> {
-    roots.iter().filter_map(|root| Some((root, of_certificate(root)?))).collect()
+pub fn of_roots(roots: &[CertDer]) -> Vec<(&[u8], Value)> {
+    roots.iter().filter_map(|root| Some((&root.0[..], of_certificate(root)?))).collect()
 }
 
 fn of_certificate(der: &CertDer) -> Option<Value> {

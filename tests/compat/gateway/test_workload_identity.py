@@ -133,6 +133,13 @@ def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     file.unlink()
     assert lab.verify(lab.export().read_text())
 
+    cluster.start_server()
+    cluster.mesh("node", "remove", "host", "--yes")
+    lab.processes.wait_until(
+        "the removed node hands out no token",
+        lambda: "was removed" in lab.agent("jwt", "web", "--out", "jwts", check=False).stderr,
+    )
+
 
 @pytest.mark.slow
 def test_status_follows_keys_that_are_published_by_hand(lab):
@@ -226,7 +233,7 @@ def test_library_gets_only_its_own_identity_and_follows_it(lab):
     # The agent drops the tokens and asks again, and the server refuses.
     log = lab.cluster.home / "host.log"
     lab.processes.wait_until("it is logged", lambda: "svc/web is revoked" in log.read_text())
-    assert "no valid JWT" in lab.agent("jwt", "web", "--out", "jwts", check=False).stderr
+    assert "is revoked" in lab.agent("jwt", "web", "--out", "jwts", check=False).stderr
 
 
 @pytest.mark.slow

@@ -157,7 +157,7 @@ pub struct ProxyOptions {
     pub jwt: BTreeMap<String, String>,
     /// The issuer of the mesh's JWTs. Servers add it for the service's hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub jwt_issuer: Option<std::sync::Arc<crate::jwt_issuer::JwtIssuer>>,
+    pub jwt_issuer: Option<std::sync::Arc<super::spiffe::JwtIssuer>>,
 }
 
 /// The values of `on_unhealthy`.
