@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::net::{Host, Net};
 use crate::notify::Notify;
 use crate::operator::Operator;
-use crate::process::{CommandOutput, Process, binary, output};
+use crate::process::{CommandOutput, Process, binary, copy_program, output};
 use crate::systemd_unit::Unit;
 use crate::{eventually, http, within};
 
@@ -534,7 +534,7 @@ impl Agent {
             Some(uid) => {
                 // Other users may not have access to Cargo's target directory.
                 let copy = self.dir.join("mesh");
-                fs::copy(binary("mesh"), &copy).expect("copy of mesh");
+                copy_program(&binary("mesh"), &copy);
                 self.host.command_as(uid, path(&copy))
             }
             None => self.host.mesh("mesh"),

@@ -33,6 +33,16 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
+/// Copies a program so that it can be run at once. If this process wrote it, a child that another
+/// test has just forked could still hold it open, and running it would fail with `ETXTBSY`.
+///
+/// # Panics
+/// If it cannot be copied.
+pub fn copy_program(from: &Path, to: &Path) {
+    let copied = Command::new("install").arg("-m755").args([from, to]).status();
+    assert!(copied.is_ok_and(|status| status.success()), "cannot copy {}", from.display());
+}
+
 impl Process {
     /// Starts `command` with stdout and stderr appended to `log`.
     ///

@@ -11,7 +11,7 @@ use mesh_tests::backends::{local, nginx};
 use mesh_tests::cluster::Mesh;
 use mesh_tests::files::{allow, caller, instances};
 use mesh_tests::load::{Load, LoadResults as Loaded};
-use mesh_tests::process::{CommandOutput, Process, binary, output};
+use mesh_tests::process::{CommandOutput, Process, binary, copy_program, output};
 use mesh_tests::systemd_unit::Unit;
 use mesh_tests::{Needs, eventually, has, within};
 
@@ -57,7 +57,7 @@ impl World {
         let (cache, sockets) = (App::echo(&back, 8082), App::http(&back, 8083));
         // Copy the binary, so that an upgrade can replace it.
         let program = mesh.folder("bin").join("mesh-agent");
-        fs::copy(binary("mesh-agent"), &program).unwrap();
+        copy_program(&binary("mesh-agent"), &program);
         let backends = instances(&[("orders", 8081), ("cache", 8082), ("sockets", 8083)]);
         let web =
             caller("web", 8080, &[("orders", ORDERS), ("cache", CACHE), ("sockets", SOCKETS)]);
@@ -194,7 +194,7 @@ fn upgrade_is_hitless(world: &mut World) {
     let seen = world.under_load(|world| {
         // Replace the binary as a package manager would.
         let new = world.program.with_extension("new");
-        fs::copy(&world.program, &new).unwrap();
+        copy_program(&world.program, &new);
         fs::rename(&new, &world.program).unwrap();
         assert!(exe(before).to_string_lossy().ends_with("(deleted)"));
         world.reload("front").good();

@@ -12,7 +12,7 @@ use mesh_tests::backends::echoing_nginx;
 use mesh_tests::cluster::{Mesh, path};
 use mesh_tests::files::instances;
 use mesh_tests::net::Host;
-use mesh_tests::process::{CommandOutput, Process, binary, output};
+use mesh_tests::process::{CommandOutput, Process, binary, copy_program, output};
 use mesh_tests::{Needs, eventually, has};
 
 use crate::acquire_slot;
@@ -89,7 +89,7 @@ impl World {
         mesh.apply("orders.toml", POLICY);
         fs::write(mesh.agent("front").dir.join("intercept.toml"), INTERCEPT).unwrap();
         // Copy the binary to where every user can run it, as an installation would.
-        fs::copy(binary("mesh"), mesh.agent("front").dir.join("mesh")).unwrap();
+        copy_program(&binary("mesh"), &mesh.agent("front").dir.join("mesh"));
         let world = Self { mesh, _orders: orders };
         eventually("front has an endpoint for orders", Duration::from_secs(20), || {
             let ran = world.run(
