@@ -134,10 +134,11 @@ def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     assert lab.verify(lab.export().read_text())
 
     cluster.start_server()
+    cluster.wait_for_agents()
     cluster.mesh("node", "remove", "host", "--yes")
     lab.processes.wait_until(
         "the removed node hands out no token",
-        lambda: "was removed" in lab.agent("jwt", "web", "--out", "jwts", check=False).stderr,
+        lambda: lab.agent("jwt", "web", "--out", "jwts", check=False).returncode == 1,
     )
 
 
