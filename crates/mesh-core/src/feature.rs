@@ -148,7 +148,7 @@ features! {
     EgressNetworks = (6, Ignores, "networks among external hosts"),
     EgressCredentials = (6, Denies, "forward proxies and client certificates of external services"),
     AgentlessNodes = (6, Ignores, "catalog/register of Consul's API"),
-    WorkloadJwts = (6, Ignores, "[spiffe] and jwt"),
+    WorkloadJwts = (6, Ignores, "JWTs of services"),
     KvGetOrEmpty = (6, Ignores, "the verb get-or-empty"),
     #[cfg(test)]
     SampleRestriction = (6, Denies, "a restriction that only tests have"),
