@@ -107,11 +107,6 @@ pub enum Request {
         /// The service.
         service: ServiceName,
     },
-    /// Returns the JWTs of a local service, to the same users.
-    Jwt {
-        /// The service.
-        service: ServiceName,
-    },
     /// Reports whether callers know of a drain, and how many requests are still in flight.
     ServiceDrained {
         /// An instance, or a service, meaning all of its local instances.
@@ -153,6 +148,8 @@ enum AddedRequest {
     ServiceAt { address: std::net::SocketAddr },
     /// Tests the links to the agents that this host calls, and returns the errors by node.
     TestLinks,
+    /// Returns the JWTs of a local service. Only root and the agent's user may request them.
+    Jwt { service: ServiceName },
 }
 
 /// The response to a request. `ok` distinguishes the variants.
@@ -360,6 +357,12 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
                     Some(viewer) => instance_ops::json(&viewer.test_links().await),
                     None => Err("the proxy is not running".to_owned()),
                 },
+                Ok(AddedRequest::Jwt { .. }) if peer.uid != 0 && peer.uid != owner.uid => {
+                    Err("only root may read a service's JWTs".to_owned())
+                }
+                Ok(AddedRequest::Jwt { service: name }) => {
+                    service.jwts.export(&name).and_then(|jwts| instance_ops::json(&jwts))
+                }
                 Err(_) => Err(invalid_request(&cause)),
             },
         };
@@ -383,9 +386,6 @@ pub fn is_unknown_request(error: &str) -> bool {
 fn authorize_request(request: &Request, uid: u32, agent_uid: u32) -> Result<(), String> {
     if matches!(request, Request::Certificate { .. }) && uid != 0 && uid != agent_uid {
         return Err("only root may read a private key".to_owned());
-    }
-    if matches!(request, Request::Jwt { .. }) && uid != 0 && uid != agent_uid {
-        return Err("only root may read a service's JWTs".to_owned());
     }
     if matches!(request, Request::Exec { .. } | Request::Leave) && uid != 0 {
         return Err(format!("only root may do this, not user {uid}"));
@@ -448,9 +448,6 @@ impl SocketService {
             Request::Certificate { service } => {
                 let exported = self.identity.export(&service).await?;
                 serde_json::to_value(exported).map_err(|error| error.to_string())
-            }
-            Request::Jwt { service } => {
-                serde_json::to_value(self.jwts.export(&service)?).map_err(|error| error.to_string())
             }
             Request::PlainCalls(report) => {
                 let (host, options) = (self.host.borrow().clone(), self.options.borrow().clone());
@@ -534,7 +531,6 @@ mod tests {
             (r#"{"op":"exec","service":"web","program":"curl"}"#, [true, false, false]),
             (r#"{"op":"leave"}"#, [true, false, false]),
             (r#"{"op":"certificate","service":"web"}"#, [true, true, false]),
-            (r#"{"op":"jwt","service":"web"}"#, [true, true, false]),
             (r#"{"op":"catalog"}"#, [true, true, true]),
             (r#"{"op":"why","query":{"from":{"service":"web"},"to":"db"}}"#, [true, true, true]),
         ];

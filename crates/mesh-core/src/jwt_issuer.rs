@@ -76,6 +76,7 @@ pub enum JwtKeyChange {
 
 /// What the leader is to do about the signing keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum JwtKeyStep<'a> {
     /// Stage a new key.
     Generate,

@@ -94,7 +94,6 @@ impl JwtKeyController {
         let is_published =
             |_: &str| fault.as_ref().is_none_or(|fault| fault.severity == Severity::Notice);
         let change = match next_step(&keys, policy.site.is_some(), is_published, clock::now()) {
-            None => return fault,
             Some(JwtKeyStep::Activate(id)) => JwtKeyChange::Activate(id.to_owned()),
             Some(JwtKeyStep::Withdraw(id)) => JwtKeyChange::Withdraw(id.to_owned()),
             Some(JwtKeyStep::Generate) => {
@@ -103,6 +102,7 @@ impl JwtKeyController {
                 let (id, key) = spawn_blocking(move || jwt::generate(&kek)).await.ok()??;
                 JwtKeyChange::Stage(id, Box::new(key))
             }
+            _ => return fault,
         };
         let entry =
             TableChange::JwtKeys(change).proposed_by(Principal::Server(node.name().clone()), None);
