@@ -15,16 +15,19 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 /// Maximum number of held handshakes. Further ones complete at once.
 const HELD_MAX: u32 = 8_192;
 
-/// How long a queue is kept after its agent has gone, for the next one to take over. Its packets are
-/// dropped meanwhile, and the listener repeats them after a second.
+/// How long a queue is kept after its agent has gone, for the next one to take over.
 const LINGER: Duration = Duration::from_secs(3);
+
+/// How often its packets pass the rules again meanwhile, which by then may name the next queue. A
+/// dropped packet would be repeated with exponential backoff.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long the helpers of earlier agent processes may keep all queues.
 const BIND_WITHIN: Duration = Duration::from_secs(20);
 const BIND_PAUSE: Duration = Duration::from_millis(2);
 
 /// How often the reader checks whether it is to stop.
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A queued packet's ID and bytes.
 type Packet = (u32, Vec<u8>);
@@ -68,7 +71,7 @@ impl HandshakeQueue {
                 let (len, _) =
                     rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())?;
                 match parse_packet(&buffer[..len]) {
-                    Some((id, _)) => self.send_verdict(id, DROP, None),
+                    Some((id, _)) => self.send_verdict(id, REPEAT, None),
                     None => {
                         break i32::from_ne_bytes([buffer[16], buffer[17], buffer[18], buffer[19]]);
                     }
@@ -105,17 +108,24 @@ impl HandshakeQueue {
                 None => _ = report(handshake),
             }
         }
-        for (id, _) in std::mem::take(&mut *self.held()).into_values() {
-            self.send_verdict(id, DROP, None);
-        }
-        let closed_at = Instant::now();
+        self.pass_on();
+    }
+
+    /// Moves the held packets, and those that still arrive, to the queue of the next helper.
+    fn pass_on(&self) {
+        let held = std::mem::take(&mut *self.held());
+        let mut waiting: Vec<u32> = held.into_values().map(|(id, _)| id).collect();
+        let (closed_at, mut buffer) = (Instant::now(), [0; 4096]);
         while closed_at.elapsed() < LINGER {
-            if let Ok((len, _)) =
-                rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty())
-                && let Some((id, _)) = parse_packet(&buffer[..len])
+            while let Ok((len, _)) =
+                rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT)
             {
-                self.send_verdict(id, DROP, None);
+                waiting.extend(parse_packet(&buffer[..len]).map(|(id, _)| id));
             }
+            for id in waiting.drain(..) {
+                self.send_verdict(id, REPEAT, None);
+            }
+            std::thread::sleep(REPEAT_INTERVAL);
         }
     }
 
@@ -204,3 +214,4 @@ const COPIED_BYTES: u8 = 200;
 const FAIL_OPEN: u32 = 1;
 const DROP: u32 = 0;
 const ACCEPT: u32 = 1;
+const REPEAT: u32 = 4;
