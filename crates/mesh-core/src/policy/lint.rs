@@ -236,6 +236,8 @@ mod tests {
             (service, "headers.request.set.x-ip = '$remote_addr'", Some("$remote_addr in the")),
             (service, "headers.response.set.x-price = 'US$15'", None),
             (site, "redirect.path = '/new$request_uri'", Some("$request_uri in the path")),
+            (site, "redirect.path = '/$scheme/$host'", Some("$host, $scheme in the path")),
+            (site, "respond = { status = 200, body = '$remote_addr' }", Some("body of respond")),
         ] {
             assert_warning(&format!("{table}\n{keys}"), expected);
         }
