@@ -93,16 +93,4 @@ def writes_table(result):
     about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s{least}, interleaved, {parameters['etcd'].replace('Version: ', '')}."
     return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd vs. etcd", "p50, ms", "p99, ms", "ratio", "etcd vs. etcd"], rows)
 
-def long_table(results):
-    about, rows = [], []
-    for result in filter(None, results):
-        of = result["figures"] or {}
-        faults = of.get("steps", of.get("restarts"))
-        good, failed = (dig(of, ("requests", key)) for key in ("good", "failed"))
-        expected = of.get("failed_where_explained", of.get("failed_in_declared_restarts"))
-        counts = [None if faults is None else len(faults), good, expected, failed and failed - expected, of.get("slowest_clean_ms")]
-        about.append(f"- `{result['name']}`: {run_of(result)}.")
-        rows.append([f"`{result['name']}`", *map(show, counts), verdict(result)])
-    return about + [""] + lines_of(["Test", "Faults or restarts", "Successful calls", "Expected failures", "Other failures", "Slowest recovery, ms", "Verdict"], rows)
-
-TABLES = [("long", long_table), ("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]
+TABLES = [("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]

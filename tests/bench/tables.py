@@ -3,8 +3,8 @@
 
     ./tables.py headline RUN1.jsonl RUN2.jsonl...    repeated runs of run.py --pairwise -> tests/results/headline.json
     ./tables.py digest PIN1.jsonl [FREE2.jsonl]      results of run.py, by profile -> tests/results/bench.json
-    ./tables.py features results/RUN.jsonl...        what its phase `instructions` counted -> tests/results/features.json
-    ./tables.py telemetry results/RUN.jsonl          ours beside ours-telemetry -> tests/results/telemetry.json
+    ./tables.py features results/RUN.jsonl...        prints what its phase `instructions` counted
+    ./tables.py telemetry results/RUN.jsonl          prints ours beside ours-telemetry
     ./tables.py write                                tests/results -> docs/reference/performance.md, its chart, README.md
     ./tables.py check                                whether the page says what the results say
 
@@ -179,8 +179,7 @@ def features(paths):
     if failed: sys.exit(f"count these again, with --out {paths[0]}: {', '.join(sorted(failed))}")
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions")}
     meta["released"] = next((r["versions"]["released"] for r in recs if "released" in r.get("versions", {})), None)
-    with open(os.path.join(RESULTS, "features.json"), "w") as out:
-        out.write(json.dumps({"name": "features", "commit": described(recs), "meta": meta, "tests": tests}, indent=1, sort_keys=True) + "\n")
+    print(*features_table({"commit": described(recs), "meta": meta, "tests": tests}), sep="\n")
 
 def features_table(result):
     rows = []
@@ -217,8 +216,7 @@ def pair(name, path):
         if ratio: tests.setdefault(test, {})[column] = {"ratio": ratio, "rounds": len(by_round(recs, subject, test, column)), **each}
     meta = {k: v for k, v in recs[0].items() if k not in ("rec", "versions", "rounds")}
     result = {"name": name, "commit": described(recs), "meta": meta, "tests": tests}
-    with open(os.path.join(RESULTS, name + ".json"), "w") as out:
-        out.write(json.dumps(result, indent=1, sort_keys=True) + "\n")
+    print(*pair_table(result), sep="\n")
 
 def pair_table(result):
     heads, meta = PAIRS[result["name"]], result["meta"]
@@ -281,7 +279,7 @@ def readme_tables(result):
 def generated():
     """the text of each generated file, by path"""
     return {
-        PAGE: page(PAGE, [("headline", headline_table), ("bench", bench_table), ("features", features_table), ("telemetry", pair_table), *control.TABLES]),
+        PAGE: page(PAGE, [("headline", headline_table), ("bench", bench_table), *control.TABLES]),
         README: page(README, [("bench", readme_tables)]),
         CHART: headline.render_chart(stored("headline")),
     }
@@ -290,7 +288,7 @@ def page(path, tables):
     """the page as the results have it"""
     text = open(path).read()
     for name, table in tables:
-        result = [stored("soak"), stored("chaos")] if name == "long" else stored(name)
+        result = stored(name)
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
         if found != 1: sys.exit(f"{path} has {found} places for {name}, expected one")

@@ -110,7 +110,7 @@ impl Options {
     /// # Errors
     /// Fails on an invalid or out-of-range value.
     pub fn from_args(args: &mut Args) -> Result<Self, String> {
-        let agents = within("agents", args.number("agents", 100)?, 1, 10_000)?;
+        let agents = within("agents", args.number("agents", 100)?, 1, 20_000)?;
         let services = within("services", args.number("services", 20)?, 1, 1_000)?;
         let services = services.min(agents);
         // By default each agent has one instance.
