@@ -349,20 +349,10 @@ async fn serve_connection(mut stream: UnixStream, service: Arc<SocketService>, o
                 Err(error) => Err(error),
             },
             Err(cause) => match serde_json::from_slice(&line) {
-                Ok(AddedRequest::LoopbackCallers) => service.loopback_callers(),
-                Ok(AddedRequest::ServiceAt { address }) => {
-                    instance_ops::json(&mesh_proxy::service_at(&service.config_store, address))
-                }
-                Ok(AddedRequest::TestLinks) => match &service.links {
-                    Some(viewer) => instance_ops::json(&viewer.test_links().await),
-                    None => Err("the proxy is not running".to_owned()),
+                Ok(request) => match authorize_added_request(&request, peer.uid, owner.uid) {
+                    Ok(()) => service.handle_added_request(request).await,
+                    Err(error) => Err(error),
                 },
-                Ok(AddedRequest::Jwt { .. }) if peer.uid != 0 && peer.uid != owner.uid => {
-                    Err("only root may read a service's JWTs".to_owned())
-                }
-                Ok(AddedRequest::Jwt { service: name }) => {
-                    service.jwts.export(&name).and_then(|jwts| instance_ops::json(&jwts))
-                }
                 Err(_) => Err(invalid_request(&cause)),
             },
         };
@@ -393,6 +383,13 @@ fn authorize_request(request: &Request, uid: u32, agent_uid: u32) -> Result<(), 
     Ok(())
 }
 
+fn authorize_added_request(request: &AddedRequest, uid: u32, agent_uid: u32) -> Result<(), String> {
+    if matches!(request, AddedRequest::Jwt { .. }) && uid != 0 && uid != agent_uid {
+        return Err("only root may read a service's JWTs".to_owned());
+    }
+    Ok(())
+}
+
 /// Reads one line. Returns `None` at EOF.
 async fn read_line(lines: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<Vec<u8>>, String> {
     let mut line = Vec::new();
@@ -416,6 +413,22 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), response: &SocketResponse)
 }
 
 impl SocketService {
+    async fn handle_added_request(
+        &self, request: AddedRequest,
+    ) -> Result<serde_json::Value, String> {
+        match request {
+            AddedRequest::LoopbackCallers => self.loopback_callers(),
+            AddedRequest::ServiceAt { address } => {
+                instance_ops::json(&mesh_proxy::service_at(&self.config_store, address))
+            }
+            AddedRequest::TestLinks => match &self.links {
+                Some(viewer) => instance_ops::json(&viewer.test_links().await),
+                None => Err("the proxy is not running".to_owned()),
+            },
+            AddedRequest::Jwt { service } => instance_ops::json(&self.jwts.export(&service)?),
+        }
+    }
+
     async fn handle_request(&self, request: Request) -> Result<serde_json::Value, String> {
         match request {
             Request::ServiceAdd { file, name } => self.add(file, name).await,
@@ -540,5 +553,9 @@ mod tests {
                 [root, agent, member].map(|uid| authorize_request(&request, uid, agent).is_ok());
             assert_eq!(got, want, "{line}");
         }
+        let jwt = serde_json::from_str(r#"{"op":"jwt","service":"web"}"#).unwrap();
+        let got =
+            [root, agent, member].map(|uid| authorize_added_request(&jwt, uid, agent).is_ok());
+        assert_eq!(got, [true, true, false]);
     }
 }
