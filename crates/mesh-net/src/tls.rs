@@ -23,7 +23,7 @@ pub use config::{
 pub(crate) use error::find_rustls_error;
 pub use error::{TlsError, WrongPeer, describe};
 pub use files::{CertificateFiles, LoadedCertificate};
-pub use outside::{PublicRoots, certified_key, system_ca_bundle};
+pub use outside::{PublicRoots, certified_key, client_certified_key, system_ca_bundle};
 pub use profile::{PeerIdentity, peer_identity};
 use rustls::crypto::CryptoProvider;
 use rustls::{CipherSuite, SupportedCipherSuite};

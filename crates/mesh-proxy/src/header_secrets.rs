@@ -42,17 +42,20 @@ impl<'a> HeaderSecrets<'a> {
             Some(secret) if !is_valid(&secret.value.0) => "contains a control character",
             Some(secret) => return Ok(secret.value.0.trim_ascii()),
         };
-        let listed = edge.and_then(|edge| edge.secrets.get(&SecretId::Named(name.clone())));
-        let listed = listed
-            .into_iter()
-            .flat_map(|secret| &secret.meta.send_to)
-            .filter(|to| Some(*to) != *recipient);
-        let send_to: String =
-            listed.chain(*recipient).map(|to| format!(" --send-to {to}")).collect();
+        let recipients = self.recipients(name);
+        let flag = if recipients.is_empty() { "" } else { " --send-to " };
         Err(RequestError::SecretUnavailable(format!(
             "the route needs the secret {name} of {caller}, which {problem}; \
-             run `mesh service secret set {name} --service {caller}{send_to} --file FILE`"
+             run `mesh service secret set {name} --service {caller}{flag}{recipients} --file FILE`"
         )))
+    }
+
+    /// Returns what follows the first `--send-to` of a command that sets the secret `name` again.
+    pub(crate) fn recipients(&self, name: &SecretName) -> String {
+        let stored = self.edge.and_then(|edge| edge.secrets.get(&SecretId::Named(name.clone())));
+        let listed = stored.into_iter().flat_map(|secret| &secret.meta.send_to);
+        let all = listed.filter(|to| Some(*to) != self.recipient).chain(self.recipient);
+        Vec::from_iter(all.map(ServiceName::as_str)).join(" --send-to ")
     }
 }
 

@@ -211,6 +211,23 @@ def test_remedy_for_a_shared_secret_keeps_its_other_destinations(mesh):
     mesh.mesh("policy", "delete", "third.toml")
 
 
+@pytest.mark.parametrize("port", [80, 443])
+def test_status_names_the_secret_whose_password_the_proxy_refuses(mesh, port):
+    name, wrong = f"stale{port}", mesh.processes.write("wrong", "mesh:wrong")
+    mesh.mesh("secret", "set", name, "--for", "egress", "--send-to", name, "--file", wrong)
+    proxy = f'proxy = {{ url = "http://10.77.0.9:3128", secret = "{name}" }}'
+    external = f'[external.{name}]\nhosts = ["stale.test:{port}"]\nvia = "egress"\n{proxy}'
+    mesh.apply(name, f'{external}\n[[allow.{name}]]\nfrom = ["web"]')
+
+    def is_named():
+        curl(mesh, f"{'https' if port == 443 else 'http'}://stale.test/")
+        status = " ".join(mesh.mesh("status", check=False).stdout.split())
+        return f"secret set {name} --service egress --send-to {name} --file FILE" in status
+
+    mesh.processes.wait_until("status names the secret", is_named)
+    mesh.mesh("policy", "delete", f"{name}.toml")
+
+
 def test_error_page_of_squid_does_not_show_the_password(mesh):
     assert curl(mesh, "http://deb.example.test:81/").strip().endswith("503 Service Unavailable")
 
@@ -248,6 +265,17 @@ def test_nginx_sees_the_certificate_of_each_caller(mesh):
     assert callers == ["web", "batch", "web"]
     assert name("bank", CLIENT) == "customer.test"
     assert "secret bank of batch" in curl(mesh, "http://bank.mesh/", user=DATABASE)
+
+
+def test_client_certificate_of_x509_version_1_is_sent(mesh):
+    certificate, key = mesh.authority.issue_version_1("old.test")
+    files = ("--file", certificate, "--file", key)
+    mesh.mesh("secret", "set", "bank", "--for", "batch", "--send-to", "bank", *files)
+
+    def sent():
+        return unquote(curl(mesh, "http://bank.mesh/", user=DATABASE)) == certificate.read_text()
+
+    mesh.processes.wait_until("nginx sees it", sent)
 
 
 def test_operator_cannot_send_callers_certificates_or_the_proxy_to_a_new_host(mesh):

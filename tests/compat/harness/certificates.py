@@ -22,6 +22,16 @@ class Authority:
             *("-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:FALSE"),
         )
 
+    def issue_version_1(self, name: str) -> tuple[Path, Path]:
+        """Like `issue`, without extensions."""
+        certificate, key = self.issue(name)
+        request = certificate.with_suffix(".csr")
+        run = self._processes.run
+        run("openssl", "req", "-new", "-key", key, "-subj", f"/CN={name}", "-out", request)
+        signer = ("-CA", self.certificate, "-CAkey", self._key)
+        run("openssl", "x509", "-req", "-in", request, *signer, "-out", certificate)
+        return certificate, key
+
     def _create(self, *options: object) -> tuple[Path, Path]:
         certificate = self._processes.directory / f"certificate-{next(self._numbers)}.pem"
         key = certificate.with_suffix(".key")

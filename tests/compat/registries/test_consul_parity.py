@@ -37,6 +37,11 @@ def service(**fields):
     return "PUT", "agent/service/register", {"Name": "web", "ID": "limits", **fields}
 
 
+def agentless(**fields):
+    body = {"Node": "x", "Address": "192.0.2.1", "Service": {"Service": "db", **fields}}
+    return "PUT", "catalog/register", body
+
+
 REQUESTS = [
     *(("PUT", "kv/a", "x" * size) for size in (512 * KIB, 512 * KIB + 1)),
     *(txn(size=size) for size in (380 * KIB, 512 * KIB + 1, 700 * KIB)),
@@ -66,6 +71,8 @@ REQUESTS = [
     ("PUT", "catalog/register", {"Address": "192.0.2.1"}),
     ("PUT", "catalog/register", {"Node": "x"}),
     ("PUT", "catalog/register", {"Node": "x", "Address": "192.0.2.1", "Service": {"ID": "a"}}),
+    *(agentless(Meta=meta) for meta in ({"a": "x" * 513}, {"a" * 129: "x"})),
+    agentless(Meta={f"k{number}": "x" for number in range(65)}),
 ]
 
 

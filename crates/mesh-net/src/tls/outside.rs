@@ -63,10 +63,27 @@ impl FromIterator<CertificateDer<'static>> for PublicRoots {
 pub fn certified_key(
     chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, rustls::Error> {
+    pair(chain, key, X509Version::V3)
+}
+
+/// Like [`certified_key`], for a client. It also accepts X.509 v1, which `openssl x509 -req` writes
+/// before OpenSSL 3.2.
+///
+/// # Errors
+/// Fails if the key is not supported, or the first certificate has another key.
+pub fn client_certified_key(
+    chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, rustls::Error> {
+    pair(chain, key, X509Version::V1)
+}
+
+fn pair(
+    chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>, oldest: X509Version,
+) -> Result<CertifiedKey, rustls::Error> {
     let pair = CertifiedKey::new(chain, provider().key_provider.load_private_key(key)?);
     let is_match = {
         let leaf = parse_x509_certificate(pair.end_entity_cert()?).ok().map(|(_, leaf)| leaf);
-        let leaf = leaf.filter(|leaf| leaf.version() == X509Version::V3);
+        let leaf = leaf.filter(|leaf| leaf.version().0 >= oldest.0);
         let leaf = leaf.ok_or(CertificateError::BadEncoding)?;
         pair.key.public_key().is_none_or(|own| own.as_ref() == leaf.public_key().raw)
     };

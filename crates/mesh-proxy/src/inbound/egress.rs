@@ -20,7 +20,7 @@ use mesh_link::{Code, Incoming};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::forward_proxy;
+use super::forward_proxy::{self, ProxyPassword};
 use crate::body::ProxyBody;
 use crate::connection::peer::{Peer, PeerTransport};
 use crate::egress_target::EgressTarget;
@@ -54,7 +54,7 @@ pub(super) struct DialSettings<'a> {
     /// Whether the caller's agent has said that it sends plain HTTP.
     pub(super) is_http: bool,
     proxy: Option<&'a HostPattern>,
-    proxy_authorization: Option<String>,
+    proxy_password: Option<ProxyPassword>,
 }
 
 /// Returns whether `instance`, the target of a request to the external `service`, is no address.
@@ -209,12 +209,12 @@ impl Worker {
                 .ok_or_else(|| RequestError::NoIdentity(peer.name.clone())),
         });
         let proxy = egress.proxy.as_ref();
-        let password =
-            proxy.and_then(|proxy| proxy.secret.as_ref()).map(|name| secrets.get_file(name));
+        let secret = proxy.and_then(|proxy| proxy.secret.as_ref());
+        let password = secret.map(|name| ProxyPassword::of(service, &secrets, name));
         Ok(DialSettings {
             certificate: certificate.transpose()?,
             proxy: proxy.map(|proxy| &proxy.host),
-            proxy_authorization: password.transpose()?.map(forward_proxy::authorization),
+            proxy_password: password.transpose()?,
             ..DialSettings::default()
         })
     }
@@ -229,13 +229,13 @@ impl Worker {
             stream.set_nodelay(true)?;
             crate::upstream::pool::configure_client_socket(&stream)?;
             if settings.proxy.is_some() {
-                let authorization = &settings.proxy_authorization;
+                let password = settings.proxy_password.as_ref();
                 let is_http = protocol == Protocol::Http
                     || protocol == Protocol::Tcp && (settings.is_http || to.host.port() == 80);
                 if is_http && external.tls.is_none() {
-                    return self.relay_requests(stream, &to.host, authorization.clone());
+                    return self.relay_requests(stream, &to.host, password.cloned());
                 }
-                forward_proxy::open_tunnel(&mut stream, &to.host, authorization.as_deref()).await?;
+                forward_proxy::open_tunnel(&self.shared, &mut stream, &to.host, password).await?;
             }
             if let Some((tls, host)) =
                 external.tls.as_ref().zip(find_exact(&external.hosts, &to.host))

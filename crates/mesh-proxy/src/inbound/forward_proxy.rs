@@ -6,11 +6,15 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
+use mesh_core::api::Condition;
+use mesh_core::name::{SecretName, ServiceName};
 use mesh_core::policy::egress::HostPattern;
+use mesh_core::remedy::{self, Remedy};
 use mesh_http::http1::{self, Sent};
 use mesh_http::message::{Request, Response, name};
 use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Upstream};
@@ -20,23 +24,52 @@ use tokio_util::sync::CancellationToken;
 
 use crate::body::ProxyBody;
 use crate::error::RequestError;
+use crate::header_secrets::HeaderSecrets;
 use crate::http::headers;
 use crate::http::normalize::validate_request;
 use crate::upstream::external::{AppConnection, Pipe};
-use crate::worker::Worker;
+use crate::worker::{Shared, Worker};
 
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the `Proxy-Authorization` for `USER:PASSWORD`.
-pub(super) fn authorization(credentials: &[u8]) -> String {
-    format!("Basic {}", STANDARD.encode(credentials))
+/// How long `mesh status` shows that a password was refused.
+const REFUSAL_SHOWN: Duration = Duration::from_secs(60);
+
+/// The password with which one external service uses a proxy.
+#[derive(Clone)]
+pub(super) struct ProxyPassword {
+    /// The value of `Proxy-Authorization`.
+    authorization: String,
+    service: ServiceName,
+    /// The command that replaces it.
+    remedy: Remedy,
+}
+
+impl ProxyPassword {
+    /// Looks up the secret `name`, which holds `USER:PASSWORD`.
+    pub(super) fn of(
+        service: &ServiceName, secrets: &HeaderSecrets<'_>, name: &SecretName,
+    ) -> Result<Self, RequestError> {
+        let authorization = format!("Basic {}", STANDARD.encode(secrets.get_file(name)?));
+        let remedy = remedy::share_secret(name, secrets.caller, secrets.recipients(name));
+        Ok(Self { authorization, service: service.clone(), remedy })
+    }
+
+    fn report_refusal(&self, shared: &Shared) {
+        let Self { service, remedy, .. } = self;
+        let message = format!("the proxy of external service {service} refuses its password");
+        let fault =
+            Condition::outage("proxy_password", Some(service.clone()), message, remedy.to_string());
+        shared.members.report(&format!("proxy of {service}"), REFUSAL_SHOWN, fault);
+    }
 }
 
 /// Turns `proxy` into a tunnel to `host` (RFC 9110 §9.3.6).
 pub(super) async fn open_tunnel(
-    proxy: &mut TcpStream, host: &HostPattern, authorization: Option<&str>,
+    shared: &Shared, proxy: &mut TcpStream, host: &HostPattern, password: Option<&ProxyPassword>,
 ) -> io::Result<()> {
-    let header = authorization.map(|value| format!("Proxy-Authorization: {value}\r\n"));
+    let header =
+        password.map(|password| format!("Proxy-Authorization: {}\r\n", password.authorization));
     let request =
         format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\n{}\r\n", header.unwrap_or_default());
     proxy.write_all(request.as_bytes()).await?;
@@ -50,6 +83,9 @@ pub(super) async fn open_tunnel(
     }
     let status =
         head.strip_prefix(b"HTTP/1.").and_then(|rest| StatusCode::from_bytes(rest.get(2..5)?).ok());
+    if let Some(StatusCode::PROXY_AUTHENTICATION_REQUIRED | StatusCode::UNAUTHORIZED) = status {
+        password.iter().for_each(|password| password.report_refusal(shared));
+    }
     match status {
         Some(status) if status.is_success() => Ok(()),
         Some(status) => Err(io::Error::other(format!("the proxy responded with {status}"))),
@@ -60,18 +96,19 @@ pub(super) async fn open_tunnel(
 impl Worker {
     /// Returns a connection whose HTTP requests go to `host` through `proxy`.
     pub(super) fn relay_requests(
-        &self, proxy: TcpStream, host: &HostPattern, authorization: Option<String>,
+        &self, proxy: TcpStream, host: &HostPattern, password: Option<ProxyPassword>,
     ) -> io::Result<AppConnection> {
         let relay = RequestRelay {
             address: proxy.peer_addr()?,
             first: Mutex::new(Some(proxy)),
             client: Arc::default(),
             host: host.clone(),
-            authorization,
+            password,
+            shared: Arc::clone(&self.shared),
         };
         let [near, far] = Pipe::pair();
-        let shared = Arc::clone(&self.shared);
         self.spawn(async move {
+            let shared = &relay.shared;
             let places = &http1::FutureCache::default();
             let config =
                 http1::Config { rest: shared.limits.rest, head: shared.limits.head, places };
@@ -97,7 +134,8 @@ struct RequestRelay {
     first: Mutex<Option<TcpStream>>,
     client: Arc<http1::Client>,
     host: HostPattern,
-    authorization: Option<String>,
+    password: Option<ProxyPassword>,
+    shared: Arc<Shared>,
 }
 
 impl RequestRelay {
@@ -112,10 +150,10 @@ impl RequestRelay {
         headers::from_caller(&mut request.fields);
         headers::pass_expectation(&mut request.fields, request.version, "", interim);
         request.fields.set(name::HOST, authority.as_bytes());
-        if let Some(value) = &self.authorization {
+        if let Some(password) = &self.password {
             // The proxy would echo the request, with the password.
             request.fields.remove("max-forwards");
-            request.fields.set("proxy-authorization", value.as_bytes());
+            request.fields.set("proxy-authorization", password.authorization.as_bytes());
         }
         let connect = move || async move {
             let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -129,20 +167,24 @@ impl RequestRelay {
         let sent =
             self.client.send_to(upstream, request.map(ProxyBody::from_caller), connect).await;
         let proxy = || format!("the proxy at {}", self.address);
-        let mut response = match sent
-            .map_err(|error| RequestError::from_send_error(&proxy(), &error))?
-        {
-            Sent::Answered(response) if !refuses_password(&response) => response,
-            refusal => {
-                let text = format!("{}, which responded with {}", proxy(), refusal.status());
-                // The stream itself has not failed, so nothing else would report it.
-                tracing::error!("cannot send requests through {text}: check the secret of proxy");
-                return Err(RequestError::Connect(text));
-            }
-        };
+        let mut response =
+            match sent.map_err(|error| RequestError::from_send_error(&proxy(), &error))? {
+                Sent::Answered(response) if !refuses_password(&response) => response,
+                refusal => {
+                    let text = format!("{}, which responded with {}", proxy(), refusal.status());
+                    // The stream itself has not failed, so nothing else would report it.
+                    match &self.password {
+                        Some(password) => password.report_refusal(&self.shared),
+                        None => {
+                            tracing::error!("cannot send requests through {text}: set proxy.secret")
+                        }
+                    }
+                    return Err(RequestError::Connect(text));
+                }
+            };
         headers::from_app(&mut response.fields);
         // Squid's error pages repeat the request's headers.
-        if self.authorization.is_some() && response.fields.contains("x-squid-error") {
+        if self.password.is_some() && response.fields.contains("x-squid-error") {
             let text = format!("{} responded with {}\n", proxy(), response.status);
             return Ok(Response::new(response.status, ProxyBody::from_bytes(text)));
         }
@@ -165,5 +207,24 @@ impl Service for RequestRelay {
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
         RequestError::Rejected(reject.clone()).response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_own_401_of_tinyproxy_refuses_the_password() {
+        let tinyproxy = ("server", "tinyproxy/1.11.1");
+        for (fields, expected) in [
+            (vec![tinyproxy], true),
+            (vec![tinyproxy, ("via", "1.1 proxy")], false),
+            (vec![("server", "nginx")], false),
+        ] {
+            let mut response = Response::new(StatusCode::UNAUTHORIZED, ());
+            response.fields = fields.into_iter().collect();
+            assert_eq!(refuses_password(&response), expected);
+        }
     }
 }

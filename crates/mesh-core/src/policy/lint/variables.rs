@@ -36,7 +36,7 @@ pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
     if let PolicyObject::Options(table) = object {
         let sites = table.options.sites.values();
         let headers = sites.clone().filter_map(|site| site.headers.as_ref());
-        let mut problems: Vec<_> = headers.flat_map(|headers| in_header_changes(headers)).collect();
+        let mut problems: Vec<_> = headers.flat_map(in_header_changes).collect();
         for keys in sites.flat_map(|site| site.routes.values()).chain(table.options.routes.values())
         {
             // The parser has checked the groups of a path that uses any.
@@ -53,7 +53,8 @@ fn in_path(path: &str, group_count: usize) -> Option<String> {
     let missing = template::groups(path).filter(|number| *number > group_count);
     let braced = (1..=9).map(|number| format!("{{{number}}}"));
     let braced = braced.filter(|group| path.contains(&format!("${group}")));
-    let names = listed(missing.map(|number| number.to_string()).chain(braced).chain(variables(path)))?;
+    let names =
+        listed(missing.map(|number| number.to_string()).chain(braced).chain(variables(path)))?;
     Some(format!(
         "{names} in the path {path:?}, which is sent literally: only the groups of path_regex are \
          replaced, written as $1 to $9, and only in path and query"

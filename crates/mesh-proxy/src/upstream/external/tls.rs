@@ -51,7 +51,7 @@ impl ClientCertificate<'_> {
         };
         let chain = CertificateDer::pem_slice_iter(pem).flatten().collect();
         let key = (PrivateKeyDer::from_pem_slice(pem).ok())
-            .and_then(|key| mesh_net::tls::certified_key(chain, key).ok());
+            .and_then(|key| mesh_net::tls::client_certified_key(chain, key).ok());
         let problem = "the secret of tls.certificate must hold a chain and its key, in PEM";
         Ok(Arc::new(SingleCertAndKey::from(key.ok_or_else(|| io::Error::other(problem))?)))
     }
