@@ -9,6 +9,7 @@ pub mod http1;
 pub mod http2;
 pub mod message;
 
+mod batch;
 mod body;
 mod detect;
 mod dial;
@@ -24,6 +25,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+pub use batch::end_stage;
 pub use body::{BodyError, BodyOutcome, RecvBody, Uploading};
 pub use detect::{DetectedProtocol, detect_protocol};
 pub use dial::{dial, dial_with};
@@ -65,6 +67,11 @@ pub trait Service: Send + Sync {
 
     /// Whether to record how an HTTP/1.1 client spells its field names.
     fn preserves_header_case(&self) -> bool {
+        false
+    }
+
+    /// Whether an HTTP/1.1 response is written only after [`end_stage`].
+    fn batches_writes(&self) -> bool {
         false
     }
 

@@ -54,7 +54,9 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
 use mesh_http::http1::Sent;
 use mesh_http::message::{Body, Request, Response, name};
-use mesh_http::{HEAD_BYTES_MIN, Interim, PoolKey, Reject, Upstream, declared_length, http2};
+use mesh_http::{
+    HEAD_BYTES_MIN, Interim, PoolKey, Reject, Upstream, declared_length, end_stage, http2,
+};
 use mesh_link::{Open, Responder, Target};
 use recorder::InboundTrace;
 use stream::INBOUND_IDLE_TIMEOUT;
@@ -96,6 +98,8 @@ pub(crate) struct InboundContext<'a> {
     pub(crate) interim: &'a dyn Interim,
     /// The link stream's responder, if the request came over a link.
     pub(crate) link: Option<&'a Responder>,
+    /// Whether it is forwarded in stages with other requests, as those of a local gateway are.
+    pub(crate) is_batched: bool,
 }
 
 /// Determines which application connections an authorized request may use, and how.
@@ -319,6 +323,7 @@ impl Worker {
             }
         };
         let future = pin!(async {
+            end_stage(params.context.is_batched).await;
             let (dialer, address) = (&dialer, dialer.pool_address());
             let sent = if is_http2 {
                 let connect =
@@ -338,6 +343,7 @@ impl Worker {
                 })
                 .await
             };
+            end_stage(params.context.is_batched).await;
             sent.map_err(|error| RequestError::from_send_error(APPLICATION, &error))
         });
         // A caller on this host has its own deadline, which ends this future.

@@ -277,6 +277,7 @@ async fn exchange<IO: Transport, S: Service>(
             () = poll_fn(|cx| poll_waiting(conn, cx)) => return Err(Served::Gone),
         }
     };
+    crate::end_stage(service.batches_writes()).await;
     if request_line.switches_protocol(response.status) {
         return switch(conn, &request_line, response).await.map(AfterExchange::Switched);
     }

@@ -337,6 +337,10 @@ impl Service for SiteService {
         self.outbound.preserves_header_case()
     }
 
+    fn batches_writes(&self) -> bool {
+        true
+    }
+
     fn refuse(&self, reject: &Reject) -> Response<GatewayBody> {
         let mut response = self.outbound.refuse(reject);
         hide_internals(&mut response);

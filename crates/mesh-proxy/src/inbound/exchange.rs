@@ -84,6 +84,7 @@ impl Worker {
             Err(error) => Ok(InboundResponse::Http(error.response())),
             Ok(canonical) => {
                 let context = InboundContext {
+                    is_batched: false,
                     peer,
                     service,
                     target: &target,

@@ -193,6 +193,7 @@ impl Service for NativeClient<'_> {
                 let (peer, service, target) =
                     (&self.peer, &self.service, &mesh_link::Target::default());
                 let context = InboundContext {
+                    is_batched: false,
                     peer,
                     service,
                     target,

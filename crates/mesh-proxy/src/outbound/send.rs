@@ -312,7 +312,9 @@ impl OutboundRequest<'_> {
         );
         let canonical = canonical.map_err(|error| FailedAttempt::new(error, None, None))?;
         let (target, upgrade, interim) = (&head.target, &*head.upgrade, &headers::FromApp(interim));
-        let context = InboundContext { peer: &peer, service, target, upgrade, interim, link: None };
+        let (peer, is_batched) = (&peer, self.decision.site_scheme.is_some());
+        let context =
+            InboundContext { peer, service, target, upgrade, interim, link: None, is_batched };
         let handling = self.worker.handle_inbound(&context, request, canonical);
         Ok(match handling.await.map_err(not_sent)? {
             InboundResponse::Http(response) => response,
