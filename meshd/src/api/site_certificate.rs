@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use mesh_core::secret::CertificateSummary;
 use mesh_core::time::UnixMillis;
-use mesh_net::tls::{PublicRoots, certified_key};
+use mesh_net::tls::{PublicRoots, certified_key, client_certified_key};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::GeneralName;
@@ -69,7 +69,7 @@ pub(super) fn check_successor<'a>(
 
 /// Returns the public facts of the leaf in `pem`, which must also hold the leaf's key.
 pub(super) fn summarize(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
-    let summary = read(pem)?;
+    let summary = read(pem, false)?;
     if summary.names.is_empty() { Err(SiteCertificateError::NoNames) } else { Ok(summary) }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn summarize(pem: &[u8]) -> Result<CertificateSummary, SiteCertificat
 pub(super) fn summarize_path(
     pem: &[u8], is_for_client: bool, now: UnixMillis,
 ) -> Result<CertificateSummary, SiteCertificateError> {
-    let mut summary = if is_for_client { read(pem) } else { summarize(pem) }?;
+    let mut summary = if is_for_client { read(pem, true) } else { summarize(pem) }?;
     let validity = path::check(pem, is_for_client, &PublicRoots::load())?;
     summary.not_after = millis(validity.not_after);
     // The warning comes in the last part of the life of the certificate that ends first.
@@ -88,7 +88,7 @@ pub(super) fn summarize_path(
     Ok(summary)
 }
 
-fn read(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
+fn read(pem: &[u8], is_for_client: bool) -> Result<CertificateSummary, SiteCertificateError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let chain = chain.map_err(|_| SiteCertificateError::Chain)?;
     if String::from_utf8_lossy(pem).contains("----------BEGIN") {
@@ -98,7 +98,8 @@ fn read(pem: &[u8]) -> Result<CertificateSummary, SiteCertificateError> {
     let keys: Vec<_> = PrivateKeyDer::pem_slice_iter(pem).map_while(Result::ok).collect();
     let [key] =
         <[_; 1]>::try_from(keys).map_err(|keys| SiteCertificateError::KeyCount(keys.len()))?;
-    match certified_key(chain, key) {
+    let pair = if is_for_client { client_certified_key } else { certified_key };
+    match pair(chain, key) {
         Ok(_) => Ok(summary),
         Err(rustls::Error::InconsistentKeys(_)) => Err(SiteCertificateError::KeyMismatch),
         Err(rustls::Error::InvalidCertificate(_)) => Err(SiteCertificateError::Chain),

@@ -206,6 +206,41 @@ def test_member_has_the_connection_when_connect_returns(mesh):
             next_message(listener)
 
 
+@pytest.mark.slow
+def test_reloads_without_a_pause_lose_no_connection_to_a_member(mesh):
+    server, client = mesh.add_hosts(2)
+    mesh.allow("db", ["web"], "clustered = true")
+    server.declare_member("db", f"port = {PORT}")
+    client.declare_client("db")
+    mesh.processes.wait_until("it is refused", lambda: not connects(client, server.address, PORT))
+    waits = []
+
+    def send(caller):
+        sent = []
+        while not reloading.done():
+            sent.append(b"%d of %d" % (len(sent), caller))
+            started = time.monotonic()
+            with client.connect(server.address, PORT) as connection:
+                waits.append(time.monotonic() - started)
+                connection.sendall(sent[-1])
+            time.sleep(0.1)
+        return sent
+
+    def receive():
+        return list(iter(lambda: next_message(listener), b"end"))
+
+    with listening(server) as listener, ThreadPoolExecutor(6) as pool:
+        receiving = pool.submit(receive)
+        reloading = pool.submit(lambda: [client.reload() for _ in range(45)])
+        sent = [message for messages in pool.map(send, range(4)) for message in messages]
+        reloading.result()
+        time.sleep(5)
+        with client.connect(server.address, PORT) as connection:
+            connection.sendall(b"end")
+        assert sorted(receiving.result()) == sorted(sent)
+    print(f"{len(waits)} connections, the slowest in {max(waits):.1f} s")
+
+
 def with_keepalives(connection):
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
