@@ -32,6 +32,7 @@ pub(super) async fn write(
     check_namespace(&mut fields)?;
     fields.finish(&["ID", "Address", "TaggedAddresses", "WriteRequest", "Token", "Locality"])?;
     change.node.name = name;
+    check_meta(&change)?;
     change.node.registrar = Some(caller.clone());
     let client = deps.clients.current();
     let sent = client.route::<route::ChangeAgentless>().idempotent().send(&change).await;
@@ -40,6 +41,20 @@ pub(super) async fn write(
     let caught_up =
         catalog.wait_for(|copy| copy.as_ref().is_some_and(|copy| copy.revision >= revision));
     drop(timeout(CATCH_UP_MAX, caught_up).await);
+    Ok(())
+}
+
+fn check_meta(change: &AgentlessChange) -> Result<(), ConsulError> {
+    for (id, service) in &change.node.services {
+        let too_many = "Node metadata cannot contain more than 64 key/value pairs".to_owned();
+        let problem = (service.meta.len() > 64).then_some(too_many);
+        if let Some(problem) = problem.or_else(|| oversized_meta(&service.meta, |_| true)) {
+            let node = &change.node.name;
+            return failed(&format!(
+                "failed inserting service: Invalid Service Meta for node {node} and serviceID {id}: {problem}"
+            ));
+        }
+    }
     Ok(())
 }
 
@@ -84,13 +99,6 @@ fn service(mut fields: JsonFields) -> Result<(String, AgentlessService), ConsulE
     service.port = fields.take("Port")?.unwrap_or(0);
     service.tags = fields.take("Tags")?.unwrap_or_default();
     service.meta = fields.take("Meta")?.unwrap_or_default();
-    let too_many = "Node metadata cannot contain more than 64 key/value pairs".to_owned();
-    if let Some(problem) = (service.meta.len() > 64)
-        .then_some(too_many)
-        .or_else(|| oversized_meta(&service.meta, |_| true))
-    {
-        return failed(&format!("Invalid Service Meta: {problem}"));
-    }
     service.weights = weights(fields.child("Weights")?)?;
     let id = fields.take("ID")?.unwrap_or_else(|| service.name.clone());
     check_namespace(&mut fields)?;

@@ -1,6 +1,7 @@
 """HTTP_PROXY, an egress gateway behind Squid, networks as hosts, and client certificates."""
 
 import zipfile
+from functools import partial
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -228,6 +229,22 @@ def test_status_names_the_secret_whose_password_the_proxy_refuses(mesh, port):
     mesh.mesh("policy", "delete", f"{name}.toml")
 
 
+def test_busy_pool_takes_a_new_password_of_the_proxy(mesh):
+    def set_password(password):
+        file = mesh.processes.write("password", f"mesh:{password}\n")
+        mesh.mesh("secret", "set", "squid", "--for", "egress", "--file", file)
+
+    def works():
+        return " from 127." in curl(mesh, "http://api.mesh/")
+
+    assert works()
+    set_password("wrong")
+    mesh.processes.wait_until("the proxy refuses it", lambda: not works())
+    set_password(PASSWORD)
+    mesh.processes.wait_until("the proxy accepts it", works)
+    assert all(works() for _ in range(10))
+
+
 def test_error_page_of_squid_does_not_show_the_password(mesh):
     assert curl(mesh, "http://deb.example.test:81/").strip().endswith("503 Service Unavailable")
 
@@ -267,15 +284,16 @@ def test_nginx_sees_the_certificate_of_each_caller(mesh):
     assert "secret bank of batch" in curl(mesh, "http://bank.mesh/", user=DATABASE)
 
 
-def test_client_certificate_of_x509_version_1_is_sent(mesh):
-    certificate, key = mesh.authority.issue_version_1("old.test")
-    files = ("--file", certificate, "--file", key)
-    mesh.mesh("secret", "set", "bank", "--for", "batch", "--send-to", "bank", *files)
-
-    def sent():
+def test_busy_pool_takes_a_new_client_certificate_even_of_x509_version_1(mesh):
+    def is_sent(certificate):
         return unquote(curl(mesh, "http://bank.mesh/", user=DATABASE)) == certificate.read_text()
 
-    mesh.processes.wait_until("nginx sees it", sent)
+    for certificate, key in map(mesh.authority.issue_version_1, ("first.test", "second.test")):
+        files = ("--file", certificate, "--file", key)
+        mesh.mesh("secret", "set", "bank", "--for", "batch", "--send-to", "bank", *files)
+
+        mesh.processes.wait_until("nginx sees it", partial(is_sent, certificate))
+        assert all(is_sent(certificate) for _ in range(10))
 
 
 def test_operator_cannot_send_callers_certificates_or_the_proxy_to_a_new_host(mesh):

@@ -1,6 +1,7 @@
 //! Chooses and dials the address of an external host, as an egress gateway or for a connection by
 //! name. The caller's agent has only named the service, and perhaps one of its hosts.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,6 +56,19 @@ pub(super) struct DialSettings<'a> {
     pub(super) is_http: bool,
     proxy: Option<&'a HostPattern>,
     proxy_password: Option<ProxyPassword>,
+}
+
+impl DialSettings<'_> {
+    /// Returns a hash of the secrets that a connection keeps for its whole life, if there are any.
+    pub(super) fn digest(&self) -> Option<u64> {
+        let pem = match self.certificate {
+            Some(ClientCertificate::Pem(pem)) => Some(pem),
+            Some(ClientCertificate::Caller(_)) | None => None,
+        };
+        let secrets = (pem, self.proxy_password.as_ref().map(|password| &password.authorization));
+        (secrets != (None, None))
+            .then(|| BuildHasherDefault::<DefaultHasher>::new().hash_one(secrets))
+    }
 }
 
 /// Returns whether `instance`, the target of a request to the external `service`, is no address.

@@ -77,7 +77,9 @@ impl Worker {
         };
         let config = self.shared.config.load_active();
         let settings = &self.dial_settings(&config, service, egress, params.context.peer)?;
-        let clients = self.external_clients.clients(service, external, egress, &self.runtime);
+        let credentials = settings.digest().map(|digest| (&params.context.peer.uri, digest));
+        let clients =
+            self.external_clients.clients(service, external, egress, credentials, &self.runtime);
         // The external host must not learn who the caller or the user is, and expects its own name
         // as Host.
         request.fields.remove(CALLER);

@@ -39,7 +39,7 @@ const REFUSAL_SHOWN: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(super) struct ProxyPassword {
     /// The value of `Proxy-Authorization`.
-    authorization: String,
+    pub(super) authorization: String,
     service: ServiceName,
     /// The command that replaces it.
     remedy: Remedy,
@@ -179,7 +179,10 @@ impl RequestRelay {
                             tracing::error!("cannot send requests through {text}: set proxy.secret")
                         }
                     }
-                    return Err(RequestError::Connect(text));
+                    // The client's next connection gets the password that is current then.
+                    let mut response = RequestError::Connect(text).response();
+                    response.fields.set(name::CONNECTION, b"close");
+                    return Ok(response);
                 }
             };
         headers::from_app(&mut response.fields);

@@ -61,20 +61,32 @@ pub(crate) struct ExternalPools {
     hosts: Vec<ExternalHost>,
     tls: Option<ExternalTls>,
     egress: Option<EgressOptions>,
+    /// For each caller, the digest of the secrets with which its connections were opened.
+    credentials: Mutex<HashMap<Arc<str>, u64>>,
     pub(crate) http1: Arc<http1::Client<AppConnection>>,
     pub(crate) http2: http2::Client,
 }
 
+impl ExternalPools {
+    /// Returns whether all connections of `caller` have the secrets with this `digest`.
+    fn accepts(&self, (caller, digest): (&Arc<str>, u64)) -> bool {
+        let mut all = self.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        *all.entry(Arc::clone(caller)).or_insert(digest) == digest
+    }
+}
+
 impl ExternalClients {
+    /// Returns the pools of `service`. `credentials` is the caller and the digest of its secrets.
     pub(crate) fn clients(
         &self, service: &ServiceName, external: &ExternalService, egress: Option<&EgressOptions>,
-        runtime: &Handle,
+        credentials: Option<(&Arc<str>, u64)>, runtime: &Handle,
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = |existing: &&Arc<ExternalPools>| {
             is_same_definition(&existing.hosts, &external.hosts)
                 && existing.tls == external.tls
                 && existing.egress.as_ref() == egress
+                && credentials.is_none_or(|credentials| existing.accepts(credentials))
         };
         if let Some(existing) = all.get(service).filter(same) {
             return Arc::clone(existing);
@@ -85,6 +97,12 @@ impl ExternalClients {
             hosts: external.hosts.clone(),
             tls: external.tls.clone(),
             egress: egress.cloned(),
+            credentials: Mutex::new(
+                credentials
+                    .map(|(caller, digest)| (Arc::clone(caller), digest))
+                    .into_iter()
+                    .collect(),
+            ),
             http1: Arc::default(),
             http2: if external.tls.is_some() { http2.over_tls() } else { http2 },
         });
