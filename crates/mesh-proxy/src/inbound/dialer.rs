@@ -79,7 +79,7 @@ impl AppDialer {
         let Self { address, route, is_privileged, .. } = self;
         let Some(route) = route else {
             let stream = http1::connect(address).await?;
-            if published_port::is_forwarded(address) {
+            if published_port::has_forwarder_accepted(address) {
                 let confirmed =
                     Box::pin(published_port::confirm(&stream, FORWARDER_PATIENCE)).await;
                 confirmed.map_err(|source| SendError::Connect { address, source })?;
