@@ -91,7 +91,8 @@ class ZooKeeper:
     def start(self, member):
         java = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData")
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-        member.start("db", *java, "-cp", "/usr/share/java/zookeeper.jar", main, "zoo.cfg")
+        jars = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar"
+        member.start("db", *java, "-cp", jars, main, "zoo.cfg")
 
     def mode(self, member):
         with suppress(OSError), member.connect("127.0.0.1", 2181, 0) as connection:

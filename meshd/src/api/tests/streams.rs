@@ -354,7 +354,8 @@ async fn thundering_herd_is_eventually_admitted() {
         enrolled.push((world.enrol(&name, &["web"]).await, name));
     }
     let mut herd = JoinSet::new();
-    world.server.distributor.admission.exhaust(Duration::from_secs(5));
+    let exhaust = || world.server.distributor.admission.exhaust(Duration::from_secs(5));
+    exhaust();
     for (node, name) in enrolled {
         for generation in 0..streams {
             // Each stream has its own connection.
@@ -362,6 +363,11 @@ async fn thundering_herd_is_eventually_admitted() {
             let one = TestNode { key: node.key.clone(), svid: node.svid.clone(), client };
             let hello = AgentHello1 { generation, ..hello(&name, &["orders"]) };
             herd.spawn(connect_with_retries(Arc::new(one), hello));
+            // On a slow machine, the herd's handshakes could outlast the time without admission.
+            while world.server.metrics.streams_refused.get() == 0 {
+                exhaust();
+                sleep(Duration::from_millis(10)).await;
+            }
         }
     }
     let all = timeout(2 * LIMIT, herd.join_all()).await.expect("all agents are connected");
