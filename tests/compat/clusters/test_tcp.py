@@ -22,13 +22,6 @@ def listening(host, port=PORT):
     listener.settimeout(60)
     with listener:
         yield listener
-        stop_listening(listener)
-
-
-def stop_listening(listener):
-    """Unlike `close`, this also works while a child that another thread starts has the socket."""
-    with suppress(OSError):
-        listener.shutdown(socket.SHUT_RDWR)
 
 
 @contextmanager
@@ -194,7 +187,7 @@ def test_member_has_the_connection_when_connect_returns(mesh):
         with listening(server) as listener, client.connect(server.address, PORT) as sender:
             listener.setblocking(False)
             accepted = listener.accept()[0]
-            stop_listening(listener)
+            listener.close()
             sender.sendall(b"once")
         with accepted, accepted.makefile("rb") as stream:
             assert stream.read() == b"once"
