@@ -2,9 +2,10 @@
 //!
 //! A listener blocks other processes from binding the same port on all addresses, which many
 //! applications do. The port of a local instance is therefore only bound while that instance is
-//! listening. If it listens on all addresses, the bind fails; otherwise the two do not conflict. A
-//! port that another program was seen using stays free for a while after the next start, because
-//! that program may start later than the agent. Operators can also exclude ports.
+//! listening. If it listens on all addresses, no bind is tried, because that would take the port if
+//! the instance had just exited. Otherwise the two do not conflict. A port that another program was
+//! seen using stays free for a while after the next start, because that program may start later than
+//! the agent. Operators can also exclude ports.
 //!
 //! No listeners are needed if an nftables rule redirects all connections to virtual IPs to the
 //! agent, as `mesh-virtual-ips.service` does. Nor are they on a port where a gateway listens on all
@@ -19,6 +20,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use listening::Scope;
 use mesh_core::api::NameStatus;
 use mesh_core::intercept::SSH_PORT;
 use mesh_core::name::{InstanceId, ServiceName};
@@ -118,6 +120,7 @@ pub(crate) async fn reconcile_virtual_ips(
         sockets,
         running,
         busy_ports,
+        in_use: BTreeMap::new(),
         redirected: false,
         probes: rule::PortProbes::default(),
         gateway_ports: BTreeSet::new(),
@@ -146,10 +149,11 @@ pub(crate) async fn reconcile_virtual_ips(
         let probed = socket_addresses(&wanted).map(|address| address.port());
         let probed = probed.filter(|port| listeners.redirected && *port != SSH_PORT).collect();
         listeners.probes.refresh(probed).await;
-        let in_use = match is_settled || listeners.redirected {
-            true => BTreeSet::new(),
+        listeners.in_use = match is_settled || listeners.redirected {
+            true => BTreeMap::new(),
             false => ports_in_use(listeners.bound_addresses()).await,
         };
+        let in_use: BTreeSet<u16> = listeners.in_use.keys().copied().collect();
         let mut reserved = reserved_ports(&own, &settings.left, &in_use);
         // Keep these ports free, so that restarting programs can bind them again.
         for port in settings.others.borrow().iter() {
@@ -192,17 +196,16 @@ fn wildcard_ports(gateways: &Gateways) -> BTreeSet<u16> {
         .collect()
 }
 
-/// Returns the ports that have listeners other than `own`, or an empty set if that cannot be
-/// determined.
-async fn ports_in_use(own: BTreeSet<SocketAddrV4>) -> BTreeSet<u16> {
+/// Returns the ports that have listeners other than `own`, or none if that cannot be determined.
+async fn ports_in_use(own: BTreeSet<SocketAddrV4>) -> BTreeMap<u16, Scope> {
     match tokio::task::spawn_blocking(move || listening::ports(&own)).await {
         Ok(Ok(ports)) => ports,
         Ok(Err(error)) => {
             tracing::warn!(%error, "cannot list the listening sockets of this host");
-            BTreeSet::new()
+            BTreeMap::new()
         }
         // The task panicked, which has already been logged.
-        Err(_) => BTreeSet::new(),
+        Err(_) => BTreeMap::new(),
     }
 }
 
@@ -334,6 +337,8 @@ struct VirtualIpListeners {
     running: BTreeMap<SocketAddrV4, VirtualIpListener>,
     /// Ports that could not be bound because other programs use them.
     busy_ports: BTreeSet<u16>,
+    /// The ports of other listeners, as last seen.
+    in_use: BTreeMap<u16, Scope>,
     /// Whether nftables redirects the connections, which makes listeners unnecessary.
     redirected: bool,
     probes: rule::PortProbes,
@@ -421,7 +426,12 @@ impl VirtualIpListeners {
         if let Some(reserved_for) = reserved {
             return Err(format!("is left to {reserved_for}"));
         }
-        self.busy_ports.remove(&socket_addr.port());
+        let was_busy = self.busy_ports.remove(&socket_addr.port());
+        let scope = self.in_use.get(&socket_addr.port());
+        if scope == Some(&Scope::AllIpv4) || scope == Some(&Scope::AllIpv6) && was_busy {
+            self.busy_ports.insert(socket_addr.port());
+            return Err(NameStatus::PORT_TAKEN.to_owned());
+        }
         if self.running.len() >= NAMED_LISTENERS_MAX {
             let message =
                 format!("exceeds the limit of {NAMED_LISTENERS_MAX} listeners on virtual IPs");
