@@ -5,6 +5,7 @@ Both share one pair of agents, or each has its own pair of HAProxy. All proxies 
 Run it as root on an idle machine: tests/bench/neighbors.py
 """
 
+import encodings.idna  # noqa: F401 - `connect` could not load it as another user.
 import os
 import tempfile
 import time
@@ -19,6 +20,7 @@ from datastores import HTTP, Pair, isolate, server
 
 ROUNDS, REQUESTS = 5, 500
 FLOODS = (0, 16, 256)
+NOBODY = 65534
 BACKEND = f"""daemon off; pid nginx.pid; events {{ worker_connections 4096; }}
 http {{ access_log off; server {{ listen 127.0.0.1:{HTTP}; return 200 ok; }} }}"""
 
@@ -29,6 +31,10 @@ def p99_ms(quiet: Pair, noisy: Pair, connections: int) -> float:
     flood = server(noisy_port, *load, f"http://127.0.0.1:{noisy_port}/")
     client, times = HTTPConnection("127.0.0.1", port, timeout=60), []
     with flood if connections else nullcontext(), closing(client):
+        # Its socket belongs to another service than the flood's.
+        os.seteuid(NOBODY)
+        client.connect()
+        os.seteuid(0)
         time.sleep(1)
         for _ in range(REQUESTS):
             started = time.perf_counter()
@@ -41,6 +47,7 @@ def p99_ms(quiet: Pair, noisy: Pair, connections: int) -> float:
 
 def main() -> None:
     harness.certs()
+    os.environ["MB_NEIGHBOR"] = "yes"
     with tempfile.TemporaryDirectory() as home, ExitStack() as running:
         Path(home, "nginx.conf").write_text(BACKEND)
         running.enter_context(server(HTTP, "nginx", "-p", home, "-c", "nginx.conf"))

@@ -46,6 +46,7 @@ telemetry() { # FOLDER
 
 caller_services() { # an instance has 256 upstreams at most, so a caller of many services has several
   local first
+  [ -z "${MB_NEIGHBOR:-}" ] || printf '[instance.quiet]\nservice = "quiet"\nuser = "nobody"\nupstreams = ["svc-0"]\n'
   for first in $(seq 0 250 "$LAST"); do
     cat <<E
 [instance.web-$((first / 250))]
@@ -80,6 +81,7 @@ callee_services() {
 }
 
 policy() {
+  [ -z "${MB_NEIGHBOR:-}" ] || printf '[[allow.svc-0]]\nname = "quiet"\nfrom = ["quiet"]\n'
   { names; echo bulk; echo pages; } | while read -r name; do
     case $name in
       bulk)
@@ -212,7 +214,7 @@ prepare() { # once for each run of the harness: its process is our parent
   start_control; start_beside; wait_control
   caller_services | agent_files caller "$(P 6)" "127.0.0.1:$(P 0)" "$(P 9)"
   callee_services | agent_files callee "$(P 3)" "" "$(P 10)"
-  "$MESH_BIN/mesh" token create --node caller --service web --out "$MB_DIR/caller/join.token" >>"$CTL/log"
+  "$MESH_BIN/mesh" token create --node caller --service web,quiet --out "$MB_DIR/caller/join.token" >>"$CTL/log"
   "$MESH_BIN/mesh" token create --node callee --service 'svc-*,bulk,pages' --out "$MB_DIR/callee/join.token" >>"$CTL/log"
   policy >"$CTL/policy.toml"
   "$MESH_BIN/mesh" apply "$CTL/policy.toml" >>"$CTL/log"
