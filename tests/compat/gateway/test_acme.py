@@ -262,13 +262,13 @@ def test_one_bad_name_does_not_stop_the_others(cluster, processes, pebble):
 def test_http_01_is_answered_over_https_and_before_the_login(cluster, pebble):
     policy = site_policy("cached", pebble.directory, None, 'challenge = "http-01"')
     login = 'login = { issuer = "corp", client = "cached" }'
-    pebble.resolve("cached.test", "gw-1")
-    cluster.apply("cached", f'issuer.corp.url = "https://{LOOPBACK}:{free_port()}"{policy}{login}')
-    first = wait_for_certificate(pebble, "cached.test")
-    with Cdn(pebble, "gw-2") as cdn:
+    policy = f'issuer.corp.url = "https://{LOOPBACK}:{free_port()}"{policy}{login}'
+    cluster.set_certificate("origin", "cached.test")
+    cluster.apply("cached", policy.replace('acme = "cached"', 'secret = "origin"'))
+    with Cdn(cluster, "gw-2") as cdn:
         pebble.resolve("cached.test", "cdn")
-        cluster.mesh("site", "renew", "cached")
-        wait_for_certificate(pebble, "cached.test", other_than=first)
+        cluster.apply("cached", policy)
+        wait_for_certificate(pebble, "cached.test")
         assert set(cdn.statuses) == {200}
     cluster.apply("cached", "")
 
@@ -279,10 +279,12 @@ def test_switch_from_a_secret_and_a_rename_fail_no_handshake(cluster, pebble):
     policy = site_policy("before", pebble.directory, [host])
     cluster.apply("moving", policy.replace('acme = "before"', 'secret = "bought"'))
     with no_request_fails(cluster, host, cluster.authority.certificate, pebble.root):
-        for name in ("before", "after"):
+        for name, ca in (("before", LOOPBACK), ("after", "ca.test")):
             # Each first order fails, so that the earlier certificate is needed for a while.
+            # Another URL of the CA gives an account that has not validated the name yet.
             pebble.resolve(host, "apps")
-            cluster.apply("moving", policy.replace("site.before", f"site.{name}"))
+            renamed = policy.replace("site.before", f"site.{name}").replace(LOOPBACK, ca)
+            cluster.apply("moving", renamed)
             wait_for_error(cluster, name, f"could not validate {host}")
             pebble.resolve(host, "gw-1")
             cluster.mesh("site", "renew", name)
@@ -295,13 +297,15 @@ def test_name_that_goes_stale_does_not_let_the_others_expire(cluster, processes)
     for host in names:
         pebble.resolve(host, "gw-1")
     publish(cluster, "stale", pebble.directory, names)
-    first = wait_for_certificate(pebble, "kept.test")
+    first = wait_for_certificate(pebble, "stale.test")
     pebble.resolve("stale.test", "apps")
     with no_request_fails(cluster, "kept.test", pebble.root):
         processes.wait_until(
-            "it is renewed", lambda: serial(pebble, "gw-1", "kept.test") != first, seconds=120
+            "it is renewed without the stale name",
+            lambda: status(cluster, "stale")["certificate"]["names"] == ["kept.test"],
+            seconds=240,
         )
-    assert status(cluster, "stale")["certificate"]["names"] == ["kept.test"]
+        wait_for_certificate(pebble, "kept.test", other_than=first)
     wait_for_error(cluster, "stale", "could not validate stale.test")
     cluster.apply("stale", "")
 

@@ -50,7 +50,8 @@ class Pebble:
             "externalAccountMACKeys": bindings or {},
         }
         config = processes.write(f"{name}.json", json.dumps({"pebble": settings}))
-        # The variables turn off Pebble's random behavior.
+        # The variables turn off Pebble's random behavior, except that it still reuses one valid
+        # authorization in a hundred. A test must not expect a name to be validated twice.
         processes.start(
             *(name, "env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0"),
             *("PEBBLE_AUTHZREUSE=0", "pebble", "-config", config, f"-dnsserver={LOOPBACK}:{dns}"),
@@ -90,10 +91,10 @@ class Pebble:
 class Cdn(Server):
     """Takes plain HTTP at the address of the node "cdn", and uses only HTTPS to reach a gateway."""
 
-    def __init__(self, pebble: Pebble, origin: str) -> None:
-        address = pebble.cluster.addresses.setdefault("cdn", "127.0.0.200")
-        super().__init__(_CdnHandler, address=(address, pebble.cluster.http))
-        self.pebble, self.origin = pebble, origin
+    def __init__(self, cluster: Cluster, origin: str) -> None:
+        address = cluster.addresses.setdefault("cdn", "127.0.0.200")
+        super().__init__(_CdnHandler, address=(address, cluster.http))
+        self.cluster, self.origin = cluster, origin
         self.statuses: list[int] = []
 
 
@@ -102,7 +103,7 @@ class _CdnHandler(Handler):
 
     def do_GET(self) -> None:
         cdn, url = self.server, f"https://{self.headers['host'].partition(':')[0]}{self.path}"
-        reply = curl(cdn.pebble.cluster, cdn.origin, url, "--cacert", cdn.pebble.root)
+        reply = curl(cdn.cluster, cdn.origin, url, "--cacert", cdn.cluster.authority.certificate)
         cdn.statuses.append(reply.status)
         self.respond(reply.status or 502, {}, reply.text.encode())
 
