@@ -21,8 +21,9 @@ const SEAT_BYTES: usize = 16 << 10;
 /// How long a ceiling lasts after memory was last short.
 const CEILING_LASTS: Duration = Duration::from_secs(10);
 
-/// How long after its last request a service is expected to send another.
-const ACTIVE_FOR: Duration = Duration::from_secs(60);
+/// How long after its last request a service is expected to send another. Pacing makes batches
+/// smaller, which costs HTTP/2 a tenth of its throughput, so a rare probe must not keep it on.
+const ACTIVE_FOR: Duration = Duration::from_secs(2);
 
 /// A service floods with this many requests in one step, if it has more than `FLOOD_SEATS` at once.
 const FLOOD_REQUESTS: u32 = 40;
@@ -110,5 +111,26 @@ fn squeeze_largest(worker: &Worker, accounts: &[Arc<Account>]) {
         let count = largest.held().div_ceil(8);
         largest.ceiling.store(largest.held().saturating_sub(count).max(1), Relaxed);
         worker.evict(largest, count, MEMORY_SHARE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::shares::Shares;
+
+    #[test]
+    fn flood_is_paced_only_while_another_service_is_active() {
+        let shares = Shares::new(usize::MAX, 1);
+        let [flood, probe] = ["flood", "probe"].map(|name| shares.account(Role::Caller, name));
+        let _seats = Vec::from_iter((0..=FLOOD_SEATS).map(|_| Arc::clone(&flood).seat()));
+        let (mut monitor, start) = (ShareMonitor::default(), Instant::now());
+        let paced = (0..10).filter(|second| {
+            flood.requests.store(FLOOD_REQUESTS, Relaxed);
+            probe.requests.store(u32::from(*second == 3), Relaxed);
+            monitor.pace(&shares.accounts(), start + Duration::from_secs(*second));
+            flood.is_paced.load(Relaxed)
+        });
+        assert_eq!(Vec::from_iter(paced), [3, 4]);
     }
 }
