@@ -309,7 +309,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=21)
     parser.add_argument("--services", type=int, default=1000, help="for the test `endpoints`")
     parser.add_argument("--congestion", default="cubic", help="the congestion control of the link")
-    parser.add_argument("--slow-start-after-idle", type=int, choices=(0, 1), default=0)
+    idle = "the paths take turns, so with 1 each round starts with a small congestion window"
+    parser.add_argument("--slow-start-after-idle", type=int, choices=(0, 1), default=0, help=idle)
     args = parser.parse_args()
     args.binaries = args.binaries.resolve()
     for name in ("meshd", "mesh-agent"):
