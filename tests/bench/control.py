@@ -3,28 +3,19 @@ import glob, json, os
 
 # label, path in the figures of scale.json
 SCALE = [
-    ("Agents enrolled per second", ("join", "enrolled_per_s")),
     ("Time until all agents are enrolled, registered and in sync, ms", ("join", "all_synced_ms")),
     ("... CPU of all servers, ms per agent", ("join", "servers_cpu_ms_per_agent")),
-    ("... network bytes per agent", ("join", "bytes_per_agent")),
-    ("Memory of all servers, KiB per agent", ("join", "servers_rss_kib_per_agent")),
-    ("Idle: CPU of all servers, us per agent per second", ("idle", "servers_cpu_us_per_agent_s")),
     ("Idle: network bytes per agent per second", ("idle", "bytes_per_agent_s")),
-    ("Policy change for all services: commit to an agent's acknowledgement, ms", ("policy_of_all_services", "commit_to_ack")),
     ("Policy change for all services: commit to the last acknowledgement, ms", ("policy_of_all_services", "commit_to_last_ack")),
     ("Policy change for one service: commit to its last acknowledgement, ms", ("policy_of_one_service", "commit_to_last_ack")),
     ("Health change to each subscriber's acknowledgement, ms", ("endpoint_change_to_ack",)),
     ("200 instances flap ten times a second: log entries per second", ("flap", "entries_per_s")),
     ("Stalled agent: disconnected after, ms", ("slow_reader", "given_up_ms")),
-    ("Stalled agent: buffered on its server, KiB", ("slow_reader", "kept_kib")),
     ("Stalled agent: a change reaches all others after, ms", ("slow_reader", "change_to_all_others")),
-    ("All streams lost at once: an agent reconnects after, ms", ("all_streams_lost", "agents_back")),
     ("All streams lost at once: all in sync after, ms", ("all_streams_lost", "all_back_ms")),
     ("All streams lost at once: elections", ("all_streams_lost", "elections")),
-    ("Leader killed: its agents reconnect after, ms", ("leader_killed", "agents_back")),
     ("Leader killed: writes resume after, ms", ("leader_killed", "written_again_ms")),
     ("Leader killed: every agent has that write after, ms", ("leader_killed", "all_in_sync_ms")),
-    ("All servers restarted: an agent reconnects after, ms", ("all_servers_killed", "agents_back")),
     ("All servers restarted: every agent has a new write after, ms", ("all_servers_killed", "all_in_sync_ms")),
 ]
 
@@ -64,9 +55,9 @@ def scale_table(result):
     if not figures: return [f"{run_of(result)}. Verdict: {verdict(result)}."]
     rows = [[label, show(dig(figures, path))] for label, path in SCALE if dig(figures, path) is not None]
     about = f"{run_of(result)}: {parameters['agents']} agents, {parameters['services']} services, {instances(parameters)} instances, {parameters['upstreams']} upstreams for each agent, {parameters['servers']} servers, {parameters['rounds']} changes of each kind. Verdict: {verdict(result)}."
-    table = [about, ""] + lines_of(["", "Value, or p50 / p99 / max"], rows + list(zip(PER_1000, per_1000(figures))))
-    rates = [[show(of[key]) for key in ("asked_per_s", "made_per_s", "seconds", "change_to_applied", "servers_cores")] for of in figures.get("rates", [])]
-    if rates: table += [""] + lines_of(["Endpoint changes/s, target", "Achieved", "Duration, s", "Propagation, p50 / p99 / max, ms", "Servers' CPU, cores"], rates)
+    table = [about, ""] + lines_of(["", "Value, or p50 / p99 / max"], rows)
+    rates = [[show(of[key]) for key in ("asked_per_s", "made_per_s", "change_to_applied", "servers_cores")] for of in figures.get("rates", [])]
+    if rates: table += [""] + lines_of(["Endpoint changes/s, target", "Achieved", "Propagation, p50 / p99 / max, ms", "Servers' CPU, cores"], rates)
     return table
 
 def curves_table(results):

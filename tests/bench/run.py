@@ -272,7 +272,7 @@ def settle(a, peer):
     time.sleep(0.5)
     for _ in range(25):
         r = client(a, peer, "h1_c16", secs=0.2)
-        if r.get("ok") and not r["errors"] and not r["non2xx"]: return
+        if r and r.get("ok") and not r["errors"] and not r["non2xx"]: return
     sys.exit(f"{peer.name}: calls fail after a start: {r}")
 
 def check(peer):

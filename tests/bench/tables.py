@@ -28,9 +28,7 @@ NAMES = {"ours": "mesh", "haproxy": "HAProxy", "nginx": "nginx", "envoy": "Envoy
 # label, test, column of its runs, whether more is better
 ROWS = [
     ("HTTP/1.1, 1 connection: p50, us", "h1_c1", "p50", False),
-    ("HTTP/1.1, 16 connections: requests/s per proxy core", "h1_c16", "rps_core", True),
     ("HTTP/1.1, 64 connections: requests/s per proxy core", "h1_c64", "rps_core", True),
-    ("... CPU seconds per 100,000 requests, both proxies", "h1_c64", "cpu_100k", False),
     ("HTTP/1.1, 256 connections: requests/s per proxy core", "h1_c256", "rps_core", True),
     ("HTTP/1.1, 2,000 requests/s: p50, us", "h1_r2000", "p50", False),
     ("... p99, us", "h1_r2000", "p99", False),
@@ -256,14 +254,19 @@ def bench_table(result):
         kept = {p: [share] * 3 for p, share in result[key].items()}
         if kept: rows.append(row(label, kept, None, peers, subject, True))
     about = [
-        f"{run_of(result)}, {meta.get('memory_gib', '?')} GiB, {meta.get('os', '?')}, Linux {meta['kernel'].split('-')[0]}, congestion control {meta['cc']}.",
-        f"Profile `{meta['profile']}`, {meta['rounds']} round(s) of {meta['secs']} s (fixed-rate tests: five times as long). Median (min-max). Higher is better for throughput; lower is better for latency, CPU and memory.",
+        f"Median (min-max) of {meta['rounds']} rounds of {meta['secs']} s, or five times as long at a fixed rate.",
     ]
-    versions = [f"- `{name}`: {text}" for name, text in meta["versions"].items() if name != subject]
-    return about + [""] + versions + [""] + lines_of(["", subject] + others + ["best peer", "ratio"], rows)
+    number = lambda text: re.search(r"\d+\.\d+\.\d+", text)[0]
+    versions = ["Versions: " + ", ".join(f"`{name}` {number(text)}" for name, text in meta["versions"].items() if name not in (subject, *BASELINES)) + "."]
+    return about + versions + [""] + lines_of(["", subject] + others + ["best peer", "ratio"], rows)
 
 def headline_table(result):
-    return textwrap.wrap(f"{run_of(result)}. {result['method']}", 100) + [""] + headline.table(result, is_complete=True)
+    return textwrap.wrap(result["method"], 100) + [""] + headline.table(result, is_complete=True)
+
+def machine(result):
+    meta = result["meta"]
+    cpu = re.sub(r"\(R\)| Processor", "", meta["cpu"]).replace("@", "at")
+    return textwrap.wrap(f"The figures are from the `{meta['build']}` build of commit {result['commit']}, on a virtual machine with {meta['cores']} cores of an {cpu}, {meta['memory_gib']} GiB of memory, {meta['os']} and Linux {meta['kernel'].split('-')[0]}.", 100)
 
 def stored(name):
     found = control.recorded(os.path.join(RESULTS, name))
@@ -279,7 +282,7 @@ def readme_tables(result):
 def generated():
     """the text of each generated file, by path"""
     return {
-        PAGE: page(PAGE, [("headline", headline_table), ("bench", bench_table), *control.TABLES]),
+        PAGE: page(PAGE, [("machine", machine), ("headline", headline_table), ("bench", bench_table), *control.TABLES]),
         README: page(README, [("bench", readme_tables)]),
         CHART: headline.render_chart(stored("headline")),
     }
@@ -288,7 +291,7 @@ def page(path, tables):
     """the page as the results have it"""
     text = open(path).read()
     for name, table in tables:
-        result = stored(name)
+        result = stored("bench" if name == "machine" else name)
         body = "\n".join(table(result)) if result else "No run is recorded yet."
         text, found = re.subn(rf"(<!-- {name}: [^\n]*-->\n).*?(<!-- /{name} -->)", lambda m: m[1] + body + "\n" + m[2], text, flags=re.S)
         if found != 1: sys.exit(f"{path} has {found} places for {name}, expected one")
