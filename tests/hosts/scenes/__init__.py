@@ -35,5 +35,7 @@ LONG = [repackaged, typed, playbooks, *CONTAINERS, *SCENES[SCENES.index(again) :
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 # Scenes on hosts of their own, which go on beside the others.
 BESIDE = [typed, newcomer, single_host, docker, *CONTAINERS]
+# Scenes that check rates and times, and so wait until those have ended.
+TIMED = SCENES[SCENES.index(upgrade) :]
 # Scenes without which no other has anything to go by.
 GROUND = [packages, repackaged, released, bootstrap, adopted, calls]
