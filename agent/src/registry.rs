@@ -82,6 +82,18 @@ pub struct HostProblem {
     pub message: String,
 }
 
+impl std::fmt::Display for HostProblem {
+    /// Names the file once. The message of a parse error already begins with it.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { file, message } = self;
+        if message.starts_with(&format!("{file}:")) {
+            f.write_str(message)
+        } else {
+            write!(f, "{file}: {message}")
+        }
+    }
+}
+
 impl HostState {
     /// Returns the services that have an instance on this host, sorted and deduplicated.
     pub fn services(&self) -> Vec<ServiceName> {

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use mesh_agent::registry::HostProblem;
 use mesh_core::policy::Protocol;
 use mesh_core::time::UnixMillis;
 use mesh_core::why::WhyQuery;
@@ -175,13 +176,6 @@ pub(crate) struct HostService {
     /// Why the instance is out of service, if it is.
     #[serde(default)]
     pub(crate) out: Option<String>,
-}
-
-/// A problem in a host file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HostProblem {
-    pub(crate) file: String,
-    pub(crate) message: String,
 }
 
 #[derive(Deserialize)]

@@ -160,6 +160,16 @@ fn duplicates_name_both_files() {
 }
 
 #[test]
+fn each_problem_names_its_file_once() {
+    let host = Host::new(&[("a.toml", WEB), ("duplicate.toml", WEB), ("typo.toml", "[instance")]);
+    let problems = host.loader().scan().problems;
+    assert_eq!(problems.len(), 2, "{problems:?}");
+    for problem in problems {
+        assert_eq!(problem.to_string().matches(&problem.file).count(), 1, "{problem}");
+    }
+}
+
+#[test]
 fn first_instance_keeps_listen_address() {
     let up = |id: &str| {
         format!(

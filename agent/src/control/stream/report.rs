@@ -96,9 +96,12 @@ impl StatusReports {
             warnings.extend(gateway_errors(&status.borrow()).take(REPORT_WARNINGS_MAX));
         }
         let problems = self.host.borrow().problems.clone();
-        warnings.extend(problems.iter().take(REPORT_WARNINGS_MAX).map(|problem| {
-            format!("{}: {}", problem.file, problem.message.lines().next().unwrap_or_default())
-        }));
+        warnings.extend(
+            problems
+                .iter()
+                .take(REPORT_WARNINGS_MAX)
+                .map(|problem| problem.to_string().lines().next().unwrap_or_default().to_owned()),
+        );
         let warnings =
             warnings.iter().map(|text| text.chars().take(WARNING_CHARS_MAX).collect()).collect();
         let exposed = self.exposed.borrow().clone();

@@ -67,8 +67,7 @@ impl<'a> RegistrationCheck<'a> {
             let loaded = host.services.iter().filter(|one| instances.contains(&one.instance));
             let services: Vec<&str> = loaded.map(|one| one.service.as_str()).collect();
             let verdict = if services.len() < instances.len() {
-                let problem = host.problems.first();
-                let problem = problem.map(|one| format!(": {}: {}", one.file, one.message));
+                let problem = host.problems.first().map(|problem| format!(": {problem}"));
                 Verdict::Unknown(format!(
                     "the agent has not loaded it{}",
                     problem.unwrap_or_default()

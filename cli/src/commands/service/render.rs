@@ -191,8 +191,10 @@ fn lines(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mesh_agent::registry::HostProblem;
+
     use super::*;
-    use crate::agent_socket::{HostProblem, HostService, HostServices};
+    use crate::agent_socket::{HostService, HostServices};
     use crate::commands::samples;
 
     #[test]

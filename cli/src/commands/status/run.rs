@@ -74,7 +74,9 @@ fn describe_host(agent: &Status) -> String {
             .fold(instance.health.as_str().to_owned(), |state, fault| format!("{state}; {fault}"));
         lines.push(format!("  {id}, of service {}: {state}", instance.service));
     }
-    lines.extend(agent.problems.iter().map(|problem| format!("  {}", problem.message)));
+    for problem in &agent.problems {
+        lines.extend(problem.to_string().lines().map(|line| format!("  {line}")));
+    }
     lines
         .push("`mesh doctor` checks this host; the rest of the mesh needs an API token".to_owned());
     Vec::from_iter(lines.iter().map(|line| sanitize(line))).join("\n")

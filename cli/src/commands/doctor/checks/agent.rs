@@ -114,8 +114,7 @@ fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis)
 
 fn check_services(findings: &mut Findings, status: &Status) {
     for problem in &status.problems {
-        let found = format!("{}: {}", problem.file, problem.message);
-        findings.fail("host files", found, HOST_FILE_FIX);
+        findings.fail("host files", problem.to_string(), HOST_FILE_FIX);
     }
     for (instance, reason) in &status.refused {
         let found = format!("{instance} is not registered: {reason}");
