@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 use access::AccessLinter;
 use overlap::OverlapFinder;
+use variables::VariableLinter;
 
 use super::stripped_headers::stripped_header_warnings_except;
 use super::{
@@ -29,6 +30,7 @@ pub fn lint<'a>(
     let context: Vec<&PolicyObject> = context.collect();
     let mut overlaps = OverlapFinder::new(&context);
     let mut access = AccessLinter::new(&context);
+    let variables = VariableLinter::new(&context);
     let defaults = context.iter().copied().find_map(Defaults::of);
     let peers: Vec<_> = context.iter().copied().filter_map(PeerPolicy::of).collect();
     let routed: Vec<_> =
@@ -55,7 +57,7 @@ pub fn lint<'a>(
             .chain(get_without_head(plain))
             .chain(case_sensitive(plain))
             .chain(matches::warnings(plain))
-            .chain(variables::warnings(plain))
+            .chain(variables.warnings(plain))
             .map(|warning| warning.replacen(&plain.id(), &object.id(), 1))
             .collect();
         warnings.extend(overlaps.warnings(object));
@@ -229,7 +231,13 @@ mod tests {
     fn variables_of_nginx_are_reported() {
         let site = "[site.a]\ngateway = 'e'\nhosts = ['a.test']\ntls = false\n[[site.a.route]]";
         let service = "[service.a]\nprotocol = 'http'\n[[service.a.route]]";
+        let grouped = &*format!("{site}\nmatch.path_regex = '/u/(?<userId>.*)'");
         for (table, keys, expected) in [
+            (grouped, "redirect.path = '/user/$userId'", Some("$userId in the path")),
+            (grouped, "to = 'a'\nrewrite.path = '/user/$userId'", Some("$userId in the path")),
+            (grouped, "redirect.path = '/user/$1'", None),
+            (grouped, "respond = { status = 302, headers.location = '/$1' }", Some("$1 in the")),
+            (grouped, "respond = { status = 200, body = 'user $1' }", Some("$1 in the body")),
             (service, "rewrite.path = '/user/$1'", Some("$1 in the path")),
             (service, "rewrite.path = '/user/$1'\nmatch.path_regex = '/u/(.*)'", None),
             (service, "rewrite.path = '/odata/$metadata'", None),

@@ -47,6 +47,12 @@ impl Pattern {
         self.regex().map_or(0, |regex| regex.captures_len() - 1)
     }
 
+    pub(super) fn group_names(&self) -> impl Iterator<Item = &str> {
+        // Most patterns have none, and need not be compiled to find that out.
+        let regex = self.text.contains('<').then(|| self.regex()).flatten();
+        regex.into_iter().flat_map(Regex::capture_names).flatten()
+    }
+
     /// Returns the whole of `text` and then each group, or nothing if it does not match.
     pub(super) fn captures<'a>(&self, text: &'a str) -> Vec<&'a str> {
         let found = self.regex().and_then(|regex| regex.captures(text.as_bytes()));
