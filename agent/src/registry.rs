@@ -4,6 +4,7 @@
 //! The files are the source of truth. `HostState` is derived from them and republished in full on
 //! every change.
 
+mod conflicts;
 mod files;
 mod last_good;
 mod maintenance;

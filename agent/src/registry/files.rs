@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,9 +17,10 @@ use mesh_net::telemetry::Chain;
 use tokio::sync::{oneshot, watch};
 
 use super::check_names::rename_labels;
+use super::conflicts::{find_conflict, find_displacement, take_listens, takes_listener};
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
-use super::ports::PortClaims;
+use super::ports::{PortClaims, reserved_addresses};
 use super::registered::{in_container, owner, predates, resolve, takes_over, with_labels};
 use super::slots::SlotView;
 use super::{DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
@@ -69,6 +69,12 @@ struct LoadedFile {
     instances: Vec<InstanceDefinition>,
     exec: Exec,
     problems: Vec<HostProblem>,
+}
+
+/// Valid contents of one of the administrator's files that differ from its last valid ones.
+struct Edit {
+    bytes: Vec<u8>,
+    contents: LoadedFile,
 }
 
 /// File metadata that changes whenever the file does.
@@ -136,6 +142,7 @@ impl Loader {
             match list(&dir) {
                 Ok(found) => {
                     if dir == self.services_dir {
+                        self.follow_renames(&found);
                         self.last_good.retain(&found);
                     }
                     paths.extend(found);
@@ -144,10 +151,10 @@ impl Loader {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && dir == self.socket_dir => {
                 }
                 Err(error) => {
-                    problems.push(problem(&dir, format!("cannot list: {error}")));
-                    if error.kind() != io::ErrorKind::NotFound {
-                        paths.extend(self.last_known_files(&dir));
-                    }
+                    let message =
+                        format!("cannot list: {error}; any files that it had still apply");
+                    problems.push(problem(&dir, message));
+                    paths.extend(self.last_known_files(&dir));
                 }
             }
         }
@@ -157,9 +164,7 @@ impl Loader {
         let rank = |path: &Path| path.starts_with(&socket_dir);
         paths.sort_by(|a, b| (rank(a), precedence(a)).cmp(&(rank(b), precedence(b))));
         self.loaded.retain(|path, _| paths.contains(path));
-        for path in paths.iter().take(FILES_MAX) {
-            self.load(path);
-        }
+        self.load_all(paths.iter().take(FILES_MAX));
         if paths.len() > FILES_MAX {
             let message = format!("{} files, expected at most {FILES_MAX}", paths.len());
             problems.push(problem(&self.services_dir, message));
@@ -261,45 +266,92 @@ impl Loader {
         }
     }
 
-    fn load(&mut self, path: &Path) {
-        let old = self.loaded.get(path);
-        let read = read(path, old.and_then(|loaded| loaded.stamp));
-        let in_services_dir = path.starts_with(&self.services_dir);
-        let last_valid = || match old {
-            Some(loaded) => loaded.instances.clone(),
-            // The agent has just started.
-            None if in_services_dir => self.last_good.get(path).unwrap_or_default(),
-            None => Vec::new(),
-        };
-        // The retained contents keep the privileges that they were read with.
-        let last_exec = || old.map_or_else(|| self.last_good.exec(path), |loaded| loaded.exec);
-        let loaded = match read {
-            Ok(None) => return,
-            Ok(Some((stamp, exec, bytes))) => match parse(path, &bytes, last_valid) {
-                Ok(instances) => {
-                    if in_services_dir {
-                        let has_commands =
-                            instances.iter().any(|InstanceDefinition { file, options }| {
-                                runs_commands(file)
-                                    || options.pool.is_some()
-                                    || options.socket.is_some()
-                            });
-                        self.last_good.put(path, &bytes, has_commands && exec == Exec::Allowed);
-                    }
-                    LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() }
-                }
-                Err(problems) => {
-                    let exec = last_exec();
-                    LoadedFile { stamp: Some(stamp), instances: last_valid(), exec, problems }
-                }
-            },
+    /// Lets an invalid file that has a new name among `paths` keep its last valid contents.
+    fn follow_renames(&self, paths: &[PathBuf]) {
+        for (old, loaded) in &self.loaded {
+            let Some((inode, size, seconds, nanos, ..)) = loaded.stamp else { continue };
+            if loaded.problems.is_empty() || paths.contains(old) {
+                continue;
+            }
+            let is_same = |meta: fs::Metadata| {
+                (meta.ino(), meta.size(), meta.mtime(), meta.mtime_nsec())
+                    == (inode, size, seconds, nanos)
+            };
+            let mut added = paths.iter().filter(|new| !self.loaded.contains_key(*new));
+            if let Some(new) = added.find(|new| fs::metadata(new).is_ok_and(is_same)) {
+                self.last_good.copy(old, new);
+            }
+        }
+    }
+
+    /// Reads the files that have changed. A change that would displace something counts as invalid.
+    fn load_all<'a>(&mut self, paths: impl Iterator<Item = &'a PathBuf>) {
+        let edits = BTreeMap::from_iter(paths.filter_map(|path| Some((path, self.load(path)?))));
+        for (path, Edit { bytes, contents }) in &edits {
+            // Files that change together may swap their ports.
+            let unchanged = self
+                .loaded
+                .iter()
+                .filter(|(other, _)| other.parent() == path.parent() && !edits.contains_key(other));
+            let others = unchanged.flat_map(|(_, loaded)| &loaded.instances);
+            match find_displacement(&self.last_valid(path), &contents.instances, others) {
+                // Without a stamp it is read again, and applies once the other file has changed.
+                Some(message) => self.reject(path, None, vec![problem(path, message)]),
+                None => self.accept(path, bytes, contents.clone()),
+            }
+        }
+    }
+
+    /// Loads `path`, unless it is an edit, which the caller must accept or reject.
+    fn load(&mut self, path: &Path) -> Option<Edit> {
+        let (stamp, exec, bytes) = match read(path, self.loaded.get(path).and_then(|old| old.stamp))
+        {
+            Ok(read) => read?,
             Err(error) => {
-                let problems = vec![problem(path, format!("cannot read: {error}"))];
-                let exec = last_exec();
-                LoadedFile { stamp: None, instances: last_valid(), exec, problems }
+                self.reject(path, None, vec![problem(path, format!("cannot read: {error}"))]);
+                return None;
             }
         };
-        self.loaded.insert(path.to_owned(), loaded);
+        match parse(path, &bytes, || self.last_valid(path)) {
+            Ok(instances) => {
+                let contents =
+                    LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() };
+                if path.parent() == Some(&self.services_dir) && !self.last_good.has(path, &bytes) {
+                    return Some(Edit { bytes, contents });
+                }
+                self.accept(path, &bytes, contents);
+            }
+            Err(problems) => self.reject(path, Some(stamp), problems),
+        }
+        None
+    }
+
+    fn accept(&mut self, path: &Path, bytes: &[u8], contents: LoadedFile) {
+        if path.starts_with(&self.services_dir) {
+            let has_commands =
+                contents.instances.iter().any(|InstanceDefinition { file, options }| {
+                    runs_commands(file) || options.pool.is_some() || options.socket.is_some()
+                });
+            self.last_good.put(path, bytes, has_commands && contents.exec == Exec::Allowed);
+        }
+        self.loaded.insert(path.to_owned(), contents);
+    }
+
+    /// Keeps the last valid contents of `path`, with the privileges that they were read with.
+    fn reject(&mut self, path: &Path, stamp: Option<FileStamp>, problems: Vec<HostProblem>) {
+        let exec = self.loaded.get(path).map_or_else(|| self.last_good.exec(path), |old| old.exec);
+        let instances = self.last_valid(path);
+        self.loaded.insert(path.to_owned(), LoadedFile { stamp, instances, exec, problems });
+    }
+
+    fn last_valid(&self, path: &Path) -> Vec<InstanceDefinition> {
+        match self.loaded.get(path) {
+            Some(loaded) => loaded.instances.clone(),
+            None if path.starts_with(&self.services_dir) => {
+                self.last_good.get(path).unwrap_or_default()
+            }
+            None => Vec::new(),
+        }
     }
 
     /// Finds the orphans among the loaded files, and deletes those that have lasted.
@@ -336,7 +388,7 @@ impl Loader {
     /// Merges all files. On a conflict, the first file wins.
     fn merge_files(&self, paths: &[PathBuf], problems: Vec<HostProblem>) -> HostState {
         let mut state = HostState { problems, ..HostState::default() };
-        let mut listens: BTreeMap<SocketAddr, InstanceId> = BTreeMap::new();
+        let mut listens = reserved_addresses(self.loaded.values().flat_map(|file| &file.instances));
         let mut ports = PortClaims::default();
         let slots = self.slots.borrow().clone();
         for (path, loaded) in paths.iter().filter_map(|path| Some((path, self.loaded.get(path)?))) {
@@ -430,6 +482,8 @@ impl Loader {
         }
         let active = state.instances.values().filter_map(|declared| self.definition(declared));
         let kept = active.filter(|old| files.iter().all(|new| new.file.id != old.file.id));
+        let taken = |old| files.iter().find_map(|new| takes_listener(new, old));
+        kept.clone().find_map(taken).map_or(Ok(()), Err)?;
         let mut ports = PortClaims::default();
         kept.chain(&files).try_for_each(|definition| ports.claim(definition))?;
         let new = files.iter().filter(|one| !state.instances.contains_key(&one.file.id)).count();
@@ -482,52 +536,6 @@ impl Loader {
     fn cannot_write(&self, error: &io::Error) -> String {
         format!("cannot write {}: {error}", self.socket_dir.display())
     }
-}
-
-/// Returns the reason why `file` cannot be added to `state`, if any.
-pub(super) fn find_conflict(
-    state: &HostState, path: &Path, file: &InstanceFile,
-) -> Option<HostProblem> {
-    if let Some(first) = state.instances.get(&file.id) {
-        let (id, line, other) = (&file.id, file.origin.line, &first.file.origin);
-        let other = mesh_net::escape::one_line(&other.to_string());
-        let message = format!(
-            "line {line}: instance.{id} is declared twice, first at {other}, which takes precedence"
-        );
-        return Some(problem(path, message));
-    }
-    (state.instances.len() >= INSTANCES_PER_NODE_MAX).then(|| {
-        let id = &file.id;
-        problem(
-            path,
-            format!(
-                "instance.{id} exceeds the limit of {INSTANCES_PER_NODE_MAX} instances per host"
-            ),
-        )
-    })
-}
-
-/// Assigns each listen address to the first instance that declares it. Later instances lose only
-/// that listener.
-pub(super) fn take_listens(
-    listens: &mut BTreeMap<SocketAddr, InstanceId>, path: &Path, file: &mut InstanceFile,
-) -> Vec<HostProblem> {
-    let mut problems = Vec::new();
-    for upstream in &mut file.upstreams {
-        let Some(listen) = upstream.listen else { continue };
-        match listens.get(&listen) {
-            Some(first) => {
-                let message = format!(
-                    "instance.{}: listen address {listen} is taken by instance.{first}",
-                    file.id
-                );
-                problems.push(problem(path, message));
-                upstream.listen = None;
-            }
-            None => drop(listens.insert(listen, file.id.clone())),
-        }
-    }
-    problems
 }
 
 fn is_registration(definition: &InstanceDefinition) -> bool {

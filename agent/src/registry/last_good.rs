@@ -45,6 +45,17 @@ impl LastGoodFiles {
         self.copies.put(path, bytes);
     }
 
+    pub(super) fn has(&self, path: &Path, bytes: &[u8]) -> bool {
+        self.copies.get(path).is_some_and(|stored| stored == bytes)
+    }
+
+    /// Gives `to` the last valid contents of `from`.
+    pub(super) fn copy(&self, from: &Path, to: &Path) {
+        if let Some(bytes) = self.copies.get(from) {
+            self.put(to, &bytes, self.exec(from) == Exec::Allowed);
+        }
+    }
+
     /// Returns the last valid declarations of `path`, if any are stored.
     pub(super) fn get(&self, path: &Path) -> Option<Vec<InstanceDefinition>> {
         hostfile::parse_definitions_bytes(&path.display().to_string(), &self.copies.get(path)?).ok()

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use mesh_core::consul::labels;
 use mesh_core::hostfile::InstanceDefinition;
+use mesh_core::name::InstanceId;
 
 /// By port, the addresses of the instances that were accepted so far.
 #[derive(Default)]
@@ -40,7 +41,7 @@ impl<'a> PortClaims<'a> {
                 }
                 if has_gateway && overlaps && owner.file.id != instance.file.id {
                     return Err(format!(
-                        "instance.{} needs {address}, but instance.{} has {taken}: change one port, or give the gateway a specific address",
+                        "instance.{} needs {address}, but instance.{} has {taken}: change one port, or give the gateway an address of its own",
                         instance.file.id, owner.file.id
                     ));
                 }
@@ -53,15 +54,37 @@ impl<'a> PortClaims<'a> {
     }
 }
 
+/// Returns the applications' addresses, where no upstream may listen: it would take the port as soon
+/// as the application restarts. Only what an administrator has declared counts, and pools have their
+/// own check.
+pub(super) fn reserved_addresses<'a>(
+    instances: impl IntoIterator<Item = &'a InstanceDefinition>,
+) -> BTreeMap<SocketAddr, InstanceId> {
+    let declared = instances.into_iter().filter(|InstanceDefinition { file, options }| {
+        options.container.is_none()
+            && options.slot_of.is_none()
+            && !file.meta.contains_key(labels::ID)
+    });
+    declared
+        .flat_map(|one| application_addresses(one).map(|at| (at, one.file.id.clone())))
+        .collect()
+}
+
 fn addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
+    let gateway = instance.options.gateway.iter();
+    let public = gateway.flat_map(|of| of.https.iter().chain(&of.http).chain(&of.tcp));
+    public.copied().chain(listen_addresses(instance)).chain(application_addresses(instance))
+}
+
+pub(super) fn listen_addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
+    instance.file.upstreams.iter().filter_map(|upstream| upstream.listen)
+}
+
+fn application_addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
     let InstanceDefinition { file, options } = instance;
-    let public =
-        options.gateway.iter().flat_map(|of| of.https.iter().chain(&of.http).chain(&of.tcp));
-    let upstreams = file.upstreams.iter().filter_map(|upstream| upstream.listen);
     let port = (!file.is_client_only() && options.socket.is_none()).then_some(file.port);
     let ports = port.into_iter().chain(options.attributes.all_ports());
-    let application = ports.map(|port| SocketAddr::new(file.address, port));
-    public.copied().chain(upstreams).chain(application)
+    ports.map(|port| SocketAddr::new(file.address, port))
 }
 
 /// Returns whether a listener on `bound` receives connections to `dialed`.

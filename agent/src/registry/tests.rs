@@ -184,6 +184,100 @@ fn first_instance_keeps_listen_address() {
     assert!(state.problems[0].message.contains("is taken by instance.a"), "{:?}", state.problems);
 }
 
+fn instance(id: &str, keys: &str) -> String {
+    format!("[instance.{id}]\nservice = '{id}'\n{keys}\n")
+}
+
+const PORT_USES: [&str; 3] = [
+    "port = 9001",
+    "upstreams = [{ service = 'db', listen = '127.0.0.1:9001' }]",
+    "gateway.http = '127.0.0.1:9001'",
+];
+
+#[test]
+fn new_file_displaces_nothing() {
+    for existing in PORT_USES {
+        for added in PORT_USES {
+            for (name, id) in
+                [("a.toml", "new"), ("z.toml", "new"), ("a.toml", "old"), ("z.toml", "old")]
+            {
+                let host = Host::new(&[("m.toml", &instance("old", existing))]);
+                let mut loader = host.loader();
+                let before = loader.scan();
+                host.write(name, &instance(id, added));
+                let is_shared_port = id == "new" && [existing, added] == [PORT_USES[0]; 2];
+                for state in [loader.scan(), loader.scan(), host.loader().scan()] {
+                    let case = format!(
+                        "{id} with {added} in {name}, beside {existing}: {:?}",
+                        state.problems
+                    );
+                    assert_eq!(
+                        state.instances.get("old"),
+                        Some(&before.instances["old"]),
+                        "{case}"
+                    );
+                    assert_eq!(state.problems.is_empty(), is_shared_port, "{case}");
+                    assert!(state.problems.iter().all(|one| one.file.ends_with(name)), "{case}");
+                }
+                fs::remove_file(host.path("m.toml")).unwrap();
+                let state = loader.scan();
+                assert_eq!(state.instances[id].source, host.path(name));
+                assert_eq!(state.problems, []);
+            }
+        }
+    }
+}
+
+#[test]
+fn files_can_swap_ports_one_after_the_other() {
+    let gateway = |port: u16| instance("edge", &format!("gateway.http = '127.0.0.1:{port}'"));
+    let host = Host::new(&[("edge.toml", &gateway(80)), ("web.toml", WEB)]);
+    let mut loader = host.loader();
+    let before = loader.scan();
+    host.write("web.toml", &WEB.replace("8080", "80"));
+    assert_eq!(loader.scan().instances, before.instances);
+    host.write("edge.toml", &gateway(8080));
+    let state = loader.scan();
+    assert_eq!(state.instances["web-1"].file.port, 80);
+    assert_eq!(state.problems, []);
+}
+
+#[test]
+fn upstream_never_listens_on_the_port_of_an_application() {
+    let [application, caller, _] = PORT_USES;
+    let host =
+        Host::new(&[("a.toml", &instance("a", caller)), ("b.toml", &instance("b", application))]);
+    let state = host.loader().scan();
+    assert_eq!(names(&state), ["a", "b"]);
+    assert_eq!(state.instances["a"].file.upstreams[0].listen, None);
+
+    fs::remove_file(host.path("b.toml")).unwrap();
+    let (reply, mut result) = oneshot::channel();
+    host.loader().execute(HostCommand::Add { text: instance("b", application), reply }).send();
+    assert!(result.try_recv().unwrap().unwrap_err().contains("an upstream of instance.a"));
+}
+
+#[test]
+fn instances_survive_renames() {
+    let host = Host::new(&[("a.toml", WEB)]);
+    let mut loader = host.loader();
+    loader.scan();
+    host.write("a.toml", "[broken");
+    loader.scan();
+    let away = host.data.path().join("away");
+    for (from, to) in
+        [(host.path("a.toml"), host.path("b.toml")), (host.services.path().into(), away)]
+    {
+        fs::rename(from, to).unwrap();
+        for state in [loader.scan(), host.loader().scan()] {
+            assert_eq!(names(&state), ["web-1"]);
+            assert_ne!(state.problems, []);
+        }
+    }
+    fs::create_dir(host.services.path()).unwrap();
+    assert_eq!(loader.scan(), HostState::default());
+}
+
 #[test]
 fn exec_checks_require_root_owned_file() {
     let text = format!("{WEB}check = [{{ exec = [\"/bin/true\"] }}]\n");

@@ -11,7 +11,8 @@ use mesh_core::catalog::OutOfServiceReason;
 use mesh_core::hostfile::{InstanceDefinition, InstanceFile};
 use mesh_core::policy::Origin;
 
-use super::files::{find_conflict, problem, take_listens};
+use super::conflicts::{find_conflict, take_listens, takes_listener};
+use super::files::problem;
 use super::ports::PortClaims;
 use super::{DeclaredInstance, Exec, HostProblem, HostState};
 
@@ -68,6 +69,15 @@ pub fn find_gateway_conflicts(instances: &[InstanceDefinition]) -> Vec<(Origin, 
         .into_iter()
         .filter_map(|one| Some((one.file.origin.clone(), ports.claim(one).err()?)))
         .collect()
+}
+
+/// Like `find_conflicts`, for the upstreams that listen on the port of an application.
+pub fn find_listener_conflicts(instances: &[InstanceDefinition]) -> Vec<(Origin, String)> {
+    let conflict = |caller: &InstanceDefinition| {
+        let message = instances.iter().find_map(|one| takes_listener(one, caller))?;
+        Some((caller.file.origin.clone(), message))
+    };
+    instances.iter().filter_map(conflict).collect()
 }
 
 /// Returns the sort key of a host file. The first file wins a conflict. The key has no extension,

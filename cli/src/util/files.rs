@@ -492,6 +492,11 @@ mod tests {
         let cases = [
             ("services.d/b.toml", one.as_str(), Some("b.toml:1:1: instance.one is declared twice")),
             ("services.d/b.toml", two.as_str(), Some("is taken by instance.one")),
+            (
+                "services.d/b.toml",
+                "instance.db = { service = 'db', port = 9100 }",
+                Some("db needs"),
+            ),
             ("services.d/team/b.toml", two.as_str(), Some("does not read subdirectories")),
             ("services.d/b.toml", "[service.web]", Some("belong in policy")),
             ("other-host/services.d/b.toml", one.as_str(), None),

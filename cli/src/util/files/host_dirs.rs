@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mesh_agent::registry::validate::{IN_SUBDIRECTORY, find_conflicts, find_gateway_conflicts};
+use mesh_agent::registry::validate::{
+    IN_SUBDIRECTORY, find_conflicts, find_gateway_conflicts, find_listener_conflicts,
+};
 use mesh_core::hostfile::{Diagnostic, InstanceDefinition};
 
 use super::{CheckedFiles, InputFile};
@@ -36,6 +38,10 @@ pub(super) fn check(files: &[HostFile<'_>], checked: &mut CheckedFiles) {
             find_conflicts(definitions.iter().map(|one| one.file.clone()).collect());
         conflicts.extend(find_gateway_conflicts(&definitions));
         conflicts.extend(mesh_core::hostfile::pool_overlaps(&definitions));
+        // On different hosts, it is usual to call a service on its own port.
+        if is_error {
+            conflicts.extend(find_listener_conflicts(&definitions));
+        }
         for (origin, message) in conflicts {
             if let Some(file) = by_path.get(&origin.file) {
                 report(file, origin.line, message, is_error, checked);
