@@ -70,8 +70,11 @@ fn describe_host(agent: &Status) -> String {
     for (id, instance) in &agent.instances {
         let failing = instance.failing.iter().map(|(check, output)| format!("{check}: {output}"));
         let faults = failing.chain(instance.out.clone()).chain(agent.refused.get(id).cloned());
-        let state = faults
-            .fold(instance.health.as_str().to_owned(), |state, fault| format!("{state}; {fault}"));
+        let listeners = agent.listeners.iter().filter(|line| line.instance == *id);
+        let faults = faults.chain(listeners.filter_map(|line| line.error.clone()));
+        let health =
+            if agent.refused.contains_key(id) { "rejected" } else { instance.health.as_str() };
+        let state = faults.fold(health.to_owned(), |state, fault| format!("{state}; {fault}"));
         lines.push(format!("  {id}, of service {}: {state}", instance.service));
     }
     for problem in &agent.problems {

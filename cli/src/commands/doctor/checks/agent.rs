@@ -104,7 +104,10 @@ fn check_certificates(findings: &mut Findings, status: &Status, now: UnixMillis)
         }
     }
     for (service, reason) in &status.identity_errors {
-        let fix = "check that the node may host it with `mesh node show`; add it with `mesh node allow NODE SERVICE`";
+        let node = &status.node;
+        let fix = format!(
+            "check that the node may host it with `mesh node show {node}`; add it with `mesh node allow {node} {service}`"
+        );
         findings.fail("certificates", format!("no certificate for {service}: {reason}"), fix);
     }
     if valid > 0 {
@@ -141,7 +144,7 @@ format!("check that this host has the address, and that `ss -ltnp 'sport = :{por
             "services",
             format!("{instance} cannot call {} at {address}: {reason}", line.service),
             format!(
-                "stop the process that uses the port (find it with ss -ltnp 'sport = :{}')",
+                "change `listen` in the service file, or stop the process that uses the port (find it with ss -ltnp 'sport = :{}')",
                 address.port()
             ),
         );
@@ -213,4 +216,4 @@ fn check_open_files(findings: &mut Findings, agent: &AgentFacts) {
     );
 }
 
-const HOST_FILE_FIX: &str = "fix it: docs/reference/service-files.md has every key";
+const HOST_FILE_FIX: &str = "fix it: docs/reference/service-files.md has the keys and rules";
