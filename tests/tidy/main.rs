@@ -158,6 +158,7 @@ fn the_core_is_pure() {
         "toml_edit",
         "toml_parser",
         "regex",
+        "regex-syntax",
         "strsim",
         "imbl",
         "sha2",

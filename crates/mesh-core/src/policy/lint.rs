@@ -1,6 +1,7 @@
 //! Warnings about policy that is valid but probably not what its author meant.
 
 mod access;
+mod anchors;
 mod budget;
 mod coverage;
 mod matches;
@@ -203,6 +204,12 @@ mod tests {
             ("deny", "path_regex = '^/debug(/.*)?'", None),
             ("deny", r"path_regex = '\.php$'", Some("whole path")),
             ("deny", r"path_regex = '.*\.php'", None),
+            ("deny", r"path_regex = '/\.git'", Some(r#"write ".*?(?:/\\.git).*""#)),
+            ("deny", r"path_regex = '.*\.sql$|\.bak$'", Some("whole path")),
+            ("deny", "path_regex = '/items/[0-9]+'", None),
+            ("allow", "path_regex = '^/api/v[0-9]+'", Some("whole path")),
+            ("allow", "path_regex = '/(a|b)'", None),
+            ("deny", "header.user-agent.regex = 'curl|wget'", Some("whole value")),
             ("deny", "path_regex = '/admin/*'", Some("write /.*")),
             ("deny", "header = { x-debug = '*' }", Some("write { present = true }")),
             ("deny", "header = { x-debug = { present = true } }", None),
@@ -219,6 +226,8 @@ mod tests {
         }
         let route = "[[service.a.route]]\nmatch = { query = { debug = '*' } }\nto = [{}]";
         assert_warning(route, Some("the parameter \"debug\", which is not a wildcard"));
+        let route = "[[service.a.route]]\nmatch.path_regex = '/v[0-9]+'\nrespond.status = 403";
+        assert_warning(route, Some("whole path"));
     }
 
     #[test]
@@ -240,6 +249,10 @@ mod tests {
             (grouped, "respond = { status = 200, body = 'user $1' }", Some("$1 in the body")),
             (service, "rewrite.path = '/user/$1'", Some("$1 in the path")),
             (service, "rewrite.path = '/user/$1'\nmatch.path_regex = '/u/(.*)'", None),
+            (grouped, "respond = { status = 200, body = '$10 or $1.50' }", None),
+            (grouped, "to = 'a'\nheaders.request.set.x-id = '${1}'", Some("${1} in the header")),
+            (service, "headers.response.set.x-csp = 'nonce-$cspNonce'", Some("$cspNonce in the")),
+            (service, "headers.request.set.x-hash = '$2y$10$abcdef'", None),
             (service, "rewrite.path = '/odata/$metadata'", None),
             (service, "headers.request.set.x-ip = '$remote_addr'", Some("$remote_addr in the")),
             (service, "headers.response.set.x-price = 'US$15'", None),

@@ -1,8 +1,10 @@
 //! Warnings about matches that are written for another proxy or contain a typo, and therefore miss
 //! the requests that they are meant for.
 
+use super::anchors::{Purpose, anchored, is_search, searching};
 use crate::policy::{
-    HeaderMatch, HttpMatch, Method, Origin, PathMatch, PolicyObject, RouteMatch, ValueMatch,
+    DirectResponse, HeaderMatch, HttpMatch, Method, Origin, PathMatch, PolicyObject, RouteMatch,
+    RuleKind, ValueMatch,
 };
 use crate::tomltext::nearest;
 
@@ -20,14 +22,21 @@ pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
     match object {
         PolicyObject::Service(_) | PolicyObject::Site(_) => {
             for route in object.routes() {
-                check(&route.origin, route_problems(&route.matches));
+                let blocks = matches!(&route.steering.answer, Some(DirectResponse::Respond(it)) if it.status >= 400);
+                let purpose = if blocks { Purpose::Block } else { Purpose::Select };
+                check(&route.origin, route_problems(&route.matches, purpose));
             }
         }
         PolicyObject::Rule(rule) => {
-            rule.http.iter().for_each(|http| check(&rule.origin, http_problems(http)));
+            let purpose =
+                if rule.id.kind == RuleKind::Deny { Purpose::Deny } else { Purpose::Select };
+            rule.http.iter().for_each(|http| check(&rule.origin, http_problems(http, purpose)));
         }
         PolicyObject::Limit(limit) => {
-            limit.http.iter().for_each(|http| check(&limit.origin, http_problems(http)));
+            limit
+                .http
+                .iter()
+                .for_each(|http| check(&limit.origin, http_problems(http, Purpose::Select)));
         }
         PolicyObject::External(_)
         | PolicyObject::Options(_)
@@ -38,34 +47,45 @@ pub(super) fn warnings(object: &PolicyObject) -> Vec<String> {
     warnings
 }
 
-fn route_problems(route: &RouteMatch) -> Vec<String> {
-    let parameters =
-        route.query.iter().filter_map(|one| value_problem("parameter", &one.name, &one.value));
-    problems(&route.path, &route.methods, &route.headers).chain(parameters).collect()
+fn route_problems(route: &RouteMatch, purpose: Purpose) -> Vec<String> {
+    let parameters = route
+        .query
+        .iter()
+        .filter_map(|one| value_problem("parameter", &one.name, &one.value, purpose));
+    problems(&route.path, &route.methods, &route.headers, purpose).chain(parameters).collect()
 }
 
-fn http_problems(http: &HttpMatch) -> Vec<String> {
-    problems(&http.path, &http.methods, &http.headers).collect()
+fn http_problems(http: &HttpMatch, purpose: Purpose) -> Vec<String> {
+    problems(&http.path, &http.methods, &http.headers, purpose).collect()
 }
 
 fn problems(
-    path: &PathMatch, methods: &[Method], headers: &[HeaderMatch],
+    path: &PathMatch, methods: &[Method], headers: &[HeaderMatch], purpose: Purpose,
 ) -> impl Iterator<Item = String> {
     let methods = methods.iter().filter_map(method_problem);
-    path_problem(path).into_iter().chain(methods).chain(headers.iter().filter_map(header_problem))
+    let headers = headers.iter().filter_map(move |header| header_problem(header, purpose));
+    path_problem(path, purpose).into_iter().chain(methods).chain(headers)
 }
 
-fn header_problem(HeaderMatch { name, value }: &HeaderMatch) -> Option<String> {
+fn header_problem(HeaderMatch { name, value }: &HeaderMatch, purpose: Purpose) -> Option<String> {
     // Clients send a literal `*` in these (RFC 9110 §12.5 and §13.1).
-    if name.starts_with("accept") || matches!(name.as_str(), "if-match" | "if-none-match") {
+    let has_stars =
+        name.starts_with("accept") || matches!(name.as_str(), "if-match" | "if-none-match");
+    if has_stars && !matches!(value, ValueMatch::Regex(_)) {
         return None;
     }
-    value_problem("header", name, value)
+    value_problem("header", name, value, purpose)
 }
 
 /// Istio reads `*` in a value as a prefix, suffix or presence match. The value may be a secret, so
 /// the warning does not repeat it.
-fn value_problem(kind: &str, name: &str, value: &ValueMatch) -> Option<String> {
+fn value_problem(kind: &str, name: &str, value: &ValueMatch, purpose: Purpose) -> Option<String> {
+    if matches!(value, ValueMatch::Regex(pattern) if is_search(pattern.as_str(), purpose)) {
+        let fix = search_fix("...");
+        return Some(format!(
+            "a regex for the {kind} {name:?}, which must match the whole value: {fix}"
+        ));
+    }
     let (ValueMatch::Exact { text, .. } | ValueMatch::Prefix { text, .. }) = value else {
         return None;
     };
@@ -76,11 +96,11 @@ fn value_problem(kind: &str, name: &str, value: &ValueMatch) -> Option<String> {
     Some(format!("a '*' in the value of the {kind} {name:?}, which is not a wildcard: {fix}"))
 }
 
-fn path_problem(path: &PathMatch) -> Option<String> {
+fn path_problem(path: &PathMatch, purpose: Purpose) -> Option<String> {
     match path {
         PathMatch::Any => None,
         PathMatch::Exact(path) | PathMatch::Prefix(path) => literal_problem(path),
-        PathMatch::Regex(pattern) => regex_problem(pattern.as_str()),
+        PathMatch::Regex(pattern) => regex_problem(pattern.as_str(), purpose),
     }
 }
 
@@ -98,23 +118,27 @@ fn literal_problem(path: &str) -> Option<String> {
 }
 
 /// Recognizes globs, and patterns that are written to search a path rather than match all of it.
-fn regex_problem(pattern: &str) -> Option<String> {
+fn regex_problem(pattern: &str, purpose: Purpose) -> Option<String> {
     let body = pattern.trim_start_matches("(?i)");
     let start = body.trim_start_matches('^');
     let starts_mid_path =
         start.starts_with(|c: char| c.is_ascii_alphanumeric()) || start.starts_with("\\.");
-    let ends_mid_path =
-        body.starts_with('^') && body.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '/');
     let problem = if body.ends_with("/*") {
-        "in which /* matches only slashes: write /.* for the paths below"
+        "in which /* matches only slashes: write /.* for the paths below".to_owned()
     } else if starts_mid_path {
-        "which must match the whole path from its first slash: begin it with .*"
-    } else if ends_mid_path {
-        "which must match the whole path: end it with .* for a prefix, or with $ for this path alone"
+        let fixed = searching(&pattern.replacen(body, start, 1));
+        format!("which must match the whole path from its first slash: write {fixed:?}")
+    } else if is_search(pattern, purpose) {
+        format!("which must match the whole path: {}", search_fix(pattern))
     } else {
         return None;
     };
     Some(format!("path_regex = {pattern:?}, {problem}"))
+}
+
+fn search_fix(pattern: &str) -> String {
+    let (part, whole) = (searching(pattern), anchored(pattern));
+    format!("write {part:?} to match a part as nginx does, or else {whole:?}")
 }
 
 /// Applications may define their own methods, so only a near miss of a common one is reported.

@@ -64,9 +64,9 @@ impl<'a> VariableLinter<'a> {
             }
             Some(DirectResponse::Respond(respond)) => {
                 problems.extend(respond.headers.iter().filter_map(in_header));
-                problems.extend(self.in_text(&respond.body, groups(&respond.body)).map(|names| {
-                    format!("{names} in the body of respond, which is sent literally")
-                }));
+                problems.extend(listed(self.in_text(&respond.body, groups(&respond.body))).map(
+                    |names| format!("{names} in the body of respond, which is sent literally"),
+                ));
             }
             None => {}
         }
@@ -77,9 +77,7 @@ impl<'a> VariableLinter<'a> {
 
     fn in_path(&self, path: &str, group_count: usize) -> Option<String> {
         let missing = template::groups(path).filter(|number| *number > group_count);
-        let braced = (1..=9).map(|number| format!("{{{number}}}"));
-        let braced = braced.filter(|group| path.contains(&format!("${group}")));
-        let groups = missing.map(|number| number.to_string()).chain(braced);
+        let groups = missing.map(|number| number.to_string()).chain(braced_groups(path));
         let names = listed(groups.chain(self.variables(path)))?;
         Some(format!(
             "{names} in the path {path:?}, which is sent literally: only the groups of path_regex \
@@ -88,28 +86,50 @@ impl<'a> VariableLinter<'a> {
     }
 
     fn in_header(&self, field: &Field, group_count: usize) -> Option<String> {
-        let names = self.in_text(field.value(), group_count)?;
+        // Any word counts, because `map` and `set` define variables mostly for headers.
+        let words = field.value().split(|letter| letter != '$' && is_delimiter(letter));
+        let own = words.filter_map(|word| word.strip_prefix('$')).filter(|name| {
+            name.starts_with(|letter: char| letter.is_ascii_alphabetic()) && !name.contains('$')
+        });
+        let names = listed(self.in_text(field.value(), group_count).chain(own.map(str::to_owned)))?;
         Some(format!(
             "{names} in the header {}, which is sent literally: a site's client_headers describe \
-             the client",
+             the client, and redirect.path can use groups",
             field.name()
         ))
     }
 
-    /// Lists the variables in `text`, where nothing is replaced. `$5` may be a price, so it counts
-    /// only if it stands alone or the route has that group.
-    fn in_text(&self, text: &str, group_count: usize) -> Option<String> {
+    /// Returns the variables in `text`, where nothing is replaced. `$5` may be a price, so it counts
+    /// only if it stands alone or the route has that group, and `$15` or `$1.50` never does.
+    fn in_text(&self, text: &str, group_count: usize) -> impl Iterator<Item = String> {
+        let numbers = text.split('$').skip(1).filter_map(|part| {
+            let number =
+                part.split(|letter: char| !letter.is_ascii_digit() && letter != '.').next()?;
+            number.trim_end_matches('.').parse::<usize>().ok()
+        });
         let groups =
-            template::groups(text).filter(|number| *number <= group_count || text.len() == 2);
-        listed(groups.map(|number| number.to_string()).chain(self.variables(text)))
+            numbers.filter(move |number| (1..=group_count).contains(number) || text.len() == 2);
+        groups
+            .map(|number| number.to_string())
+            .chain(braced_groups(text))
+            .chain(self.variables(text))
     }
 
     fn variables(&self, text: &str) -> impl Iterator<Item = String> {
-        let is_delimiter = |letter: char| !(letter.is_ascii_alphanumeric() || letter == '_');
         let parts = text.split('$').skip(1).map(|part| part.trim_start_matches('{'));
-        let names = parts.filter_map(move |part| part.split(is_delimiter).next());
+        let names = parts.filter_map(|part| part.split(is_delimiter).next());
         names.filter(|name| is_built_in(name) || self.group_names.contains(name)).map(str::to_owned)
     }
+}
+
+fn is_delimiter(letter: char) -> bool {
+    !(letter.is_ascii_alphanumeric() || letter == '_')
+}
+
+fn braced_groups(text: &str) -> impl Iterator<Item = String> {
+    (1..=9)
+        .map(|number| format!("{{{number}}}"))
+        .filter(|group| text.contains(&format!("${group}")))
 }
 
 fn is_built_in(name: &str) -> bool {

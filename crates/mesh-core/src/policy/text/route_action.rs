@@ -106,7 +106,7 @@ pub(super) fn keys_for_match(
 pub(in crate::policy) fn query(
     reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>,
 ) -> Option<String> {
-    let expected = "a percent-encoded query without its '?', such as \"id=$1&$args\"";
+    let expected = "a percent-encoded query without its '?', such as \"id=$1&$args\", with %24 for any other '$'";
     reader.string_if(key, value, expected, template::is_query)
 }
 
@@ -219,6 +219,10 @@ pub(in crate::policy) fn path(
     let text = reader.string(key, value, "a string such as \"/v2\"")?;
     if text.contains('?') && matches!(key, "path" | "rewrite.path") {
         return reader.mismatch(key, value, "only a path: put what follows '?' in the key query");
+    }
+    if (text.starts_with('$') || text.contains("${")) && matches!(key, "path" | "rewrite.path") {
+        let expected = "a path from its first slash, with no variables but $1 to $9: to keep the request's, leave the key out";
+        return reader.mismatch(key, value, expected);
     }
     let canonical = match values::encode_non_ascii(text) {
         Some(encoded) => encoded,
