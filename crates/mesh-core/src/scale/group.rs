@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::load::Load;
-use super::placement::{counted, place};
+use super::placement::{counted, place, second_host};
 use super::rule::{Observation, ScaleDecision, ScaleRule};
 use super::service::ScaleInputs;
 use crate::api::{PoolStatus, ScaleStatus};
@@ -38,6 +38,8 @@ pub(super) struct GroupScaler {
     rule: ScaleRule,
     /// The count when the current pause began. Instances that are lost since then are replaced.
     paused_count: Option<u32>,
+    /// While an instance starts on a second host to replace another, the count without it.
+    count_during_move: Option<u32>,
     /// The mean load of one request per second, when there last were any.
     load_per_request: Load,
 }
@@ -71,7 +73,8 @@ impl GroupScaler {
             load = [load, unserved].into_iter().sum();
         }
         let missing_data = uncertainty.clone().filter(|_| inputs.manual.is_none());
-        let current = pools.iter().map(counted).sum();
+        let current =
+            pools.iter().map(counted).sum::<u32>().min(self.count_during_move.unwrap_or(u32::MAX));
         if current > 0 && pools.iter().all(|pool| pool.ready == 0) {
             uncertainty.get_or_insert_with(|| "no instance is ready".to_owned());
         } else if self.window.len() < WINDOW_TICKS {
@@ -117,7 +120,16 @@ impl GroupScaler {
         if let Some(cause) = missing_data.filter(|cause| !reason.contains(cause)) {
             reason += &format!("; {cause}");
         }
-        place(&mut pools, instances);
+        // A minimum of two is meant to survive the loss of a host, also after an earlier loss.
+        let is_steady = uncertainty.is_none() && instances == current;
+        let is_due =
+            |to: &PoolStatus| self.count_during_move.is_some() || (is_steady && to.running == 0);
+        let is_moving = min > 1 && manual.is_none() && second_host(&pools).is_some_and(is_due);
+        self.count_during_move = is_moving.then_some(instances);
+        if is_moving {
+            reason += "; moving one to a second host";
+        }
+        place(&mut pools, instances + u32::from(is_moving));
         let sum = |count: fn(&PoolStatus) -> u32| {
             pools.iter().filter(|pool| pool.available).map(count).sum::<u32>()
         };

@@ -1,4 +1,4 @@
-//! Spreads instances over zones, and then over hosts. A running instance is never moved.
+//! Spreads instances over zones, and then over hosts.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +27,20 @@ pub(super) fn place(pools: &mut [PoolStatus], total: u32) {
         zones.add(at, step);
         nodes.add(at, step);
     }
+}
+
+/// Returns a healthy pool on another host, if one host has all of several ready instances.
+pub(super) fn second_host(pools: &[PoolStatus]) -> Option<&PoolStatus> {
+    let available = || pools.iter().filter(|pool| pool.available);
+    let ready = |pool: &PoolStatus| pool.ready.min(pool.running);
+    let only = &available().find(|pool| ready(pool) > 0)?.node;
+    let others = || available().filter(|pool| pool.node != *only);
+    if available().map(ready).sum::<u32>() < 2 || others().any(|pool| ready(pool) > 0) {
+        return None;
+    }
+    let healthy =
+        others().filter(|pool| pool.reporting && !pool.backing_off && pool.error.is_none());
+    healthy.max_by_key(|pool| pool.running)
 }
 
 /// Returns the instances of `pool` that count toward the total.

@@ -189,6 +189,27 @@ fn instances_of_a_failing_or_lost_host_move_elsewhere() {
 }
 
 #[test]
+fn instances_do_not_stay_on_one_host() {
+    for count in [2, 5] {
+        let mut sim = Simulation::new(&HOSTS[..2], &format!("min = 2\nmax = {count}"));
+        let demand = f64::from(count);
+        // The second host fails to start an instance twice, the second time during a move.
+        for version in [2, 3] {
+            sim.agents[1].1 = PoolReport1 { version, backing_off: true, ..idle_report() };
+            sim.run(60, demand);
+            assert_eq!(sim.counts(), [count, 0]);
+            sim.agents[1].1.backing_off = false;
+            sim.run(2, demand);
+            assert_eq!(sim.counts(), [count, 1], "the successor starts first");
+        }
+        assert_eq!(sim.run(1, demand), 0, "it is not ready yet");
+        sim.run(1, demand);
+        assert_eq!(sim.counts(), [count - 1, 1]);
+        assert_eq!(sim.run(1000, demand), 0);
+    }
+}
+
+#[test]
 fn woken_instance_stays_until_it_has_been_idle() {
     let mut sim = Simulation::new(HOSTS, "min = 0\nmax = 9");
     assert_eq!(sim.total_after(600, 0.0), 0);
