@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use mesh_core::hostfile::{InstanceDefinition, InstanceFile};
+use mesh_core::hostfile::{InstanceDefinition, InstanceFile, print_definitions};
 use mesh_core::limits::INSTANCES_PER_NODE_MAX;
 use mesh_core::name::InstanceId;
 
@@ -96,13 +96,18 @@ pub(super) fn find_displacement<'a>(
     })
 }
 
-/// Returns a conflict that `other` would lose, or that would remove `new` although it `exists`.
+/// Returns a conflict that `other` would lose, or that `new` would lose although it `exists`.
 fn harmful_conflict(
     new: &InstanceDefinition, other: &InstanceDefinition, exists: bool,
 ) -> Option<String> {
     let [new_rank, other_rank] =
         [new, other].map(|one| precedence(Path::new(&one.file.origin.file)));
     let wins = new_rank < other_rank;
+    // An exact copy changes nothing, and is the first step of moving an instance to another file.
+    let text = |one| print_definitions(std::slice::from_ref(one));
+    if new.file.id == other.file.id && text(new) == text(other) {
+        return None;
+    }
     if wins && new.file.id == other.file.id {
         return Some(format!("instance.{} is declared twice: remove one", new.file.id));
     }
@@ -112,7 +117,10 @@ fn harmful_conflict(
     {
         return Some(conflict);
     }
-    let shared =
-        listen_addresses(new).find(|at| wins && listen_addresses(other).any(|it| it == *at));
-    shared.map(|at| listener_conflict(new, at, other)).or_else(|| takes_listener(new, other))
+    let shared = listen_addresses(new)
+        .find(|at| (wins || exists) && listen_addresses(other).any(|it| it == *at));
+    shared
+        .map(|at| listener_conflict(new, at, other))
+        .or_else(|| takes_listener(new, other))
+        .or_else(|| takes_listener(other, new).filter(|_| exists))
 }

@@ -266,11 +266,11 @@ impl Loader {
         }
     }
 
-    /// Lets an invalid file that has a new name among `paths` keep its last valid contents.
+    /// Lets a file that has a new name among `paths` keep its last valid contents.
     fn follow_renames(&self, paths: &[PathBuf]) {
         for (old, loaded) in &self.loaded {
             let Some((inode, size, seconds, nanos, ..)) = loaded.stamp else { continue };
-            if loaded.problems.is_empty() || paths.contains(old) {
+            if !old.starts_with(&self.services_dir) || paths.contains(old) {
                 continue;
             }
             let is_same = |meta: fs::Metadata| {

@@ -204,7 +204,7 @@ fn new_file_displaces_nothing() {
                 let host = Host::new(&[("m.toml", &instance("old", existing))]);
                 let mut loader = host.loader();
                 let before = loader.scan();
-                host.write(name, &instance(id, added));
+                host.write(name, &instance(id, &format!("{added}\nmeta.is = 'new'")));
                 let is_shared_port = id == "new" && [existing, added] == [PORT_USES[0]; 2];
                 for state in [loader.scan(), loader.scan(), host.loader().scan()] {
                     let case = format!(
@@ -226,6 +226,38 @@ fn new_file_displaces_nothing() {
             }
         }
     }
+}
+
+#[test]
+fn edit_to_a_taken_port_keeps_the_old_one() {
+    for taken in PORT_USES {
+        for edited in &PORT_USES[1..] {
+            let text = instance("z", edited);
+            let host = Host::new(&[
+                ("a.toml", &instance("a", taken)),
+                ("z.toml", &text.replace("9001", "1")),
+            ]);
+            let mut loader = host.loader();
+            let before = loader.scan();
+            host.write("z.toml", &text);
+            assert_eq!(loader.scan().instances, before.instances, "{edited} beside {taken}");
+        }
+    }
+}
+
+#[test]
+fn files_can_be_merged_step_by_step() {
+    let host = Host::new(&[("db.toml", DB), ("web.toml", WEB)]);
+    let mut loader = host.loader();
+    loader.scan();
+    host.write("all.toml", &format!("{DB}{WEB}"));
+    for name in ["db.toml", "web.toml"] {
+        fs::remove_file(host.path(name)).unwrap();
+        assert_eq!(names(&loader.scan()), ["db-1", "web-1"]);
+    }
+    host.write("a.toml", &WEB.replace("8080", "1"));
+    fs::rename(host.path("all.toml"), host.path("z.toml")).unwrap();
+    assert_eq!(loader.scan().instances["web-1"].file.port, 8080, "a renamed file is not new");
 }
 
 #[test]
