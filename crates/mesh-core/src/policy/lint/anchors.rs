@@ -15,9 +15,13 @@ pub(super) enum Purpose {
     Block,
 }
 
+pub(super) fn parse(pattern: &str) -> Option<Hir> {
+    ParserBuilder::new().unicode(false).utf8(false).build().parse(pattern).ok()
+}
+
 /// Returns whether `pattern` probably misses requests that it is meant for.
 pub(super) fn is_search(pattern: &str, purpose: Purpose) -> bool {
-    let Ok(hir) = ParserBuilder::new().unicode(false).utf8(false).build().parse(pattern) else {
+    let Some(hir) = parse(pattern) else {
         return false;
     };
     let is_open = has_open_edge(&hir, <[Hir]>::first) || has_open_edge(&hir, <[Hir]>::last);

@@ -1,7 +1,10 @@
 //! Warnings about matches that are written for another proxy or contain a typo, and therefore miss
 //! the requests that they are meant for.
 
-use super::anchors::{Purpose, anchored, is_search, searching};
+use regex_syntax::hir::{Class, ClassBytes, Hir, HirKind};
+
+use super::anchors::{Purpose, anchored, is_search, parse, searching};
+use crate::path::{Escapes, canonical_with};
 use crate::policy::{
     DirectResponse, HeaderMatch, HttpMatch, Method, Origin, PathMatch, PolicyObject, RouteMatch,
     RuleKind, ValueMatch,
@@ -81,7 +84,8 @@ fn header_problem(HeaderMatch { name, value }: &HeaderMatch, purpose: Purpose) -
 /// the warning does not repeat it.
 fn value_problem(kind: &str, name: &str, value: &ValueMatch, purpose: Purpose) -> Option<String> {
     if matches!(value, ValueMatch::Regex(pattern) if is_search(pattern.as_str(), purpose)) {
-        let fix = search_fix("...");
+        // A parameter is decoded, and so can have a newline.
+        let fix = "put it between (?s).*(?: and ).* to match a part, or else between ^(?: and )$";
         return Some(format!(
             "a regex for the {kind} {name:?}, which must match the whole value: {fix}"
         ));
@@ -120,25 +124,59 @@ fn literal_problem(path: &str) -> Option<String> {
 /// Recognizes globs, and patterns that are written to search a path rather than match all of it.
 fn regex_problem(pattern: &str, purpose: Purpose) -> Option<String> {
     let body = pattern.trim_start_matches("(?i)");
-    let start = body.trim_start_matches('^');
+    let start = body.trim_start_matches(['^', '(']).trim_start_matches("?:");
     let starts_mid_path =
         start.starts_with(|c: char| c.is_ascii_alphanumeric()) || start.starts_with("\\.");
     let problem = if body.ends_with("/*") {
         "in which /* matches only slashes: write /.* for the paths below".to_owned()
+    } else if let Some((letter, escape)) = never_in_a_path(pattern) {
+        format!("but paths have {escape} in place of {letter:?}: write that")
     } else if starts_mid_path {
-        let fixed = searching(&pattern.replacen(body, start, 1));
+        // Apache anchors such a pattern at the start of a file's name.
+        let fixed = searching(&pattern.replacen(
+            '^',
+            "/",
+            usize::from(body.trim_start_matches('(').starts_with('^')),
+        ));
         format!("which must match the whole path from its first slash: write {fixed:?}")
     } else if is_search(pattern, purpose) {
-        format!("which must match the whole path: {}", search_fix(pattern))
+        let (part, whole) = (searching(pattern), anchored(pattern));
+        format!(
+            "which must match the whole path: write {part:?} to match a part as nginx does, or else {whole:?}"
+        )
     } else {
         return None;
     };
     Some(format!("path_regex = {pattern:?}, {problem}"))
 }
 
-fn search_fix(pattern: &str) -> String {
-    let (part, whole) = (searching(pattern), anchored(pattern));
-    format!("write {part:?} to match a part as nginx does, or else {whole:?}")
+/// Returns a character of `pattern` that canonical paths escape, with its escape.
+fn never_in_a_path(pattern: &str) -> Option<(char, String)> {
+    literal_bytes(&parse(pattern)?).into_iter().find_map(|byte| {
+        let (letter, escape) = (char::from(byte), format!("%{byte:02X}"));
+        let sent = format!("/a{letter}a");
+        let is_escaped =
+            canonical_with(&sent, &Escapes::ALL).is_ok_and(|path| path.contains(&escape));
+        (is_escaped && letter != '%' && !pattern.contains(&escape)).then_some((letter, escape))
+    })
+}
+
+fn literal_bytes(hir: &Hir) -> Vec<u8> {
+    /// The parser turns `<|>` into a class. A larger one is no list of characters.
+    const LISTED_MAX: usize = 16;
+    if let HirKind::Literal(literal) = hir.kind() {
+        literal.0.to_vec()
+    } else if let HirKind::Class(class) = hir.kind() {
+        let ranges = match class {
+            Class::Bytes(class) => Some(class.clone()),
+            Class::Unicode(class) => class.to_byte_class(),
+        };
+        let ranges = ranges.iter().flat_map(ClassBytes::iter);
+        let bytes = Vec::from_iter(ranges.flat_map(|range| range.start()..=range.end()));
+        if bytes.len() <= LISTED_MAX { bytes } else { Vec::new() }
+    } else {
+        hir.kind().subs().iter().flat_map(literal_bytes).collect()
+    }
 }
 
 /// Applications may define their own methods, so only a near miss of a common one is reported.
