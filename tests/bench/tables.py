@@ -8,7 +8,7 @@
     ./tables.py write                                tests/results -> docs/reference/performance.md, its chart, README.md
     ./tables.py check                                whether the page says what the results say
 
-Results from a debug build are refused.
+Results from a debug build or a failed run are refused.
 """
 import json, math, os, re, statistics, sys, textwrap
 
@@ -272,6 +272,7 @@ def stored(name):
     found = control.recorded(os.path.join(RESULTS, name))
     for result in found if isinstance(found, list) else [found]:
         builds.require_optimized(result["meta"].get("build") if "meta" in result else result["profile"], f"tests/results/{name}")
+        if reasons := dig(result, ("verdict", "reasons")): sys.exit(f"tests/results/{name} has a failed run: {'; '.join(reasons)}")
     return found
 
 def readme_tables(result):
