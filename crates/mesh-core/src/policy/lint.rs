@@ -215,6 +215,7 @@ mod tests {
             ("deny", r"path_regex = '^/c\+\+/.*'", Some("%2B in place of '+'")),
             ("deny", "path_regex = '.*(<|>).*'", Some("%3C in place of '<'")),
             ("deny", r"path_regex = '^/\*$'", None),
+            ("deny", "path_regex = '/my docs/.*'", Some("%20 in place")),
             ("deny", "path_regex = '/admin/*'", Some("write /.*")),
             ("deny", "header = { x-debug = '*' }", Some("write { present = true }")),
             ("deny", "header = { x-debug = { present = true } }", None),
@@ -245,17 +246,17 @@ mod tests {
     fn variables_of_nginx_are_reported() {
         let site = "[site.a]\ngateway = 'e'\nhosts = ['a.test']\ntls = false\n[[site.a.route]]";
         let service = "[service.a]\nprotocol = 'http'\n[[service.a.route]]";
-        let grouped = &*format!("{site}\nmatch.path_regex = '/u/(?<userId>.*)'");
+        let grouped = &*format!("{service}\nmatch.path_regex = '/u/(?<userId>.*)'");
         for (table, keys, expected) in [
             (grouped, "redirect.path = '/user/$userId'", Some("$userId in the path")),
-            (grouped, "to = 'a'\nrewrite.path = '/user/$userId'", Some("$userId in the path")),
+            (grouped, "rewrite.path = '/user/$userId'", Some("$userId in the path")),
             (grouped, "redirect.path = '/user/$1'", None),
             (grouped, "respond = { status = 302, headers.location = '/$1' }", Some("$1 in the")),
             (grouped, "respond = { status = 200, body = 'user $1' }", Some("$1 in the body")),
             (service, "rewrite.path = '/user/$1'", Some("$1 in the path")),
             (service, "rewrite.path = '/user/$1'\nmatch.path_regex = '/u/(.*)'", None),
             (grouped, "respond = { status = 200, body = '$10 or $1.50' }", None),
-            (grouped, "to = 'a'\nheaders.request.set.x-id = '${1}'", Some("${1} in the header")),
+            (grouped, "headers.request.set.x-id = '${1}'", Some("${1} in the header")),
             (service, "headers.response.set.x-csp = 'nonce-$cspNonce'", Some("$cspNonce in the")),
             (service, "headers.request.set.x-hash = '$2y$10$abcdef'", None),
             (service, "rewrite.path = '/odata/$metadata'", None),

@@ -154,7 +154,7 @@ fn regex_problem(pattern: &str, purpose: Purpose) -> Option<String> {
 fn never_in_a_path(pattern: &str) -> Option<(char, String)> {
     literal_bytes(&parse(pattern)?).into_iter().find_map(|byte| {
         let (letter, escape) = (char::from(byte), format!("%{byte:02X}"));
-        let sent = format!("/a{letter}a");
+        let sent = format!("/a{letter}a").replace(' ', "%20");
         let is_escaped =
             canonical_with(&sent, &Escapes::ALL).is_ok_and(|path| path.contains(&escape));
         (is_escaped && letter != '%' && !pattern.contains(&escape)).then_some((letter, escape))
