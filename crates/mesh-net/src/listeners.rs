@@ -205,6 +205,7 @@ impl Listeners {
         &self, listen_address: ListenAddress, make: impl Fn() -> io::Result<OwnedFd>,
     ) -> io::Result<Listening<S>> {
         let mut state = self.lock();
+        state.release_stored(&listen_address);
         let socket = match state.inherited.remove(&listen_address) {
             Some(socket) => socket,
             None => match make() {
@@ -343,6 +344,16 @@ impl ListenersState {
             self.open.contains_key(listen_address) || self.inherited.contains_key(listen_address)
         };
         self.stored.iter().filter(move |listen_address| !is_open(listen_address))
+    }
+
+    /// Removes systemd's copies of the closed sockets that would keep `listen_address` in use.
+    fn release_stored(&mut self, listen_address: &ListenAddress) {
+        let closed = self.gone().filter(|other| other.conflicts_with(listen_address));
+        for other in Vec::from_iter(closed.cloned()) {
+            if self.fd_store == FdStore::Systemd && notify::remove_fd(&other.name()).is_ok() {
+                self.stored.remove(&other);
+            }
+        }
     }
 
     /// Closes the inherited sockets that conflict with `listen_address` on the same port. Returns whether

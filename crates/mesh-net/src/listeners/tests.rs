@@ -105,6 +105,20 @@ fn every_kind_of_socket_is_inherited() {
 }
 
 #[test]
+fn stored_copy_of_a_closed_socket_gives_way_at_once() {
+    let listeners = Listeners::of_successor();
+    listeners.lead();
+    let address = free_port();
+    let old = listeners.tcp(address).unwrap();
+    listeners.settle();
+    assert!(listeners.tcp(address).is_err());
+    assert_eq!(listeners.lock().stored.len(), 1, "an open socket stays stored");
+    drop(old);
+    drop(listeners.tcp(address));
+    assert_eq!(listeners.lock().stored.len(), 0);
+}
+
+#[test]
 fn only_the_main_process_updates_the_fd_store() {
     let address = free_port();
     let names = |listeners: &Listeners| {

@@ -6,6 +6,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::time::Instant;
 
 use mesh_core::hostfile::GatewayListeners;
 use mesh_core::name::{InstanceId, ServiceName};
@@ -18,7 +19,7 @@ use super::Gateway;
 use super::connection::{self, GatewayPort};
 use super::handshake::ListenerRole;
 use crate::listener::accept::{ConnectionSpread, accept};
-use crate::listener::explicit::{ListenerState, REBIND_PAUSE};
+use crate::listener::explicit::{ListenerState, has_new_failure, rebind_pause};
 use crate::worker::Worker;
 
 /// How long a client may accept no data before the kernel closes its connection, in milliseconds.
@@ -33,8 +34,14 @@ pub(crate) fn start(
     let (mut changed, closing) = (shared.config.changed(), shared.closing.clone());
     let (states, receiver) = watch::channel(Vec::new());
     let (gateways, running) = Default::default();
-    let mut set =
-        ListenerSet { workers: Arc::clone(workers), listeners, gateways, running, states };
+    let mut set = ListenerSet {
+        workers: Arc::clone(workers),
+        listeners,
+        gateways,
+        running,
+        states,
+        failed_at: Instant::now(),
+    };
     set.reconcile();
     workers[0].spawn_accepting(async move {
         loop {
@@ -43,7 +50,7 @@ pub(crate) fn start(
                 biased;
                 () = closing.cancelled() => return,
                 Ok(()) = changed.changed() => {}
-                () = sleep(REBIND_PAUSE), if has_failed => {}
+                () = sleep(rebind_pause(set.failed_at)), if has_failed => {}
             }
             set.reconcile();
         }
@@ -57,6 +64,8 @@ struct ListenerSet {
     gateways: BTreeMap<InstanceId, Arc<Gateway>>,
     running: BTreeMap<SocketAddr, (Arc<GatewayPort>, Listening<TcpListener>)>,
     states: watch::Sender<Vec<ListenerState>>,
+    /// When a bind last began to fail.
+    failed_at: Instant,
 }
 
 impl ListenerSet {
@@ -95,6 +104,9 @@ impl ListenerSet {
                 }
                 None => tracing::info!(%instance, %address, "the gateway is listening"),
             }
+        }
+        if has_new_failure(&self.states.borrow(), &states) {
+            self.failed_at = Instant::now();
         }
         self.states.send_replace(states);
     }

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mesh_core::hostfile::Bridge;
 use mesh_core::name::{InstanceId, ServiceName};
@@ -20,11 +20,22 @@ use crate::outbound;
 use crate::outbound::{ExplicitUpstream, bridge};
 use crate::worker::Worker;
 
-/// The delay before retrying a failed bind.
+/// The longest delay before retrying a failed bind.
 pub(crate) const REBIND_PAUSE: Duration = Duration::from_secs(5);
 
 /// The same on a host with bridges. Podman creates one with its first container.
 const BRIDGE_PAUSE: Duration = Duration::from_millis(250);
+
+/// Returns the delay before retrying a bind. It starts short, because right after a change the port
+/// may still belong to another listener of this process, which is closing.
+pub(crate) fn rebind_pause(failed_at: Instant) -> Duration {
+    (failed_at.elapsed() / 2).clamp(Duration::from_millis(10), REBIND_PAUSE)
+}
+
+/// Returns whether a listener has failed in `now` that had not in `before`.
+pub(crate) fn has_new_failure(before: &[ListenerState], now: &[ListenerState]) -> bool {
+    now.iter().any(|state| state.error.is_some() && !before.contains(state))
+}
 
 /// An explicit port or a port of a gateway, and whether it is bound.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
@@ -56,13 +67,21 @@ pub(crate) async fn reconcile_listeners(
     let worker = &workers[0];
     let mut changed = worker.shared.config.changed();
     let mut running: BTreeMap<SocketAddr, RunningListener> = BTreeMap::new();
+    let mut failed_at = Instant::now();
     loop {
-        let failed = reconcile(&workers, &listeners, names.as_ref(), &mut running, &states);
+        let report =
+            reconcile(&workers, &listeners, names.as_ref(), &mut running, &states.borrow());
+        if has_new_failure(&states.borrow(), &report) {
+            failed_at = Instant::now();
+        }
+        let failed = report.iter().any(|state| state.error.is_some());
+        states.send_replace(report);
         // A container runtime may recreate a bridge at any time.
         let has_bridge = !worker.shared.config.bridges().is_empty();
         let retry = async {
             if failed || has_bridge {
-                tokio::time::sleep(if has_bridge { BRIDGE_PAUSE } else { REBIND_PAUSE }).await;
+                tokio::time::sleep(if has_bridge { BRIDGE_PAUSE } else { rebind_pause(failed_at) })
+                    .await;
             } else {
                 std::future::pending::<()>().await;
             }
@@ -78,12 +97,11 @@ pub(crate) async fn reconcile_listeners(
     }
 }
 
-/// Starts and stops listeners. Returns whether any port could not be bound.
+/// Starts and stops listeners. Returns their states.
 fn reconcile(
     workers: &[Arc<Worker>], listeners: &Listeners, names: Option<&BridgeNames>,
-    running: &mut BTreeMap<SocketAddr, RunningListener>,
-    states: &watch::Sender<Vec<ListenerState>>,
-) -> bool {
+    running: &mut BTreeMap<SocketAddr, RunningListener>, before: &[ListenerState],
+) -> Vec<ListenerState> {
     let mut wanted = desired_listeners(&workers[0].load(), &workers[0].shared.config.bridges());
     let mut of_names = BTreeMap::new();
     for (address, upstream) in wanted.iter().filter(|(_, upstream)| upstream.bridge.is_some()) {
@@ -92,7 +110,6 @@ fn reconcile(
             .extend(address.filter(|it| !wanted.contains_key(it)).map(|it| (it, upstream.clone())));
     }
     wanted.extend(of_names.clone());
-    let before = states.borrow().clone();
     running.retain(|_, listener| {
         let is_bound = |network: &Bridge| bridge::is_bound(&*listener.socket, network);
         let has_interface = listener.upstream.bridge.as_ref().is_none_or(is_bound);
@@ -149,9 +166,7 @@ fn reconcile(
             report.push(ListenerState { address, instance, service, error });
         }
     }
-    let failed = report.iter().any(|state| state.error.is_some());
-    states.send_replace(report);
-    failed
+    report
 }
 
 /// Returns the explicit ports in the snapshot. If two instances claim one port, the first by name
