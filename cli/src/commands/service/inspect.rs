@@ -23,18 +23,24 @@ pub(super) struct HostListing {
     pub(super) failing: BTreeMap<String, BTreeMap<String, String>>,
     /// Why the agent cannot register anything at present.
     pub(super) register_error: Option<String>,
+    /// The instances that are gateways.
+    #[serde(skip)]
+    pub(super) gateways: Vec<String>,
 }
 
 /// Lists this host's instances.
 pub(super) async fn list(context: &Context, socket: &SocketArgs) -> Result<(), CliError> {
     let host: HostServices = query_agent(&socket.socket, &AgentRequest::Services).await?;
     let status: Status = query_agent(&socket.socket, &AgentRequest::Status).await?;
+    let listeners = status.listeners.iter().filter(|line| status.is_gateway_listener(line));
+    let gateways = listeners.map(|line| line.instance.to_string()).collect();
     let failing = status.instances.into_iter().filter(|(_, line)| !line.failing.is_empty());
     let listing = HostListing {
         host,
         refused: status.refused.into_iter().map(|(id, why)| (id.to_string(), why)).collect(),
         failing: failing.map(|(id, line)| (id.to_string(), line.failing)).collect(),
         register_error: status.register_error,
+        gateways,
     };
     context.output.show(&listing, || render::host_services(&listing))
 }

@@ -132,12 +132,14 @@ fn failing_checks(instance: &Instance) -> String {
 
 /// Formats this host's instances, why any gets no traffic, and the problems in its host files.
 pub(super) fn host_services(listing: &HostListing) -> String {
-    let HostListing { host, refused, failing, register_error } = listing;
+    let HostListing { host, refused, failing, register_error, gateways } = listing;
     let rows = host.services.iter().map(|entry| {
         vec![
             entry.instance.clone(),
             entry.service.clone(),
-            if entry.address.ends_with(":0") {
+            if gateways.contains(&entry.instance) {
+                "gateway".to_owned()
+            } else if entry.address.ends_with(":0") {
                 "client only".to_owned()
             } else {
                 entry.address.clone()

@@ -20,6 +20,10 @@ pub(super) type HostFile<'a> = (&'a InputFile, Vec<InstanceDefinition>);
 pub(super) fn check(files: &[HostFile<'_>], checked: &mut CheckedFiles) {
     let mut dirs: BTreeMap<PathBuf, Vec<&HostFile<'_>>> = BTreeMap::new();
     for file in files {
+        if file.0.bytes.trim_ascii().is_empty() {
+            let message = "is empty, so the agent keeps any instances that it had: delete the file";
+            report(file.0, 1, message.to_owned(), false, checked);
+        }
         dirs.entry(directory(file.0)).or_default().push(file);
     }
     for (dir, files) in &dirs {
