@@ -14,6 +14,7 @@ pub mod backoff;
 pub mod config;
 mod consul;
 pub mod containers;
+mod host_addresses;
 mod pools;
 mod reconcile;
 mod usage;

@@ -8,6 +8,7 @@ mod conflicts;
 mod files;
 mod last_good;
 mod maintenance;
+mod moved_listeners;
 mod ports;
 mod slots;
 mod watcher;
@@ -39,6 +40,8 @@ use tokio_util::sync::CancellationToken;
 use watcher::DirWatcher;
 
 const RESCAN: Duration = Duration::from_secs(30);
+/// The same while an edit waits for a port.
+const PORT_RESCAN: Duration = Duration::from_millis(500);
 const DEBOUNCE: Duration = Duration::from_millis(100);
 
 /// Everything this host declares.
@@ -207,6 +210,7 @@ pub(crate) async fn run_with_options(
                 watcher.clear_pending();
                 None
             }
+            () = tokio::time::sleep(PORT_RESCAN), if loader.is_waiting_for_port => None,
             _ = rescan.tick() => {
                 watcher.rewatch();
                 None

@@ -89,9 +89,7 @@ pub(super) fn find_displacement<'a>(
             let conflict = harmful_conflict(new, other, old.is_some())?;
             let is_new = old.is_none_or(|old| harmful_conflict(old, other, true).is_none());
             let at = mesh_net::escape::one_line(&other.file.origin.to_string());
-            is_new.then(|| {
-                format!("this change is not applied, because it conflicts with {at}: {conflict}")
-            })
+            is_new.then(|| format!("it conflicts with {at}: {conflict}"))
         })
     })
 }

@@ -1,5 +1,7 @@
 //! Reads host files. A broken file keeps its last valid contents, and the other files still load.
 
+mod edits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,10 +18,12 @@ use mesh_core::name::{InstanceId, ServiceName};
 use mesh_net::telemetry::Chain;
 use tokio::sync::{oneshot, watch};
 
+use self::edits::{Edit, Edits};
 use super::check_names::rename_labels;
-use super::conflicts::{find_conflict, find_displacement, take_listens, takes_listener};
+use super::conflicts::{find_conflict, take_listens, takes_listener};
 use super::last_good::LastGoodFiles;
 use super::maintenance::OutOfServiceStore;
+use super::moved_listeners::find_blocked_move;
 use super::ports::{PortClaims, reserved_addresses};
 use super::registered::{in_container, owner, predates, resolve, takes_over, with_labels};
 use super::slots::SlotView;
@@ -57,6 +61,8 @@ pub struct Loader {
     /// What stands for the definitions that involve Consul's API, by file and name. A registration
     /// that has taken over an imported instance has nothing.
     resolved: BTreeMap<(PathBuf, InstanceId), Option<InstanceDefinition>>,
+    /// Whether an edit waits for an address to become available, which no event announces.
+    pub(super) is_waiting_for_port: bool,
     /// Decides which slots of the pools are instances.
     pub(crate) slots: watch::Receiver<SlotView>,
     /// The instances that containers have claimed.
@@ -69,12 +75,6 @@ struct LoadedFile {
     instances: Vec<InstanceDefinition>,
     exec: Exec,
     problems: Vec<HostProblem>,
-}
-
-/// Valid contents of one of the administrator's files that differ from its last valid ones.
-struct Edit {
-    bytes: Vec<u8>,
-    contents: LoadedFile,
 }
 
 /// File metadata that changes whenever the file does.
@@ -112,6 +112,7 @@ impl Loader {
             loaded: BTreeMap::new(),
             orphans: BTreeMap::new(),
             resolved: BTreeMap::new(),
+            is_waiting_for_port: false,
             slots: watch::channel(SlotView::default()).1,
             containers: watch::channel(Arc::default()).1,
         }
@@ -138,12 +139,14 @@ impl Loader {
     pub fn scan(&mut self) -> HostState {
         let mut problems = Vec::new();
         let mut paths: Vec<PathBuf> = Vec::new();
+        let mut deleted = Vec::new();
         for dir in self.dirs() {
             match list(&dir) {
                 Ok(found) => {
                     if dir == self.services_dir {
                         self.follow_renames(&found);
-                        self.last_good.retain(&found);
+                        deleted = self.last_known_files(&dir);
+                        deleted.retain(|path| !found.contains(path));
                     }
                     paths.extend(found);
                 }
@@ -162,9 +165,16 @@ impl Loader {
         // The administrator's files win over those added over the socket.
         let socket_dir = self.socket_dir.clone();
         let rank = |path: &Path| path.starts_with(&socket_dir);
+        paths.extend(deleted.iter().cloned());
         paths.sort_by(|a, b| (rank(a), precedence(a)).cmp(&(rank(b), precedence(b))));
         self.loaded.retain(|path, _| paths.contains(path));
-        self.load_all(paths.iter().take(FILES_MAX));
+        let present = paths.iter().filter(|path| !deleted.contains(path)).take(FILES_MAX);
+        let mut edits =
+            Edits::from_iter(present.filter_map(|path| Some((path.clone(), self.load(path)?))));
+        edits.extend(deleted.iter().map(|path| (path.clone(), Edit::Deleted)));
+        self.apply_edits(edits);
+        paths.retain(|path| !deleted.contains(path) || self.loaded.contains_key(path));
+        self.last_good.retain(&paths);
         if paths.len() > FILES_MAX {
             let message = format!("{} files, expected at most {FILES_MAX}", paths.len());
             problems.push(problem(&self.services_dir, message));
@@ -258,7 +268,7 @@ impl Loader {
     /// startup, this uses the previous process's copies.
     fn last_known_files(&self, dir: &Path) -> Vec<PathBuf> {
         let loaded: Vec<PathBuf> =
-            self.loaded.keys().filter(|path| path.starts_with(dir)).cloned().collect();
+            self.loaded.keys().filter(|path| path.parent() == Some(dir)).cloned().collect();
         if loaded.is_empty() && dir == self.services_dir {
             self.last_good.paths(dir)
         } else {
@@ -284,24 +294,6 @@ impl Loader {
         }
     }
 
-    /// Reads the files that have changed. A change that would displace something counts as invalid.
-    fn load_all<'a>(&mut self, paths: impl Iterator<Item = &'a PathBuf>) {
-        let edits = BTreeMap::from_iter(paths.filter_map(|path| Some((path, self.load(path)?))));
-        for (path, Edit { bytes, contents }) in &edits {
-            // Files that change together may swap their ports.
-            let unchanged = self
-                .loaded
-                .iter()
-                .filter(|(other, _)| other.parent() == path.parent() && !edits.contains_key(other));
-            let others = unchanged.flat_map(|(_, loaded)| &loaded.instances);
-            match find_displacement(&self.last_valid(path), &contents.instances, others) {
-                // Without a stamp it is read again, and applies once the other file has changed.
-                Some(message) => self.reject(path, None, vec![problem(path, message)]),
-                None => self.accept(path, bytes, contents.clone()),
-            }
-        }
-    }
-
     /// Loads `path`, unless it is an edit, which the caller must accept or reject.
     fn load(&mut self, path: &Path) -> Option<Edit> {
         let (stamp, exec, bytes) = match read(path, self.loaded.get(path).and_then(|old| old.stamp))
@@ -317,7 +309,7 @@ impl Loader {
                 let contents =
                     LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() };
                 if path.parent() == Some(&self.services_dir) && !self.last_good.has(path, &bytes) {
-                    return Some(Edit { bytes, contents });
+                    return Some(Edit::Written { bytes, contents });
                 }
                 self.accept(path, &bytes, contents);
             }
@@ -481,11 +473,15 @@ impl Loader {
             self.may_add(&state, file)?;
         }
         let active = state.instances.values().filter_map(|declared| self.definition(declared));
-        let kept = active.filter(|old| files.iter().all(|new| new.file.id != old.file.id));
+        let is_kept =
+            |old: &&InstanceDefinition| files.iter().all(|new| new.file.id != old.file.id);
+        let replaced = Vec::from_iter(active.clone().filter(|old| !is_kept(old)).cloned());
+        let kept = active.filter(is_kept);
         let taken = |old| files.iter().find_map(|new| takes_listener(new, old));
         kept.clone().find_map(taken).map_or(Ok(()), Err)?;
         let mut ports = PortClaims::default();
         kept.chain(&files).try_for_each(|definition| ports.claim(definition))?;
+        find_blocked_move(&replaced, &files, replaced.iter()).map_or(Ok(()), Err)?;
         let new = files.iter().filter(|one| !state.instances.contains_key(&one.file.id)).count();
         if state.instances.len() + new > INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));

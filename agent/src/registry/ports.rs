@@ -70,10 +70,15 @@ pub(super) fn reserved_addresses<'a>(
         .collect()
 }
 
-fn addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
+pub(super) fn addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
+    agent_addresses(instance).chain(application_addresses(instance))
+}
+
+/// Returns the addresses on which the agent listens for `instance`.
+pub(super) fn agent_addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
     let gateway = instance.options.gateway.iter();
     let public = gateway.flat_map(|of| of.https.iter().chain(&of.http).chain(&of.tcp));
-    public.copied().chain(listen_addresses(instance)).chain(application_addresses(instance))
+    public.copied().chain(listen_addresses(instance))
 }
 
 pub(super) fn listen_addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
@@ -88,7 +93,7 @@ fn application_addresses(instance: &InstanceDefinition) -> impl Iterator<Item = 
 }
 
 /// Returns whether a listener on `bound` receives connections to `dialed`.
-fn covers(bound: IpAddr, dialed: IpAddr) -> bool {
+pub(super) fn covers(bound: IpAddr, dialed: IpAddr) -> bool {
     bound == dialed
         || bound == Ipv6Addr::UNSPECIFIED
         || (bound.is_unspecified() && dialed.is_ipv4())

@@ -246,6 +246,65 @@ fn edit_to_a_taken_port_keeps_the_old_one() {
 }
 
 #[test]
+fn listener_waits_for_the_port_of_another_program() {
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = other.local_addr().unwrap().to_string();
+    let [_, upstream, gateway] = PORT_USES;
+    let wildcard = taken.replace("127.0.0.1", "0.0.0.0");
+    for (keys, to) in [(upstream, &taken), (gateway, &taken), (gateway, &wildcard)] {
+        let text = instance("a", keys);
+        let moved = text.replace("127.0.0.1:9001", to);
+        let host = Host::new(&[("a.toml", &text)]);
+        let mut loader = host.loader();
+        let before = loader.scan();
+        let options = loader.options(&before);
+        host.write("a.toml", &moved);
+        host.write("0.toml", &instance("heir", keys));
+        for mut loader in [loader, host.loader()] {
+            let state = loader.scan();
+            assert_eq!(state.instances["a"].file, before.instances["a"].file);
+            assert_eq!(loader.options(&state), options);
+            assert!(state.problems[1].message.contains(&format!("cannot listen on {to}")));
+        }
+
+        let host = Host::new(&[]);
+        let added = [text, moved].map(|text| {
+            let (reply, mut result) = oneshot::channel();
+            host.loader().execute(HostCommand::Add { text, reply }).send();
+            result.try_recv().unwrap().is_ok()
+        });
+        assert_eq!(added, [true, false]);
+    }
+}
+
+#[test]
+fn instance_survives_a_move_to_an_invalid_file() {
+    let typos = [("port", "prot"), ("instance", "instanse"), ("]", ""), ("\"web\"", "web")];
+    for (right, wrong) in typos {
+        for (name, is_deleted) in [("a.toml", true), ("a.toml", false), ("z.toml", true)] {
+            let host = Host::new(&[("m.toml", WEB), ("db.toml", DB)]);
+            let mut loader = host.loader();
+            loader.scan();
+            host.write(name, &format!("# not db-1\n{}", WEB.replace(right, wrong)));
+            host.write("m.toml", "# moved\n");
+            fs::remove_file(host.path("db.toml")).unwrap();
+            if is_deleted {
+                fs::remove_file(host.path("m.toml")).unwrap();
+            }
+            for state in [loader.scan(), loader.scan(), host.loader().scan()] {
+                assert_eq!(names(&state), ["web-1"], "{wrong} in {name}");
+                assert!(state.problems.iter().any(|one| one.message.contains("seems to move")));
+            }
+            host.write(name, &WEB.replace("8080", "8081"));
+            let state = loader.scan();
+            assert_eq!((state.instances["web-1"].file.port, state.problems), (8081, vec![]));
+            fs::remove_file(host.path(name)).unwrap();
+            assert_eq!(host.loader().scan(), HostState::default());
+        }
+    }
+}
+
+#[test]
 fn files_can_be_merged_step_by_step() {
     let host = Host::new(&[("db.toml", DB), ("web.toml", WEB)]);
     let mut loader = host.loader();

@@ -57,6 +57,9 @@ def test_gateway_on_all_addresses_shares_port_80_with_virtual_ips(processes):
     processes.wait_until("shop has a virtual IP", lambda: "shop" in names())
     virtual_ip = names()["shop"]["address"]
     wait_for_caller(processes, virtual_ip, "shop.mesh", "job")
+    elsewhere = f"{LOOPBACK}:{free_port()}"
+    declare_gateway(processes, elsewhere)
+    wait_for_caller(processes, elsewhere, "shop.test", "edge")
     file = declare_gateway(processes, "[::]:80")
     wait_for_caller(processes, LOOPBACK, "shop.test", "edge")
     wait_for_caller(processes, virtual_ip, "shop.mesh", "job")
@@ -72,6 +75,24 @@ def test_port_of_another_program_is_reported_and_retried(cluster, processes):
         warning = f"gateway edge cannot listen on {address}"
         processes.wait_until(warning, lambda: warning in cluster.mesh("status", check=False).stdout)
     wait_for_caller(processes, address, "shop.test", "edge")
+
+
+def test_gateway_keeps_its_port_until_the_new_one_is_free(cluster, processes):
+    port = free_port()
+    old, new = f"{LOOPBACK}:{cluster.http}", f"{LOOPBACK}:{port}"
+    declare_gateway(processes, old)
+    wait_for_caller(processes, old, "shop.test", "edge")
+    with socket.create_server((LOOPBACK, port)):
+        declare_gateway(processes, new)
+        warning = f"cannot listen on {new}"
+        processes.wait_until(warning, lambda: warning in cluster.mesh("status", check=False).stdout)
+        wait_for_caller(processes, old, "shop.test", "edge")
+    wait_for_caller(processes, new, "shop.test", "edge")
+
+
+def test_lint_warns_about_an_empty_service_file(cluster, processes):
+    result = cluster.mesh("policy", "lint", processes.write("other/services.d/web.toml", "\n"))
+    assert "is empty" in result.stdout + result.stderr
 
 
 def test_port_of_another_instance_is_a_conflict(processes, application):

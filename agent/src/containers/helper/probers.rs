@@ -1,7 +1,7 @@
 //! Finds out where the health checks of the kubelet and of Nomad come from.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -17,21 +17,8 @@ pub(super) const NO_CGROUP: &str =
 
 /// Returns the host's addresses, without those of loopback and of links.
 pub(super) fn host_addresses() -> BTreeSet<IpAddr> {
-    let read = |name: &str| std::fs::read_to_string(Path::new("/proc/net").join(name));
-    let (routes, ipv6) =
-        (read("fib_trie").unwrap_or_default(), read("if_inet6").unwrap_or_default());
-    let ipv4 = routes.lines().zip(routes.lines().skip(1)).filter_map(|(leaf, route)| {
-        leaf.rsplit(' ')
-            .next()?
-            .parse::<IpAddr>()
-            .ok()
-            .filter(|_| route.ends_with("/32 host LOCAL"))
-    });
-    let ipv6 = ipv6.lines().filter_map(|line| {
-        let address = Ipv6Addr::from_bits(u128::from_str_radix(line.split(' ').next()?, 16).ok()?);
-        (!address.is_unicast_link_local()).then_some(address.into())
-    });
-    let all = BTreeSet::from_iter(ipv4.chain(ipv6).filter(|address| !address.is_loopback()));
+    let mut all = crate::host_addresses::host_addresses();
+    all.retain(|address| !address.is_loopback());
     if all.len() > ADDRESSES_MAX { BTreeSet::new() } else { all }
 }
 
