@@ -6,11 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 use mesh_core::hostfile::InstanceDefinition;
 use socket2::{Domain, Socket, Type};
 
-use super::ports::{addresses, agent_addresses, covers};
+use super::ports::{agent_addresses, covers};
 use crate::host_addresses::host_addresses;
 
 /// Returns the obstacle if changing `before` to `after` would close a listener, and fail to open
-/// another. The addresses of `replaced` are about to become free.
+/// another. The listeners of `replaced` are about to close, but their applications may keep running.
 pub(super) fn find_blocked_move<'a>(
     before: &[InstanceDefinition], after: &[InstanceDefinition],
     replaced: impl Iterator<Item = &'a InstanceDefinition>,
@@ -19,7 +19,7 @@ pub(super) fn find_blocked_move<'a>(
     if old.iter().all(|address| new.contains(address)) {
         return None;
     }
-    let freed = Vec::from_iter(replaced.flat_map(addresses));
+    let freed = Vec::from_iter(replaced.flat_map(agent_addresses));
     new.iter().filter(|address| !old.contains(address)).find_map(|address| {
         let error = try_bind(*address).err()?;
         let is_blocked = error.kind() != io::ErrorKind::AddrInUse || stays_in_use(*address, &freed);

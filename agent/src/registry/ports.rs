@@ -70,7 +70,7 @@ pub(super) fn reserved_addresses<'a>(
         .collect()
 }
 
-pub(super) fn addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
+fn addresses(instance: &InstanceDefinition) -> impl Iterator<Item = SocketAddr> {
     agent_addresses(instance).chain(application_addresses(instance))
 }
 

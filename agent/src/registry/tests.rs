@@ -278,6 +278,35 @@ fn listener_waits_for_the_port_of_another_program() {
 }
 
 #[test]
+fn listener_also_waits_when_its_instance_changes_files() {
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let text = instance("a", PORT_USES[1]);
+    let moved = text.replace("127.0.0.1:9001", &other.local_addr().unwrap().to_string());
+    let mut waiting = Vec::new();
+    for name in ["a.toml", "z.toml"] {
+        for is_stepwise in [false, true] {
+            let host = Host::new(&[("m.toml", &text)]);
+            let mut loader = host.loader();
+            let before = loader.scan();
+            host.write(name, &moved);
+            if is_stepwise {
+                loader.scan();
+            }
+            fs::remove_file(host.path("m.toml")).unwrap();
+            for state in [loader.scan(), loader.scan(), host.loader().scan()] {
+                assert_eq!(state.instances["a"].file, before.instances["a"].file, "{name}");
+            }
+            waiting.push((host, loader, name));
+        }
+    }
+    drop(other);
+    for (host, mut loader, name) in waiting {
+        let state = loader.scan();
+        assert_eq!((&state.instances["a"].source, state.problems), (&host.path(name), vec![]));
+    }
+}
+
+#[test]
 fn instance_survives_a_move_to_an_invalid_file() {
     let typos = [("port", "prot"), ("instance", "instanse"), ("]", ""), ("\"web\"", "web")];
     for (right, wrong) in typos {
@@ -293,7 +322,7 @@ fn instance_survives_a_move_to_an_invalid_file() {
             }
             for state in [loader.scan(), loader.scan(), host.loader().scan()] {
                 assert_eq!(names(&state), ["web-1"], "{wrong} in {name}");
-                assert!(state.problems.iter().any(|one| one.message.contains("seems to move")));
+                assert!(state.problems.iter().any(|one| one.message.contains("may be moving")));
             }
             host.write(name, &WEB.replace("8080", "8081"));
             let state = loader.scan();
@@ -322,12 +351,17 @@ fn files_can_be_merged_step_by_step() {
 #[test]
 fn files_can_swap_ports_one_after_the_other() {
     let gateway = |port: u16| instance("edge", &format!("gateway.http = '127.0.0.1:{port}'"));
-    let host = Host::new(&[("edge.toml", &gateway(80)), ("web.toml", WEB)]);
+    let application = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = application.local_addr().unwrap().port();
+    let web = WEB.replace("8080", &port.to_string());
+    let host = Host::new(&[("edge.toml", &gateway(80)), ("web.toml", &web)]);
     let mut loader = host.loader();
     let before = loader.scan();
     host.write("web.toml", &WEB.replace("8080", "80"));
     assert_eq!(loader.scan().instances, before.instances);
-    host.write("edge.toml", &gateway(8080));
+    host.write("edge.toml", &gateway(port));
+    assert_eq!(loader.scan().instances, before.instances, "the application still has its port");
+    drop(application);
     let state = loader.scan();
     assert_eq!(state.instances["web-1"].file.port, 80);
     assert_eq!(state.problems, []);

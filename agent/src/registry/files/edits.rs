@@ -11,6 +11,7 @@ use mesh_net::escape::one_line;
 use super::{LoadedFile, Loader, problem, read};
 use crate::registry::conflicts::find_displacement;
 use crate::registry::moved_listeners::find_blocked_move;
+use crate::registry::validate::precedence;
 
 /// A difference between one of the administrator's files and its last valid contents.
 pub(super) enum Edit {
@@ -50,7 +51,8 @@ impl Loader {
             path.parent() == Some(&self.services_dir) && !edits.contains_key(*path)
         });
         let others = unchanged.clone().flat_map(|(_, loaded)| &loaded.instances);
-        let remaining = others.clone().chain(edits.values().flat_map(Edit::instances));
+        let edited = edits.values().flat_map(Edit::instances);
+        let remaining = others.clone().chain(edited.clone());
         let invalid = unchanged.filter(|(_, loaded)| !loaded.problems.is_empty());
         let mut harmful = Vec::new();
         for ((path, edit), old) in edits.iter().zip(&before) {
@@ -61,7 +63,12 @@ impl Loader {
                     removed.find_map(|one| invalid.clone().find_map(|(to, _)| find_move(one, to)))
                 })
                 .or_else(|| {
-                    let reason = find_blocked_move(old, edit.instances(), before.iter().flatten());
+                    // A duplicate that takes precedence is already in effect.
+                    let losers = others.clone().filter(|one| {
+                        precedence(Path::new(&one.file.origin.file)) > precedence(path)
+                    });
+                    let new = successors(old, edit, edited.clone().chain(losers));
+                    let reason = find_blocked_move(old, &new, before.iter().flatten());
                     reason.inspect(|_| self.is_waiting_for_port = true)
                 });
             harmful.extend(reason.map(|reason| (path.clone(), reason)));
@@ -78,19 +85,28 @@ impl Loader {
     }
 }
 
-/// Returns the reason to keep `instance` if the invalid file `path` seems meant to declare it.
+/// Returns the instances of `edit`, and those of `elsewhere` that replace the rest of `old`.
+fn successors<'a>(
+    old: &[InstanceDefinition], edit: &'a Edit,
+    elsewhere: impl Iterator<Item = &'a InstanceDefinition>,
+) -> Vec<InstanceDefinition> {
+    let moved = elsewhere.filter(|new| {
+        let is_same = |one: &InstanceDefinition| one.file.id == new.file.id;
+        old.iter().any(is_same) && !edit.instances().iter().any(is_same)
+    });
+    edit.instances().iter().chain(moved).cloned().collect()
+}
+
+/// Returns the reason to keep `instance` if the invalid file `path` may be meant to declare it.
 fn find_move(instance: &InstanceDefinition, path: &Path) -> Option<String> {
     let name = instance.options.slot_of.as_ref().unwrap_or(&instance.file.id);
     let is_destination = match read(path, None) {
         Ok(contents) => has_table(&String::from_utf8_lossy(&contents?.2), name.as_str()),
-        Err(error) => {
-            error.kind() == io::ErrorKind::PermissionDenied
-                && path.file_stem()?.to_str()?.contains(instance.file.service.as_str())
-        }
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
     };
     let path = one_line(&path.display().to_string()).to_string();
     is_destination.then(|| {
-        format!("{name} seems to move to {path}, which is invalid: fix or delete that file")
+        format!("{name} may be moving to {path}, which is invalid: fix or delete that file")
     })
 }
 

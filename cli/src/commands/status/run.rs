@@ -71,7 +71,13 @@ fn describe_host(agent: &Status) -> String {
         let failing = instance.failing.iter().map(|(check, output)| format!("{check}: {output}"));
         let faults = failing.chain(instance.out.clone()).chain(agent.refused.get(id).cloned());
         let listeners = agent.listeners.iter().filter(|line| line.instance == *id);
-        let faults = faults.chain(listeners.filter_map(|line| line.error.clone()));
+        let faults = faults.chain(listeners.filter_map(|line| {
+            let error = line.error.clone()?;
+            Some(match agent.is_gateway_listener(line) {
+                true => format!("cannot listen on {}: {error}", line.address),
+                false => error,
+            })
+        }));
         let health =
             if agent.refused.contains_key(id) { "rejected" } else { instance.health.as_str() };
         let state = faults.fold(health.to_owned(), |state, fault| format!("{state}; {fault}"));
