@@ -127,8 +127,8 @@ fn regex_problem(pattern: &str, purpose: Purpose) -> Option<String> {
     let start = body.trim_start_matches(['^', '(']).trim_start_matches("?:");
     let starts_mid_path =
         start.starts_with(|c: char| c.is_ascii_alphanumeric()) || start.starts_with("\\.");
-    let problem = if body.ends_with("/*") {
-        "in which /* matches only slashes: write /.* for the paths below".to_owned()
+    let problem = if let Some(problem) = foreign_syntax(body) {
+        problem.to_owned()
     } else if let Some((letter, escape)) = never_in_a_path(pattern) {
         format!("but paths have {escape} in place of {letter:?}: write that")
     } else if starts_mid_path {
@@ -148,6 +148,42 @@ fn regex_problem(pattern: &str, purpose: Purpose) -> Option<String> {
         return None;
     };
     Some(format!("path_regex = {pattern:?}, {problem}"))
+}
+
+/// Recognizes what other products put in or around a pattern, and a regex reads differently.
+fn foreign_syntax(pattern: &str) -> Option<&'static str> {
+    let start = pattern.trim_start_matches('^');
+    let is_parameter = |segment: &str| {
+        segment.strip_prefix(':').is_some_and(|name| name.starts_with(char::is_alphabetic))
+    };
+    Some(if start.starts_with(['~', '=']) {
+        "which starts with a modifier of nginx or Kong: remove it, and write (?i) for ~*"
+    } else if ["/^", "#^", "@^", "!^"].iter().any(|opening| pattern.starts_with(opening)) {
+        "which is between delimiters: remove them, and put flags first, as in (?i)"
+    } else if start.starts_with("http") && start.contains(':') {
+        "but a path has no scheme or host: start at its first slash"
+    } else if pattern.ends_with("/*") || ["/**", "/*/", "/*."].iter().any(|it| pattern.contains(it))
+    {
+        "in which /* matches only slashes: write /.* for the paths below, or /[^/]* for one segment"
+    } else if pattern.split('/').any(is_parameter) {
+        "in which a name after a colon is not a parameter: write [^/]+ in its place"
+    } else if parse(pattern).is_some_and(|hir| needs_query(&hir)) {
+        "but a path ends before the query: remove that, or use a route, which can match it"
+    } else {
+        return None;
+    })
+}
+
+/// Returns whether every match of `hir` has a question mark.
+fn needs_query(hir: &Hir) -> bool {
+    match hir.kind() {
+        HirKind::Literal(literal) => literal.0.contains(&b'?'),
+        HirKind::Repetition(repeated) => repeated.min > 0 && needs_query(&repeated.sub),
+        HirKind::Capture(group) => needs_query(&group.sub),
+        HirKind::Concat(parts) => parts.iter().any(needs_query),
+        HirKind::Alternation(all) => all.iter().all(needs_query),
+        HirKind::Empty | HirKind::Class(_) | HirKind::Look(_) => false,
+    }
 }
 
 /// Returns a character of `pattern` that canonical paths escape, with its escape.
