@@ -15,7 +15,7 @@ SERVER, MEMBERS = "ctl-1", ["app-1", "app-2"]
 APP = "/usr/bin/python3 /opt/elastic_app.py"
 UNIT = f"""
 [Unit]
-Before=mesh-group.service
+Before=mesh-agent.service mesh-group.service
 [Service]
 ExecStart={APP} serve %i
 """
@@ -57,6 +57,7 @@ def pools(fleet: Fleet) -> None:
     """Pools wake from zero and follow the load, through a starter that starts nothing else."""
     with deployment(fleet) as lab:
         starter_is_narrow(lab)
+        doctor_checks_the_order(lab)
         wakes_from_zero(lab)
         follows_load(lab)
         wakes_without_servers(lab)
@@ -94,6 +95,13 @@ def starter_is_narrow(lab: Fleet) -> None:
         lab.sh("app-1", "cd /etc/mesh/services.d; chown root orders.toml; chmod -R go-w .")
         expect("other than root can write" in response, f"after {change}: {response}")
     expect(ask("stop orders 8103") == "ok\n", "the starter rejects a declared slot")
+
+
+def doctor_checks_the_order(lab: Fleet) -> None:
+    for unit in (UNIT.replace("Before=", "#"), UNIT):
+        write(lab, "app-1", "/etc/systemd/system/orders@.service", unit)
+        report = lab.sh("app-1", "systemctl daemon-reload; mesh doctor", check=False)
+        expect(("add Before=mesh-agent.service" in report) == (unit != UNIT), report)
 
 
 def wakes_from_zero(lab: Fleet) -> None:

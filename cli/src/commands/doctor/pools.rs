@@ -11,10 +11,10 @@ use tokio::process::Command;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Something that keeps a pool's instances from starting.
+/// Something that keeps a pool's instances from starting, or from stopping cleanly.
 #[derive(Clone, Debug)]
 pub(super) struct PoolFault {
-    /// Whether every start fails, as opposed to some.
+    /// Whether every start fails.
     pub(super) is_fatal: bool,
     pub(super) message: String,
     pub(super) fix: String,
@@ -40,23 +40,27 @@ pub(super) async fn faults(services_dir: &Path) -> Vec<PoolFault> {
         faults.push(PoolFault { is_fatal: true, message, fix });
     }
     for pool in pools {
-        faults.extend(missing_unit(&pool).await);
+        faults.extend(unit_fault(&pool).await);
         faults.extend(ephemeral_ports(&pool));
     }
     faults
 }
 
-async fn missing_unit(pool: &Pool) -> Option<PoolFault> {
+/// Returns the values of the comma-separated `properties` of the pool's first unit.
+async fn show(pool: &Pool, properties: &str) -> Option<String> {
     let mut command = Command::new("systemctl");
     command
-        .args(["show", "--property=LoadState", "--value", "--"])
+        .args(["show", &format!("--property={properties}"), "--value", "--"])
         .arg(pool.unit_name(*pool.ports.start())?);
     let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, command.kill_on_drop(true).output()).await;
     let output = output.ok().and_then(Result::ok).filter(|output| output.status.success());
-    let state = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+async fn unit_fault(pool: &Pool) -> Option<PoolFault> {
     let unit = pool.template_name();
-    let (cause, fix) = match state.as_deref() {
-        Some("loaded") => return None,
+    let (cause, fix) = match show(pool, "LoadState").await.as_deref() {
+        Some("loaded") => return missing_order(pool).await,
         Some("not-found") => (
             "does not exist".to_owned(),
             format!("create /etc/systemd/system/{unit} and run `systemctl daemon-reload`"),
@@ -71,6 +75,22 @@ async fn missing_unit(pool: &Pool) -> Option<PoolFault> {
         is_fatal: true,
         message: format!("pool.{}: unit {unit} {cause}", pool.name),
         fix,
+    })
+}
+
+/// A unit that is ordered after the mesh is left alone, because the fix would create a cycle.
+async fn missing_order(pool: &Pool) -> Option<PoolFault> {
+    let (others, unit) = (show(pool, "Before,After").await?, pool.template_name());
+    let is_ordered = others.split_whitespace().any(|other| other.starts_with("mesh-"));
+    (!is_ordered).then(|| PoolFault {
+        is_fatal: false,
+        message: format!(
+            "pool.{}: at shutdown, {unit} stops before the agent has drained it",
+            pool.name
+        ),
+        fix: format!(
+            "add Before=mesh-agent.service to [Unit] in {unit}, and run `systemctl daemon-reload`"
+        ),
     })
 }
 
