@@ -104,7 +104,7 @@ fn find_move(instance: &InstanceDefinition, path: &Path) -> Option<String> {
         Ok(contents) => has_table(&String::from_utf8_lossy(&contents?.2), name.as_str()),
         Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
     };
-    let path = one_line(&path.display().to_string()).to_string();
+    let path = one_line(&path.display().to_string());
     is_destination.then(|| {
         format!("{name} may be moving to {path}, which is invalid: fix or delete that file")
     })
