@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use mesh_core::api::{CreateTokenRequest, TokenPurpose};
+use mesh_core::api::{CreateTokenRequest, CreateTokenResponse, TokenPurpose};
 use mesh_core::catalog::NodePolicy;
 use mesh_core::name::ServiceName;
 use mesh_core::resource::ResourceKey;
@@ -68,37 +68,54 @@ pub(super) fn plans(options: &Options, ip: IpAddr, servers: &[String]) -> Vec<Pl
 }
 
 /// Creates a join token for each plan.
-pub(super) async fn tokens(admin: &Client, plans: &[Plan]) -> Result<Vec<String>, String> {
+pub(super) async fn tokens(
+    admin: &Client, plans: &[Plan],
+) -> Result<Vec<CreateTokenResponse>, String> {
     let token = async |plan: &Plan| {
         let services = plan.hosted().map(|name| name.as_str().parse().expect("a service's name"));
         let services = services.collect();
         let name = Some(plan.node.clone());
         let purpose = TokenPurpose::Node { name, policy: NodePolicy { services } };
         let request = CreateTokenRequest { purpose, ttl_seconds: 3600, note: String::new() };
-        let answer = loop {
-            match admin.create_token(&request).await {
-                Err(ClientError::Api { error, .. }) if error.code == "too_many_requests" => {
-                    tokio::time::sleep(TOKEN_PAUSE).await;
-                }
-                answer => break answer,
-            }
-        };
-        answer.map(|answer| answer.token).map_err(|cause| format!("no token: {}", Chain(&cause)))
+        within_rate(async || admin.create_token(&request).await).await
     };
     let all = stream::iter(plans).map(token).buffered(TOKENS_AT_ONCE);
     all.collect::<Vec<_>>().await.into_iter().collect()
+}
+
+/// Deletes `tokens`, which count towards the limit even after their use.
+pub(super) async fn delete_tokens(
+    admin: &Client, tokens: &[CreateTokenResponse],
+) -> Result<(), String> {
+    let delete = async |token: &CreateTokenResponse| {
+        within_rate(async || admin.delete_token(&token.id).await).await.map(drop)
+    };
+    let all = stream::iter(tokens).map(delete).buffered(TOKENS_AT_ONCE);
+    all.collect::<Vec<_>>().await.into_iter().collect()
+}
+
+/// Repeats a request about a token for as long as it is rate-limited.
+async fn within_rate<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, String> {
+    loop {
+        match request().await {
+            Err(ClientError::Api { error, .. }) if error.code == "too_many_requests" => {
+                tokio::time::sleep(TOKEN_PAUSE).await;
+            }
+            result => return result.map_err(|cause| format!("join token: {}", Chain(&cause))),
+        }
+    }
 }
 
 impl Fleet {
     /// Enrolls every agent and returns how long each took. No streams are opened yet: every write
     /// would wake every stream, which makes the total time quadratic.
     pub(super) async fn join(
-        &mut self, plans: Vec<Plan>, tokens: Vec<String>,
+        &mut self, plans: Vec<Plan>, tokens: &[CreateTokenResponse],
     ) -> Result<Vec<Duration>, String> {
-        let enrol = async |(plan, token): (Plan, String)| {
+        let enrol = async |(plan, token): (Plan, &CreateTokenResponse)| {
             let began = Instant::now();
             let node = plan.node.clone();
-            let agent = Agent::enrol(plan, &token).await;
+            let agent = Agent::enrol(plan, &token.token).await;
             agent.map(|agent| (agent, began.elapsed())).map_err(|error| format!("{node}: {error}"))
         };
         let joining = stream::iter(plans.into_iter().zip(tokens));

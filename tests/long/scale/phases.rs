@@ -18,13 +18,15 @@ use mesh_net::token::Secret;
 use serde_json::{Map, Value, json};
 
 use super::agent::Agent;
-use super::fleet::{Fleet, plans, tokens, wait_for_all};
+use super::fleet::{Fleet, delete_tokens, plans, tokens, wait_for_all};
 use super::stats::{Usage, latency_summary, millis, round, wire_bytes};
 use super::{FLEET, Options, Phase};
 use crate::cluster::Mesh;
 
 /// How long all agents may take to receive one change.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
+/// Agents enroll in batches, because a mesh holds fewer tokens than nodes.
+const BATCH: usize = mesh_core::limits::TOKENS_MAX - 100;
 
 /// The servers, the agents and the results so far.
 pub(super) struct Phases<'a> {
@@ -97,13 +99,21 @@ impl<'a> Phases<'a> {
 
     /// Every agent enrolls, registers, and receives its certificates and all subscribed resources.
     async fn join(&mut self) -> Result<(), String> {
-        let plans = plans(self.options, self.mesh.net.host(FLEET).ip, &apis(self.mesh));
+        let mut plans =
+            plans(self.options, self.mesh.net.host(FLEET).ip, &apis(self.mesh)).into_iter();
+        let first = Vec::from_iter(plans.by_ref().take(BATCH));
         self.apply_rules(0..self.options.services).await?;
         let began = Instant::now();
-        let tokens = tokens(&self.admin, &plans).await?;
-        let tokens_took = began.elapsed();
+        let mut issued = tokens(&self.admin, &first).await?;
+        let tokens_per_s = round(issued.len() as f64 / began.elapsed().as_secs_f64());
         let (before, bytes, began) = (self.usage(), wire_bytes(), Instant::now());
-        let times = self.fleet.join(plans, tokens).await?;
+        let mut times = self.fleet.join(first, &issued).await?;
+        while !plans.as_slice().is_empty() {
+            delete_tokens(&self.admin, &issued).await?;
+            let batch = Vec::from_iter(plans.by_ref().take(BATCH));
+            issued = tokens(&self.admin, &batch).await?;
+            times.extend(self.fleet.join(batch, &issued).await?);
+        }
         let joined = began.elapsed();
         self.fleet.connect(self.options.servers).await;
         let whole = |agent: &Agent| agent.is_synced().then_some(());
@@ -118,7 +128,7 @@ impl<'a> Phases<'a> {
         let per_second = |took: Duration| round(self.options.agents as f64 / took.as_secs_f64());
         let servers = self.usage();
         let figure = json!({
-            "tokens_per_s": per_second(tokens_took),
+            "tokens_per_s": tokens_per_s,
             "enrolled_per_s": per_second(joined),
             "enrol_call": latency_summary(times),
             "all_enrolled_ms": millis(joined),
