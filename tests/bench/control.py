@@ -35,12 +35,6 @@ def show(value, keys=("p50_ms", "p99_ms", "max_ms")):
     if isinstance(value, dict): return " / ".join(show(value[key]) for key in keys)
     return "-" if value is None else f"{value:,}"
 
-def verdict(result):
-    return "good" if result["verdict"]["good"] else "BAD: " + "; ".join(result["verdict"]["reasons"])
-
-def run_of(result):
-    return f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}, {result['took_s']} s"
-
 def instances(parameters):
     return parameters.get("instances", parameters["agents"])
 
@@ -52,9 +46,8 @@ def per_1000(figures):
 
 def scale_table(result):
     figures, parameters = result["figures"], result["parameters"]
-    if not figures: return [f"{run_of(result)}. Verdict: {verdict(result)}."]
     rows = [[label, show(dig(figures, path))] for label, path in SCALE if dig(figures, path) is not None]
-    about = f"{run_of(result)}: {parameters['agents']} agents, {parameters['services']} services, {instances(parameters)} instances, {parameters['upstreams']} upstreams for each agent, {parameters['servers']} servers, {parameters['rounds']} changes of each kind. Verdict: {verdict(result)}."
+    about = f"{parameters['agents']:,} agents, {parameters['services']} services, {instances(parameters):,} instances, {parameters['upstreams']} upstreams for each agent, {parameters['servers']} servers, {parameters['rounds']} changes of each kind."
     table = [about, ""] + lines_of(["", "Value, or p50 / p99 / max"], rows)
     rates = [[show(of[key]) for key in ("asked_per_s", "made_per_s", "change_to_applied", "servers_cores")] for of in figures.get("rates", [])]
     if rates: table += [""] + lines_of(["Endpoint changes/s, target", "Achieved", "Propagation, p50 / p99 / max, ms", "Servers' CPU, cores"], rates)
@@ -63,14 +56,12 @@ def scale_table(result):
 def curves_table(results):
     size = lambda result: [dig(result, ("parameters", key)) or 0 for key in ("agents", "services", "instances")]
     change = lambda result: show(dig(result, ("figures", "endpoint_change_to_ack")), ("p50_ms", "p99_ms"))
-    rows = [[*map(show, size(r)), change(r), *per_1000(r["figures"]), verdict(r)] for r in sorted(results, key=size)]
-    where = sorted({f"{r['commit']}, {r['profile']} build, {r['cores']} cores" for r in results})
-    return [f"One run per row, at {'; '.join(where)}.", ""] + lines_of(["Agents", "Services", "Instances", "Endpoint change, p50 / p99, ms", *PER_1000, "Verdict"], rows)
+    rows = [[*map(show, size(r)), change(r), *per_1000(r["figures"])] for r in sorted(results, key=size)]
+    return ["One run per row.", ""] + lines_of(["Agents", "Services", "Instances", "Endpoint change, p50 / p99, ms", *PER_1000], rows)
 
 def leaders_table(result):
     again = dig(result, ("figures", "written_again"))
-    about = f"{run_of(result)}. Verdict: {verdict(result)}."
-    return [about, ""] + lines_of(["Leaders killed", "Time until the next write succeeds, p50 / p99 / max, ms"], [[show(dig(again, ("count",))), show(again)]])
+    return lines_of(["Leaders killed", "Time until the next write succeeds, p50 / p99 / max, ms"], [[show(dig(again, ("count",))), show(again)]])
 
 def writes_table(result):
     rows = []
@@ -81,7 +72,7 @@ def writes_table(result):
         rows.append([str(clients), both("writes_per_s"), *ratio("writes_per_s"), both("p50_ms"), both("p99_ms"), *ratio("p99_ms")])
     parameters = result["parameters"]
     least = f" and {parameters['writes']:,} writes or more" if parameters.get("writes") else ""
-    about = f"Run of {result['date']} at {result['commit']}, {result['profile']} build, {result['cores']} cores, Linux {result['kernel']}: {parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s{least}, interleaved, {parameters['etcd'].replace('Version: ', '')}."
+    about = f"{parameters['servers']} servers of each, values of {parameters['value_bytes']} bytes, medians of {parameters['rounds']} rounds of {parameters['seconds']} s{least}, interleaved, {parameters['etcd'].replace('Version: ', '')}."
     return [about, ""] + lines_of(["clients", "writes/s, ours / etcd", "ratio", "etcd vs. etcd", "p50, ms", "p99, ms", "ratio", "etcd vs. etcd"], rows)
 
 TABLES = [("scale", scale_table), ("curves", curves_table), ("leaders", leaders_table), ("writes", writes_table)]

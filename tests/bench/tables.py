@@ -266,7 +266,9 @@ def headline_table(result):
 def machine(result):
     meta = result["meta"]
     cpu = re.sub(r"\(R\)| Processor", "", meta["cpu"]).replace("@", "at")
-    return textwrap.wrap(f"The figures are from the `{meta['build']}` build of commit {result['commit']}, on a virtual machine with {meta['cores']} cores of an {cpu}, {meta['memory_gib']} GiB of memory, {meta['os']} and Linux {meta['kernel'].split('-')[0]}.", 100)
+    runs = [{"commit": result["commit"], "profile": meta["build"], "kernel": meta["kernel"]}, *stored("curves"), *filter(None, map(stored, ("scale", "leaders", "writes")))]
+    used = lambda key: " or ".join(dict.fromkeys(run[key].split("-")[0] if key == "kernel" else run[key] for run in runs))
+    return textwrap.wrap(f"The figures are from the `{used('profile')}` build of commit {used('commit')}, on a virtual machine with {meta['cores']} cores of an {cpu}, {meta['memory_gib']} GiB of memory, {meta['os']} and Linux {used('kernel')}.", 100)
 
 def stored(name):
     found = control.recorded(os.path.join(RESULTS, name))
