@@ -26,6 +26,11 @@ const TOKEN_PAUSE: Duration = Duration::from_millis(100);
 /// The interval between new streams to one server, slightly longer than its admission rate
 /// requires.
 const OPEN_EVERY: Duration = Duration::from_millis(6);
+/// The number of agents that connect without waiting for each other.
+const CONNECT_BURST: usize = 2_000;
+/// The number of further agents that connect concurrently. A longer queue for the CPUs, which they
+/// share with the servers, makes them time out and start again.
+const CONNECTING_AT_ONCE: usize = 128;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The agents, each with its task.
@@ -130,12 +135,21 @@ impl Fleet {
     }
 
     /// Opens the agents' streams as fast as this number of `servers` admits them.
-    pub(super) async fn connect(&mut self, servers: usize) {
-        for agents in self.agents.chunks(servers) {
+    pub(super) async fn connect(&mut self, servers: usize, end: Instant) {
+        let mut connecting: Vec<&Agent> = Vec::new();
+        for (round, agents) in self.agents.chunks(servers).enumerate() {
             for agent in agents {
                 self.tasks.spawn(agent.clone().run());
+                connecting.push(agent);
             }
             tokio::time::sleep(OPEN_EVERY).await;
+            while round * servers >= CONNECT_BURST && Instant::now() < end {
+                connecting.retain(|agent| !agent.is_synced());
+                if connecting.len() < CONNECTING_AT_ONCE {
+                    break;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
         }
     }
 

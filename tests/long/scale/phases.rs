@@ -115,7 +115,7 @@ impl<'a> Phases<'a> {
             times.extend(self.fleet.join(batch, &issued).await?);
         }
         let joined = began.elapsed();
-        self.fleet.connect(self.options.servers).await;
+        self.fleet.connect(self.options.servers, self.end).await;
         let whole = |agent: &Agent| agent.is_synced().then_some(());
         wait_for_all(
             &self.fleet.agents,
