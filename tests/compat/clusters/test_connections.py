@@ -34,6 +34,20 @@ def old_processes(mesh):
     return re.findall(r"old agent process (\d+)", mesh.mesh("status", check=False).stdout)
 
 
+def open_in_main_processes(client, server):
+    """Just after a reload, the old process still serves a stream that crosses its GOAWAY."""
+
+    def attempt():
+        session = open_session(client, server)
+        gauge = re.compile(r'mesh_connections_open\{.*dst="db".*\} [1-9]')
+        if all(gauge.search(host.metrics()) for host in (client, server)):
+            return session
+        session.close()
+        return None
+
+    return server.processes.wait_until("the main processes have a session", attempt)
+
+
 @pytest.mark.leaf_ttl("20s")
 def test_streams_outlive_certificates_and_reloads_but_not_rules(mesh):
     server, client = echo_pair(mesh)
@@ -49,7 +63,7 @@ def test_streams_outlive_certificates_and_reloads_but_not_rules(mesh):
     with connect("ws://chat.mesh", sock=client.connect("chat.mesh", 80), proxy=None) as chat:
         sessions = []
         for _ in range(3):
-            sessions.append(open_session(client, server))
+            sessions.append(open_in_main_processes(client, server))
             server.reload()
             client.reload()
         mesh.mesh("ca", "rotate")
@@ -105,7 +119,7 @@ def test_reload_is_refused_at_the_limit_of_old_processes(mesh):
     server.configure("limits.old_processes = 1")
     first = open_session(client, server)
     server.reload()
-    second = open_session(client, server)
+    second = open_in_main_processes(client, server)
     refused = server.reload(check=False)
     assert refused.returncode != 0 and "limits.old_processes" in refused.stderr
     assert_echoes(first)
