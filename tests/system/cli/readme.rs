@@ -173,6 +173,7 @@ impl Lab {
         let web = self.at("web-1");
         web.until("mesh services | grep -E '^orders +http +1/1 +calls it'", 0, STEP_TIMEOUT);
         web.shell("mesh status").bad(2, "this host, web-1, runs agent");
+        web.shell(r#"mesh status -o json | grep '"node": "web-1"'"#).good();
         web.shell("mesh why web db").bad(1, "neither hosts nor calls db");
         web.shell("mesh why batch orders").bad(1, "hosts neither the caller nor orders");
         let log = self.at("ctl-1").shell("mesh policy log").good().stdout;

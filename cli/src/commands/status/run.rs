@@ -18,7 +18,7 @@ use super::settle::settled_agents;
 use crate::agent_socket::{self, AgentRequest};
 use crate::context::{Context, Credentials};
 use crate::error::CliError;
-use crate::output::{note, sanitize};
+use crate::output::{Format, note, sanitize};
 use crate::util::time::coarse;
 
 /// Timeout for one server's status response.
@@ -39,7 +39,10 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
         Err(error) => {
             // Most hosts that run the CLI have no agent.
             if let Ok(agent) = agent_socket::query_agent(socket, &AgentRequest::Status).await {
-                if context.prefers_agent() {
+                if context.prefers_agent() && context.output.format() == Format::Json {
+                    let value = serde_json::json!({ "ok": false, "host": agent });
+                    context.output.show(&value, String::new)?;
+                } else if context.prefers_agent() {
                     note(&describe_host(&agent));
                 }
                 warn_if_stale(agent);
