@@ -59,24 +59,42 @@ fn serve(dir: &Path) -> Result<(), String> {
         .and_then(|path| fs::read_to_string(path).ok())
         .filter(|unit| !unit.is_empty());
     let declared = find_pool(dir, &name).and_then(|pool| {
+        let settings = |slot| format!("SLOT={slot}\nDRAIN_TIMEOUT={}ms\n", pool.drain_timeout_ms);
         pool.unit_name(port)
+            .zip(pool.slot_id(port).map(settings))
             .ok_or_else(|| format!("port {port} is not in the range of pool {name}"))
     });
     if let (Err(_), Action::Stop, Some(unit), Some(path)) = (&declared, action, &started, &record) {
-        systemctl(action, unit)?;
+        control(action, unit, "")?;
         return fs::remove_file(path)
             .map_err(|error| format!("cannot remove {}: {error}", path.display()));
     }
-    let unit = declared?;
+    let (unit, drain_settings) = declared?;
     if let Some(earlier) = started.filter(|earlier| *earlier != unit) {
         // This fails for a unit that is stopped and has been removed.
-        let _ = systemctl(Action::Stop, &earlier);
+        let _ = control(Action::Stop, &earlier, "");
     }
     if let Some(path) = &record {
         let noted = fs::write(path, if action == Action::Start { unit.as_str() } else { "" });
         noted.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     }
-    systemctl(action, &unit)
+    control(action, &unit, if action == Action::Start { &drain_settings } else { "" })
+}
+
+/// Starts or stops `unit` together with the `mesh-slot@.service` that drains it at shutdown.
+fn control(action: Action, unit: &str, drain_settings: &str) -> Result<(), String> {
+    if let Some(dir) = std::env::var_os("RUNTIME_DIRECTORY") {
+        let path = Path::new(&dir).join(format!("{unit}.env"));
+        let result = fs::write(&path, drain_settings)
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))
+            // At boot, its job waits for the agent.
+            .and_then(|()| systemctl(action, &["--no-block"], &format!("mesh-slot@{unit}")));
+        if let Err(error) = result {
+            // The slot serves without it, and `mesh doctor` reports that.
+            let _ = writeln!(io::stderr(), "{error}");
+        }
+    }
+    systemctl(action, &[], unit)
 }
 
 fn parse_request(line: &[u8]) -> Option<(Action, InstanceId, u16)> {
@@ -147,9 +165,13 @@ fn is_trusted(meta: &Metadata, is_ancestor: bool) -> bool {
     is_own && (meta.mode() & WRITABLE_BY_OTHERS == 0 || (is_ancestor && meta.mode() & STICKY != 0))
 }
 
-fn systemctl(action: Action, unit: &str) -> Result<(), String> {
-    let output =
-        Command::new("systemctl").args([action.verb(), "--", unit]).stdin(Stdio::null()).output();
+fn systemctl(action: Action, flags: &[&str], unit: &str) -> Result<(), String> {
+    let output = Command::new("systemctl")
+        .arg(action.verb())
+        .args(flags)
+        .args(["--", unit])
+        .stdin(Stdio::null())
+        .output();
     let output = output.map_err(|error| format!("cannot run systemctl: {error}"))?;
     if output.status.success() {
         return Ok(());

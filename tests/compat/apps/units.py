@@ -25,6 +25,7 @@ START_SECONDS = 0.5
 AGENT, HOME, ADDRESS, PORT = sys.argv[1:]
 SYSTEMCTL = f"""#!/bin/sh
 for unit; do :; done
+case $unit in mesh-slot@*) exit ;; esac
 out=$(curl -s --noproxy '*' --fail-with-body "http://{ADDRESS}:{PORT}/$1/$unit") && exec echo "$out"
 echo "$out" >&2
 exit 1

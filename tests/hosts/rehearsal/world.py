@@ -250,8 +250,7 @@ class World(Fleet):
         pool = STOCK_POOL.format(version=version, first=first, last=first + 3)
         for host in (PRIMARY, STANDBY):
             unit = f"/etc/systemd/system/stock-v{version}@.service"
-            order = "[Unit]\nBefore=mesh-agent.service"
-            self.write(host, unit, f"{order}\n[Service]\nExecStart={command}\n")
+            self.write(host, unit, f"[Service]\nExecStart={command}\n")
             self.write(host, f"/etc/mesh/services.d/stock-v{version}.toml", pool)
 
     def stock_units(self, version: int) -> list[tuple[str, str]]:

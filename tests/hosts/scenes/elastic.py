@@ -14,8 +14,6 @@ from fleet import HERE, ROOT, SLOWER, Fleet, eventually, expect, install, run
 SERVER, MEMBERS = "ctl-1", ["app-1", "app-2"]
 APP = "/usr/bin/python3 /opt/elastic_app.py"
 UNIT = f"""
-[Unit]
-Before=mesh-agent.service mesh-group.service
 [Service]
 ExecStart={APP} serve %i
 """
@@ -57,9 +55,9 @@ def pools(fleet: Fleet) -> None:
     """Pools wake from zero and follow the load, through a starter that starts nothing else."""
     with deployment(fleet) as lab:
         starter_is_narrow(lab)
-        doctor_checks_the_order(lab)
         wakes_from_zero(lab)
         follows_load(lab)
+        drains_at_shutdown(lab)
         wakes_without_servers(lab)
 
 
@@ -97,11 +95,31 @@ def starter_is_narrow(lab: Fleet) -> None:
     expect(ask("stop orders 8103") == "ok\n", "the starter rejects a declared slot")
 
 
-def doctor_checks_the_order(lab: Fleet) -> None:
-    for unit in (UNIT.replace("Before=", "#"), UNIT):
-        write(lab, "app-1", "/etc/systemd/system/orders@.service", unit)
-        report = lab.sh("app-1", "systemctl daemon-reload; mesh doctor", check=False)
-        expect(("add Before=mesh-agent.service" in report) == (unit != UNIT), report)
+def drains_at_shutdown(lab: Fleet) -> None:
+    def serves() -> str:
+        return lab.sh(SERVER, "tail -n 20 /run/load | grep -m1 app-2")
+
+    # The host must not leave its group, which would drain it too.
+    drop_in = "/etc/systemd/system/mesh-group.service.d"
+    lab.sh("app-2", f"mkdir {drop_in}")
+    write(lab, "app-2", f"{drop_in}/stay.conf", "[Service]\nExecStop=\n")
+    scale_to(lab, 6)
+    with load(lab, 16):
+        for order in (
+            "",
+            "After=mesh-ready.target mesh-agent.service",
+            "Before=mesh-agent.service",
+        ):
+            write(lab, "app-2", "/etc/systemd/system/orders@.service", f"[Unit]\n{order}{UNIT}")
+            lab.sh("app-2", "systemctl daemon-reload")
+            eventually("app-2 serves", 60, serves)
+            lab.lab("stop", "app-2")
+            lab.lab("start", "app-2")
+            scale_to(lab, 6)
+    warning = "orders@8101.service would stop without a drain"
+    expect(warning not in lab.sh("app-1", "mesh doctor", check=False), "doctor warns in vain")
+    lab.sh("app-1", "systemctl stop mesh-slot@orders@8101")
+    expect(warning in lab.sh("app-1", "mesh doctor", check=False), "doctor does not warn")
 
 
 def wakes_from_zero(lab: Fleet) -> None:

@@ -46,12 +46,9 @@ pub(super) async fn faults(services_dir: &Path) -> Vec<PoolFault> {
     faults
 }
 
-/// Returns the values of the comma-separated `properties` of the pool's first unit.
-async fn show(pool: &Pool, properties: &str) -> Option<String> {
+async fn systemctl(args: &[&str]) -> Option<String> {
     let mut command = Command::new("systemctl");
-    command
-        .args(["show", &format!("--property={properties}"), "--value", "--"])
-        .arg(pool.unit_name(*pool.ports.start())?);
+    command.args(args);
     let output = tokio::time::timeout(SYSTEMCTL_TIMEOUT, command.kill_on_drop(true).output()).await;
     let output = output.ok().and_then(Result::ok).filter(|output| output.status.success());
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
@@ -59,8 +56,10 @@ async fn show(pool: &Pool, properties: &str) -> Option<String> {
 
 async fn unit_fault(pool: &Pool) -> Option<PoolFault> {
     let unit = pool.template_name();
-    let (cause, fix) = match show(pool, "LoadState").await.as_deref() {
-        Some("loaded") => return missing_order(pool).await,
+    let first = pool.unit_name(*pool.ports.start())?;
+    let state = systemctl(&["show", "--property=LoadState", "--value", "--", &first]).await;
+    let (cause, fix) = match state.as_deref() {
+        Some("loaded") => return undrained_slot(pool).await,
         Some("not-found") => (
             "does not exist".to_owned(),
             format!("create /etc/systemd/system/{unit} and run `systemctl daemon-reload`"),
@@ -78,18 +77,22 @@ async fn unit_fault(pool: &Pool) -> Option<PoolFault> {
     })
 }
 
-/// A unit that is ordered after the mesh is left alone, because the fix would create a cycle.
-async fn missing_order(pool: &Pool) -> Option<PoolFault> {
-    let (others, unit) = (show(pool, "Before,After").await?, pool.template_name());
-    let is_ordered = others.split_whitespace().any(|other| other.starts_with("mesh-"));
-    (!is_ordered).then(|| PoolFault {
+/// Finds a running slot without its `mesh-slot@.service`, such as one that an earlier release started.
+async fn undrained_slot(pool: &Pool) -> Option<PoolFault> {
+    let pattern = format!("*{}", pool.template_name().replace('@', "@*"));
+    let listed =
+        systemctl(&["list-units", "--plain", "--no-legend", "--state=active", "--", &pattern])
+            .await?;
+    let active = Vec::from_iter(listed.lines().filter_map(|line| line.split_whitespace().next()));
+    let unit = pool.ports.clone().filter_map(|port| pool.unit_name(port)).find(|unit| {
+        active.contains(&unit.as_str()) && !active.contains(&format!("mesh-slot@{unit}").as_str())
+    })?;
+    Some(PoolFault {
         is_fatal: false,
-        message: format!(
-            "pool.{}: at shutdown, {unit} stops before the agent has drained it",
-            pool.name
-        ),
+        message: format!("pool.{}: at shutdown, {unit} would stop without a drain", pool.name),
         fix: format!(
-            "add Before=mesh-agent.service to [Unit] in {unit}, and run `systemctl daemon-reload`"
+            "check that mesh-slot@.service is installed, and run `mesh scale restart {}`",
+            pool.template.file.service
         ),
     })
 }
