@@ -97,6 +97,16 @@ pub fn initial(host: &HostState, store: &HealthStore) -> Report {
     host.instances.iter().map(change).collect()
 }
 
+/// Gives a renamed instance its health, which `report` may still have under a former name.
+pub(crate) fn follow_renames(mut report: Arc<Report>, options: &HostOptions) -> Arc<Report> {
+    for (id, of) in options {
+        if let Some(health) = of.former_names.iter().find_map(|old| report.get(old)).cloned() {
+            Arc::make_mut(&mut report).entry(id.clone()).or_insert(health);
+        }
+    }
+    report
+}
+
 /// Combines `checks` into an instance's health, taking maintenance and drain into account.
 fn combined_health(
     declared: &DeclaredInstance, mut checks: BTreeMap<String, CheckStatus>,

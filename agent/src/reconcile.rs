@@ -22,8 +22,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
-use crate::health::Report;
-use crate::registry::{DeclaredInstance, HostOptions, HostProblem, HostState, bridges};
+use crate::health::{Report, follow_renames};
+use crate::registry::{
+    DeclaredInstance, HostOptions, HostProblem, HostState, bridges, is_rename_pending,
+};
 use crate::status::{InstanceLine, StatusRegistry};
 
 /// How often user names are resolved again.
@@ -125,10 +127,15 @@ pub(crate) async fn run(
 impl LocalPublisher {
     /// Publishes the host's instances.
     pub(crate) fn publish(&mut self) {
-        let host = self.host.borrow_and_update().clone();
+        // In this order, none is newer than the next.
         let health = self.health.borrow_and_update().clone();
-        let exposed = self.exposed.borrow_and_update().clone();
+        let host = self.host.borrow_and_update().clone();
         let options = self.options.borrow_and_update().clone();
+        if is_rename_pending(&host, &options) {
+            return;
+        }
+        let health = follow_renames(health, &options);
+        let exposed = self.exposed.borrow_and_update().clone();
         self.config_store.publish_bridges(bridges::judge(&host, &options).0);
         self.config_store.publish_app_listeners(&options);
         let upstreams = host.instances.values().flat_map(|declared| {
@@ -161,6 +168,9 @@ impl LocalPublisher {
     pub(crate) async fn update_caller_rules(&mut self, attestation: &mut AttestationState) {
         let host = self.host.borrow().clone();
         let options = self.options.borrow().clone();
+        if is_rename_pending(&host, &options) {
+            return;
+        }
         attestation.users = resolve_users(&host, &attestation.users).await;
         let (rules, mut problems) = rules(&host, &options, &attestation.users);
         if rules != attestation.rules {

@@ -9,7 +9,9 @@ mod files;
 mod last_good;
 mod maintenance;
 mod moved_listeners;
+mod node_policy;
 mod ports;
+mod renames;
 mod slots;
 mod watcher;
 
@@ -33,6 +35,8 @@ use mesh_core::hostfile::{InstanceFile, InstanceOptions, identity_conflicts};
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
+pub(crate) use node_policy::AllowedServices;
+pub(crate) use renames::is_rename_pending;
 use serde::{Deserialize, Serialize};
 pub(crate) use slots::{SlotOrigin, SlotView};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -203,6 +207,7 @@ pub(crate) async fn run_with_options(
                 None => return None,
             },
             Ok(()) = loader.slots.changed() => None,
+            Ok(()) = loader.allowed.changed() => None,
             Ok(()) = loader.containers.changed() => None,
             () = watcher.changed() => {
                 // A file is often written in several steps, so wait for them to finish.

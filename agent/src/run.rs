@@ -43,6 +43,7 @@ use crate::hot_restart::{Handover, OldProcesses, Predecessor};
 use crate::identity::{Enrolled, IdentityStore, Join, load_or_enrol};
 use crate::pools::Pools;
 use crate::reconcile::LocalPublisher;
+use crate::registry::AllowedServices;
 use crate::registry::HostState;
 use crate::status::StatusRegistry;
 use crate::workload::TokenStore;
@@ -148,6 +149,7 @@ struct AgentParts {
     cache: Mutex<Option<(Cache, Arc<ProxySnapshot>)>>,
     callers: Arc<Callers>,
     pools: Arc<Pools>,
+    allowed_services: watch::Sender<AllowedServices>,
     names: Arc<NameTracker>,
     containers: Arc<Containers>,
     /// The names that containers have looked up.
@@ -222,6 +224,7 @@ impl AgentParts {
             old_processes: Arc::default(),
             cache: Mutex::new(Some((cache, config_store.load()))),
             config_store,
+            allowed_services: watch::Sender::new(AllowedServices::Unknown),
             pools: Pools::open(
                 &config.data_dir,
                 callers.cgroup_root(),

@@ -28,8 +28,10 @@ use tokio_util::sync::CancellationToken;
 use super::ApiClients;
 use super::advertise::AdvertiseAddress;
 use crate::backoff;
-use crate::health::Report;
-use crate::registry::{DeclaredInstance, HostOptions, HostState};
+use crate::health::{Report, follow_renames};
+use crate::registry::{
+    AllowedServices, DeclaredInstance, HostOptions, HostState, is_rename_pending,
+};
 use crate::status::StatusRegistry;
 
 /// The interval between full comparisons when nothing changes.
@@ -138,6 +140,8 @@ pub(crate) struct Registrar {
     pub(crate) connected: watch::Receiver<u64>,
     /// The servers' latest record of this node. Servers below feature level 4 send none.
     pub(crate) node_record: watch::Receiver<Option<NodeRecord1>>,
+    /// Receives the node policy.
+    pub(crate) allowed: watch::Sender<AllowedServices>,
     /// Counts registrations that changed something.
     pub(crate) registered: watch::Sender<u64>,
     pub(crate) status_registry: Arc<StatusRegistry>,
@@ -276,9 +280,13 @@ impl Registrar {
     }
 
     async fn sync_once(&mut self, progress: &mut SyncProgress) {
+        let health = self.health.borrow().clone();
         let host = self.host.borrow_and_update().clone();
-        let mut desired = desired(&host, &self.health.borrow().clone());
         let options = self.options.borrow_and_update().clone();
+        if is_rename_pending(&host, &options) {
+            return;
+        }
+        let mut desired = desired(&host, &follow_renames(health, &options));
         for (id, spec) in &mut desired {
             if options.get(id).is_some_and(|of| of.attributes.egress_gateway) {
                 spec.port = InstanceAttributes::EGRESS_GATEWAY_PORT;
@@ -356,8 +364,10 @@ impl Registrar {
         let client = self.clients.current();
         let own = client.own_instances(ReadOptions::consistent()).await?;
         let attributes = client.route::<route::OwnAttributes>().options(ReadOptions::consistent());
+        let mut allowed = AllowedServices::Any;
         progress.acked_attributes = match attributes.send(&()).await {
             Ok(response) => {
+                allowed = response.value.services.map_or(allowed, AllowedServices::Only);
                 self.config_store.set_node_drained(response.value.drained);
                 response.value.attributes.into_iter().map(|(id, of)| (id, of.into())).collect()
             }
@@ -365,6 +375,9 @@ impl Registrar {
             Err(error) if error.kind() == ErrorKind::NotFound => Attributes::new(),
             Err(error) => return Err(error),
         };
+        if *self.allowed.borrow() != allowed {
+            self.allowed.send_replace(allowed);
+        }
         let epoch = own.revision.epoch;
         // While the address is unknown, the servers keep using the previous one.
         if let Some(address) = self.advertise.refresh(&mut progress.address_detected).await {

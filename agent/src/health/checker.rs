@@ -20,7 +20,7 @@ use super::state::{CheckState, ProbeResult, clip};
 use super::store::TtlUpdateTimes;
 use super::{HealthUpdate, NODE_CHECK_PREFIX, NODE_CHECKS_MAX, Report, combined_health};
 use crate::registry::check_names::{rename_results, with_names};
-use crate::registry::{DeclaredInstance, HostOptions, HostState};
+use crate::registry::{DeclaredInstance, HostOptions, HostState, is_rename_pending};
 
 /// How far in the future a TTL update's time may be, in case the clock was set back since.
 const AHEAD_MS_MAX: u64 = 60_000;
@@ -99,10 +99,8 @@ impl Checker {
 
     /// Starts and stops checks so that exactly those in `host` run.
     pub(super) fn reconcile(&mut self, host: &HostState) {
-        let gone: Vec<InstanceId> =
-            self.instances.keys().filter(|id| !host.instances.contains_key(*id)).cloned().collect();
-        for id in gone {
-            self.stop(&id);
+        if is_rename_pending(host, &self.options) {
+            return;
         }
         for (id, declared) in &host.instances {
             let options = self.check_options(id);
@@ -123,7 +121,9 @@ impl Checker {
                 .instances
                 .get(id)
                 .is_some_and(|old| network(&old.options) != network(&options));
-            let mut last_results = self.stop(id);
+            let former_names = self.options.get(id).map(|of| of.former_names.clone());
+            let names = former_names.iter().flatten().chain([id]);
+            let mut last_results = BTreeMap::from_iter(names.flat_map(|name| self.stop(name)));
             last_results.retain(|_, _| !is_restarted);
             rename_results(&mut last_results, &declared.file.checks);
             // Names depend on the order of the checks, but a result stays with its check's ID.
@@ -136,6 +136,11 @@ impl Checker {
                 last_results = moved.collect();
             }
             self.start(id, declared, &last_results);
+        }
+        let gone: Vec<InstanceId> =
+            self.instances.keys().filter(|id| !host.instances.contains_key(*id)).cloned().collect();
+        for id in gone {
+            self.stop(&id);
         }
         self.restored.clear();
         self.restored_ttl_times.clear();

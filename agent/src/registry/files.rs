@@ -26,8 +26,9 @@ use super::maintenance::OutOfServiceStore;
 use super::moved_listeners::find_blocked_move;
 use super::ports::{PortClaims, reserved_addresses};
 use super::registered::{in_container, owner, predates, resolve, takes_over, with_labels};
+use super::renames::FormerNames;
 use super::slots::SlotView;
-use super::{DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
+use super::{AllowedServices, DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
 use crate::registry::Exec;
 use crate::registry::validate::{find_unread_files, precedence};
 
@@ -54,6 +55,7 @@ pub struct Loader {
     socket_dir: PathBuf,
     last_good: LastGoodFiles,
     out_of_service: OutOfServiceStore,
+    former_names: FormerNames,
     loaded: BTreeMap<PathBuf, LoadedFile>,
     /// The registrations through Consul's API whose service or registrar nothing else declares, and since when.
     /// They are no instances, so the host stops receiving that service's certificate and secrets.
@@ -65,6 +67,7 @@ pub struct Loader {
     pub(super) is_waiting_for_port: bool,
     /// Decides which slots of the pools are instances.
     pub(crate) slots: watch::Receiver<SlotView>,
+    pub(crate) allowed: watch::Receiver<AllowedServices>,
     /// The instances that containers have claimed.
     pub(crate) containers: watch::Receiver<Arc<Vec<InstanceDefinition>>>,
 }
@@ -109,6 +112,8 @@ impl Loader {
             socket_dir,
             last_good,
             out_of_service,
+            former_names: FormerNames::open(data_dir),
+            allowed: watch::channel(AllowedServices::Any).1,
             loaded: BTreeMap::new(),
             orphans: BTreeMap::new(),
             resolved: BTreeMap::new(),
@@ -206,7 +211,10 @@ impl Loader {
     /// Returns the options of the instances in `state`, the result of the latest scan.
     pub(crate) fn options(&self, state: &HostState) -> HostOptions {
         let options = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-            Some((id.clone(), self.definition(declared)?.options.clone()))
+            let mut options = self.definition(declared)?.options.clone();
+            options.former_names = self.former_names.of(id).to_vec();
+            options.former_names.retain(|name| !state.instances.contains_key(name));
+            Some((id.clone(), options))
         };
         state.instances.iter().filter_map(options).collect()
     }
@@ -308,8 +316,12 @@ impl Loader {
             Ok(instances) => {
                 let contents =
                     LoadedFile { stamp: Some(stamp), instances, exec, problems: Vec::new() };
-                if path.parent() == Some(&self.services_dir) && !self.last_good.has(path, &bytes) {
-                    return Some(Edit::Written { bytes, contents });
+                if path.parent() == Some(&self.services_dir) {
+                    if !self.last_good.has(path, &bytes) {
+                        return Some(Edit::Written { bytes, contents });
+                    }
+                    // Another process of a hot restart may have applied it first.
+                    self.former_names.reload();
                 }
                 self.accept(path, &bytes, contents);
             }
@@ -482,6 +494,13 @@ impl Loader {
         let mut ports = PortClaims::default();
         kept.chain(&files).try_for_each(|definition| ports.claim(definition))?;
         find_blocked_move(&replaced, &files, replaced.iter()).map_or(Ok(()), Err)?;
+        let allowed = self.allowed.borrow().clone();
+        let refusal = |old| files.iter().find_map(|new| allowed.find_refusal(old, new));
+        replaced
+            .iter()
+            .filter(|old| !is_registration(old))
+            .find_map(refusal)
+            .map_or(Ok(()), Err)?;
         let new = files.iter().filter(|one| !state.instances.contains_key(&one.file.id)).count();
         if state.instances.len() + new > INSTANCES_PER_NODE_MAX {
             return Err(format!("a host can have at most {INSTANCES_PER_NODE_MAX} instances"));

@@ -84,7 +84,10 @@ impl OutOfServiceStore {
         let mut out = out.clone();
         let current_run = self.invocation_id(file);
         let is_other_boot = boot.is_some() && self.boot_id.is_some() && *boot != self.boot_id;
-        if run.is_some() && current_run.is_some() && (current_run != *run || is_other_boot) {
+        let has_restarted =
+            run.is_some() && current_run.is_some() && (current_run != *run || is_other_boot);
+        // A slot is drained at every shutdown, also if its cgroup is unknown.
+        if has_restarted || (is_other_boot && file.is_slot()) {
             out.drained = None;
         }
         out
@@ -130,11 +133,21 @@ impl OutOfServiceStore {
         }
         next.retain(|_, record| !record.out.is_none());
         if next != self.records {
-            let bytes = msgpack::to_vec(&next).map_err(|error| Chain(&error).to_string())?;
-            files::write_checked(&self.path, &bytes).map_err(|error| Chain(&error).to_string())?;
-            self.records = next;
+            let before = std::mem::replace(&mut self.records, next);
+            self.save().inspect_err(|_| self.records = before)?;
         }
         Ok(matched)
+    }
+
+    pub(super) fn rename(&mut self, old: &InstanceId, new: &InstanceId) {
+        if let Some(record) = self.records.remove(old) {
+            self.records.insert(new.clone(), record);
+        }
+    }
+
+    pub(super) fn save(&self) -> Result<(), String> {
+        let bytes = msgpack::to_vec(&self.records).map_err(|error| Chain(&error).to_string())?;
+        files::write_checked(&self.path, &bytes).map_err(|error| Chain(&error).to_string())
     }
 }
 

@@ -59,6 +59,21 @@ impl SlotView {
         definition.options.slot_of.is_some() && !self.running.contains(definition.file.id.as_str())
     }
 
+    /// Returns the obstacle if `new` is the running slot `old` in a pool of another name, which
+    /// would stop the unit before it starts it again.
+    pub(super) fn find_rename(
+        &self, old: &InstanceDefinition, new: &InstanceDefinition,
+    ) -> Option<String> {
+        let (pool, service) = (old.options.slot_of.as_ref()?, &old.file.service);
+        let is_renamed = new.options.slot_of.as_ref()? != pool
+            && (&new.file.service, &new.file.unit) == (service, &old.file.unit);
+        (is_renamed && !self.is_stopped(old)).then(|| {
+            format!(
+                "renaming pool.{pool} would stop its instances: add the new pool with other ports first, or run `mesh scale set {service} 0`"
+            )
+        })
+    }
+
     /// Adds the state of a pool or slot to `declared`, and returns the pool's problem.
     pub(super) fn apply(
         &self, definition: &InstanceDefinition, declared: &mut DeclaredInstance,

@@ -77,6 +77,83 @@ fn names(state: &HostState) -> Vec<&str> {
 }
 
 #[test]
+fn renamed_instance_keeps_its_former_names_and_its_maintenance() {
+    let host = Host::new(&[("a.toml", WEB)]);
+    let (name, reply) = ("web-1".parse().unwrap(), oneshot::channel().0);
+    let change = OutOfServiceChange::Maintenance(Some("a disk".to_owned()));
+    host.loader().execute(HostCommand::Change { name, change, reply }).send();
+    let steps = [
+        ("two", WEB.to_owned(), vec!["web-1"]),
+        ("three", WEB.to_owned(), vec!["two", "web-1"]),
+        ("two", WEB.to_owned(), vec!["three", "web-1"]),
+        ("four", WEB.replace("8080", "8081"), vec![]),
+        ("five", WEB.replace("8080", "8081").replace("\"web\"", "\"db\""), vec![]),
+    ];
+    for (name, text, former) in steps {
+        host.write("a.toml", &text.replace("web-1", name));
+        host.loader().scan();
+        let mut restarted = host.loader();
+        let state = restarted.scan();
+        let options = restarted.options(&state);
+        let found = options[name].former_names.iter().map(InstanceId::as_str);
+        assert_eq!(Vec::from_iter(found), former);
+        assert_eq!(state.instances[name].out.is_none(), former.is_empty(), "{name}");
+    }
+}
+
+#[test]
+fn change_of_service_waits_until_the_node_may_host_it() {
+    let only = |glob: &str| AllowedServices::Only(vec![glob.parse().unwrap()]);
+    let policies = [
+        (AllowedServices::Unknown, true),
+        (only("web"), true),
+        (only("w*"), false),
+        (only("neither"), false),
+        (AllowedServices::Any, false),
+    ];
+    for (policy, waits) in policies {
+        for (file, from) in
+            [("b.toml", "web\""), ("b.toml", "web"), ("a.toml", "web\""), ("c.toml", "web")]
+        {
+            let host = Host::new(&[("b.toml", WEB)]);
+            let (mut loader, allowed) = (host.loader(), watch::Sender::new(policy.clone()));
+            loader.allowed = allowed.subscribe();
+            loader.scan();
+            fs::remove_file(host.path("b.toml")).unwrap();
+            host.write(file, &WEB.replace(from, &from.replace("web", "wbe")));
+            for _ in 0..2 {
+                let state = loader.scan();
+                let has_web = state.services().iter().any(|name| name.as_str() == "web");
+                assert_eq!(
+                    (has_web, state.problems.is_empty()),
+                    (waits, !waits),
+                    "{policy:?} {file} {from}"
+                );
+            }
+            allowed.send_replace(only("*"));
+            let state = loader.scan();
+            assert_eq!((state.services(), state.problems), (vec!["wbe".parse().unwrap()], vec![]));
+        }
+    }
+}
+
+#[test]
+fn rename_of_a_pool_waits_until_its_slots_have_stopped() {
+    let pool = "[pool.one]\nservice = \"web\"\nunit = \"web@.service\"\nports = \"8101-8102\"\ncheck = [{ tcp = true }]\n";
+    let host = Host::new(&[("a.toml", pool)]);
+    let running = SlotView { running: ["one-8102".to_owned()].into(), ..SlotView::default() };
+    let (mut loader, slots) = (host.loader(), watch::Sender::new(running));
+    loader.slots = slots.subscribe();
+    loader.scan();
+    host.write("a.toml", &pool.replace("one", "two"));
+    let state = loader.scan();
+    assert_eq!(names(&state), ["one", "one-8102"]);
+    assert!(state.problems[0].message.contains("renaming pool.one"), "{:?}", state.problems);
+    slots.send_replace(SlotView::default());
+    assert_eq!(names(&loader.scan()), ["two"]);
+}
+
+#[test]
 fn broken_file_keeps_last_good_content() {
     let host = Host::new(&[("a.toml", WEB), ("b.toml", DB), (".c.toml", "x"), ("d.txt", "x")]);
     let mut loader = host.loader();

@@ -259,6 +259,7 @@ impl AgentParts {
             health,
             connected: channels.connected.subscribe(),
             node_record: channels.node_record.subscribe(),
+            allowed: self.allowed_services.clone(),
             registered: channels.registered.clone(),
             status_registry: self.status_registry.clone(),
             advertise: advertise.clone(),
@@ -399,6 +400,7 @@ impl AgentParts {
         let mut loader = Loader::new(&self.config.services_dir, &self.config.data_dir);
         loader.slots = self.pools.view.subscribe();
         loader.containers = self.containers.instances.subscribe();
+        loader.allowed = self.allowed_services.subscribe();
         loader.with_cgroups(self.callers.cgroup_root())
     }
 

@@ -423,11 +423,9 @@ impl Worker {
             // Without an instance, any may be picked.
             let is_requested =
                 |id: &InstanceId| target.instance.is_empty() || id.as_str() == target.instance;
-            self.shared
-                .config
-                .app_listeners()
-                .iter()
-                .any(|(id, of)| is_requested(id) && is_listed(of))
+            self.shared.config.app_listeners().iter().any(|(id, of)| {
+                is_listed(of) && (is_requested(id) || of.was_called(&target.instance))
+            })
         }
     }
 }

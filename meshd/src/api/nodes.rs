@@ -66,6 +66,7 @@ pub(super) async fn sync_with_attributes(request: &ApiRequest) -> Result<Handler
 pub(super) fn attributes_on(state: &ClusterState, node: &NodeName) -> NodeAttributes {
     let mut all = NodeAttributes::default();
     all.drained = state.nodes.get(node).is_some_and(|node| node.drained.is_some());
+    all.services = state.nodes.get(node).map(|node| node.policy.services.clone());
     let entry = |instance: &Instance| {
         Some((instance.spec.id.clone(), state.attributes(instance)?.clone().into()))
     };

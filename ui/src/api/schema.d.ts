@@ -5106,6 +5106,11 @@ export interface components {
              * @default false
              */
             drained?: boolean;
+            /**
+             * @description The services that the node may host. Servers before 0.1.3 do not say.
+             * @default null
+             */
+            services?: string[] | null;
         };
         /** @description An item of `GET /v1/conditions`. */
         NodeCondition: {

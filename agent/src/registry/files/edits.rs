@@ -36,12 +36,51 @@ impl Loader {
         self.is_waiting_for_port = false;
         // A rejected file keeps what another edit may have counted on taking over.
         while self.reject_harmful(&mut edits) {}
+        if let Err(error) = self.note_renames(&edits) {
+            tracing::error!("cannot save the former names of instances: {error}");
+        }
         for (path, edit) in edits {
             match edit {
                 Edit::Written { bytes, contents } => self.accept(&path, &bytes, contents),
                 Edit::Deleted => drop(self.loaded.remove(&path)),
             }
         }
+    }
+
+    /// Lets the instances that `edits` rename keep their callers and their maintenance.
+    fn note_renames(&mut self, edits: &Edits) -> Result<(), String> {
+        let before = Vec::from_iter(edits.keys().flat_map(|path| self.last_valid(path)));
+        let after = Vec::from_iter(edits.values().flat_map(Edit::instances));
+        if !self.former_names.update(&Vec::from_iter(&before), &after) {
+            return Ok(());
+        }
+        for id in after.iter().map(|one| &one.file.id) {
+            let latest = self.former_names.of(id).first();
+            if let Some(old) = latest.filter(|old| before.iter().any(|it| it.file.id == **old)) {
+                self.out_of_service.rename(old, id);
+            }
+        }
+        if self.last_good.is_read_only {
+            return Ok(());
+        }
+        self.out_of_service.save().and(self.former_names.save())
+    }
+
+    /// Returns the instances that would be replaced by one that cannot serve, each with that and why.
+    fn refused_successors<'a>(
+        &self, before: &[&'a InstanceDefinition], after: &[&'a InstanceDefinition],
+    ) -> Vec<(&'a InstanceDefinition, &'a InstanceDefinition, String)> {
+        let lacks = |all: &[&InstanceDefinition], one: &InstanceDefinition| {
+            all.iter().all(|it| it.file.id != one.file.id || it.file.service != one.file.service)
+        };
+        let added = Vec::from_iter(after.iter().copied().filter(|new| lacks(before, new)));
+        let (allowed, slots) = (self.allowed.borrow(), self.slots.borrow());
+        let refusal = |old, new| {
+            let reason = allowed.find_refusal(old, new).or_else(|| slots.find_rename(old, new))?;
+            Some((old, new, reason))
+        };
+        let removed = before.iter().copied().filter(|old| lacks(after, old));
+        removed.filter_map(|old| added.iter().find_map(|new| refusal(old, *new))).collect()
     }
 
     /// Rejects the edits that are harmful even if all others apply. Returns whether there were any.
@@ -54,11 +93,22 @@ impl Loader {
         let edited = edits.values().flat_map(Edit::instances);
         let remaining = others.clone().chain(edited.clone());
         let invalid = unchanged.filter(|(_, loaded)| !loaded.problems.is_empty());
+        let refused = self.refused_successors(
+            &Vec::from_iter(before.iter().flatten()),
+            &Vec::from_iter(edited.clone()),
+        );
         let mut harmful = Vec::new();
         for ((path, edit), old) in edits.iter().zip(&before) {
             let mut removed =
                 old.iter().filter(|one| remaining.clone().all(|it| it.file.id != one.file.id));
             let reason = find_displacement(old, edit.instances(), others.clone())
+                .or_else(|| {
+                    let is_involved =
+                        |one: &InstanceDefinition| Path::new(&one.file.origin.file) == path;
+                    let found =
+                        refused.iter().find(|(old, new, _)| is_involved(old) || is_involved(new));
+                    found.map(|(.., reason)| reason.clone())
+                })
                 .or_else(|| {
                     removed.find_map(|one| invalid.clone().find_map(|(to, _)| find_move(one, to)))
                 })

@@ -53,6 +53,9 @@ pub struct NodeAttributes {
     /// Whether the node is drained.
     #[serde(default)]
     pub drained: bool,
+    /// The services that the node may host. Servers before 0.1.3 do not say.
+    #[serde(default)]
+    pub services: Option<Vec<crate::catalog::ServiceGlob>>,
 }
 
 /// The attributes of an instance in a response, which may have fields of a later release.

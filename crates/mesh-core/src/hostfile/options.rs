@@ -62,12 +62,19 @@ pub struct InstanceOptions {
     pub has_static_bridge: bool,
     /// The SHA-256 hashes of the tokens with which other machines use Consul's API as this service.
     pub consul_tokens: Vec<KeyHash>,
+    /// What the instance was called before, which callers may still ask for. Only the agent sets it.
+    pub former_names: Vec<InstanceId>,
 }
 
 impl InstanceOptions {
     /// Returns the key of the container network in which the instance listens.
     pub fn network(&self) -> Option<&str> {
         self.container.as_ref()?.network.as_deref()
+    }
+
+    /// Returns whether `name` is among the instance's former names.
+    pub fn was_called(&self, name: &str) -> bool {
+        self.former_names.iter().any(|former| former.as_str() == name)
     }
 
     /// Returns the number under which requests to the instance on `port` are counted while it drains.

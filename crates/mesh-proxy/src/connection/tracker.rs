@@ -35,7 +35,7 @@ use super::peer::{Peer, PeerTransport};
 use crate::error::RequestError;
 use crate::http::normalize::Canonical;
 use crate::http::{headers, normalize};
-use crate::state::config_store::ActiveConfig;
+use crate::state::config_store::{ActiveConfig, AppListeners};
 use crate::state::shares::{Account, Role};
 
 /// How long a request to an external service may go on after that service has moved into the mesh. This
@@ -269,6 +269,24 @@ impl ConnectionTracker {
                 return;
             }
             changed.await;
+        }
+    }
+
+    /// Ties the connections to a renamed instance to its new name, and so to its health.
+    pub(crate) fn follow_renames(&self, instances: &AppListeners) {
+        let renames: HashMap<_, _> = instances
+            .iter()
+            .flat_map(|(id, of)| of.former_names.iter().map(move |old| (old, id)))
+            .collect();
+        if renames.is_empty() {
+            return;
+        }
+        for entry in self.lock().values_mut() {
+            if let AuthzCheck::Tcp { pick: InstancePick::Balanced(id), .. } = &mut entry.check
+                && let Some(new) = renames.get(&*id)
+            {
+                *id = InstanceId::clone(new);
+            }
         }
     }
 

@@ -20,8 +20,8 @@ impl Worker {
     /// Returns whether `target` passes its checks and is in service, or is a pool that starts on demand.
     pub(crate) fn is_serving(&self, service: &ServiceName, target: &Target) -> bool {
         let snapshot = self.load();
-        let instance =
-            snapshot.hosted.get(target.instance.as_str()).filter(|one| one.service == *service);
+        let instance = self.shared.config.instance_named(&snapshot, &target.instance);
+        let instance = instance.filter(|one| one.service == *service);
         let can_wake = |id| self.shared.config.pools().get(id).is_some_and(|gate| gate.can_wake());
         instance.is_some_and(|one| {
             one.health == Health::Passing || one.address.port() == 0 && can_wake(&one.id)
@@ -37,7 +37,7 @@ impl Worker {
         loop {
             let config = self.shared.config.load_active();
             let options = config.options.of(service);
-            let instance = config.snapshot.hosted.get(target.instance.as_str());
+            let instance = self.shared.config.instance_named(&config.snapshot, &target.instance);
             let Some(instance) = instance.filter(|one| one.service == *service) else {
                 return false;
             };

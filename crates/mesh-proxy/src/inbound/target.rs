@@ -12,6 +12,7 @@ use mesh_link::Target;
 use super::dialer::DialTarget;
 use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
+use crate::state::config_store::ConfigStore;
 use crate::worker::Worker;
 
 /// The destination of an authorized inbound request.
@@ -24,14 +25,15 @@ pub(crate) enum LocalTarget<'a> {
 
 /// A request that `is_for_member` of a cluster reaches the requested instance whatever its health.
 fn resolve_target<'a>(
-    snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target, is_for_member: bool,
+    store: &ConfigStore, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
+    is_for_member: bool,
 ) -> Result<LocalTarget<'a>, RequestError> {
     // A caller may learn before this host does that an external service has moved into the mesh.
     let names_no_instance =
         || snapshot.hosted.get(target.instance.as_str()).is_none_or(|one| one.service != *service);
     match snapshot.outside(service).filter(|_| names_no_instance()) {
         Some(external) => Ok(LocalTarget::External(external, &target.instance)),
-        None => pick_local_instance(snapshot, service, target, is_for_member)
+        None => pick_local_instance(store, snapshot, service, target, is_for_member)
             .map(|instance| LocalTarget::Instance(instance)),
     }
 }
@@ -39,7 +41,8 @@ fn resolve_target<'a>(
 /// Returns the local instance of `service` that gets the request: the requested one, or else any.
 /// It must pass its health checks, and one that is not draining is preferred.
 fn pick_local_instance<'a>(
-    snapshot: &'a ProxySnapshot, service: &ServiceName, target: &Target, is_for_member: bool,
+    store: &ConfigStore, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &Target,
+    is_for_member: bool,
 ) -> Result<&'a Arc<HostedInstance>, RequestError> {
     let found = if target.instance.is_empty() {
         let find = |health: Health| snapshot.instances_of(service).find(|one| one.health == health);
@@ -47,7 +50,7 @@ fn pick_local_instance<'a>(
         find(Health::Passing).or_else(|| find(Health::Draining))
     } else {
         // Look it up by id instead of scanning, because a host may have a thousand instances.
-        let requested = snapshot.hosted.get(target.instance.as_str());
+        let requested = store.instance_named(snapshot, &target.instance);
         let is_usable = |one: &HostedInstance| {
             matches!(one.health, Health::Passing | Health::Draining)
                 || (is_for_member && one.address.port() != 0)
@@ -69,7 +72,8 @@ impl Worker {
         &self, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
         is_for_member: bool,
     ) -> Result<LocalTarget<'a>, RequestError> {
-        let mut resolved = resolve_target(snapshot, service, target, is_for_member);
+        let mut resolved =
+            resolve_target(&self.shared.config, snapshot, service, target, is_for_member);
         let is_leaving = matches!(
             resolved,
             Err(_) | Ok(LocalTarget::Instance(HostedInstance { health: Health::Draining, .. }))
@@ -117,7 +121,7 @@ impl Worker {
             owner: Some(connection_id),
         };
         let config = self.shared.config.load_active();
-        match resolve_target(&config.snapshot, service, target, false) {
+        match resolve_target(&self.shared.config, &config.snapshot, service, target, false) {
             Ok(LocalTarget::Instance(instance)) => {
                 let listeners = self.shared.config.app_listeners();
                 let ports =
@@ -182,7 +186,13 @@ mod tests {
                 snapshot.hosted.insert(id, Arc::new(hosted));
             }
             let target = Target { instance: (*asked).to_owned(), ..Target::default() };
-            let found = pick_local_instance(&snapshot, &service, &target, false);
+            let found = pick_local_instance(
+                &ConfigStore::new(empty()),
+                &snapshot,
+                &service,
+                &target,
+                false,
+            );
             let found = found.ok().map(|instance| instance.id.to_string());
             assert_eq!(found.as_deref(), *want, "{healths:?}, asked for {asked:?}");
         }

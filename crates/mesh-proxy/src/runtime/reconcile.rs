@@ -64,6 +64,7 @@ fn recheck_all_workers(workers: &[Arc<Worker>]) {
     for worker in workers {
         worker.balancer.reconcile(snapshot);
         worker.links.reconcile(&addresses);
+        worker.connections.follow_renames(&worker.shared.config.app_listeners());
         closed += worker.connections.recheck(&config, &trust, worker.shared.closing.is_cancelled());
     }
     if closed > 0 {

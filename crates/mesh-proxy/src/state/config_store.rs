@@ -46,7 +46,8 @@ pub type Gateways = BTreeMap<InstanceId, (ServiceName, GatewayListeners)>;
 /// The further keys of each gateway instance, and whether it is drained or in maintenance.
 pub type GatewayStates = BTreeMap<InstanceId, (GatewayOptions, bool)>;
 
-/// The options of the instances on this host that have further ports, a Unix socket or a container.
+/// The options of the instances on this host that have further ports, a Unix socket, a container or
+/// former names.
 pub(crate) type AppListeners = BTreeMap<InstanceId, InstanceOptions>;
 
 /// The updates that the servers sent for one revision.
@@ -354,7 +355,9 @@ impl ConfigStore {
         let leaving = before
             .iter()
             .filter(|(id, _)| !options.contains_key(*id) && snapshot.hosted.contains_key(*id));
-        let all = options.iter().filter(|(_, of)| !of.attributes.is_empty()).chain(leaving);
+        let is_plain =
+            |of: &InstanceOptions| of.attributes.is_empty() && of.former_names.is_empty();
+        let all = options.iter().filter(|(_, of)| !is_plain(of)).chain(leaving);
         let next: AppListeners = all.map(|(id, of)| (id.clone(), of.clone())).collect();
         if *before != next {
             self.app_listeners.store(Arc::new(next));
@@ -364,6 +367,17 @@ impl ConfigStore {
 
     pub(crate) fn app_listeners(&self) -> arc_swap::Guard<Arc<AppListeners>> {
         self.app_listeners.load()
+    }
+
+    /// Returns the instance in `snapshot` that is called `name`, or was before it was renamed.
+    pub(crate) fn instance_named<'a>(
+        &self, snapshot: &'a ProxySnapshot, name: &str,
+    ) -> Option<&'a Arc<HostedInstance>> {
+        snapshot.hosted.get(name).or_else(|| {
+            let listeners = self.app_listeners();
+            let mut renamed = listeners.iter().filter(|(_, of)| of.was_called(name));
+            renamed.find_map(|(id, _)| snapshot.hosted.get(id))
+        })
     }
 
     /// Publishes the host's gateway instances.
