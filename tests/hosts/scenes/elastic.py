@@ -192,6 +192,8 @@ def hook_adds_and_removes(lab: Fleet) -> None:
         lab.lab("stop", host)
     lab.sh(SERVER, "systemctl stop mesh-scale-hosts@shop")
     lab.lab("start", host)
+    errors = lab.sh("app-2", "journalctl -u 'mesh-slot@*' | grep error", check=False)
+    expect(not errors, f"slots were drained after their host had left: {errors}")
     eventually("the host joins at boot", 20, lambda: states(lab) == ["alive"] * 2)
 
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use mesh_agent::status::Status;
 use mesh_core::api::ProxyView;
 use mesh_core::name::InstanceId;
 use serde_json::json;
@@ -155,6 +156,13 @@ async fn wait(socket: &Path, name: &InstanceId, deadline: Instant) -> Result<(),
             continue;
         }
         let Some(blocker) = drain_blocker(&status) else { return Ok(()) };
+        // A host that has left the mesh has no callers to notify.
+        if !status.connected && status.open == 0 {
+            let agent = query_agent::<Status>(socket, &AgentRequest::Status).await;
+            if agent.is_ok_and(|agent| agent.is_removed()) {
+                return Ok(());
+            }
+        }
         // Agents switch servers occasionally, so tolerate a short disconnect. Without a server the
         // callers cannot be notified and will only notice failures, so waiting longer is pointless.
         disconnected_since = if status.connected {
