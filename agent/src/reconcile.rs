@@ -154,9 +154,12 @@ impl LocalPublisher {
         self.config_store.publish_local(&pools::with_stopped_slots(hosted, &options));
         let states = gateways.keys().filter_map(|id| {
             let is_out = !host.instances.get(id)?.out.is_none();
-            Some((id.clone(), (options.get(id)?.gateway_options.clone(), is_out)))
+            // The proxy has a former name until it gets the gateways.
+            let of = options.get(id)?;
+            let names = of.former_names.iter().chain([id]);
+            Some(names.map(move |name| (name.clone(), (of.gateway_options.clone(), is_out))))
         });
-        self.config_store.publish_gateway_states(states.collect());
+        self.config_store.publish_gateway_states(states.flatten().collect());
         self.config_store.publish_gateways(gateways);
         self.status_registry.update(|status| {
             status.instances = lines(&host, &health);

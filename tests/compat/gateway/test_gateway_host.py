@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from harness.cluster import instance
+from harness.load import Load
 from harness.processes import LOOPBACK, free_port
 
 ADMIN, DNS = free_port(), free_port()
@@ -66,6 +67,31 @@ def test_gateway_on_all_addresses_shares_port_80_with_virtual_ips(processes):
     file.unlink()
     processes.wait_until("the gateway is closed", lambda: not get(processes, f"http://{LOOPBACK}/"))
     wait_for_caller(processes, virtual_ip, "shop.mesh", "job")
+
+
+def test_renaming_a_gateway_and_its_backend_loses_no_request(cluster, processes):
+    port = free_port()
+    gateway = declare_gateway(processes, f"{LOOPBACK}:{port}")
+    wait_for_caller(processes, f"{LOOPBACK}:{port}", "shop.test", "edge")
+    files = {file.name: file.read_text() for file in gateway.parent.glob("*.toml")}
+
+    def instances():
+        return set(json.loads(admin(processes, "status"))["instances"])
+
+    def rename(prefix):
+        for name, text in files.items():
+            renamed = text.replace("[instance.", f"[instance.{prefix}")
+            processes.write(f"gw/services.d/{name}", renamed)
+        expected = {f"{prefix}{name}" for name in ("edge", "job", "shop")}
+        processes.wait_until("all are renamed", lambda: instances() == expected)
+        cluster.mesh("wait")
+
+    with Load(port, 400, headers={"Host": "shop.test"}) as load:
+        for prefix in ("a-", "b-", "c-", ""):
+            rename(prefix)
+    gateway.unlink()
+    processes.wait_until("it is closed", lambda: "edge" not in instances())
+    assert set(load.statuses) == {200}
 
 
 def test_port_of_another_program_is_reported_and_retried(cluster, processes):

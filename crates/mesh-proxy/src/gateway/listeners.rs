@@ -70,7 +70,13 @@ struct ListenerSet {
 
 impl ListenerSet {
     fn reconcile(&mut self) {
-        let wanted = self.workers[0].shared.config.gateways();
+        let config = &self.workers[0].shared.config;
+        let wanted = config.gateways();
+        // A renamed gateway keeps its connections.
+        for (id, of) in config.app_listeners().iter().filter(|(id, _)| wanted.contains_key(*id)) {
+            let renamed = of.former_names.iter().find_map(|old| self.gateways.remove(old));
+            self.gateways.extend(renamed.map(|gateway| (id.clone(), gateway)));
+        }
         self.gateways.retain(|instance, gateway| {
             wanted.get(instance).is_some_and(|(service, _)| *service == gateway.service)
         });

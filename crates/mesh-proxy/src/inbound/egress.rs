@@ -121,7 +121,10 @@ impl Worker {
         let Some(gateway) = gateway_of(snapshot, service) else { return Ok(()) };
         let config = &self.shared.config;
         let is_open = config.egress_gateways().iter().any(|(id, of)| {
-            let health = snapshot.hosted.get(id).filter(|_| of == gateway).map(|one| one.health);
+            let health = config
+                .instance_named(snapshot, id.as_str())
+                .filter(|_| of == gateway)
+                .map(|one| one.health);
             health == Some(Health::Passing)
                 || health == Some(Health::Draining) && !config.drain_fences().is_closed(id)
         });

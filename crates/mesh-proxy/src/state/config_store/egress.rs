@@ -60,7 +60,7 @@ impl ConfigStore {
 
     /// Returns this host's egress gateways, each with its service.
     pub(crate) fn egress_gateways(&self) -> Vec<(InstanceId, ServiceName)> {
-        let (states, gateways) = (self.gateway_states.load(), self.gateways.load());
+        let (gateways, states) = (self.gateways.load(), self.gateway_states.load());
         let egress =
             gateways.iter().filter(|(id, _)| states.get(*id).is_some_and(|it| it.0.egress));
         egress.map(|(id, (service, _))| (id.clone(), service.clone())).collect()
