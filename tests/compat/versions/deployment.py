@@ -15,7 +15,7 @@ from harness.cluster import Cluster
 from harness.processes import LOOPBACK, Processes, is_listening
 
 # The stored state contains ports, so they are fixed. `free_port` never returns these.
-PORTS = range(17300, 17450)
+PORTS = range(17300, 17500)
 APPLICATION, UPSTREAM, CANARY = 17380, 17381, 17382
 RECORDED_PORTS, NEW_PORTS = range(17300, 17340), range(17340, 17380)
 
@@ -42,11 +42,12 @@ REQUESTS = 10
 
 
 class Application(BaseHTTPRequestHandler):
-    """Responds with the port and the headers of the request."""
+    """Responds with the port, the target and the headers of the request."""
 
     def do_GET(self) -> None:
         headers = {name.lower(): value for name, value in self.headers.items()}
-        body = json.dumps({"port": self.connection.getsockname()[1], **headers}).encode()
+        seen = {"port": self.connection.getsockname()[1], "target": self.path, **headers}
+        body = json.dumps(seen).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -137,6 +138,7 @@ def deploy(directory: Path, binaries: Path, ports: range = NEW_PORTS) -> Iterato
         processes = stack.enter_context(Processes(directory))
         # An agent that runs as root and finds no helper would change this machine's nftables rules.
         processes.env["MESH_AGENT_FIREWALL_SOCKET"] = os.devnull
+        processes.env["MESH_AGENT_CONTAINERS_SOCKET"] = str(directory / "containers.sock")
         mesh = Deployment(processes, binaries, servers=0, next_port=iter(ports).__next__)
         peer_processes = stack.enter_context(Processes(directory / "east"))
         mesh.peer = Cluster(peer_processes, binaries, servers=0, next_port=mesh.next_port)

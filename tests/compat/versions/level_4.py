@@ -12,9 +12,10 @@ from base64 import urlsafe_b64encode
 from contextlib import suppress
 from pathlib import Path
 from string import Template
+from typing import Any
 
 from harness.client import Response, fetch
-from harness.cluster import instance
+from harness.cluster import Cluster, instance
 from harness.consul_api import ConsulApi, wait_for_api
 from harness.pebble import Pebble
 from harness.processes import LOOPBACK
@@ -191,31 +192,38 @@ def apply_with_gate(mesh: Deployment, caller: str) -> None:
 
 def start_provider(mesh: Deployment) -> None:
     """Publishes an issuer's key, and writes a token for an end user."""
-
-    def encode(data: bytes) -> str:
-        return urlsafe_b64encode(data).decode().rstrip("=")
-
     run, write, home = mesh.processes.run, mesh.processes.write, mesh.home / "provider"
     url = f"http://{LOOPBACK}:{PROVIDER}"
     discovery = {"issuer": url, "jwks_uri": f"{url}/keys.json"}
     discovery |= {"authorization_endpoint": f"{url}/login", "token_endpoint": f"{url}/token"}
     write("provider/.well-known/openid-configuration", json.dumps(discovery))
-    claims = {"iss": url, "aud": "accounts", "sub": "alice"}
-    claims |= {"plan": "gold", "exp": int(time.time()) + 86_400}
-    parts = (json.dumps(part).encode() for part in ({"alg": "EdDSA", "kid": "one"}, claims))
-    signed = write("provider/signed", ".".join(map(encode, parts)))
     for command in (
         "genpkey -algorithm ed25519 -out key",
         "pkey -in key -pubout -outform DER -out public",
-        "pkeyutl -sign -rawin -inkey key -in signed -out signature",
     ):
         run("openssl", *command.split(), cwd=home)
-    write("user.jwt", f"{signed.read_text()}.{encode((home / 'signature').read_bytes())}")
+    claims = {"iss": url, "aud": "accounts", "sub": "alice"}
+    claims |= {"plan": "gold", "exp": int(time.time()) + 86_400}
+    write("user.jwt", sign(mesh, claims, "provider/key"))
     public = encode((home / "public").read_bytes()[-32:])
     key = {"kty": "OKP", "crv": "Ed25519", "kid": "one", "x": public}
     write("provider/keys.json", json.dumps({"keys": [key]}))
     server = (sys.executable, "-m", "http.server", "--bind", LOOPBACK, "--directory", home)
     mesh.processes.start("provider", *server, PROVIDER, port=PROVIDER)
+
+
+def sign(mesh: Deployment, claims: dict[str, Any], key: str) -> str:
+    """Returns a JWT that is signed with the issuer's key in the file `key`."""
+    parts = (json.dumps(part).encode() for part in ({"alg": "EdDSA", "kid": "one"}, claims))
+    signed = mesh.processes.write("provider/signed", ".".join(map(encode, parts)))
+    signature = signed.with_name("signature")
+    files = ("-inkey", key, "-in", signed, "-out", signature)
+    mesh.processes.run("openssl", "pkeyutl", "-sign", "-rawin", *files)
+    return f"{signed.read_text()}.{encode(signature.read_bytes())}"
+
+
+def encode(data: bytes) -> str:
+    return urlsafe_b64encode(data).decode().rstrip("=")
 
 
 def join_group(mesh: Deployment) -> None:
@@ -237,7 +245,7 @@ def join(mesh: Deployment, host: str, settings: str = "") -> None:
     mesh.processes.wait_until("it is enrolled", (mesh.home / host / "data/identity/node").exists)
 
 
-def set_secret(mesh: Deployment, name: str, value: str, *flags: str) -> None:
+def set_secret(mesh: Cluster, name: str, value: str, *flags: str) -> None:
     mesh.mesh("secret", "set", name, "--file", mesh.processes.write("secret", value), *flags)
 
 

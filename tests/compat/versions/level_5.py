@@ -86,6 +86,8 @@ service.stock.protocol = "http"
 allow.stock = [{ from = ["app@west"] }]
 service.pages-west = { import = "store-pages@west", protocol = "http" }
 """
+STANDBY_RULE = 'deny.stock = [{ from = ["*"], http = [{ path_prefix = "/actuator" }] }]'
+"""From feature level 6 on, `store-stock` fails over only if east has this rule too."""
 ROLLOUT = """
 [service.store-versioned]
 protocol = "http"
@@ -190,6 +192,8 @@ def add_peer(mesh: Deployment) -> None:
     east.mesh("peer", "token", "west", "--out", "token")
     mesh.mesh("peer", "join", "east", "--file", east.home / "token")
     east.apply("stock", EAST_POLICY)
+    if mesh.level() >= 6:
+        east.apply("actuator", STANDBY_RULE)
     east.add_host("host", EAST_INSTANCES)
 
 
@@ -237,10 +241,10 @@ def read_jwks(mesh: Deployment) -> str:
     return (mesh.home / "provider/keys.json").read_text()
 
 
-def log_in(mesh: Deployment, method: str, login: str) -> None:
-    """Exchanges the end user's JWT of level_4.py for a session."""
+def log_in(mesh: Deployment, method: str, login: str, jwt: str = "user.jwt") -> None:
+    """Exchanges a JWT, by default the end user's of level_4.py, for a session."""
     pin = ("--ca-sha256", mesh.get("/v1/bundle")["fingerprints"][0])
-    done = run_as(mesh, login, "auth", "login", "--sso", method, "--jwt-file", "user.jwt", *pin)
+    done = run_as(mesh, login, "auth", "login", "--sso", method, "--jwt-file", jwt, *pin)
     assert done.returncode == 0, done.stderr
 
 
@@ -268,9 +272,9 @@ def send(port: int, path: str = "/", headers: dict[str, str] | None = None) -> R
     return Response(0, "")
 
 
-def tunnel(host: str, port: int) -> Response:
-    """Sends a request as `app` through CONNECT. If that fails, the text is the error."""
-    with closing(connect(PROXY)) as connection:
+def tunnel(host: str, port: int, proxy: int = PROXY) -> Response:
+    """Sends a request through CONNECT, by default as `app`. On failure, the text is the error."""
+    with closing(connect(proxy)) as connection:
         connection.set_tunnel(host, port)
         try:
             connection.request("GET", "/")

@@ -3,7 +3,7 @@
     tests/compat/run fixture RELEASED_BIN tests/compat/versions/fixtures/VERSION.tar.gz
 
 Add an archive for each release, and never replace one. Its keys and tokens protect nothing. From
-feature level 4 on, recording needs root and Debian's `pebble`.
+feature level 4 on, recording needs root and Debian's `pebble`, and from level 6 on `nftables`.
 """
 
 import argparse
@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from versions import level_4, level_5
+from versions import level_4, level_5, level_6
 from versions.deployment import RECORDED_PORTS, REQUESTS, Deployment, deploy
 
 CHECKPOINT_EVERY = 100
@@ -20,7 +20,7 @@ CHECKPOINT_EVERY = 100
 QUERIES = ("log --limit 200", "get", "tokens", "audit list --what policy", "ca status")
 """Commands whose output must survive an upgrade."""
 
-LEVELS = {4: level_4, 5: level_5}
+LEVELS = {4: level_4, 5: level_5, 6: level_6}
 """The modules that store what each feature level added."""
 
 

@@ -3,26 +3,31 @@
 Each test runs on the archives in fixtures/, and on those that MESH_OLD_BIN records on the spot.
 """
 
+import hashlib
 import json
 import os
 import re
+from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Iterable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from harness import company
+from harness.client import connect
 from harness.consul_api import ConsulApi, send, wait_for_api, wait_for_kv
 from harness.processes import LOOPBACK, is_listening
 from harness.releases import FIRST_RELEASE, FIXTURES, released_binaries
-from versions import level_4, level_5
+from versions import container, level_4, level_5, level_6
 from versions.deployment import APPLICATION, CANARY, POLICY, REQUESTS, Deployment
 from versions.level_4 import bearer, call, port_of, visit, wait_for
 
 every_release = pytest.mark.parametrize("release", FIXTURES)
 since_level_4 = pytest.mark.parametrize("release", list(FIXTURES)[1:])
 since_level_5 = pytest.mark.parametrize("release", list(FIXTURES)[2:])
+since_level_6 = pytest.mark.parametrize("release", list(FIXTURES)[3:])
 
 DISCARDED = re.compile(r" ERROR | WARN .* ignoring ")
 
@@ -40,6 +45,12 @@ VOLATILE = {
     "usage": "gaps",
 }
 """The fields of each command's output that running processes, the clock or the level change."""
+
+WEAK_STANDBY = (
+    "calls from app do not go there, because it would admit requests that store-stock refuses: "
+    'it has no deny rule like deny.store-stock/no-actuator { path_prefix = "/actuator" }'
+)
+"""What level 6 reports of the standby in a recording of level 5."""
 
 RELEASED_CLI_COMMANDS = """
     status
@@ -100,13 +111,12 @@ def assert_output_is_unchanged(mesh: Deployment, commands: Iterable[str]) -> Non
             )
         ignored = VOLATILE.get(command.split()[0], "").split()
         expected = mesh.expected["queries"][command]
-        actual = mesh.query(*command.split())
-        if command == "peer list":
-            # The stored standby lacks a deny rule of its service, which level 6 reports.
-            for one in (one for peer in actual for one in peer["imports"]):
-                if "has no deny rule like" in (one["problem"] or ""):
-                    one["problem"] = None
-        assert_contains(actual, expected, command, ignored)
+        if command == "peer list" and mesh.expected["level"] == 5:
+            mesh.processes.wait_until("the level rises", lambda: mesh.level() >= 6)
+            standby = find_import(expected, "stock-east")
+            assert standby["problem"] is None
+            standby["problem"] = WEAK_STANDBY
+        assert_contains(mesh.query(*command.split()), expected, command, ignored)
 
 
 def assert_nothing_was_discarded(mesh: Deployment) -> None:
@@ -262,14 +272,14 @@ def test_level_5_features_work(release: str, old: str, upgraded: Deployment) -> 
     check_level_5_tables(mesh)
     check_sessions_and_locks(mesh)
     check_peer_follows_changes(mesh)
-    if "server" not in released:
+    has_weak_standby = mesh.expected["level"] == 5 and "server" not in released
+    if has_weak_standby:
         # The standby lacks a deny rule of its service, and a released peer cannot show one.
         mesh.processes.wait_until(
             "status says so", lambda: "no-actuator" in mesh.mesh("status", check=False).stdout
         )
-        rule = 'deny.stock = [{ from = ["*"], http = [{ path_prefix = "/actuator" }] }]'
-        mesh.peer.apply("actuator", rule)
-    check_level_5_traffic(mesh, fails_over="server" in released or "peer" not in released)
+        mesh.peer.apply("actuator", level_5.STANDBY_RULE)
+    check_level_5_traffic(mesh, fails_over=not (has_weak_standby and "peer" in released))
     assert_nothing_was_discarded(mesh)
 
 
@@ -285,6 +295,55 @@ def test_rebuilt_server_has_the_level_5_tables(upgraded: Deployment) -> None:
     assert level_5.run_as(mesh, "second", "get").returncode != 0
     level_5.log_in(mesh, "second", "new")
     check_peer_follows_changes(mesh)
+    assert_nothing_was_discarded(mesh)
+
+
+@since_level_6
+@pytest.mark.parametrize("old", ["nothing", "agents", "helper", "server", "peer"])
+def test_level_6_features_work(release: str, old: str, upgraded: Deployment) -> None:
+    """They work from the agents' own files, then with the servers, and then after a restore."""
+    mesh = upgraded
+    released = {} if old == "nothing" else {old: released_binaries(release)}
+    start_level_6_hosts(mesh, released)
+    check_stored_jwt(mesh)
+    check_level_6_traffic(mesh)
+
+    # The peer's server would send its users and its usage again, so it starts later.
+    mesh.start_server(binaries=released.get("server"))
+    mesh.wait_for_agents()
+    check_level_6_tables(mesh)
+    incidents = recorded(mesh, "incidents.json")
+    assert_contains(level_6.incidents(mesh)[: len(incidents)], incidents, "incidents")
+    confirm_pending_policy(mesh)
+    check_new_jwt(mesh, "aws")
+    check_level_6_traffic(mesh)
+
+    assert ConsulApi(level_6.CONSUL).put("catalog/deregister", {"Node": "first"}).json
+    mesh.apply("group", "# emptied\n")
+    mesh.mesh("snapshot", "restore", "--yes", "backup.snap")
+    mesh.peer.start_server(binaries=released.get("peer"))
+    mesh.wait_for_agents()
+    check_level_6_tables(mesh)
+    check_new_jwt(mesh, "gcp")
+    check_level_6_traffic(mesh)
+    check_owners(mesh)
+    check_group_follows_changes(mesh)
+    assert_nothing_was_discarded(mesh)
+
+
+@since_level_6
+def test_rebuilt_server_has_the_level_6_tables(upgraded: Deployment) -> None:
+    """Such a recovery ends all sessions, and so the tokens that are not lasting."""
+    mesh = upgraded
+    rebuild_server(mesh)
+    start_level_6_hosts(mesh, {})
+    mesh.wait_for_agents()
+    check_level_6_tables(mesh)
+    confirm_pending_policy(mesh)
+    check_new_jwt(mesh, "aws")
+    check_peer_users(mesh)
+    for name in level_5.STEPS:
+        assert working_tokens(mesh, name) == ["lasting"]
     assert_nothing_was_discarded(mesh)
 
 
@@ -334,6 +393,8 @@ def check_host_files(mesh: Deployment) -> None:
     """No server runs, so all of this comes from the agents' data directories."""
     wait_until = mesh.processes.wait_until
     wait_until("both slots run again", lambda: is_listening(level_4.FIRST_SLOT + 1))
+    if mesh.expected["level"] >= 6:
+        wait_until("the pool with export_key runs", lambda: is_listening(level_6.SLOT))
     for service in ("shop-pooled", "shop-kept", "shop-added"):
         wait_for(mesh, service, 200)
     listed = mesh.mesh("service", "list", "--socket", "back/agent.sock", check=False).stdout
@@ -450,5 +511,212 @@ def check_peer_follows_changes(mesh: Deployment) -> None:
 
 
 def import_from_east(mesh: Deployment) -> Any:
-    [east] = (peer for peer in mesh.query("peer", "list") if peer["name"] == "east")
-    return east["imports"][0]
+    return find_import(mesh.query("peer", "list"), "stock-east")
+
+
+def find_import(peers: Any, name: str) -> Any:
+    [found] = (one for peer in peers for one in peer["imports"] if one["name"] == name)
+    return found
+
+
+def recorded(mesh: Deployment, file: str) -> Any:
+    return json.loads((mesh.home / file).read_text())
+
+
+def start_level_6_hosts(mesh: Deployment, released: dict[str, Path]) -> None:
+    """The helper finds a container that its release attached, and only a copy of the grant."""
+    require_root()
+    container.start(mesh)
+    container.take_over_record(mesh, "depot")
+    container.start_helper(mesh, "depot", released.get("helper"))
+    for host in level_6.HOSTS:
+        mesh.start_agent(host, released.get("agents"))
+    mesh.peer.start_agent("host", released.get("peer"))
+
+
+def check_level_6_traffic(mesh: Deployment) -> None:
+    # Until a server runs, the caller asks for this instance by its former name.
+    level_6.wait_for(mesh, "lab-renamed")
+    mesh.processes.wait_until("a second connection is refused", is_connection_limit_enforced)
+    listed = mesh.mesh("service", "list", "--socket", "depot/agent.sock", check=False).stdout
+    assert {"lab-bridged", "ranged-first", "ranged-second"} <= set(listed.split())
+    check_container(mesh)
+    check_sameness_group(mesh)
+    check_peer_users(mesh)
+    check_site(mesh)
+    with level_6.outside_servers(mesh):
+        check_egress(mesh)
+    check_consul_api(mesh)
+
+    mesh.processes.wait_until(
+        "the same keys are published",
+        lambda: level_6.published_keys(mesh) == recorded(mesh, "jwks.json"),
+    )
+
+
+def is_connection_limit_enforced() -> bool:
+    with closing(connect(level_6.UPSTREAMS["lab-limited"])) as first, suppress(ConnectionError):
+        first.connect()
+        second = level_6.call("lab-limited")
+        first.request("GET", "/")
+        return (first.getresponse().status, second.status) == (200, 0)
+    return False
+
+
+def check_container(mesh: Deployment) -> None:
+    wait_until = mesh.processes.wait_until
+    assert "Directory listing" in level_6.wait_for(mesh, "lab-boxed").text
+    seen = wait_until("the container calls a name", lambda: level_6.call_from_container(mesh))
+    assert seen["x-mesh-caller"].endswith("/svc/lab-boxed")
+    with container.inside(mesh):
+        registered = ConsulApi(level_6.DEPOT_CONSUL).get("agent/service/registered")
+    assert registered.json["Port"] == container.PORT
+
+
+def check_sameness_group(mesh: Deployment) -> None:
+    """All of these services run only in east."""
+    mesh.processes.wait_until(
+        "east's canary has all calls", lambda: level_6.ports_of("twin-away") == {CANARY}
+    )
+    seen = json.loads(level_6.wait_for(mesh, "lab-members").text)
+    assert seen["port"] == CANARY
+    assert [level_6.call(name).status for name in ("twin-pinned", "twin-weak")] == [503, 503]
+
+
+def check_peer_users(mesh: Deployment) -> None:
+    """The keys and one login are east's. This mesh has revoked one key, and ended one login."""
+    for name in level_5.STEPS:
+        served = level_6.wait_for(mesh, "twin-api", 200, bearer(mesh, f"twin-{name}.key"))
+        assert json.loads(served.text)["x-mesh-user"] == name
+        assert level_6.call("twin-api", bearer(mesh, f"twin-{name}-revoked.key")).status == 401
+        browsers = recorded(mesh, f"{name}.cookies")
+        page = level_6.wait_for_page(mesh, "twin.localhost/", 200, browsers["from_east"])
+        assert page.json["x-mesh-user"] == name
+        assert level_6.visit("twin.localhost/", browsers["ended"]).status == 401
+
+
+def basic(user: str, password: str = level_6.PASSWORD) -> str:
+    return f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}"
+
+
+def check_site(mesh: Deployment) -> None:
+    def get(path: str, headers: dict[str, str] | None = None) -> Any:
+        return level_6.visit(f"lab.test{path}", headers)
+
+    seen = level_6.wait_for_page(mesh, "lab.test/admin", 200, {"authorization": basic("ann")}).json
+    client = {"x-address": LOOPBACK, "x-scheme": "http", "x-ssl": "off", "x-host": "lab.test"}
+    client |= {"x-port": "80", "x-uri": "/admin", "x-user": "ann"}
+    assert_contains(seen, client, "client_headers")
+    assert f"for={LOOPBACK}" in seen["forwarded"]
+    refused = get("/admin", {"authorization": basic("ann", "wrong")})
+    assert (refused.status, get("/admin/up").status) == (401, 200)
+    assert 'realm="Lab"' in refused.headers["www-authenticate"]
+
+    assert get("/u/ann/posts?page=2").json["target"] == "/users/posts?name=ann&page=2"
+    assert get("/old/page?a=1").headers["location"] == "/new/page"
+    assert get("/files").headers["location"] == "/files/"
+    assert (get("/api").status, get("/api", {"x-reader": "1"}).status) == (405, 200)
+
+
+def check_egress(mesh: Deployment) -> None:
+    mesh.processes.wait_until(
+        "the network is open", lambda: level_6.tunnel(LOOPBACK, level_6.PROVIDER) == 200
+    )
+    seen = json.loads(level_6.wait_for(mesh, "lab-proxied").text)
+    assert (seen["target"], seen["proxy-authorization"]) == ("http://proxied.test/", basic("mesh"))
+    assert "CN=customer.test" in level_6.wait_for(mesh, "lab-bank").text
+    assert "/svc/robot" in level_6.wait_for(mesh, "lab-vault").text
+
+
+def check_consul_api(mesh: Deployment) -> None:
+    consul, remote = ConsulApi(level_6.CONSUL), ConsulApi(level_6.CONSUL_REMOTE)
+    wait_for_api(mesh, consul)
+    appliances = {"first": "192.0.2.1", "second": "192.0.2.2"}
+
+    def listed() -> dict[str, str]:
+        reply = remote.get("catalog/service/lab-appliance", **{"X-Consul-Token": level_6.PASSWORD})
+        return {node["Node"]: node["Address"] for node in reply.json}
+
+    mesh.processes.wait_until("the nodes are listed", lambda: listed() == appliances)
+    assert remote.get("catalog/service/lab-appliance").status == 403
+
+
+def check_level_6_tables(mesh: Deployment) -> None:
+    mesh.processes.wait_until(
+        "east's usage counts", lambda: level_6.exhausted_trials(mesh) == list(level_5.STEPS)
+    )
+    for name in level_5.STEPS:
+        assert mesh.mesh("consul", "kv", "get", f"lab/{name}").stdout == name
+        assert level_6.has_failed_to_start(mesh, f"lab-{name}")
+    mesh.processes.wait_until(
+        "the weak standby is reported",
+        lambda: "deny rule like deny.twin-weak/no-debug" in mesh.mesh("peer", "list").stdout,
+    )
+    mesh.processes.wait_until(
+        "the container is healthy", lambda: level_4.healthy(mesh, "lab-boxed") == 2
+    )
+    assert_output_is_unchanged(mesh, level_6.QUERIES)
+
+
+def check_stored_jwt(mesh: Deployment) -> None:
+    """No server runs, so the CLI and the Workload API return the token of the recording."""
+    token = (mesh.home / "robot.jwt").read_text()
+    assert level_6.wait_for_jwt(mesh, "vault") == token
+    # A gRPC message whose first field is the audience.
+    (mesh.home / "request").write_bytes(b"\0\0\0\0\x07\x0a\x05vault")
+    mesh.processes.run(
+        *("curl", "--silent", "--http2-prior-knowledge", "--unix-socket", "desk/workload.sock"),
+        *("--header", "content-type: application/grpc", "--header", "workload.spiffe.io: true"),
+        *("--data-binary", "@request", "--output", "response"),
+        "http://localhost/SpiffeWorkloadAPI/FetchJWTSVID",
+    )
+    assert token.strip().encode() in (mesh.home / "response").read_bytes()
+
+
+def check_new_jwt(mesh: Deployment, audience: str) -> None:
+    """The server signs with the key that was active in the recording."""
+
+    def decode(text: str) -> bytes:
+        return urlsafe_b64decode(text + "==")
+
+    def number(text: str) -> int:
+        return int.from_bytes(decode(text), "big")
+
+    level_6.set_audience(mesh, audience)
+    token = level_6.wait_for_jwt(mesh, audience).strip()
+    header = json.loads(decode((mesh.home / "robot.jwt").read_text().partition(".")[0]))
+    [key] = (key for key in recorded(mesh, "jwks.json") if key["kid"] == header["kid"])
+    signed, _, signature = token.rpartition(".")
+    padded_digest = pow(number(signature), number(key["e"]), number(key["n"]))
+    assert f"{padded_digest:x}".endswith(hashlib.sha256(signed.encode()).hexdigest())
+    assert audience in json.loads(decode(signed.partition(".")[2]))["aud"]
+
+
+def working_tokens(mesh: Deployment, name: str) -> list[str]:
+    def works(kind: str) -> bool:
+        return not mesh.mesh("get", "--token-file", f"{name}-{kind}.token", check=False).returncode
+
+    return list(filter(works, ["bound", "lasting"]))
+
+
+def check_owners(mesh: Deployment) -> None:
+    """Revoking an admin by email address ends the admin's credentials, except the lasting ones."""
+    for name in level_5.STEPS:
+        assert working_tokens(mesh, name) == ["bound", "lasting"]
+        outcome = mesh.mesh("auth", "revoke", f"{name}@lab.test").stdout
+        assert (outcome.count("ended token"), outcome.count("kept token")) == (1, 2), outcome
+        assert f"owned-{name}" in outcome
+        assert working_tokens(mesh, name) == ["lasting"]
+
+
+def check_group_follows_changes(mesh: Deployment) -> None:
+    """East's changes still arrive, and a new login uses the issuer's settings."""
+    mesh.peer.mesh("rollout", "abort", "twin-away")
+    mesh.processes.wait_until(
+        "the rollout is aborted", lambda: level_6.ports_of("twin-away") == {APPLICATION}
+    )
+    mesh.peer.mesh("key", "revoke", "twins", "--for", "twin-api", "--name", "first")
+    level_6.wait_for(mesh, "twin-api", 401, bearer(mesh, "twin-first.key"))
+    with level_6.outside_servers(mesh) as posted:
+        level_6.log_out(mesh, level_6.log_in(mesh, "newcomer", level_6.HTTP))
+    assert posted == ["/token", "/revoke"]
