@@ -8,7 +8,7 @@ from fleet import AGENTS, HERE, HOSTS, ROOT, Fleet, eventually, expect, run
 
 from scenes.making import FIRST, NEXT, applications, build, strip_binaries
 
-VERSION, COMMIT, LEVEL = "0.1.2", "65dcb2a0", 5
+VERSION, COMMIT, LEVEL = "0.1.3", "f5debad2", 6
 
 
 def released(fleet: Fleet) -> None:
