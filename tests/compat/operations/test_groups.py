@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from harness.cluster import Cluster, instance
+from harness.forms import by_form
 from harness.processes import LOOPBACK, free_port
 from harness.servers import APPS
 
@@ -115,40 +116,46 @@ def script(cluster, text):
 
 
 @pytest.mark.slow
-def test_fifty_hosts_race_for_twenty_uses_and_half_of_them_vanish(cluster, group):
-    token = create_token(cluster, group, "--uses", 20)
-    hosts = [Host(cluster, group) for _ in range(50)]
-    with ThreadPoolExecutor(50) as pool:
+def test_hosts_race_for_the_uses_of_a_token_and_half_of_them_vanish(cluster, group):
+    racers, uses = by_form((15, 6), (50, 20))
+    half = uses // 2
+    token = create_token(cluster, group, "--uses", uses)
+    hosts = [Host(cluster, group) for _ in range(racers)]
+    with ThreadPoolExecutor(racers) as pool:
         errors = [error for error in pool.map(lambda host: host.join(*token), hosts) if error]
-    assert len(errors) == 30
+    assert len(errors) == racers - uses
     assert all("no uses left" in error for error in errors)
     hosts = [host for host in hosts if host.node]
     for host in hosts:
         host.start()
-    assert len(cluster.query("nodes")) == 20
+    assert len(cluster.query("nodes")) == uses
     cluster.processes.wait_until("status is green", lambda: cluster.query("status")["ok"])
 
-    for host in hosts[:10]:
+    for host in hosts[:half]:
         host.kill()
-    half = ["alive"] * 10 + ["vanished"] * 10
-    cluster.processes.wait_until("half have vanished", lambda: states(cluster, group) == half)
+    halved = ["alive"] * half + ["vanished"] * half
+    cluster.processes.wait_until("half have vanished", lambda: states(cluster, group) == halved)
     cluster.processes.wait_until("status is green", lambda: cluster.query("status")["ok"])
-    assert "10 disconnected hosts" in cluster.mesh("status", check=False).stdout
-    assert cluster.query("services")[0]["instances"] == 10
+    assert f"{half} disconnected hosts" in cluster.mesh("status", check=False).stdout
+    assert cluster.query("services")[0]["instances"] == half
 
     returned, forgotten = hosts[:2]
     name = returned.node
     assert (returned.join(*token), returned.node) == ("", name)
     returned.start()
-    cluster.processes.wait_until("it is back", lambda: states(cluster, group).count("alive") == 11)
+    cluster.processes.wait_until(
+        "it is back", lambda: states(cluster, group).count("alive") == half + 1
+    )
     cluster.mesh("group", "set", group, "--forget-after", "2s")
-    cluster.processes.wait_until("they are forgotten", lambda: len(cluster.query("nodes")) == 11)
+    cluster.processes.wait_until(
+        "they are forgotten", lambda: len(cluster.query("nodes")) == half + 1
+    )
 
     name = forgotten.node
     assert forgotten.join(*create_token(cluster, group)) == ""
     assert forgotten.node != name
     forgotten.start()
-    for host in [returned, forgotten, *hosts[10:]]:
+    for host in [returned, forgotten, *hosts[half:]]:
         host.kill()
 
 

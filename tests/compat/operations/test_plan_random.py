@@ -19,6 +19,7 @@ from urllib.request import urlopen
 import pytest
 
 from harness.cluster import Cluster, instance
+from harness.forms import by_form
 from harness.processes import LOOPBACK, Processes
 from harness.upstreams import Caller
 
@@ -168,7 +169,7 @@ def cluster(tmp_path, binaries):
         yield Cluster(processes, binaries)
 
 
-@pytest.mark.parametrize("count", [6, pytest.param(100, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [6, pytest.param(by_form(15, 100), marks=pytest.mark.slow)])
 def test_no_definite_answer_is_wrong(cluster, application, count):
     rng, services = random.Random(count), [f"s{number}" for number in range(count)]
     old = {name: [random_table(rng, name) for _ in range(6)] for name in services}

@@ -9,6 +9,7 @@ import pytest
 
 from harness.consul import Consul
 from harness.consul_api import ConsulApi, Watcher, add_api_host, client_instance
+from harness.forms import by_form
 
 # These differ between any two installations, or by design, so only their types are compared.
 VARIABLE = {
@@ -93,7 +94,7 @@ def test_responses_match_after_each_change(both, processes):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 4))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, by_form(2, 4)))]
 )
 def test_random_changes_match_and_wake_only_what_they_change(both, processes, seed):
     (real, ours), rng = both, random.Random(seed)

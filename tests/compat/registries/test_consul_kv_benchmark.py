@@ -15,13 +15,15 @@ import pytest
 from harness.client import connect
 from harness.consul import Consul
 from harness.consul_api import ConsulApi, add_api_host, client_instance, wait_for_kv
+from harness.forms import by_form
 from harness.processes import LOOPBACK
 
 POLICY = (
     '[[consul.kv]]\nprefix = ""\nwrite = ["web"]\nmax_size = "128MiB"\nmax_writes = "1000000/s"'
 )
-KEYS, WATCHERS, VALUE = 100_000, 1000, b"v" * 100
-ROUNDS, SECONDS = 3, 4
+KEYS, WATCHERS = by_form((2_000, 100), (100_000, 1000))
+VALUE = b"v" * 100
+ROUNDS, SECONDS = by_form((1, 1), (3, 4))
 
 
 async def write_until(port, number, deadline):

@@ -9,6 +9,7 @@ import pytest
 
 from harness.consul import Consul
 from harness.consul_api import ConsulApi, Watcher, add_api_host, client_instance, wait_for_kv
+from harness.forms import by_form
 
 KEYS = ["a", "ab", "a/", "a/b", "a/b/c", "b/%C3%A9%20x"]
 PREFIXES = ["", "a", "a/", "b/", "none/"]
@@ -104,7 +105,10 @@ class Client:
 
 @pytest.mark.parametrize(
     ("seed", "steps"),
-    [(0, STEPS // 3), *(pytest.param(n, STEPS, marks=pytest.mark.slow) for n in range(1, 5))],
+    [
+        (0, STEPS // 3),
+        *(pytest.param(n, STEPS, marks=pytest.mark.slow) for n in range(1, by_form(2, 5))),
+    ],
 )
 def test_responses_and_wake_ups_match(both, processes, seed, steps):
     real, ours = (Client(api, seed) for api in both)

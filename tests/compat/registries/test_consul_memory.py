@@ -10,9 +10,10 @@ import pytest
 from harness.client import connect
 from harness.cluster import Cluster
 from harness.consul_api import add_api_host, client_instance
+from harness.forms import by_form
 from harness.processes import Processes
 
-HOSTS, INSTANCES_PER_HOST, QUERIES = 5, 1000, 1000
+HOSTS, INSTANCES_PER_HOST, QUERIES = by_form((2, 200, 200), (5, 1000, 1000))
 
 
 def instances(services, tag):
@@ -29,7 +30,7 @@ def mebibytes(pid, field):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("services", [100, 1])
-def test_one_change_wakes_a_thousand_queries(tmp_path, binaries, services):
+def test_one_change_wakes_all_queries(tmp_path, binaries, services):
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     with Processes(tmp_path) as processes, ExitStack() as stack:

@@ -13,6 +13,7 @@ import pytest
 
 from harness.consul import Consul
 from harness.consul_api import ConsulApi, add_api_host, client_instance, send
+from harness.forms import by_form
 from harness.processes import LOOPBACK, free_port
 
 SERVICE_FILES = Path(__file__).parent / "consul.d"
@@ -278,7 +279,7 @@ def test_externals_failover_and_limits(cluster):
 
 @pytest.mark.parametrize("server", ["consul", "denying_consul"])
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 10))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, by_form(2, 10)))]
 )
 def test_rules_agree_with_intention_check(cluster, request, monkeypatch, server, seed):
     consul, rng = request.getfixturevalue(server), random.Random(f"{server}{seed}")
