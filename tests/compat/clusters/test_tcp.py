@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from harness.forms import by_form
 from harness.hosts import AGENT, CLIENT, DATABASE, Host, network_of
 from harness.sessions import PORT, assert_echoes, echo_pair, open_session, start_echo
 
@@ -231,7 +232,7 @@ def test_reloads_without_a_pause_lose_no_connection_to_a_member(mesh):
 
     with listening(server) as listener, ThreadPoolExecutor(6) as pool:
         receiving = pool.submit(receive)
-        reloading = pool.submit(lambda: [client.reload() for _ in range(45)])
+        reloading = pool.submit(lambda: [client.reload() for _ in range(by_form(8, 45))])
         sent = [message for messages in pool.map(send, range(4)) for message in messages]
         reloading.result()
         time.sleep(5)

@@ -13,6 +13,7 @@ from functools import partial
 
 import pytest
 
+from harness.forms import by_form
 from harness.hosts import AGENT, CLIENT, Host, network_of
 from harness.sites import link, peer, site
 from harness.socket_scripts import Path, generate, play
@@ -96,7 +97,7 @@ def works(path):
     return True
 
 
-@pytest.mark.parametrize("count", [80, pytest.param(2000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [80, pytest.param(by_form(160, 2000), marks=pytest.mark.slow)])
 def test_scripts_observe_the_same_on_every_path(paths, count):
     scripts = {seed: generate(seed) for seed in range(FIRST_SEED, FIRST_SEED + count)}
     direct = {seed: play(paths["direct"], steps) for seed, steps in scripts.items()}

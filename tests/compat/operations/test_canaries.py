@@ -13,6 +13,7 @@ import pytest
 
 from harness.cluster import Cluster
 from harness.faulty import FaultyApp
+from harness.forms import by_form
 from harness.load import Load
 from harness.processes import LOOPBACK
 from harness.upstreams import Caller
@@ -26,6 +27,15 @@ FAULTS = [
     *product(["tcp"], ["slow headers", "hang", "reset"], ["all", "instance"]),
 ]
 SAMPLE = [("http", "slow body", "route"), ("tcp", "hang", "all")]
+# With SAMPLE, these have each fault and each slice.
+SHORT_FAULTS = [
+    ("http", 500, "instance"),
+    ("http", 400, "caller"),
+    ("http", "slow headers", "route"),
+    ("http", "slow stream", "all"),
+    ("tcp", "reset", "instance"),
+]
+SLOW_FAULTS = by_form(SHORT_FAULTS, [case for case in FAULTS if case not in SAMPLE])
 UPGRADE = b"connection: upgrade\r\nupgrade: websocket\r\n\r\n"
 QUICK = 'every = "2s"\nwarmup = "1s"\n'
 
@@ -81,7 +91,7 @@ class Release:
 
 @pytest.mark.parametrize(
     ("protocol", "fault", "part"),
-    [it if it in SAMPLE else pytest.param(*it, marks=pytest.mark.slow) for it in FAULTS],
+    [*SAMPLE, *(pytest.param(*case, marks=pytest.mark.slow) for case in SLOW_FAULTS)],
 )
 def test_bad_canary_is_rolled_back_whatever_its_gates(cluster, protocol, fault, part):
     release, rng = Release(cluster, protocol), random.Random(1)

@@ -9,6 +9,7 @@ from http.client import HTTPConnection, HTTPException
 import pytest
 
 from harness.cluster import Cluster, instance
+from harness.forms import by_form
 from harness.plan_keys import OF_SERVICES, OF_SITES, OF_THE_MESH, REJECTED
 from harness.processes import LOOPBACK, Processes
 from harness.servers import start_python
@@ -171,7 +172,9 @@ def test_no_outage_passes_in_a_sample(processes, binaries):
 
 @pytest.mark.slow
 def test_no_outage_passes_and_nine_in_ten_harmless_changes_do(processes, binaries):
-    passed, alarms = compare(Lab(processes, binaries, [*OF_THE_MESH, *OF_SERVICES, *OF_SITES]))
+    # Each change of OF_THE_MESH waits for its own flows, so it takes far longer than the others.
+    changes = [*OF_THE_MESH[:: by_form(10, 1)], *[*OF_SERVICES, *OF_SITES][:: by_form(3, 1)]]
+    passed, alarms = compare(Lab(processes, binaries, changes))
     assert passed >= 9 * alarms
 
 
