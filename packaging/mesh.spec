@@ -64,6 +64,7 @@ done
 %files -n mesh-agent -f mesh-agent.files
 %defattr(-,root,root)
 %dir /usr/share/mesh-agent
+%dir /usr/lib/mesh
 
 %post
 systemd-sysusers mesh.conf
@@ -109,9 +110,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl --no-reload disable --now mesh-net.service mesh-names.service mesh-virtual-ips.service || :
     systemctl --no-reload disable --now mesh-agent.service || :
     systemctl stop mesh-units.socket mesh-firewall.socket || :
-    for table in mesh_members mesh_handshakes mesh_callers; do
-        nft delete table inet "$table" 2>/dev/null || :
-    done
+    /usr/lib/mesh/remove-rules || :
 fi
 
 %postun -n mesh-agent
