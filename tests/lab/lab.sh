@@ -38,7 +38,8 @@ die() { echo "lab: $*" >&2; exit 1; }
 dir() { [ -d "$LAB_DIR/$1" ] || die "no host $1"; echo "$LAB_DIR/$1"; }
 ip_of() { cat "$(dir "$1")/ip"; }
 hosts() { [ -d "$LAB_DIR" ] && find "$LAB_DIR" -mindepth 2 -maxdepth 2 -name ip -printf '%h\n' | xargs -rn1 basename | sort -V || true; }
-leader() { local p; p=$(cat "$(dir "$1")/pid" 2>/dev/null) && pgrep -P "$p" | head -1; }   # systemd of host $1, seen from here
+leader() {   # systemd of host $1, seen from here; once the host is off, another process may have the recorded ID
+  local p; p=$(cat "$(dir "$1")/pid" 2>/dev/null) && grep -qszxF "$LAB_DIR/$1/root" "/proc/$p/cmdline" && pgrep -P "$p" | head -1; }
 alive() { [ -n "$(leader "$1" 2>/dev/null || true)" ]; }
 enter() { local h=$1 l; shift; l=$(leader "$h") || die "$h is not running"; nsenter -t "$l" -a -- env -i TERM="${TERM:-dumb}" \
   HOME=/root PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 "$@"; }
@@ -72,8 +73,9 @@ base() {   # one debootstrapped tree, kept in $CACHE/base; the apt sources are t
   install -d "$b/etc/systemd/journald.conf.d" "$b/var/log/journal"; printf '[Journal]\nStorage=persistent\nRateLimitBurst=0\nSystemMaxUse=64M\n' >"$b/etc/systemd/journald.conf.d/lab.conf"
   echo "$want" >"$CACHE/base.id"
 }
+shared_base() { mkdir -p "$CACHE"; ( flock 9; base 9>&- ) 9>"$CACHE/lock"; }   # labs that start together build it once
 net_up() {   # the switch: a namespace with a bridge; its own address is the operator's machine
-  ip netns list | grep -qw "^$SW" && return 0
+  [ ! -e "/run/netns/$SW" ] || return 0
   ip netns add "$SW"; sw ip link set lo up; sw ip link add br0 type bridge forward_delay 0; sw ip addr add $OPIP/24 dev br0; sw ip link set br0 up
   sw nft -f - <<N
 table bridge lab {
@@ -111,12 +113,12 @@ start() {   # boot host $1 and wait until systemd has finished starting
       echo "$LAB_MEM" >"/sys/fs/cgroup/memory/$LAB_ID/$h/memory.limit_in_bytes"; echo $BASHPID >"/sys/fs/cgroup/memory/$LAB_ID/$h/cgroup.procs"; fi
     export SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network; trap '' HUP; set +e
     while :; do   # nspawn ends with 133 when the host asked for a reboot
-      setsid systemd-nspawn --quiet -D "$d/root" --boot --register=no --keep-unit --machine="$h" --uuid="$(cat "$d/uuid")" \
+      setsid systemd-nspawn --quiet -D "$d/root" --boot --register=no --keep-unit --machine="$LAB_ID-$h" --hostname="$h" --uuid="$(cat "$d/uuid")" \
         --network-namespace-path="/run/netns/$LAB_ID-$h" --capability=CAP_NET_ADMIN,CAP_BPF,CAP_PERFMON,CAP_IPC_LOCK \
         --system-call-filter='bpf perf_event_open add_key keyctl' --resolv-conf=off --timezone=off --link-journal=no --console=passive "${args[@]}" &
       echo $! >"$d/pid"; wait $!; [ $? = 133 ] || break; done ) </dev/null >>"$d/console.log" 2>&1 &
-  local i; for i in $(seq 100); do alive "$h" && enter "$h" systemctl is-system-running --wait >"$d/state" 2>/dev/null || true
-    grep -qE 'running|degraded' "$d/state" 2>/dev/null && return 0; [ "$i" -lt 20 ] || kill -0 "$(cat "$d/pid")" 2>/dev/null || break; sleep 0.1; done
+  local began=$SECONDS; while [ $((SECONDS - began)) -lt 120 ]; do alive "$h" && enter "$h" systemctl is-system-running --wait >"$d/state" 2>/dev/null || true
+    grep -qE 'running|degraded' "$d/state" 2>/dev/null && return 0; [ ! -s "$d/pid" ] || kill -0 "$(cat "$d/pid")" 2>/dev/null || break; sleep 0.1; done
   tail -5 "$d/console.log" >&2; die "$h did not boot"
 }
 halt() {   # $1 host, $2 signal for its PID 1 (KILL = power loss, RTMIN+4 = orderly poweroff)
@@ -125,7 +127,7 @@ halt() {   # $1 host, $2 signal for its PID 1 (KILL = power loss, RTMIN+4 = orde
   kill -s "$2" "$l"; timeout 90 tail -s 0.05 --pid="$p" -f /dev/null || kill -9 "$l" "$p"
 }
 up() {
-  base; net_up; mkdir -p "$LAB_DIR"; local names=("$@") n i h
+  shared_base; net_up; mkdir -p "$LAB_DIR"; local names=("$@") n i h
   [[ ${1:-} =~ ^[0-9]+$ ]] && mapfile -t names < <(seq -f 'h%g' 1 "$1")
   n=$(hosts | wc -l); [ -f "$LAB_DIR/hosts" ] || printf '127.0.0.1 localhost\n%s operator\n' $OPIP >"$LAB_DIR/hosts"
   i=$n; for h in "${names[@]}"; do [ -d "$LAB_DIR/$h" ] || { i=$((i+1)); echo "$NET.$i $h" >>"$LAB_DIR/hosts"; }; done
@@ -141,7 +143,7 @@ down() {
   for h in "$CG" /sys/fs/cgroup/{memory,systemd}/"$LAB_ID"; do [ -d "$h" ] && find "$h" -depth -type d -exec rmdir {} + 2>/dev/null; done; true
 }
 nfq_off() { local f=$LAB_DIR/nfq; [ -d "$f" ] && for p in "$f"/*; do [ -f "$p" ] && kill "$(cat "$p")" 2>/dev/null || true; done; rm -rf "$f"
-  if ip netns list | grep -qw "^$SW"; then sw iptables -F FORWARD 2>/dev/null || true; fi; }
+  if [ -e "/run/netns/$SW" ]; then sw iptables -F FORWARD 2>/dev/null || true; fi; }
 delay() {   # a userspace netem: iptables NFQUEUE on the bridge + a small program that holds the packets
   local h=$1 a n; a=$(ip_of "$h"); n=${a##*.}; sw iptables -S FORWARD 2>/dev/null | grep -E -- "-[sd] $a/32" | sed 's/^-A/-D/' | while read -r r; do sw iptables $r; done || true
   [ ! -f "$LAB_DIR/nfq/$n" ] || kill "$(cat "$LAB_DIR/nfq/$n")" 2>/dev/null || true; rm -f "$LAB_DIR/nfq/$n"; if [ "$2" = off ]; then return 0; fi
@@ -166,11 +168,11 @@ inventory() { local h; echo "[all]"; for h in $(hosts); do echo "$h ansible_host
 
 c=${1:-help}; shift || true
 case $c in
-  base) base;; up) up "$@";; down) down;; inventory) inventory;; heal) heal;;
+  base) shared_base;; up) up "$@";; down) down;; inventory) inventory;; heal) heal;;
   status) for h in $(hosts); do printf '%-10s %-14s %s\n' "$h" "$(ip_of "$h")" "$(alive "$h" && echo "pid $(leader "$h") $(enter "$h" systemctl is-system-running || true)" || echo off)"; done;;
   exec) h=$1; shift; enter "$h" "$@";;
   ssh) h=$1; shift; sw ssh -q -i "$KEY" -o "UserKnownHostsFile=$CACHE/known_hosts" "root@$(ip_of "$h")" "$@";;
-  op) sw "$@";;
+  op) ANSIBLE_SSH_CONTROL_PATH_DIR=$LAB_DIR/.ssh sw "$@";;   # all labs have the same addresses, so they must not share SSH connections
   push) enter "$1" sh -c 'cat >"$1.new" && chmod "$2" "$1.new" && mv -f "$1.new" "$1"' sh "$3" "$(stat -c %a "$2")" <"$2";;
   kill) halt "$1" KILL;; stop) halt "$1" RTMIN+4;; start) start "$1";; powercut) powercut "$1";;
   pause) echo 1 >"$CG/$1/cgroup.freeze";; resume) echo 0 >"$CG/$1/cgroup.freeze";;
