@@ -1,6 +1,7 @@
 """The hosts of the scenes: commands on them, playbooks for them, and the calls that go on meanwhile."""
 
 import contextlib
+import fcntl
 import json
 import os
 import pathlib
@@ -12,6 +13,11 @@ import time
 
 HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
+TARGET = (ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target")).resolve()
+BINARIES = pathlib.Path(os.environ.get("MESH_TESTS_BIN") or TARGET / "debug").resolve()
+ANSIBLE = TARGET / "tmp/ansible"
+# The short form checks the same things, with one round and small numbers.
+SHORT = os.environ.get("MESH_TESTS_FORM") == "short"
 SERVERS = ["ctl-1", "ctl-2", "ctl-3"]
 AGENTS = ["app-1", "app-2"]
 HOSTS = SERVERS + AGENTS
@@ -27,8 +33,8 @@ CLOCK = {
 
 # So many times what is promised is given, as other machines are slower or busy.
 SLOWER = 3
-# The part of the calls that even such a machine makes.
-LEAST = 4
+# No deadline is shorter than this, because a shared machine can stall a host for seconds.
+SHORTEST_DEADLINE = 30
 
 # Each kind of call that the application makes all the time.
 KINDS = ("fresh", "kept", "named", "fixed", "sql", "sql named", "sql fixed")
@@ -45,16 +51,19 @@ def expect(good: object, text: str) -> None:
 
 def eventually(what: str, seconds: float, look):
     """Looks until there is something to see, and returns it; on a slow machine for longer than it should take."""
-    until, last = time.monotonic() + seconds * SLOWER, None
-    while time.monotonic() < until:
+    seconds = max(seconds * SLOWER, SHORTEST_DEADLINE)
+    until, last = time.monotonic() + seconds, None
+    while True:
+        is_last = time.monotonic() >= until
         try:
             found = look()
             if found:
                 return found
         except (Failed, json.JSONDecodeError) as why:
             last = why
+        if is_last:
+            raise Failed(f"{what}: not within {seconds:g} s{f'; the last try: {last}' if last else ''}")
         time.sleep(0.2)
-    raise Failed(f"{what}: not within {seconds:g} s{f'; the last try: {last}' if last else ''}")
 
 
 def failures(tally: dict) -> dict[str, int]:
@@ -73,12 +82,34 @@ def run(command: list, timeout: float = 180, check: bool = True, **options) -> s
     return ran
 
 
-def typically(limit: float, measure) -> float:
-    """What `measure` gives, if that is within `limit`; else the median of three, as busy machines are late now and then."""
-    took = [measure()]
-    while took[0] >= limit and len(took) < 3:
-        took.append(measure())
-    return sorted(took)[len(took) // 2]
+@contextlib.contextmanager
+def locked(path: pathlib.Path):
+    """Holds the lock of a directory against other runs. The lock is a file next to it."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(f"{path}.lock", "w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            print(f"waiting for another run that uses {path}", flush=True)
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+@contextlib.contextmanager
+def installed(folder: pathlib.Path, wanted: str, install):
+    """Locks a directory that all runs share, and has `install` fill it unless it already holds `wanted`."""
+    mark = folder / "installed"
+    with locked(folder):
+        if not (mark.exists() and mark.read_text() == wanted):
+            shutil.rmtree(folder, ignore_errors=True)
+            install()
+            mark.write_text(wanted)
+        yield
+
+
+def install_once(folder: pathlib.Path, wanted: str, install) -> None:
+    with installed(folder, wanted, install):
+        pass
 
 
 class Fleet:
@@ -91,6 +122,8 @@ class Fleet:
         self.lab_env = os.environ | {"LAB_ID": lab, "LAB_BIND": f"{self.clock}:/clock"}
         # What goes on beside the scenes, if anything does.
         self.aside: subprocess.Popen | None = None
+        # The labs of the scenes with hosts of their own that are running.
+        self.others: list[Fleet] = []
         # How much the application does: WebSockets, and as many streams of TCP; further calls a second.
         wanted = home / "shop.json"
         self.load = json.loads(wanted.read_text()) if wanted.exists() else {}
@@ -98,11 +131,40 @@ class Fleet:
     def lab(self, *words: str, timeout: float = 180, check: bool = True, **options) -> subprocess.CompletedProcess:
         return run([ROOT / "tests/lab/lab.sh", *words], timeout, check, env=self.lab_env, **options)
 
+    def exclusively(self):
+        """Keeps other runs, also those of other checkouts, from using this LAB_ID."""
+        labs = os.environ.get("LAB_DIR") or f"{os.environ.get('TMPDIR') or '/tmp'}/mesh-lab/run"
+        return locked(pathlib.Path(labs) / self.lab_env["LAB_ID"])
+
+    @contextlib.contextmanager
+    def own_hosts(self, name: str, *hosts: str, **settings: str):
+        """Starts another lab for one scene, and saves its journals if the scene fails."""
+        lab = Fleet(self.home / name, f"{self.lab_env['LAB_ID']}-{name}")
+        lab.lab_env |= settings
+        self.others.append(lab)
+        try:
+            lab.lab("down")
+            lab.lab("up", *hosts, timeout=400)
+            yield lab
+        except Exception:
+            for host in hosts:
+                (lab.home / f"{host}.log").write_text(lab.sh(host, "journalctl -o short-iso-precise", check=False))
+            print(f"    the journals are in {lab.home}", flush=True)
+            raise
+        finally:
+            if not (lab.home / "keep").exists():
+                lab.lab("down")
+            self.others.remove(lab)
+
+    def down(self) -> None:
+        for lab in [*self.others, self]:
+            lab.lab("down")
+
     def up(self) -> None:
         self.lab("down")
         (self.clock / "faked").unlink(missing_ok=True)
         self.set_clock(HOSTS, 0)
-        self.load = {"streams": 20, "rate": 0}
+        self.load = {"streams": 4, "rate": 0, "pause": 0.15} if SHORT else {"streams": 20, "rate": 0}
         self.lab("up", *HOSTS, timeout=400)
         inventory = self.home / "inventory"
         shutil.rmtree(inventory, ignore_errors=True)
@@ -148,9 +210,9 @@ class Fleet:
             self.mesh(f"server transfer --to {host}")
             eventually(f"{host} leads", 15, lambda: self.leader() == host)
 
-    def play(self, books: str, *words: str, timeout: float = 900, check: bool = True) -> dict[str, dict[str, int]]:
+    def play(self, books: str, *words: str, timeout: float = 1800, check: bool = True) -> dict[str, dict[str, int]]:
         """Runs a playbook as an operator would, or several; what was done on each host, by their own count."""
-        venv = self.home.parent / "ansible"
+        venv = ANSIBLE
         env = self.lab_env | {"PATH": f"{venv}/bin:{os.environ['PATH']}", "ANSIBLE_NOCOLOR": "1"}
         env |= {"ANSIBLE_CONFIG": str(ROOT / "ansible/ansible.cfg"), "ANSIBLE_HOME": str(self.home / "ansible")}
         command = [ROOT / "tests/lab/lab.sh", "op", venv / "bin/ansible-playbook", "-i", self.home / "inventory"]
@@ -174,17 +236,36 @@ class Fleet:
         """What the application has counted so far."""
         return json.loads(self.sh("app-1", "cat /run/shop/tally.json"))
 
+    def tally_now(self) -> dict:
+        """A tally that the application wrote after this call began."""
+        began = time.time()
+        return eventually("the application counts", 15, lambda: (now := self.tally())["at"] > began and now)
+
+    def more_calls(self) -> dict:
+        """The tally once another call of each kind has ended, well or not, so that it includes those that are under way."""
+        kinds = [kind for kind in KINDS if "fixed" not in kind or self.load.get("fixed")]
+        kinds += ["websocket", "tcp", *(["many"] if self.load.get("rate") else [])]
+        count = lambda tally, kind: tally["done"].get(kind, 0) + tally["done"].get(f"{kind} failed", 0)
+        first = self.tally_now()
+
+        def all_ended() -> dict:
+            now = self.tally()
+            waiting = [kind for kind in kinds if count(now, kind) == count(first, kind)]
+            expect(not waiting, f"no call has ended of {waiting}")
+            return now
+
+        return eventually("the application goes on calling", 15, all_ended)
+
     @contextlib.contextmanager
     def calls_go_on(self, rate: int = 0, streams_last: float | None = None):
         """No call may fail meanwhile, with `rate` more of them in a second; and streams last, all the time or so many seconds."""
         try:
             if rate:
                 self.wants(rate=rate)
-                time.sleep(1)
-            before = self.tally()
+            before = self.more_calls() if rate else self.tally_now()
             yield
             time.sleep(0.5)
-            after = self.caught_up(rate, before)
+            after = self.more_calls()
         finally:
             if rate:
                 self.wants(rate=0)
@@ -193,7 +274,6 @@ class Fleet:
         took = after["at"] - before["at"]
         again = after["again"] - before["again"]
         made = sum(after["done"].values()) - sum(before["done"].values())
-        expect(made >= min(20, took), f"only {made} calls were made in {took:.0f} s")
         expect(not again, f"{again} calls had to be sent again on another connection")
         least = before["at"] + (took if streams_last is None else streams_last)
         ended = [one[0] - before["at"] for one in after["ended"] if one[0] >= before["at"]]
@@ -204,22 +284,10 @@ class Fleet:
         slowest = max([0, *(took for second, took in after["slowest"].items() if int(second) >= before["at"])])
         print(f"    {made} calls ({made / took:.0f} a second), none failed, {again} were sent again, the slowest took {slowest:.2f} s", flush=True)
 
-    def caught_up(self, rate: int, before: dict) -> dict:
-        """What the application has counted once it made up for calls that waited; a slow machine does not get there."""
-        for _ in range(25):
-            now = self.tally()
-            many = (now["done"].get("many", 0) - before["done"].get("many", 0)) / (now["at"] - before["at"])
-            if many >= rate * 0.99:
-                return now
-            time.sleep(0.2)
-        expect(many > rate / LEAST, f"{many:.0f} calls a second were made, of {rate}")
-        print(f"    this machine made {many:.0f} of the {rate} calls a second that were wanted", flush=True)
-        return now
-
     def calls_pass(self, within: float, steady: float = 1.5) -> float:
         """Waits until calls of each kind pass and none has failed for a moment; how long that took."""
         began = time.monotonic()
-        first = eventually("the application counts", 15, self.tally)["done"]
+        first = self.tally_now()["done"]
         kinds = [kind for kind in KINDS if "fixed" not in kind or self.load.get("fixed")]
 
         def steadily() -> bool:

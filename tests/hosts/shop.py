@@ -5,10 +5,12 @@ WebSockets and connections of TCP open, and keeps count in the file named.
 Each call is tried once, but on a connection that the other side had closed when it was sent: those are made again, as
 clients do, and counted. What fails is kept with its time, so that whoever reads the file sees when and why.
 /etc/shop.json says how much it does, and may change meanwhile: {"rate": 1000, "streams": 20, "fixed": "10.0.0.5:8081"}
+"pause" there is the least number of seconds between two calls of one kind.
 """
 
 import base64
 import collections
+import glob
 import http.client
 import json
 import os
@@ -19,7 +21,8 @@ import threading
 import time
 
 PAGES, CHAT, FEED = ("127.0.0.1", 9001), ("127.0.0.1", 9002), ("127.0.0.1", 9003)
-SQL = ["psql", "-X", "-At", "-U", "shop", "-d", "shop", "-c", "select 6*7", "-h"]
+# Debian's `psql` is a Perl script that takes longer than the query.
+SQL = [*(glob.glob("/usr/lib/postgresql/*/bin/psql")[:1] or ["psql"]), "-X", "-At", "-U", "shop", "-d", "shop", "-c", "select 6*7", "-h"]
 # How long a call may take: a host that was cut off is noticed within this.
 PATIENCE = 10
 # How many connections share what is asked for by `rate`.
@@ -153,7 +156,7 @@ def call(kind: str, every: float, how) -> None:
             tally.good(kind, began)
         else:
             tally.bad(kind, began, why)
-        time.sleep(every)
+        time.sleep(max(every, settings.get("pause", 0)))
 
 
 def ask() -> None:

@@ -1,6 +1,7 @@
 """Draws operations from a seed, runs the checks after each, and reports what failed.
 
 Needs root. Takes the binaries from target/debug, or from the directory in MESH_TESTS_BIN.
+MESH_TESTS_FORM=short makes the defaults a fixed seed and 3 minutes.
 """
 
 import argparse
@@ -16,19 +17,22 @@ import traceback
 from collections.abc import Iterator
 from pathlib import Path
 
-from fleet import ROOT, Failed
+from fleet import SHORT, TARGET, Failed
 
 from . import checks, company, setup  # noqa: F401 (company registers operations)
 from .operations import OPERATIONS
 from .traffic import Traffic, clock
 from .world import HOSTS, World
 
+SHORT_SEED = 1
+
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
-    add("--seed", type=int, default=random.randrange(1_000_000), help="default: a random one")
-    add("--minutes", type=float, default=15, help="start no step after this time (default: 15)")
+    seed, minutes = (SHORT_SEED, 3) if SHORT else (random.randrange(1_000_000), 15)
+    add("--seed", type=int, default=seed, help="default: a random one")
+    add("--minutes", type=float, default=minutes, help="start no step after this (default: 15)")
     add("--only", nargs="+", choices=OPERATIONS, metavar="OPERATION", help="run these, in order")
     add("--keep-going", action="store_true", help="record a failed check and continue")
     add("--keep", action="store_true", help="leave the lab running")
@@ -153,12 +157,17 @@ def main() -> int:
         return 0
     if os.geteuid():
         sys.exit("tests/hosts/rehearse needs root")
-    home = arguments.home or ROOT / "target/tmp/rehearsal" / arguments.lab
+    home = arguments.home or TARGET / "tmp/rehearsal" / arguments.lab
     world = World(home.resolve(), arguments.lab)
     if arguments.down:
         world.lab("down")
         return 0
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    with world.exclusively():
+        return rehearse(world, arguments)
+
+
+def rehearse(world: World, arguments: argparse.Namespace) -> int:
     saved = world.home / "state.pickle"
     print(f"seed {arguments.seed}", flush=True)
     rehearsal, began = Rehearsal(world, arguments.seed), time.monotonic()

@@ -1,13 +1,12 @@
 """Builds the packages, and sets up the initial world with the commands of the manual."""
 
 import json
-import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from fleet import HERE, ROOT, SERVERS, eventually, expect, run
-from scenes.making import FIRST, NEXT, build, unit
+from fleet import HERE, SERVERS, eventually, expect
+from scenes.making import FIRST, NEXT, shared_packages, unit
 
 from .traffic import LOG
 from .world import (
@@ -58,26 +57,9 @@ check = [{{ tcp = true }}]
 
 
 def build_packages(world: World) -> None:
-    """Packs the binaries under two version numbers, unless they are unchanged."""
-    source = Path(os.environ.get("MESH_TESTS_BIN", ROOT / "target/debug"))
-    binaries = [source / name for name in ("mesh", "meshd", "mesh-agent")]
-    packaging = [path for name in ("systemd", "packaging") for path in (ROOT / name).rglob("*")]
-    stamp = world.home / "packages.stamp"
-    inputs = "".join(f"{path} {path.stat().st_mtime}\n" for path in binaries + sorted(packaging))
-    if stamp.exists() and stamp.read_text() == inputs:
-        return
-    stamp.unlink(missing_ok=True)
-
-    def pack(release: str, version: str) -> None:
-        home = world.releases[release].home
-        (home / "binaries").mkdir(exist_ok=True)
-        for binary in binaries:
-            run(["strip", "-o", home / "binaries" / binary.name, binary])
-        build(home / "packages", version)
-
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(pack, world.releases, (FIRST, NEXT)))
-    stamp.write_text(inputs)
+    """Packs the binaries under two version numbers."""
+    for release, version in zip(world.releases.values(), (FIRST, NEXT), strict=True):
+        shared_packages(release.home / "packages", version, "deb")
 
 
 def create(world: World) -> None:

@@ -9,14 +9,15 @@ from scenes.failing import (
 )
 from scenes.healing import healed, real_addresses, rules_at_boot
 from scenes.making import (
-    adopted, again, bootstrap, calls, no_other_mesh, packages, playbooks, proposed, repackaged, told_apart,
+    adopted, again, bootstrap, calls, deb_packages, next_packages, no_other_mesh, packages, playbooks, proposed,
+    repackaged, rpm_packages, set_up, told_apart,
 )
 from scenes.newcomer import newcomer
 from scenes.orchestrators import kubernetes, nomad
 from scenes.released import rebooted, released, released_rules, upgraded
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
 from scenes.single_host import single_host
-from scenes.sparing import intercepted, locked_out
+from scenes.sparing import intercepted, intercepting, locked_out
 from scenes.typed import typed
 from scenes.web_server import port_80
 from scenes.workload_identity import workload_identity
@@ -35,7 +36,27 @@ LONG = [repackaged, typed, playbooks, *CONTAINERS, *SCENES[SCENES.index(again) :
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 # Scenes on hosts of their own, which go on beside the others.
 BESIDE = [typed, newcomer, single_host, docker, *CONTAINERS]
-# Scenes that check rates and times, and so wait until those have ended.
-TIMED = SCENES[SCENES.index(upgrade) :]
+PACKAGES = [packages, repackaged, deb_packages, next_packages, rpm_packages]
+# Scenes that do not use the five hosts, which therefore need no repair after a failure.
+WITHOUT_FLEET = [*PACKAGES, playbooks, *BESIDE, pools, host_group, lintian]
 # Scenes without which no other has anything to go by.
-GROUND = [packages, repackaged, released, bootstrap, adopted, calls]
+GROUND = [*PACKAGES, released, bootstrap, set_up, adopted, calls, intercepting]
+
+# The shortest way from the packages to five hosts whose calls are under way.
+FLEET = [set_up, adopted, calls, intercepting]
+# Each group starts from nothing, and can run beside any other. Its name is part of its LAB_ID.
+GROUPS = {
+    "packages": [packages, repackaged, playbooks, lintian],
+    "guides": [deb_packages, typed],
+    "upgrade": [deb_packages, next_packages, *FLEET, upgrade, reload],
+    "restarts": [deb_packages, *FLEET, restart, hang, rolling, looked_at],
+    "playbooks": [deb_packages, *FLEET, again, no_other_mesh, operate, back_in],
+    "faults": [deb_packages, *FLEET, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off],
+    "removal": [deb_packages, rpm_packages, *FLEET, rules_at_boot, without_servers, purge, by_rpm],
+    "pools": [pools],
+    "host-group": [host_group],
+    **{scene.__name__.replace("_", "-"): [deb_packages, scene] for scene in CONTAINERS},
+    "released": RELEASED,
+}
+UNGROUPED = [scene.__name__ for scene in LONG if not any(scene in group for group in GROUPS.values())]
+assert not UNGROUPED, f"add these scenes to a group: {UNGROUPED}"

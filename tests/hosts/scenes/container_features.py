@@ -3,7 +3,7 @@
 import hashlib
 import json
 
-from fleet import ROOT, Fleet, eventually, expect
+from fleet import ROOT, SHORT, Fleet, eventually, expect
 
 from scenes.container_host import ContainerHost, container_hosts, url
 from scenes.orchestrators import link
@@ -40,7 +40,8 @@ openssl req -x509 -newkey rsa:2048 -nodes -keyout /etc/mesh/api.key -out /etc/me
     -subj /CN=dock -addext subjectAltName=DNS:dock 2>/dev/null
 chgrp mesh-agent /etc/mesh/api.key; chmod 640 /etc/mesh/api.key
 """
-STARTS = 500
+# More than the 20 descriptors that the agent may gain, so that a leak of one per start shows.
+STARTS = 30 if SHORT else 500
 
 
 def container_features(fleet: Fleet) -> None:

@@ -4,9 +4,9 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fleet import HERE, ROOT, Fleet, eventually, expect, install, run
+from fleet import HERE, TARGET, Fleet, eventually, expect, install, install_once, run
 
-TOOLS = ROOT / "target/tmp/container-tools"
+TOOLS = TARGET / "tmp/container-tools"
 IMAGE = """
 mkdir -p /srv/box/bin /srv/box/tmp; cp -r /opt/box/* /srv/box; cp /bin/busybox /srv/box/bin
 chroot /srv/box /bin/busybox --install -s /bin
@@ -124,37 +124,32 @@ def url(path: str) -> str:
 def conda(package: str, version: str) -> str:
     """Installs `package`, and returns the directory that the hosts have it in."""
     prefix = TOOLS / package
-    if not (prefix / "bin").exists():
-        options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
-        run(["micromamba", "create", *options, "--prefix", prefix, f"{package}={version}"], 900)
+    options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+    command = ["micromamba", "create", *options, "--prefix", prefix, f"{package}={version}"]
+    install_once(prefix, version, lambda: run(command, 900))
     return f"/opt/tools/{package}"
 
 
 @contextmanager
 def container_hosts(fleet: Fleet, *names: str) -> Iterator[list[ContainerHost]]:
     """Starts hosts, of which the first has the server and the unit."""
-    lab = Fleet(fleet.home / "containers", "mc")
     TOOLS.mkdir(parents=True, exist_ok=True)
-    lab.lab_env["LAB_BIND"] = f"{HERE / 'box'}:/opt/box {TOOLS}:/opt/tools"
-    lab.lab("down")
-    lab.lab("up", *names, timeout=400)
-    first, *others = hosts = [ContainerHost(lab, name) for name in names]
-    try:
-        install(fleet, lab, first.name, "mesh", "meshd", "mesh-agent")
-        first.sh(IMAGE + "mesh setup\n" + LEDGER)
-        first.write("/root/policy.toml", POLICY)
-        first.sh("mesh apply policy.toml")
-        for host in others:
-            install(fleet, lab, host.name, "mesh", "mesh-agent")
-            token = first.sh(f"mesh token create --node {host.name} --service '*'")
-            host.sh(f"{IMAGE}MESH_TOKEN={token} mesh join {first.name}:7300")
-            host.sh("systemctl enable --now mesh-agent mesh-names")
-        yield hosts
-    except Exception:
-        for host in hosts:
-            print(host.attempt("mesh agent containers list; journalctl -n 40 -u 'mesh-*'"))
-        print(first.attempt("mesh status"), flush=True)
-        raise
-    finally:
-        if not (lab.home / "keep").exists():
-            lab.lab("down")
+    binds = f"{HERE / 'box'}:/opt/box {TOOLS}:/opt/tools"
+    with fleet.own_hosts("containers", *names, LAB_BIND=binds) as lab:
+        first, *others = hosts = [ContainerHost(lab, name) for name in names]
+        try:
+            install(fleet, lab, first.name, "mesh", "meshd", "mesh-agent")
+            first.sh(IMAGE + "mesh setup\n" + LEDGER)
+            first.write("/root/policy.toml", POLICY)
+            first.sh("mesh apply policy.toml")
+            for host in others:
+                install(fleet, lab, host.name, "mesh", "mesh-agent")
+                token = first.sh(f"mesh token create --node {host.name} --service '*'")
+                host.sh(f"{IMAGE}MESH_TOKEN={token} mesh join {first.name}:7300")
+                host.sh("systemctl enable --now mesh-agent mesh-names")
+            yield hosts
+        except Exception:
+            for host in hosts:
+                print(host.attempt("mesh agent containers list; journalctl -n 40 -u 'mesh-*'"))
+            print(first.attempt("mesh status"), flush=True)
+            raise

@@ -4,14 +4,16 @@ These scenes need no earlier one, so `--only` runs each of them alone.
 """
 
 import json
-import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from fleet import HERE, ROOT, SLOWER, Fleet, eventually, expect, install, run
+from fleet import HERE, SHORT, SLOWER, Fleet, eventually, expect, install
+
+from scenes.making import deb_packages
 
 SERVER, MEMBERS = "ctl-1", ["app-1", "app-2"]
+BURST, ROUNDS = (50, 1) if SHORT else (500, 3)
 APP = "/usr/bin/python3 /opt/elastic_app.py"
 UNIT = f"""
 [Service]
@@ -135,13 +137,13 @@ def wakes_without_servers(lab: Fleet) -> None:
 
 
 def burst(lab: Fleet) -> None:
-    results = json.loads(lab.sh(SERVER, f"{APP} burst 500"))
+    results = json.loads(lab.sh(SERVER, f"{APP} burst {BURST}"))
     responses = {response for response, _ in results}
     first, seconds = results[0]
     expect(len(responses) == 1 and first.startswith("200 "), f"responses: {responses}")
     expect(sum(running(lab)) == 1, f"running instances: {running(lab)}")
     startup = float(first.split()[2])
-    print(f"    first of 500 responses: {startup:.3f} s of startup + {seconds - startup:.3f} s")
+    print(f"    first of {BURST} responses: {startup:.3f} s of startup + {seconds - startup:.3f} s")
 
 
 def follows_load(lab: Fleet) -> None:
@@ -150,7 +152,7 @@ def follows_load(lab: Fleet) -> None:
 
     scale_to(lab, 1)
     with load(lab, 16):
-        for _ in range(3):
+        for _ in range(ROUNDS):
             time.sleep(12)
             eventually("one instance is left", 90, lambda: sum(running(lab)) == serving() == 1)
             began = time.monotonic()
@@ -212,13 +214,8 @@ def is_forgotten_and_rejoins(lab: Fleet) -> None:
 @contextmanager
 def deployment(fleet: Fleet) -> Iterator[Fleet]:
     """Ansible joins app-1 to the group, and makes app-2 an image that joins when it boots."""
-    lab = Fleet(fleet.home.with_name("elastic"), "me")
-    binaries = os.environ.get("MESH_BIN") or os.environ.get("MESH_TESTS_BIN", "target/debug")
-    settings = {"BINARIES": binaries, "OUT": str(lab.home / "packages"), "COMPRESS": "fast"}
-    run([ROOT / "packaging/build", "deb"], 400, env=os.environ | settings)
-    lab.lab("down")
-    lab.lab("up", SERVER, *MEMBERS, timeout=400)
-    try:
+    with fleet.own_hosts("elastic", SERVER, *MEMBERS) as lab:
+        deb_packages(lab)
         for host in [SERVER, *MEMBERS]:
             lab.lab("push", host, str(HERE / "elastic_app.py"), "/opt/elastic_app.py")
         install(lab, lab, SERVER, "mesh", "meshd", "mesh-agent")
@@ -232,11 +229,6 @@ def deployment(fleet: Fleet) -> Iterator[Fleet]:
         lab.lab("start", "app-2")
         eventually("the image joins", 20, lambda: states(lab) == ["alive"] * 2)
         yield lab
-    finally:
-        for host in [SERVER, *MEMBERS]:
-            journal = lab.sh(host, "journalctl -o short-precise", check=False)
-            (lab.home / f"{host}.log").write_text(journal)
-        lab.lab("down")
 
 
 def write_inventory(lab: Fleet, token: str) -> None:

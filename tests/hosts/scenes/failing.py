@@ -91,36 +91,44 @@ def full_disk(fleet: Fleet) -> None:
         cp -a /root/kept/. /var/lib/meshd/
         systemctl start meshd
     """)
-    fleet.well()
-    with fleet.calls_go_on():
-        fleet.sh("ctl-3", "cat /dev/zero >/var/lib/meshd/full || true")
+    try:
+        fleet.well()
+        with fleet.calls_go_on():
+            fleet.sh("ctl-3", "cat /dev/zero >/var/lib/meshd/full || true")
 
-        def ended() -> bool:
-            fleet.mesh("token create --role metrics --note full")
-            return "status=74" in fleet.sh("ctl-3", "journalctl -u meshd --no-pager")
+            def ended() -> bool:
+                fleet.mesh("token create --role metrics --note full")
+                return "status=74" in fleet.sh("ctl-3", "journalctl -u meshd --no-pager")
 
-        eventually("the server ends with 74", 60, ended)
-        log = fleet.sh("ctl-3", "journalctl -u meshd -g 'No space left' --no-pager")
-        expect("/var/lib/meshd" in log, log)
-    fleet.sh("ctl-3", """
-        systemctl stop meshd
-        rm -r /var/lib/meshd/full /root/kept
-        cp -a /var/lib/meshd /root/kept
-        umount /var/lib/meshd
-        find /var/lib/meshd -mindepth 1 -delete
-        cp -a /root/kept/. /var/lib/meshd/
-        rm -r /root/kept
-        systemctl reset-failed meshd
-        systemctl start meshd
-    """)
+            eventually("the server ends with 74", 60, ended)
+            log = fleet.sh("ctl-3", "journalctl -u meshd -g 'No space left' --no-pager")
+            expect("/var/lib/meshd" in log, log)
+    finally:
+        fleet.sh("ctl-3", """
+            systemctl stop meshd
+            rm -rf /var/lib/meshd/full /root/kept
+            cp -a /var/lib/meshd /root/kept
+            umount /var/lib/meshd
+            find /var/lib/meshd -mindepth 1 -delete
+            cp -a /root/kept/. /var/lib/meshd/
+            rm -r /root/kept
+            systemctl reset-failed meshd
+            systemctl start meshd
+        """)
     fleet.well()
 
 
 def wrong_clock(fleet: Fleet) -> None:
     """A server's clock jumps by an hour: it is named, nothing else happens, and right again it is well."""
     fleet.fake_clocks(HOSTS)
-    fleet.sh("ctl-3", "systemctl restart meshd")
-    fleet.well()
+    # With the profile `lan`, a leader that a busy machine stalls for a second would lose an election too.
+    for host in SERVERS:
+        fleet.sh(host, """
+            trap "sed -i '/^profile = /d' /etc/mesh/meshd.toml" EXIT
+            sed -i '1i profile = "wan"' /etc/mesh/meshd.toml
+            systemctl restart meshd
+        """)
+        fleet.well()
     named = lambda: "ctl-3: its clock is" in fleet.mesh("status", check=False)
     leader, term = fleet.leader(), fleet.term()
     with fleet.calls_go_on():

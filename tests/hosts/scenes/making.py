@@ -12,7 +12,7 @@ import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from fleet import HERE, HOSTS, ROOT, Fleet, eventually, expect, run
+from fleet import ANSIBLE, BINARIES, HERE, HOSTS, ROOT, SERVERS, TARGET, Fleet, eventually, expect, install, installed, run
 
 FIRST = re.search(r'^version = "(.+)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[1]
 NEXT = f"{FIRST}.1"
@@ -33,6 +33,7 @@ CONTENTS = {
         "/usr/lib/systemd/system/mesh-agent.service",
         "/usr/lib/systemd/system/mesh-ready.target",
         "/usr/lib/systemd/system/mesh-virtual-ips.service",
+        "/usr/lib/mesh/remove-rules",
         "/usr/lib/udev/rules.d/84-mesh.rules",
         "/usr/share/mesh-agent/agent.toml",
         "/usr/share/man/man8/mesh-agent.8.gz",
@@ -75,6 +76,43 @@ def packages(fleet: Fleet) -> None:
     expect("systemd (>= 249)" in depends, f"mesh-agent needs {depends}")
 
 
+def deb_packages(fleet: Fleet) -> None:
+    """The packages for Debian are made, unless another run has made them."""
+    shared_packages(fleet.home / "packages", FIRST, "deb")
+
+
+def next_packages(fleet: Fleet) -> None:
+    """The same with the next version."""
+    shared_packages(fleet.home / "next", NEXT, "deb")
+
+
+def rpm_packages(fleet: Fleet) -> None:
+    """The same for RPM, with both versions."""
+    shared_packages(fleet.home / "packages", FIRST, "rpm")
+    shared_packages(fleet.home / "next", NEXT, "rpm")
+
+
+def shared_packages(folder: pathlib.Path, version: str, kind: str) -> None:
+    """Puts packages into `folder`. All runs share them until the binaries, the units or the packaging change."""
+    stats = [(BINARIES / name).stat() for name in CONTENTS]
+    inputs = hashlib.sha256(repr([BINARIES, version, *((stat.st_size, stat.st_mtime_ns) for stat in stats)]).encode())
+    for path in sorted(path for name in ("systemd", "packaging") for path in (ROOT / name).rglob("*") if path.is_file()):
+        inputs.update(f"{path.relative_to(ROOT)} {path.stat().st_mode}".encode() + path.read_bytes())
+    shared = TARGET / f"tmp/host-packages/{'first' if version == FIRST else 'next'}-{kind}"
+    folder.mkdir(parents=True, exist_ok=True)
+    for file in folder.glob(f"*.{kind}"):
+        file.unlink()
+    with installed(shared, inputs.hexdigest(), lambda: build(shared, version, kind, binaries=BINARIES)):
+        for file in shared.glob(f"*.{kind}"):
+            shutil.copy(file, folder)
+
+
+def current_packages(fleet: Fleet) -> list[str]:
+    """The arguments that give a playbook the packages of the version that the fleet runs."""
+    is_upgraded = fleet.sh("ctl-1", "dpkg-query -W -f '${Version}' meshd") == f"{NEXT}-1"
+    return ["-e", f"mesh_packages={fleet.home}/{'next' if is_upgraded else 'packages'}"]
+
+
 def check(folder: pathlib.Path) -> subprocess.Popen:
     """Has Lintian look at the packages for Debian, which takes long and goes on beside other scenes."""
     debs = sorted(folder.glob("*.deb"))
@@ -89,12 +127,12 @@ def strip_binaries(fleet: Fleet) -> None:
     shutil.rmtree(binaries, ignore_errors=True)
     binaries.mkdir()
     for name in ("mesh", "meshd", "mesh-agent"):
-        run(["strip", "-o", binaries / name, pathlib.Path(os.environ.get("MESH_TESTS_BIN", ROOT / "target/debug")) / name])
+        run(["strip", "-o", binaries / name, BINARIES / name])
 
 
-def build(folder: pathlib.Path, version: str) -> None:
-    env = {"OUT": str(folder), "VERSION": version, "COMPRESS": "fast", "BINARIES": str(folder.parent / "binaries")}
-    run([ROOT / "packaging/build"], 400, env=os.environ | env)
+def build(folder: pathlib.Path, version: str, *kinds: str, binaries: pathlib.Path | None = None) -> None:
+    env = {"OUT": str(folder), "VERSION": version, "COMPRESS": "fast", "BINARIES": str(binaries or folder.parent / "binaries")}
+    run([ROOT / "packaging/build", *kinds], 900, env=os.environ | env)
 
 
 def hashes(folder: pathlib.Path) -> dict[str, str]:
@@ -103,7 +141,7 @@ def hashes(folder: pathlib.Path) -> dict[str, str]:
 
 def playbooks(fleet: Fleet) -> None:
     """The playbooks pass ansible-lint's strictest profile, and the example inventory is one to start from."""
-    venv = fleet.home.parent / "ansible"
+    venv = ANSIBLE
     tree = fleet.home / "lint"
     shutil.rmtree(tree, ignore_errors=True)
     shutil.copytree(ROOT / "ansible", tree)
@@ -141,6 +179,23 @@ def bootstrap(fleet: Fleet) -> None:
     secrets = re.findall(TOKEN, told + b"\n".join(words).decode(errors="replace"))
     expect(not secrets, f"secrets were told, such as {secrets[:3]}")
     expect(set(said) == set(HOSTS), f"done on {sorted(said)}")
+    first_policy(fleet)
+    left = fleet.sh("app-1", "ls /etc/mesh; cat /proc/[0-9]*/cmdline 2>/dev/null | tr '\\0' ' '")
+    expect("join.token" not in left, f"a token is left: {left}")
+
+
+def set_up(fleet: Fleet) -> None:
+    """Five bare hosts become a mesh as in `bootstrap`, without its checks of the playbook."""
+    fleet.up()
+    applications(fleet)
+    # The playbook would take much longer for this, one server after the other.
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda host: install(fleet, fleet, host, "mesh", "meshd" if host in SERVERS else "mesh-agent"), HOSTS))
+    fleet.play("bootstrap.yml")
+    first_policy(fleet)
+
+
+def first_policy(fleet: Fleet) -> None:
     fleet.lab("push", "ctl-1", str(HERE / "policy.toml"), "/root/policy.toml")
     fleet.mesh("lint /root/policy.toml && mesh apply /root/policy.toml -m 'the shop calls' && mesh wait")
     # db and pages are called already, and get their instances in the next scene.
@@ -148,8 +203,6 @@ def bootstrap(fleet: Fleet) -> None:
     eventually("mesh status misses only db and pages", 60, lambda: wrong() == ["× outage: service db", "× outage: service pages"])
     votes = lambda: [one["voter"] for one in fleet.asked("server list")] == [True] * 3
     eventually("three servers vote", 30, votes)
-    left = fleet.sh("app-1", "ls /etc/mesh; cat /proc/[0-9]*/cmdline | tr '\\0' ' '")
-    expect("join.token" not in left, f"a token is left: {left}")
 
 
 @contextlib.contextmanager

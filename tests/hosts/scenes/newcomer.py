@@ -16,12 +16,8 @@ WEB = "systemd-run --quiet --pipe --wait --unit=web curl -s -m 5"
 
 def newcomer(fleet: Fleet) -> None:
     """Each step of the tutorial works as written: web reads orders on another host, nobody else does, and a server may be lost."""
-    lab = Fleet(fleet.home / "newcomer", "mn")
     # What the agent keeps is on a disk of its own, which can lose what was not flushed.
-    lab.lab_env |= {"LAB_DISK": "96M", "LAB_DISK_AT": "/var/lib/mesh-agent"}
-    lab.lab("down")
-    lab.lab("up", *SERVERS, "web-1", timeout=400)
-    try:
+    with fleet.own_hosts("newcomer", *SERVERS, "web-1", LAB_DISK="96M", LAB_DISK_AT="/var/lib/mesh-agent") as lab:
         for host in ("ctl-1", "web-1"):
             install(fleet, lab, host, "mesh", "meshd", "mesh-agent")
         for host in SERVERS[1:]:
@@ -45,8 +41,6 @@ def newcomer(fleet: Fleet) -> None:
         expect(ask() == "an order\n", "web reads orders no more")
         power_cut(lab)
         eventually("web reads orders by what is on its disk", 20, lambda: ask() == "an order\n")
-    finally:
-        lab.lab("down")
 
 
 def power_cut(lab: Fleet) -> None:

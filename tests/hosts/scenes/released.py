@@ -4,9 +4,9 @@ import os
 import shutil
 from pathlib import Path
 
-from fleet import AGENTS, HERE, HOSTS, ROOT, Fleet, eventually, expect, run
+from fleet import AGENTS, HERE, HOSTS, ROOT, TARGET, Fleet, eventually, expect, run
 
-from scenes.making import FIRST, NEXT, applications, build, strip_binaries
+from scenes.making import FIRST, applications, next_packages
 
 VERSION, COMMIT, LEVEL = "0.1.3", "f5debad2", 6
 
@@ -18,14 +18,13 @@ def released(fleet: Fleet) -> None:
     tree.mkdir()
     run(["git", "-C", ROOT, "archive", "--output", tree / "source.tar", COMMIT])
     run(["tar", "--extract", "--file", "source.tar"], cwd=tree)
-    binaries = Path(os.environ.get("MESH_OLD_BIN", ROOT / "target/released/debug")) / VERSION
+    binaries = Path(os.environ.get("MESH_OLD_BIN", TARGET / "released/debug")) / VERSION
     options = {"BINARIES": str(binaries), "OUT": str(tree / "packages"), "COMPRESS": "fast"}
     options["SOURCE_DATE_EPOCH"] = run(
         ["git", "-C", ROOT, "log", "-1", "--format=%ct", COMMIT]
     ).stdout.strip()
     run([tree / "packaging/build", "deb"], 400, env=os.environ | options)
-    strip_binaries(fleet)
-    build(fleet.home / "next", NEXT)
+    next_packages(fleet)
 
     fleet.up()
     applications(fleet)

@@ -43,15 +43,12 @@ mesh apply orders.toml 2>&1
 
 def single_host(fleet: Fleet) -> None:
     """One command sets up a host, which makes test calls, reports a bad canary and leaves."""
-    lab = Fleet(fleet.home / "single", "ms")
-    lab.lab("down")
-    lab.lab("up", HOST, timeout=400)
 
     def call(method: str) -> str:
         curl = f"curl -s -m 5 -o /dev/null -w '%{{http_code}}' -X {method} 127.0.0.1:9001/x"
         return lab.sh(HOST, f"mesh exec web -- {curl}", check=False)
 
-    try:
+    with fleet.own_hosts("single", HOST) as lab:
         install(fleet, lab, HOST, "mesh", "meshd", "mesh-agent")
         lab.sh(HOST, "mesh setup")
         lab.sh(HOST, FILES)
@@ -74,5 +71,3 @@ def single_host(fleet: Fleet) -> None:
         expect(HOST not in lab.mesh("nodes", HOST), "the host is still a node")
         state = lab.sh(HOST, "systemctl is-active mesh-agent", check=False).strip()
         expect(state == "inactive", f"the agent is {state}")
-    finally:
-        lab.lab("down")

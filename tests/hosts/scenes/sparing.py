@@ -3,7 +3,7 @@
 import re
 import time
 
-from fleet import Fleet, eventually, expect
+from fleet import SLOWER, Fleet, eventually, expect
 
 # What a container runtime and a careful admin have there, from the start of the host on.
 FIREWALL = """#!/usr/sbin/nft -f
@@ -26,6 +26,12 @@ table ip nat {
         oifname != "docker0" ip saddr 172.17.0.0/16 masquerade
     }
 }
+table ip mangle {
+    chain INPUT {
+        type filter hook input priority mangle; policy accept;
+        iifname "docker0" accept
+    }
+}
 table inet firewall {
     set friends {
         type ipv4_addr
@@ -41,11 +47,18 @@ table inet firewall {
     }
 }
 """
+INTERCEPT = """
+    printf '%s\\n' 'units = ["shop.service"]' 'to = ["10.77.0.0/24"]' 'ports = [8081, 5432]' >/etc/mesh/intercept.toml
+"""
+# The one rule that the mesh adds to a table of others, on a kernel without nft_queue, as nft lists it.
+HOLD_RULE = r'(?m)^\t\tiifname "lo" .*(?:ttl|hoplimit) 213 .*queue .*2800\d.*\n'
 
 
 def rules(fleet: Fleet, host: str) -> str:
     # These tables have their own units, which are independent of `mesh intercept`.
-    return re.sub(r"(?ms)^table (ip6? mangle|\w+ mesh_\w+) .*?^}\n", "", fleet.sh(host, "nft list ruleset"))
+    listed = re.sub(r"(?ms)^table \w+ mesh_\w+ .*?^}\n", "", fleet.sh(host, "nft --stateless list ruleset"))
+    # So is HOLD_RULE, which the agent adds for clustered services. The rest of `mangle` is compared.
+    return re.sub(HOLD_RULE, "", listed)
 
 
 def firewall(fleet: Fleet, host: str) -> str:
@@ -62,16 +75,22 @@ def firewall(fleet: Fleet, host: str) -> str:
     return rules(fleet, host)
 
 
+def intercepting(fleet: Fleet) -> None:
+    """app-1 gets the firewall and the interception that `intercepted` leaves behind."""
+    firewall(fleet, "app-1")
+    fleet.sh("app-1", f"{INTERCEPT}mesh intercept apply")
+    fleet.wants(fixed=f"{fleet.address('app-2')}:8081")
+    fleet.calls_pass(5)
+
+
 def intercepted(fleet: Fleet) -> None:
     """An application that dials a fixed address is on the mesh, and the rules of others stay as they are."""
     fleet.wants(fixed=None)
     fleet.sh("app-1", "mesh intercept undo")
     before = firewall(fleet, "app-1")
-    expect("DOCKER" in before and "mesh" not in before, before)
+    expect("DOCKER" in before and "mangle" in before and "mesh" not in before, before)
     pages = f"{fleet.address('app-2')}:8081"
-    fleet.sh("app-1", """
-        printf '%s\\n' 'units = ["shop.service"]' 'to = ["10.77.0.0/24"]' 'ports = [8081, 5432]' >/etc/mesh/intercept.toml
-    """)
+    fleet.sh("app-1", INTERCEPT)
     with fleet.calls_go_on():
         for _ in range(2):
             fleet.sh("app-1", "mesh intercept apply")
@@ -113,9 +132,12 @@ def locked_out(fleet: Fleet) -> None:
     try:
         login = lambda *words, check=True: fleet.lab("ssh", "app-2", *door, *words, check=check)
         login("true")
-        login("mesh", "intercept", "apply", "--confirm", "10s")
+        # A slow machine may need more than 10 s to try a login, so that is done during a longer trial.
+        login("mesh", "intercept", "apply", "--confirm", "10m")
         expect(login("true", check=False).returncode, "the rules do not close the port: this shows nothing")
-        eventually("the rules are taken back", 60, lambda: rules(fleet, "app-2") == before)
+        fleet.sh("app-2", "mesh intercept apply --confirm 10s")
+        eventually("the rules are taken back", 20, lambda: rules(fleet, "app-2") == before)
+        timed_at(fleet, "app-2", 10)
         is_closed = lambda: re.search(r"dport .*\b2222\b", fleet.sh("app-2", "nft list ruleset"))
         eventually("their copy in mesh_keep follows", 30, lambda: not is_closed())
         login("true")
@@ -123,5 +145,18 @@ def locked_out(fleet: Fleet) -> None:
         fleet.sh("app-2", """
             rm -f /etc/mesh/services.d/door.toml /etc/ssh/sshd_config.d/door.conf
             systemctl restart ssh
+            if test -e /var/lib/mesh-net/trial.nft; then mesh intercept undo; fi
         """)
     fleet.well()
+
+
+def timed_at(fleet: Fleet, host: str, seconds: int) -> None:
+    """The watchdog of the last trial was set to `seconds`, and waited that long. The times are the host's own."""
+    started = fleet.sh(host, 'journalctl -o cat -u "mesh-intercept-$(cat /var/lib/mesh-net/guard)"')
+    expect(f" {seconds * 1000}ms" in started, f"the watchdog was not set to {seconds} s: {started}")
+    # The watchdog writes `guard` before it starts its timer, and deletes `trial.nft` after the rollback.
+    stamps = lambda: fleet.sh(host, "cd /var/lib/mesh-net; test ! -e trial.nft; stat -c %.3Y guard .")
+    began, ended = map(float, eventually("the trial has ended", 10, stamps).split())
+    print(f"    the rules were taken back after {ended - began:.2f} s")
+    # File times are exact to a clock tick. Beyond the timer, the span holds only one run of nft.
+    expect(seconds - 0.05 <= ended - began < seconds * SLOWER, f"the trial lasted {ended - began:.2f} s, not {seconds} s")

@@ -83,10 +83,7 @@ def blocks(page: str) -> list[list[tuple[str, str]]]:
 
 def typed(fleet: Fleet) -> None:
     """Each command of the operator's page works as written, from bare hosts to the loss of all servers."""
-    lab = Fleet(fleet.home / "typed", "mt")
-    lab.lab("down")
-    lab.lab("up", "ctl-1", "ctl-2", "web-7", timeout=400)
-    try:
+    with fleet.own_hosts("typed", "ctl-1", "ctl-2", "web-7") as lab:
         for host, package in (("ctl-1", "meshd"), ("ctl-2", "meshd"), ("web-7", "mesh-agent")):
             install(fleet, lab, host, "mesh", package)
         for block in blocks(sections()):
@@ -101,8 +98,6 @@ def typed(fleet: Fleet) -> None:
                 expect(said.split("\n")[-2] == "0", f"{host}# {command}\n{said}")
         found = lab.sh("ctl-1", "journalctl -u meshd -o cat MESH_SERVER=ctl-1")
         expect("serving server=ctl-1" in found, f"no line of meshd is found by a fact in it: {found}")
-    finally:
-        lab.lab("down")
 
 
 def where(command: str, comment: str, last: str) -> str:

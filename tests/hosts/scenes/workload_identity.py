@@ -1,9 +1,10 @@
 """JWTs and the Workload API under the packaged units."""
 
-from fleet import Fleet, eventually, expect, run
+from fleet import Fleet, eventually, expect, install_once, run
 
 from scenes.container_host import TOOLS, ContainerHost, container_hosts
 
+LIBRARY = "spiffe>=0.4"
 SOCKET = "/run/mesh-workload/api.sock"
 POLICY = """
 [spiffe]
@@ -38,8 +39,8 @@ print(client.fetch_jwt_svid({{"vault"}}).spiffe_id)
 
 def workload_identity(fleet: Fleet) -> None:
     """A unit and a container get their identities from the Workload API, and nobody else does."""
-    pip = ["python3", "-m", "pip", "install", "--quiet", "--upgrade", "--target"]
-    run([*pip, TOOLS / "spiffe", "spiffe>=0.4"], 600)
+    pip = ["python3", "-m", "pip", "install", "--quiet", "--target", TOOLS / "spiffe", LIBRARY]
+    install_once(TOOLS / "spiffe", LIBRARY, lambda: run(pip, 600))
     with container_hosts(fleet, "dock") as (host,):
         host.start_engine("docker")
         host.write("/srv/client.py", CLIENT)
