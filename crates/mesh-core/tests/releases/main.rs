@@ -22,9 +22,10 @@ use mesh_core::testing::{LogStep, random_log, seeds};
 type Recorded = (LogEntry, Outcome, String, BTreeMap<u32, String>);
 
 /// Each recorded release, with its feature level.
-const RELEASES: [(&[u8], u32); 2] = [
+const RELEASES: [(&[u8], u32); 3] = [
     (include_bytes!("../golden/releases/0.1.1.msgpack.gz"), 4),
     (include_bytes!("../golden/releases/0.1.2.msgpack.gz"), 5),
+    (include_bytes!("../golden/releases/0.1.3.msgpack.gz"), 6),
 ];
 
 fn decode(compressed: &[u8]) -> Vec<Vec<Recorded>> {
