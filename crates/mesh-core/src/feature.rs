@@ -9,10 +9,10 @@
 use std::fmt;
 
 /// The highest feature level that this release supports.
-pub(crate) const FEATURE_LEVEL: u32 = 6;
+pub(crate) const FEATURE_LEVEL: u32 = 7;
 
 /// Each earlier release with its feature level.
-const EARLIER_RELEASES: [(&str, u32); 3] = [("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5)];
+const EARLIER_RELEASES: [(&str, u32); 4] = [("0.1.0", 3), ("0.1.1", 4), ("0.1.2", 5), ("0.1.3", 6)];
 
 /// Returns the feature level of the release `version`. One that is unknown here is newer.
 pub(crate) fn level_of_release(version: &str) -> u32 {
@@ -151,9 +151,9 @@ features! {
     WorkloadJwts = (6, Ignores, "JWTs of services"),
     KvGetOrEmpty = (6, Ignores, "the verb get-or-empty"),
     #[cfg(test)]
-    SampleRestriction = (6, Denies, "a restriction that only tests have"),
+    SampleRestriction = (7, Denies, "a restriction that only tests have"),
     #[cfg(test)]
-    SampleSetting = (6, Ignores, "a setting that only tests have"),
+    SampleSetting = (7, Ignores, "a setting that only tests have"),
 }
 
 impl Feature {
@@ -221,11 +221,12 @@ mod tests {
     /// Each release with its feature level and its number of features. A release that is out never
     /// changes its line. Packages are installed only if their version differs, so a higher level
     /// needs a new version.
-    const RELEASES: [(&str, u32, Option<usize>); 4] = [
+    const RELEASES: [(&str, u32, Option<usize>); 5] = [
         ("0.1.0", 3, Some(14)),
         ("0.1.1", 4, Some(40)),
         ("0.1.2", 5, Some(69)),
-        ("0.1.3", 6, None),
+        ("0.1.3", 6, Some(91)),
+        ("0.1.4", 7, None),
     ];
 
     #[test]

@@ -1,6 +1,6 @@
 //! Follows keys that only tests have from the text to the agents.
 
-use crate::command::{Outcome, Rejected};
+use crate::command::{FEATURE_LEVEL, Outcome, Rejected};
 use crate::compile::AgentConfig;
 use crate::policy::{PolicyFile, PolicyObject, diff, text};
 use crate::resource::{Resource, ResourceKey};
@@ -58,9 +58,12 @@ from = ["a"]
 sample_restriction = true
 "#;
 
+/// The level of the last release, which lacks the sample keys.
+const RELEASED_LEVEL: u32 = FEATURE_LEVEL - 1;
+
 fn mesh() -> ClusterState {
     let mut world = World::new();
-    world.level(6);
+    world.level(FEATURE_LEVEL);
     world.policy("a.toml", POLICY);
     world.state.into()
 }
@@ -118,19 +121,21 @@ fn misplaced_and_misspelled_keys_are_errors() {
 #[test]
 fn keys_enter_the_log_only_at_their_level() {
     let mut world = World::new();
-    world.level(5);
+    world.level(RELEASED_LEVEL);
     for table in POLICY.split("\n\n").filter(|table| table.contains("sample_")) {
         let site = "[site.routed]\ngateway = 'edge'\nhosts = ['b.test']\ntls = false\nto = 'web'\n";
         let policy = format!("{site}{table}");
         let outcome = world.apply(&admin(), files(vec![file("a.toml", &policy)], &[]));
-        assert_eq!(outcome, Outcome::Rejected(Rejected::FeatureLevel { now: 5, found: 6 }));
+        let rejected = Rejected::FeatureLevel { now: RELEASED_LEVEL, found: FEATURE_LEVEL };
+        assert_eq!(outcome, Outcome::Rejected(rejected));
     }
-    assert_eq!(mesh().level(), 6);
+    assert_eq!(mesh().level(), FEATURE_LEVEL);
 }
 
 #[test]
 fn callers_get_the_keys_of_routes_and_older_ones_a_503() {
-    let [new, old] = [6, 5].map(|level| config(ResourceKey::Routes(name("web")), level));
+    let [new, old] = [FEATURE_LEVEL, RELEASED_LEVEL]
+        .map(|level| config(ResourceKey::Routes(name("web")), level));
     let options = new.options.unwrap().options;
     assert_eq!((options.routes.len(), options.rules.len()), (2, 0));
     let Resource::Routes(routes) = old.resource else { panic!("{old:?}") };
@@ -140,10 +145,10 @@ fn callers_get_the_keys_of_routes_and_older_ones_a_503() {
 #[test]
 fn hosts_get_the_keys_of_rules_and_older_ones_lose_the_allow() {
     let key = ResourceKey::Access(name("web"));
-    let options = config(key.clone(), 6).options.unwrap();
+    let options = config(key.clone(), FEATURE_LEVEL).options.unwrap();
     assert_eq!(options.options.rules.len(), 2);
     assert_eq!(Resource::Options(options).key(), key);
-    for level in [3, 4, 5] {
+    for level in 3..=RELEASED_LEVEL {
         let old = config(key.clone(), level);
         let Resource::Access(access) = old.resource else { panic!("{old:?}") };
         let ids: Vec<_> = access.rules.iter().map(|rule| rule.id.to_string()).collect();
@@ -154,7 +159,8 @@ fn hosts_get_the_keys_of_rules_and_older_ones_lose_the_allow() {
 
 #[test]
 fn callers_of_an_external_service_get_the_keys_of_its_rules() {
-    let [new, old] = [6, 5].map(|level| config(ResourceKey::Routes(name("mail")), level));
+    let [new, old] = [FEATURE_LEVEL, RELEASED_LEVEL]
+        .map(|level| config(ResourceKey::Routes(name("mail")), level));
     assert_eq!(new.options.unwrap().options.rules.len(), 1);
     let Resource::Routes(routes) = old.resource else { panic!("{old:?}") };
     assert_eq!((routes.outside.unwrap().access.rules, old.options), (vec![], None));
@@ -162,7 +168,8 @@ fn callers_of_an_external_service_get_the_keys_of_its_rules() {
 
 #[test]
 fn older_gateway_serves_neither_a_restricted_site_nor_a_restricted_route() {
-    let [new, old] = [6, 5].map(|level| config(ResourceKey::Access(name("edge")), level));
+    let [new, old] = [FEATURE_LEVEL, RELEASED_LEVEL]
+        .map(|level| config(ResourceKey::Access(name("edge")), level));
     assert_eq!((new.edge.unwrap().sites.len(), new.options.unwrap().options.sites.len()), (2, 2));
     let sites = old.edge.unwrap().sites;
     let served: Vec<_> =
