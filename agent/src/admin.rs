@@ -7,7 +7,7 @@ pub mod socket;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use mesh_net::peer::local_user;
 use mesh_net::report;
 use mesh_proxy::Exemplars;
 use mesh_proxy::state::config_store::ConfigStore;
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::registry::Registry;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -154,7 +155,7 @@ impl Admin {
     ) -> Result<MetricsResponse, MetricsEncodeError> {
         let format = Format::negotiate(accept, Format::Text);
         // Serialize scrapes, because each one rewrites the status gauges before encoding.
-        let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.lock().unpoisoned();
         self.metrics.show(&self.status_registry.status());
         let mut page = metrics::encode(&registry, format)?;
         drop(registry);

@@ -15,13 +15,14 @@ mod store;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 pub(crate) use manager::{ManagerDeps, run};
 use mesh_core::hostfile::Pool;
 use mesh_core::name::InstanceId;
 use mesh_core::unit::UnitPath;
 use mesh_proxy::state::pools::PoolGate;
+use mesh_sys::sync::Unpoisoned;
 pub(crate) use orders::poll_orders;
 use report::LoadSampler;
 use slots::PoolSlots;
@@ -97,7 +98,7 @@ impl Pools {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, ManagedPool>> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unpoisoned()
     }
 }
 

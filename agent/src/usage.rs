@@ -10,7 +10,7 @@ mod upload;
 mod writer;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use chain::Signer;
@@ -20,6 +20,7 @@ use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::time::UnixMillis;
 use mesh_core::usage::{ChainId, JournalFault, QuotaReport, StoredChain};
 use mesh_proxy::state::config_store::ConfigStore;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -218,7 +219,7 @@ impl HostUsage {
     }
 
     fn progress(&self) -> MutexGuard<'_, WriterProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock().unpoisoned()
     }
 }
 

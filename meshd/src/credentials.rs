@@ -2,7 +2,7 @@
 //! certificate and the trust bundle current.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_core::api::Condition;
@@ -15,6 +15,7 @@ use mesh_net::tasks::Stop;
 use mesh_net::tls::{Svid, SvidSource};
 use mesh_net::{clock, csr};
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::watch::error::RecvError;
 
 use crate::ca::{CaError, CsrKey, Issuer, Kek, LEAF_LIFETIME, pem};
@@ -122,7 +123,7 @@ impl Credentials {
     /// Fails if the mesh is not initialized or the CA cannot be loaded.
     pub(crate) fn issuer(&self, state: &MeshState) -> Result<Arc<Issuer>, IssuerError> {
         let mesh = state.mesh.as_ref().ok_or(IssuerError::NotInitialised)?;
-        let mut cell = self.issuer.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cell = self.issuer.0.lock().unpoisoned();
         if let Some(cached) = cell.as_ref().filter(|cached| cached.version.is_current_in(state)) {
             return Ok(Arc::clone(&cached.issuer));
         }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::{Event, EventsResponse};
@@ -21,6 +21,7 @@ use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use tokio::task::spawn_blocking;
 
 use crate::state_changes::next_change;
@@ -174,7 +175,7 @@ impl Events {
     }
 
     fn lock(&self) -> MutexGuard<'_, EventBuffer> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffer.lock().unpoisoned()
     }
 }
 

@@ -6,7 +6,7 @@
 mod history;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -19,6 +19,7 @@ use mesh_core::time::UnixMillis;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -67,7 +68,7 @@ impl Exchanges {
         let (entries, entry) =
             (report.routes.len() + report.instances.len(), (clock::now(), report));
         if state.servers.len() > 1 {
-            let mut unsent = lock(&self.unsent);
+            let mut unsent = self.unsent.lock().unpoisoned();
             let has_room = unsent.len() < UNSENT_MAX;
             match unsent.last_mut().filter(|(count, _)| *count < ExchangeReport::ENTRIES_MAX) {
                 Some((count, batch)) => {
@@ -82,33 +83,33 @@ impl Exchanges {
 
     /// Adds reports that have been checked.
     pub(crate) fn add(&self, batch: Batch) {
-        lock(&self.unjudged).extend(batch);
+        self.unjudged.lock().unpoisoned().extend(batch);
     }
 
     pub(crate) fn symptoms(&self) -> Arc<Symptoms> {
-        Arc::clone(&lock(&self.symptoms))
+        Arc::clone(&self.symptoms.lock().unpoisoned())
     }
 
     /// Returns what each instance has served recently. Blocks the thread.
     pub(crate) fn served(&self) -> InstanceSamples {
-        lock(&self.monitor).served()
+        self.monitor.lock().unpoisoned().served()
     }
 
     /// Returns the exchanges of the last `since_ms` on the edges that `is_wanted`.
     pub(crate) fn edges(
         &self, since_ms: u64, is_wanted: impl Fn(&String, &ServiceName) -> bool,
     ) -> ExchangesResponse {
-        lock(&self.history).query(clock::now(), since_ms, is_wanted)
+        self.history.lock().unpoisoned().query(clock::now(), since_ms, is_wanted)
     }
 
     /// Judges the reports that have arrived. Blocks the thread.
     fn step(&self) {
-        let (now, batch) = (clock::now(), std::mem::take(&mut *lock(&self.unjudged)));
-        lock(&self.history).add(&batch, now);
-        let mut monitor = lock(&self.monitor);
+        let (now, batch) = (clock::now(), std::mem::take(&mut *self.unjudged.lock().unpoisoned()));
+        self.history.lock().unpoisoned().add(&batch, now);
+        let mut monitor = self.monitor.lock().unpoisoned();
         batch.iter().for_each(|(_, report)| monitor.add(report, now));
         monitor.step(now);
-        *lock(&self.symptoms) = Arc::new(monitor.symptoms());
+        *self.symptoms.lock().unpoisoned() = Arc::new(monitor.symptoms());
     }
 }
 
@@ -128,7 +129,7 @@ pub(crate) async fn run(
     let pass_on = async {
         loop {
             sleep(STEP_EVERY).await;
-            let unsent = std::mem::take(&mut *lock(&exchanges.unsent));
+            let unsent = std::mem::take(&mut *exchanges.unsent.lock().unpoisoned());
             join_all(unsent.iter().map(|(_, batch)| broadcast(&node, ADD, batch))).await;
         }
     };
@@ -148,8 +149,4 @@ pub(crate) async fn broadcast(node: &Node, call: &'static str, message: &(impl S
         calls.push(node.call(other, call, body.clone(), CALL_MAX));
     }
     join_all(calls).await;
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

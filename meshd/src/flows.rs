@@ -24,7 +24,7 @@ pub(crate) mod tests;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use aggregate::FlowTable;
@@ -40,6 +40,7 @@ use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 use mesh_net::{clock, msgpack};
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 pub(crate) use query::FlowQuery;
 use records::StoreWrite;
 use sightings::Sightings;
@@ -173,7 +174,7 @@ impl Flows {
     }
 
     fn lock(&self) -> MutexGuard<'_, FlowTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unpoisoned()
     }
 }
 

@@ -6,7 +6,7 @@ mod sessions;
 mod throttle;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 pub(crate) use changes::ChangeLog;
@@ -15,6 +15,7 @@ use mesh_core::kv::{KvChange, KvCommand};
 use mesh_core::trust::Principal;
 use mesh_net::tasks::Stop;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use sessions::SessionClocks;
 pub(crate) use throttle::WriteThrottle;
 use tokio::sync::Semaphore;
@@ -54,17 +55,17 @@ impl KvServer {
     }
 
     pub(crate) fn changes(&self) -> MutexGuard<'_, ChangeLog> {
-        lock(&self.changes)
+        self.changes.lock().unpoisoned()
     }
 
     pub(crate) fn throttle(&self) -> MutexGuard<'_, WriteThrottle> {
-        lock(&self.throttle)
+        self.throttle.lock().unpoisoned()
     }
 
     /// Restarts the TTL of a session on the leader. Returns false if it has ended, or is about to.
     pub(crate) fn renew(&self, id: &str) -> bool {
         // The clock first: an expired session keeps its mark until it has left the state.
-        let mut clocks = lock(&self.clocks);
+        let mut clocks = self.clocks.lock().unpoisoned();
         self.node.cluster_state().kv().session(id).is_some() && clocks.renew(id, Instant::now())
     }
 
@@ -72,7 +73,7 @@ impl KvServer {
     async fn end_sessions(&self) {
         let term = self.node.is_leader().then(|| self.node.metrics().term);
         let ended = {
-            let mut clocks = lock(&self.clocks);
+            let mut clocks = self.clocks.lock().unpoisoned();
             clocks.due(&self.node.cluster_state(), term, Instant::now())
         };
         if ended.is_empty() {
@@ -110,8 +111,4 @@ pub(crate) async fn run(server: Arc<KvServer>, mut stop: Stop) -> Result<(), Inf
         () = stop.requested() => {}
     }
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

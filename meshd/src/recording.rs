@@ -10,7 +10,7 @@ mod table;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use mesh_core::recording::{RecordedRow, RecordingReport};
 use mesh_net::tasks::Stop;
 use mesh_net::{clock, files};
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use table::RecordPage;
 pub(crate) use table::RecordTable;
 use tokio::task::spawn_blocking;
@@ -160,7 +161,7 @@ impl Recording {
     }
 
     fn lock(&self) -> MutexGuard<'_, RecordTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unpoisoned()
     }
 }
 

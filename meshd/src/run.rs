@@ -14,6 +14,7 @@ use mesh_net::tasks::{TaskError, Tasks};
 use mesh_net::tls::{SvidSource, TrustStore};
 use mesh_net::{clock, notify, open_files};
 use mesh_raft::{Clock, Node, ServerIdentity, Start};
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -275,7 +276,7 @@ fn assemble(
 ) -> Arc<Server> {
     let metrics = {
         let registry = deps.registry.lock();
-        let mut registry = registry.unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut registry = registry.unpoisoned();
         mesh_net::metrics::register(&mut registry, env!("CARGO_PKG_VERSION"));
         Metrics::new(&mut registry)
     };

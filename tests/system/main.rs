@@ -10,7 +10,9 @@ mod telemetry;
 mod traffic;
 mod world;
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex};
+
+use mesh_sys::sync::Unpoisoned;
 
 /// How many tests may run at once. They mostly wait, so three fit on two cores.
 const TEST_SLOTS: usize = 3;
@@ -36,15 +38,15 @@ fn acquire_all_slots() -> SlotGuard {
 }
 
 fn acquire_slots(places: usize) -> SlotGuard {
-    let free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
+    let free = FREE.lock().unpoisoned();
     let free = FREED.wait_while(free, |free| *free < places);
-    *free.unwrap_or_else(PoisonError::into_inner) -= places;
+    *free.unpoisoned() -= places;
     SlotGuard(places)
 }
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        *FREE.lock().unwrap_or_else(PoisonError::into_inner) += self.0;
+        *FREE.lock().unpoisoned() += self.0;
         FREED.notify_all();
     }
 }

@@ -1,13 +1,14 @@
 //! The Connect certificate endpoints: the mesh's roots, and a service's certificate and key.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_core::catalog::KeyHash;
 use mesh_core::hash::sha256;
 use mesh_core::name::ServiceName;
 use mesh_net::pem;
+use mesh_sys::sync::Unpoisoned;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -57,7 +58,7 @@ impl CertificateReader {
     /// Returns the time at which `value` was first seen, which also increases across restarts.
     fn index(&self, service: Option<&ServiceName>, value: &Value) -> u64 {
         let (digest, now) = (KeyHash(sha256(value.to_string().as_bytes())), (self.deps.clock)().0);
-        let mut indexes = self.indexes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut indexes = self.indexes.lock().unpoisoned();
         let (known, index) = indexes.entry(service.cloned()).or_insert((digest, now));
         if *known != digest {
             (*known, *index) = (digest, now.max(*index + 1));

@@ -3,11 +3,12 @@
 //! The next read waits, and not the write, so that a registrar's many writes still share log entries.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::catalog::InstanceSpec;
 use mesh_core::name::{InstanceId, ServiceName};
+use mesh_sys::sync::Unpoisoned;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
@@ -70,7 +71,7 @@ impl OwnWrites {
     }
 
     fn pending(&self) -> MutexGuard<'_, PendingWrites> {
-        let mut pending = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.0.lock().unpoisoned();
         let now = Instant::now();
         pending.retain(|_, written| {
             written.retain(|_, deadline| now < *deadline);

@@ -5,10 +5,11 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use mesh_core::intercept::alias_of;
+use mesh_sys::sync::Unpoisoned;
 
 /// How the names of the engines' bridges begin.
 const BRIDGES: [&str; 8] = ["docker", "br-", "podman", "cni", "nomad", "lxcbr", "lxdbr", "incusbr"];
@@ -33,7 +34,7 @@ impl Aliases {
     }
 
     fn has_containers(&self) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock().unpoisoned();
         let recent = last.filter(|(at, _)| at.elapsed() < REMEMBERED);
         last.insert(recent.unwrap_or_else(|| (Instant::now(), find_containers()))).1
     }

@@ -7,11 +7,12 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::name::ServiceName;
 use mesh_net::telemetry::Chain;
 use mesh_net::{files, msgpack};
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -86,7 +87,7 @@ impl NameTracker {
 
     /// Returns the names that were looked up.
     pub(crate) fn looked_up(&self) -> BTreeSet<ServiceName> {
-        self.sets.lock().unwrap_or_else(PoisonError::into_inner).looked_up.clone()
+        self.sets.lock().unpoisoned().looked_up.clone()
     }
 
     /// Sets the declared names to the upstreams of `host` that have no port.
@@ -102,7 +103,7 @@ impl NameTracker {
     pub(super) fn record_lookup(
         &self, service: &ServiceName, exists: impl Fn(&ServiceName) -> bool,
     ) -> bool {
-        if self.sets.lock().unwrap_or_else(PoisonError::into_inner).looked_up.contains(service) {
+        if self.sets.lock().unpoisoned().looked_up.contains(service) {
             return true;
         }
         self.change(|sets| {
@@ -118,7 +119,7 @@ impl NameTracker {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut NameSets) -> T) -> T {
-        let mut sets = self.sets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sets = self.sets.lock().unpoisoned();
         let changed = change(&mut sets);
         let next = &sets.declared | &sets.looked_up;
         self.all.send_if_modified(|all| {

@@ -9,14 +9,15 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
-use std::sync::{Mutex, PoisonError};
 
 use mesh_core::intercept::{
     HOLD_TTL, HelperEvent, HelperRequest, MemberRules, hold_script, stamp_script,
 };
 use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
+use mesh_sys::sync::Unpoisoned;
 
 use super::queue::HandshakeQueue;
 
@@ -67,7 +68,7 @@ fn send(mut output: impl Write, event: &HelperEvent) -> io::Result<()> {
 /// Serves `HelperRequest`s until the input ends or one is malformed. No verdict waits for `nft`.
 fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> {
     let output = Mutex::new(output);
-    let send = |event| send(*output.lock().unwrap_or_else(PoisonError::into_inner), &event);
+    let send = |event| send(*output.lock().unpoisoned(), &event);
     let (queue, (changes, queued)) = (&HandshakeQueue::open()?, sync_channel(1));
     std::thread::scope(|scope| {
         let send = &send;

@@ -12,13 +12,14 @@ mod watermark;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fs, io};
 
 use mesh_core::flow::{FlowKey, FlowReport1, Flows, FlowsTaken1, Gap, Sums, fold};
 use mesh_core::limits::{FLOW_GAPS_MAX, FLOWS_PER_REPORT_MAX};
 use mesh_core::time::UnixMillis;
 use mesh_net::{files, msgpack};
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 use watermark::{ProcessState, Watermark};
 
@@ -187,7 +188,7 @@ impl Outbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, OutboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unpoisoned()
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::api::Condition;
 use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
@@ -13,6 +13,7 @@ use mesh_core::intercept::Plaintext;
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
 use mesh_core::remedy;
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 use crate::registry::{HostOptions, HostState};
@@ -28,7 +29,7 @@ impl PlaintextFlows {
     /// Adds the counts in `report`. Ports that no longer belong to a service in `host` are ignored.
     pub(crate) fn add(&self, host: (&HostState, &HostOptions), report: &PlainReport) {
         let service_at = |port: u16| instance_at(host, port).map(|file| &file.service);
-        let mut flows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flows = self.0.lock().unpoisoned();
         let mut add = |src: String, port: u16, calls: u64| {
             let Some(service) = service_at(port) else { return };
             let key = Arc::new(flow(src, service.to_string()));
@@ -49,7 +50,7 @@ impl PlaintextFlows {
 
     /// Takes the flows added since the previous call.
     pub(crate) fn take(&self) -> Flows {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock().unpoisoned())
     }
 }
 

@@ -5,13 +5,14 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::api::Condition;
 use mesh_core::name::ServiceName;
 use mesh_proxy::CutCount;
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::timeout;
 
 use super::wire::{OldProcessReport, RestartMessage, RestartSocket};
@@ -48,17 +49,17 @@ impl OldProcesses {
             })
         };
         let older = older.into_iter().map(|socket| process(socket, false));
-        lock(&self.0).extend(older.chain([process(previous, true)]));
+        self.0.lock().unpoisoned().extend(older.chain([process(previous, true)]));
     }
 
     /// Returns how many there were at the last poll.
     pub(crate) fn count(&self) -> usize {
-        lock(&self.0).len()
+        self.0.lock().unpoisoned().len()
     }
 
     /// Passes all of them to the process at the other end of `successor`.
     pub(super) fn pass_to(&self, successor: &RestartSocket) -> io::Result<()> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock().unpoisoned();
         successor.send(
             &RestartMessage::Adopt,
             &Vec::from_iter(all.iter().map(|one| one.socket.as_fd())),
@@ -79,9 +80,9 @@ impl OldProcesses {
         let mut cuts = Vec::new();
         for process in self.all() {
             if !process.poll(is_connected).await {
-                lock(&self.0).retain(|other| !Arc::ptr_eq(other, &process));
+                self.0.lock().unpoisoned().retain(|other| !Arc::ptr_eq(other, &process));
             }
-            if let Some(report) = &mut *lock(&process.report) {
+            if let Some(report) = &mut *process.report.lock().unpoisoned() {
                 cuts.append(&mut report.cuts);
             }
         }
@@ -111,7 +112,7 @@ impl OldProcesses {
     }
 
     fn all(&self) -> Vec<Arc<OldProcess>> {
-        lock(&self.0).clone()
+        self.0.lock().unpoisoned().clone()
     }
 }
 
@@ -157,7 +158,7 @@ impl OldProcess {
 
     fn note(&self, message: RestartMessage) {
         if let RestartMessage::Report(mut report) = message {
-            let mut latest = lock(&self.report);
+            let mut latest = self.report.lock().unpoisoned();
             report.cuts.extend(latest.take().into_iter().flat_map(|earlier| earlier.cuts));
             *latest = Some(report);
         }
@@ -167,7 +168,7 @@ impl OldProcess {
         // The old process created the socket pair.
         let pid =
             rustix::net::sockopt::socket_peercred(&self.socket).map_or(0, |of| of.pid.as_raw_pid());
-        match &*lock(&self.report) {
+        match &*self.report.lock().unpoisoned() {
             Some(OldProcessReport { version, replaced_at, open, .. }) => {
                 let noun = if *open == 1 { "connection" } else { "connections" };
                 format!(
@@ -183,8 +184,4 @@ impl OldProcess {
 fn is_peer_gone(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected, UnexpectedEof};
     matches!(error.kind(), BrokenPipe | ConnectionReset | NotConnected | UnexpectedEof)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::net::TcpListener as StdTcp;
 use std::os::unix::net::UnixListener as StdUnix;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -14,6 +14,7 @@ use mesh_net::listeners::{Listeners, Listening};
 use mesh_net::tasks::{TaskError, Tasks};
 use mesh_proxy::Viewer;
 use mesh_proxy::runtime::ProxyHandle;
+use mesh_sys::sync::Unpoisoned;
 use mesh_telemetry::access_log;
 use mesh_telemetry::access_log::SinkWriter;
 use mesh_telemetry::trace::SpanExporter;
@@ -408,7 +409,7 @@ impl AgentParts {
     pub(super) fn spawn_followers(
         &self, channels: &TaskChannels, files: &HostFileHandles,
     ) -> TaskGroup {
-        lock(&files.loader).get_or_insert_with(|| self.loader()).stop_storing_copies();
+        files.loader.lock().unpoisoned().get_or_insert_with(|| self.loader()).stop_storing_copies();
         let mut group = self.spawn_file_watcher(channels, files);
         let (store, host) = (self.store.clone(), self.enrolled.host.clone());
         let follower =
@@ -463,7 +464,7 @@ impl AgentParts {
 
     /// Spawns the task that watches the host's files.
     fn spawn_file_watcher(&self, channels: &TaskChannels, files: &HostFileHandles) -> TaskGroup {
-        let idle_loader = lock(&files.loader).take();
+        let idle_loader = files.loader.lock().unpoisoned().take();
         // There is no loader left if the disk was so slow that the previous task was aborted.
         let loader = idle_loader.unwrap_or_else(|| self.loader());
         let (files, state) = (files.clone(), channels.host.clone());
@@ -473,7 +474,7 @@ impl AgentParts {
             let commands = files.commands_rx.clone();
             let idle_loader =
                 registry::run_with_options(loader, state, options, commands, stop).await;
-            *lock(&files.loader) = idle_loader;
+            *files.loader.lock().unpoisoned() = idle_loader;
         });
         group
     }
@@ -578,15 +579,11 @@ impl AgentParts {
 
     /// Returns the cache and the snapshot that it holds.
     fn open_cache(&self) -> (Cache, Arc<ProxySnapshot>) {
-        let first = lock(&self.cache).take();
+        let first = self.cache.lock().unpoisoned().take();
         first.unwrap_or_else(|| {
             // Another process may have written to it in the meantime.
             let (cache, cached) = Cache::open(&self.config.data_dir, &self.enrolled.host);
             (cache, cached.snapshot.map_or_else(|| self.config_store.load(), Arc::new))
         })
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

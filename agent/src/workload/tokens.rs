@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::{Condition, IssuedJwts, JwtRequest};
@@ -16,6 +16,7 @@ use mesh_net::telemetry::Chain;
 use mesh_net::tls::TrustStore;
 use mesh_net::{clock, files, msgpack};
 use mesh_proxy::state::config_store::ConfigStore;
+use mesh_sys::sync::Unpoisoned;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
@@ -223,7 +224,7 @@ impl TokenStore {
     }
 
     fn tokens(&self) -> MutexGuard<'_, Tokens> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokens.lock().unpoisoned()
     }
 }
 

@@ -6,9 +6,10 @@
 //! so they cannot evict anything.
 
 use std::hash::BuildHasher;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use hashbrown::{DefaultHashBuilder, HashMap};
+use mesh_sys::sync::Unpoisoned;
 
 const SHARDS: usize = 16;
 
@@ -73,7 +74,7 @@ impl<V> CredentialCache<V> {
         let end = &credential[credential.len().saturating_sub(HASHED_BYTES)..];
         let hash = self.hasher.hash_one((scope, end));
         let shard = &self.shards[hash as usize % SHARDS];
-        (hash, shard.lock().unwrap_or_else(PoisonError::into_inner))
+        (hash, shard.lock().unpoisoned())
     }
 }
 

@@ -7,12 +7,13 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use http::StatusCode;
 use mesh_net::files::{FileError, read_bounded};
 use mesh_net::settings::Reader;
+use mesh_sys::sync::Unpoisoned;
 use reqwest::{Client, NoProxy, Proxy, RequestBuilder, Response, Url};
 use serde_json::Value;
 
@@ -137,7 +138,7 @@ impl LazyClient {
     pub(crate) fn get(&self) -> Result<Client, FetchError> {
         let file = std::fs::metadata(&self.ca_bundle).ok();
         let version = file.and_then(|file| Some((file.modified().ok()?, file.len())));
-        let mut current = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.client.lock().unpoisoned();
         // The file is briefly missing while it is replaced.
         let is_current = |built_from: &FileVersion| version.is_none() || *built_from == version;
         if let Some((_, client)) = current.as_ref().filter(|(from, _)| is_current(from)) {

@@ -8,7 +8,7 @@ pub(crate) mod documents;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use documents::{Documents, Location};
@@ -17,6 +17,7 @@ use mesh_core::diagnosis::ISSUER_KEYS;
 use mesh_core::policy::{Issuer, IssuerOptions};
 use mesh_core::resource::ServiceEdge;
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -130,7 +131,7 @@ impl Providers {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Location, Subscription>> {
-        self.active.lock().unwrap_or_else(PoisonError::into_inner)
+        self.active.lock().unpoisoned()
     }
 }
 

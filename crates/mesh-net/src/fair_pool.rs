@@ -7,9 +7,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::wording::words;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::watch;
 
 use crate::log_throttle::LogThrottle;
@@ -60,7 +61,7 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
         &self, owner: K, spared: usize, on_evict: impl FnOnce() + Send + 'static,
     ) -> Slot<K> {
         let (held, receiver) = watch::channel(());
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock().unpoisoned();
         let is_full = table.entries.len() >= self.max;
         let evicted = if is_full { table.evict_above(spared) } else { None };
         table.clock += 1;
@@ -78,7 +79,7 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
     pub fn try_admit_with(
         &self, owner: K, on_evict: impl FnOnce() + Send + 'static,
     ) -> Option<Slot<K>> {
-        let is_full = lock(&self.table).entries.len() >= self.max;
+        let is_full = self.table.lock().unpoisoned().entries.len() >= self.max;
         if is_full && self.held_by(&owner) >= self.most_held() {
             self.warn(&owner);
             return None;
@@ -88,7 +89,7 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
 
     /// Evicts one slot if some owner holds more than `count`. Returns whether it did.
     pub fn evict_above(&self, count: usize) -> bool {
-        let evicted = lock(&self.table).evict_above(count);
+        let evicted = self.table.lock().unpoisoned().evict_above(count);
         let Some(entry) = evicted else { return false };
         self.close(entry);
         true
@@ -96,17 +97,17 @@ impl<K: Ord + Clone + Debug> FairPool<K> {
 
     /// Returns how many slots must be freed before another one fits.
     pub fn shortage(&self) -> usize {
-        (lock(&self.table).entries.len() + 1).saturating_sub(self.max)
+        (self.table.lock().unpoisoned().entries.len() + 1).saturating_sub(self.max)
     }
 
     /// Returns the number of slots that `owner` holds.
     pub fn held_by(&self, owner: &K) -> usize {
-        lock(&self.table).by_owner.get(owner).map_or(0, BTreeSet::len)
+        self.table.lock().unpoisoned().by_owner.get(owner).map_or(0, BTreeSet::len)
     }
 
     /// Returns the largest number of slots that one owner holds.
     pub fn most_held(&self) -> usize {
-        lock(&self.table).ranking.last().map_or(0, |(held, _)| *held)
+        self.table.lock().unpoisoned().ranking.last().map_or(0, |(held, _)| *held)
     }
 
     fn close(&self, entry: SlotEntry<K>) {
@@ -142,7 +143,7 @@ impl<K: Ord + Clone> Slot<K> {
 
     /// Marks the slot as the most recently used. If `owner` is given, the slot passes to it.
     pub fn touch(&self, owner: Option<K>) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock().unpoisoned();
         let Some(mut entry) = table.remove(self.id) else { return };
         table.clock += 1;
         entry.used = table.clock;
@@ -155,7 +156,7 @@ impl<K: Ord + Clone> Slot<K> {
 
 impl<K: Ord + Clone> Drop for Slot<K> {
     fn drop(&mut self) {
-        lock(&self.table).remove(self.id);
+        self.table.lock().unpoisoned().remove(self.id);
     }
 }
 
@@ -228,10 +229,6 @@ fn rank(slots: &BTreeSet<LastUse>) -> Option<Rank> {
     slots.first().map(|oldest| (slots.len(), Reverse(*oldest)))
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -252,7 +249,7 @@ mod tests {
         assert_eq!(flood.iter().position(|slot| !is_evicted(slot)), Some(98));
         assert_eq!(pool.held_by(&"flood"), 2);
         drop((quiet, flood, late));
-        let table = lock(&pool.table);
+        let table = pool.table.lock().unpoisoned();
         assert!(table.entries.is_empty() && table.by_owner.is_empty() && table.ranking.is_empty());
     }
 

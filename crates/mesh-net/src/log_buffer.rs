@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use tracing::Metadata;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -47,7 +48,7 @@ impl LogBuffer {
     fn push(&self, at: UnixMillis, line: &[u8]) {
         let line = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
         let line = line.trim_end().to_owned();
-        let mut buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = self.0.lock().unpoisoned();
         buffer.bytes += line.len();
         buffer.lines.push_back((at, line));
         while buffer.bytes > LINES_BYTES_MAX
@@ -58,7 +59,7 @@ impl LogBuffer {
     }
 
     fn text(&self) -> String {
-        let buffer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let buffer = self.0.lock().unpoisoned();
         buffer.lines.iter().map(|(at, line)| format!("{at} {line}\n")).collect()
     }
 }

@@ -1,7 +1,9 @@
 //! Limits how often a message is logged, so that whoever can cause it cannot flood the log.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use mesh_sys::sync::Unpoisoned;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -40,7 +42,7 @@ impl LogThrottle {
     }
 
     fn allow_at(&self, now: Instant) -> Option<u64> {
-        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.window.lock().unpoisoned();
         if window.started_at.is_none_or(|start| now.duration_since(start) >= self.period) {
             window.started_at = Some(now);
             window.lines = 0;

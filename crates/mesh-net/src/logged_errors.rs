@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use mesh_core::api::Condition;
 use mesh_core::redact::redact;
 use mesh_core::remedy;
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
@@ -124,7 +125,7 @@ impl<S: Subscriber> Layer<S> for ErrorRecorder {
 }
 
 fn lock() -> MutexGuard<'static, BTreeMap<(&'static str, u32), LoggedError>> {
-    ERRORS.lock().unwrap_or_else(PoisonError::into_inner)
+    ERRORS.lock().unpoisoned()
 }
 
 #[cfg(test)]

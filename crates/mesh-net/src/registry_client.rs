@@ -4,9 +4,10 @@
 //! token file is read for every request, and certificates again after a failure, so both can rotate.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use mesh_sys::sync::Unpoisoned;
 pub use reqwest::Url;
 use reqwest::{Client, StatusCode};
 use rustls::pki_types::pem::PemObject;
@@ -170,7 +171,7 @@ impl RegistryClient {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Client>> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+        self.client.lock().unpoisoned()
     }
 }
 

@@ -18,7 +18,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -29,6 +29,7 @@ use kernel::SockDiagPool;
 pub use matching::{AttestedCaller, Caller, CallerCgroup, CallerRule, Uid, UnknownReason, resolve};
 use mesh_core::api::Condition;
 use mesh_sys::sock_diag::TcpState;
+use mesh_sys::sync::Unpoisoned;
 use refusals::Refusals;
 pub use sockets::{SocketLister, SocketsError};
 pub use unix::UnixClient;
@@ -230,7 +231,7 @@ impl RuleIndex {
         let index = self.units.as_ref()?;
         let id = cgroup?;
         // A panic in the index leaves at worst a half-filled map, which the next walk replaces.
-        let mut index = index.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = index.lock().unpoisoned();
         Some(match may_be_gone {
             true => index.find_if_seen(id, Instant::now()),
             false => index.find(id, Instant::now()),

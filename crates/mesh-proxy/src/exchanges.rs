@@ -11,7 +11,7 @@ mod request;
 mod turns;
 
 use std::hash::BuildHasher;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
@@ -20,6 +20,7 @@ use mesh_core::evidence::{AttemptOutcome, Sample};
 use mesh_core::flow::{Latency, OTHER, template};
 use mesh_core::limits::FLOW_PATH_BYTES_MAX;
 use mesh_core::resource::{Endpoint, ServiceRoutes};
+use mesh_sys::sync::Unpoisoned;
 pub(crate) use metrics::ExchangeMetrics;
 pub(crate) use report::report;
 pub(crate) use request::RequestTimer;
@@ -92,7 +93,7 @@ struct Period(u32);
 impl ExchangeTable {
     /// Returns the series for `labels`. Most paths are their own template, so the path is tried first.
     pub(crate) fn series(&self, labels: ExchangeLabels<'_>) -> Arc<Series> {
-        let SeriesIndex { all, key } = &mut *lock(&self.index);
+        let SeriesIndex { all, key } = &mut *self.index.lock().unpoisoned();
         let find = |key: &str| all.find(self.hasher.hash_one(key), |it| *it.key == *key).cloned();
         let (node, instance) =
             labels.endpoint.map_or(("", ""), |it| (it.node.as_str(), it.instance.as_str()));
@@ -146,7 +147,7 @@ impl ExchangeTable {
     /// Returns each key with its counts since the previous call, and forgets the unused series.
     pub(crate) fn take(&self) -> Vec<(Box<str>, Sample)> {
         let mut taken = Vec::new();
-        lock(&self.index).all.retain(|series| {
+        self.index.lock().unpoisoned().all.retain(|series| {
             let is_in_use = Arc::strong_count(series) > 1;
             let sample = series.counts().take();
             let has_counts = sample != Sample::default();
@@ -164,7 +165,7 @@ impl Series {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        lock(&self.counts)
+        self.counts.lock().unpoisoned()
     }
 }
 
@@ -199,8 +200,4 @@ impl Counts {
         self.period = Period(self.period.0.wrapping_add(1));
         sample
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -25,12 +25,13 @@ mod unserved;
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 pub(crate) use unserved::unserved_sites;
 
 use arc_swap::ArcSwap;
 use mesh_core::hostfile::{GatewayListeners, GatewayOptions};
 use mesh_core::name::{NodeName, ServiceName, SiteName};
+use mesh_sys::sync::Unpoisoned;
 use tokio_rustls::rustls;
 
 use self::client_limits::ClientLimits;
@@ -122,7 +123,7 @@ impl Gateway {
 
     #[cold]
     fn rebuild(&self) -> Arc<SiteTable> {
-        let _guard = self.rebuilding.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.rebuilding.lock().unpoisoned();
         let (sites, config) = (self.sites.load_full(), self.config.load_active());
         if sites.is_built_from(&config.edges) {
             return sites;

@@ -7,12 +7,13 @@
 mod monitor;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::ProxyOptions;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::fair_share::Decision;
 pub(crate) use monitor::ShareMonitor;
 use tokio::time::Instant;
@@ -171,7 +172,7 @@ impl Worker {
     fn read_callers<T>(
         &self, account: &Arc<Account>, read: impl FnOnce(&BTreeMap<String, usize>) -> T,
     ) -> T {
-        let mut counted = account.callers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counted = account.callers.lock().unpoisoned();
         counted.take_if(|(at, _)| at.elapsed() > CALLERS_COUNTED_FOR);
         let (_, seats) = counted.get_or_insert_with(|| {
             let mut seats = BTreeMap::new();

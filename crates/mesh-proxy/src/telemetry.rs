@@ -13,8 +13,9 @@ pub(crate) mod tap;
 
 pub(crate) mod exposition;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use mesh_sys::sync::Unpoisoned;
 use mesh_telemetry::access_log::AccessLog;
 use mesh_telemetry::kind_table::KindTable;
 use mesh_telemetry::trace::{SlowRequests, Tracer};
@@ -44,6 +45,6 @@ pub(crate) struct Recorder {
 
 impl Recorder {
     pub(crate) fn kinds(&self) -> MutexGuard<'_, KindTable> {
-        self.kinds.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kinds.lock().unpoisoned()
     }
 }

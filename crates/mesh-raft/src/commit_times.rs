@@ -4,8 +4,9 @@
 //! wall clocks are never compared.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::Instant;
 
 /// The number of commits whose time is retained.
@@ -36,7 +37,7 @@ impl Commits {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<(u64, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

@@ -5,9 +5,10 @@
 //! leader therefore only counts while a majority has responded to it recently. The leader measures
 //! that itself and sends it to its followers with every append.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
+use mesh_sys::sync::Unpoisoned;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, RaftMetrics};
@@ -58,7 +59,7 @@ impl Quorum {
     /// majority `age` ago.
     pub(crate) fn record_report(&self, leader: u64, at: Instant, age: Duration) {
         let Some(acked_at) = at.checked_sub(age) else { return };
-        let mut report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut report = self.report.lock().unpoisoned();
         let newer =
             report.is_none_or(|report| report.leader != leader || report.acked_at < acked_at);
         if newer {
@@ -73,7 +74,7 @@ impl Quorum {
         let age = if leader == metrics.id {
             own_age(&metrics)
         } else {
-            let report = *self.report.lock().unwrap_or_else(PoisonError::into_inner);
+            let report = *self.report.lock().unpoisoned();
             report.filter(|report| report.leader == leader).map(|report| report.acked_at.elapsed())
         };
         age.is_some_and(|age| age < self.lease).then_some(leader)

@@ -11,11 +11,12 @@ use std::error::Error as _;
 use std::fmt::{Debug, Display};
 use std::io;
 use std::ops::RangeBounds;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arena::EntryArena;
 use bytes::Bytes;
 use entry_cache::EntryCache;
+use mesh_sys::sync::Unpoisoned;
 use openraft::OptionalSend;
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
@@ -89,7 +90,7 @@ impl EntryStore {
     }
 
     fn recent(&self) -> MutexGuard<'_, EntryCache<EntryOf<RaftConfig>>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().unpoisoned()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::tls::TrustStore;
+use mesh_sys::sync::Unpoisoned;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 use tokio::net::TcpListener;
@@ -141,7 +142,7 @@ impl Node {
         let (cluster, options) = (Arc::clone(&self.cluster), self.options.clone());
         let compact =
             compaction::run(cluster, self.wal.clone(), checkpoints, options, self.stop.clone());
-        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.tasks.lock().unpoisoned();
         tasks.spawn(serve);
         tasks.spawn(change);
         tasks.spawn(compact);
@@ -529,7 +530,7 @@ impl Node {
         }
         self.stop.cancel();
         let mut tasks = {
-            let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut tasks = self.tasks.lock().unpoisoned();
             std::mem::take(&mut *tasks)
         };
         let all = async { while tasks.join_next().await.is_some() {} };

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use mesh_core::name::{Datacenter, ServerName};
 use mesh_net::body::read_whole;
 use mesh_net::tls::{Expected, Svid, SvidSource, TrustStore, client_config};
 use mesh_net::write_batch::CoalescingStream;
+use mesh_sys::sync::Unpoisoned;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -121,7 +122,7 @@ impl Peers {
 
     /// Returns the peer with this ID, replacing it if `node` has changed.
     pub(crate) fn get(&self, id: u64, node: &ServerNode) -> Arc<Peer> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock().unpoisoned();
         match peers.get(&id) {
             Some(peer) if peer.node == *node => Arc::clone(peer),
             _ => {
@@ -142,7 +143,7 @@ impl Peers {
 
     /// Drops all connections.
     pub(crate) fn close(&self) {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.peers.lock().unpoisoned().clear();
     }
 }
 
@@ -276,7 +277,7 @@ impl Peer {
 
     /// Starts a connection attempt, unless one is in progress.
     fn connect(&self) {
-        let mut connecting = self.connecting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connecting = self.connecting.lock().unpoisoned();
         let started = self.state.send_if_modified(|state| match state {
             ConnectionState::Connecting => false,
             ConnectionState::Up(connection) if self.is_usable(connection) => false,

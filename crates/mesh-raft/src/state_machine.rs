@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
@@ -14,6 +14,7 @@ use futures_util::{Stream, TryStreamExt};
 use mesh_core::command::Outcome;
 use mesh_core::revision::Revision;
 use mesh_core::state::{ClusterState, MeshState};
+use mesh_sys::sync::Unpoisoned;
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -127,12 +128,12 @@ impl PublishedState {
     /// Waits for a checkpoint write in progress and prevents further builds. Called after Raft has
     /// stopped.
     pub(crate) fn close(&self) {
-        *self.write_lock.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.write_lock.lock().unpoisoned() = true;
     }
 
     /// Returns the hashes of the most recent states, by the index of their last entry.
     pub(crate) fn hashes(&self) -> MutexGuard<'_, HashHistory> {
-        self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hashes.lock().unpoisoned()
     }
 
     fn publish(&self, views: StateViews) {
@@ -362,7 +363,7 @@ impl CheckpointStore {
                 self.published.halt(&CheckpointError::Parted);
                 return Err(CheckpointError::Parted);
             }
-            let stopped = self.published.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let stopped = self.published.write_lock.lock().unpoisoned();
             if *stopped && incremental.is_some() {
                 return Ok(full_hash);
             }
@@ -393,7 +394,7 @@ impl CheckpointStore {
     }
 
     fn current(&self) -> MutexGuard<'_, Option<Checkpoint>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock().unpoisoned()
     }
 }
 

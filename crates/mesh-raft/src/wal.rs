@@ -37,13 +37,14 @@ mod tests;
 use std::io;
 use std::ops::RangeBounds;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 use disk::Disk;
 pub use error::WalError;
+use mesh_sys::sync::Unpoisoned;
 pub use record::LogPosition;
 use record::Record;
 use tokio::sync::watch;
@@ -398,7 +399,7 @@ impl Wal {
 impl WriterHandle {
     fn join(&self) {
         self.shared.close();
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().unpoisoned().take();
         let current_thread = std::thread::current().id();
         if let Some(thread) = thread.filter(|thread| thread.thread().id() != current_thread) {
             // A panic in the writer has already been reported through `failed`.

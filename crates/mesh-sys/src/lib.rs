@@ -11,5 +11,6 @@ pub mod inherited;
 pub mod original_dst;
 pub mod process;
 pub mod sock_diag;
+pub mod sync;
 pub mod tcp_info;
 pub mod unix_peer;

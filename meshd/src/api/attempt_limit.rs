@@ -4,11 +4,12 @@ use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use mesh_net::fair_pool::FairPool;
 use mesh_net::peer::network;
+use mesh_sys::sync::Unpoisoned;
 
 use super::caller_key::CallerKey;
 use super::error::{Failure, FailureKind};
@@ -49,7 +50,7 @@ impl Budgets {
     /// # Errors
     /// 429 after ten failed attempts from one address, or a hundred in total, within a minute.
     pub(super) fn take_guess(&self, address: IpAddr) -> Result<(), Failure> {
-        let (now, mut guesses) = (self.minute(), lock(&self.guesses));
+        let (now, mut guesses) = (self.minute(), self.guesses.lock().unpoisoned());
         guesses.roll(now);
         let address = network(address);
         if !guesses.is_below_limit(&address, 0) || guesses.total >= guesses.total_max {
@@ -61,7 +62,7 @@ impl Budgets {
 
     /// Refunds an attempt from `address` that turned out not to be a guess.
     pub(super) fn refund_guess(&self, address: IpAddr) {
-        let (now, mut guesses) = (self.minute(), lock(&self.guesses));
+        let (now, mut guesses) = (self.minute(), self.guesses.lock().unpoisoned());
         guesses.roll(now);
         guesses.uncount(&network(address));
     }
@@ -72,7 +73,7 @@ impl Budgets {
     /// # Errors
     /// 429 after ten failed attempts from this address within a minute.
     pub(super) fn check_not_locked_out(&self, address: IpAddr) -> Result<(), Failure> {
-        let (now, mut guesses) = (self.minute(), lock(&self.guesses));
+        let (now, mut guesses) = (self.minute(), self.guesses.lock().unpoisoned());
         guesses.roll(now);
         match guesses.is_below_limit(&network(address), 0) {
             true => Ok(()),
@@ -86,7 +87,7 @@ impl Budgets {
     /// 429 above sixty per minute plus one per instance, because a starting host needs all of its
     /// certificates at once.
     pub(super) fn take_issue(&self, subject: &str, hosted: usize) -> Result<(), Failure> {
-        let (now, mut issues) = (self.minute(), lock(&self.issues));
+        let (now, mut issues) = (self.minute(), self.issues.lock().unpoisoned());
         issues.roll(now);
         if !issues.is_below_limit(subject, hosted) {
             let max = ISSUES_MAX + hosted;
@@ -106,7 +107,7 @@ impl Budgets {
     /// # Errors
     /// 429 above 600 per minute.
     pub(super) fn take_sign_in(&self, who: String) -> Result<(), Failure> {
-        let (now, mut sign_ins) = (self.minute(), lock(&self.sign_ins));
+        let (now, mut sign_ins) = (self.minute(), self.sign_ins.lock().unpoisoned());
         sign_ins.roll(now);
         if !sign_ins.is_below_limit(&who, 0) {
             let text = format!("over {SIGN_INS_MAX} sign-ins in a minute: wait a minute");
@@ -176,10 +177,6 @@ fn too_many_attempts() -> Failure {
     Failure::new(FailureKind::TooManyRequests, "too_many_attempts", text)
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
@@ -204,8 +201,8 @@ mod tests {
         // Guesses from other addresses do not lock out a client with a valid token.
         assert!(budgets.check_not_locked_out(address(99)).is_ok());
         assert!(budgets.check_not_locked_out(address(1)).is_err());
-        lock(&budgets.guesses).roll(7);
-        assert!(lock(&budgets.guesses).is_below_limit(&address(0), 0));
+        budgets.guesses.lock().unpoisoned().roll(7);
+        assert!(budgets.guesses.lock().unpoisoned().is_below_limit(&address(0), 0));
     }
 
     #[test]

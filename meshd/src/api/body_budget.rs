@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::trust::{Principal, Role};
+use mesh_sys::sync::Unpoisoned;
 
 use super::caller_key::CallerKey;
 use super::error::{Failure, FailureKind};
@@ -69,7 +70,7 @@ impl BodyBudget {
             }
         };
         let caller = CallerKey::of(principal, address);
-        let mut usage = class.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = class.lock().unpoisoned();
         let held = usage.by_caller.get(&caller).copied().unwrap_or(0);
         if held + bytes > caller_max {
             return Err(over_budget(&format!("{principal} has")));
@@ -86,7 +87,7 @@ impl BodyBudget {
 
 impl Drop for BodyPermit {
     fn drop(&mut self) {
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock().unpoisoned();
         usage.total -= self.bytes;
         if let Some(held) = usage.by_caller.get_mut(&self.caller) {
             *held -= self.bytes;

@@ -1,7 +1,9 @@
 //! Limits how many requests of one kind are in progress, per caller and in total.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use mesh_sys::sync::Unpoisoned;
 
 use super::caller_key::CallerKey;
 
@@ -21,7 +23,7 @@ impl CallerSlots {
     pub(super) fn acquire(
         &self, caller: CallerKey, each_max: usize, total_max: usize,
     ) -> Option<CallerSlot> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock().unpoisoned();
         let own = counts.get(&caller).copied().unwrap_or(0);
         if own >= each_max || counts.values().sum::<usize>() >= total_max {
             return None;
@@ -33,7 +35,7 @@ impl CallerSlots {
 
 impl Drop for CallerSlot {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock().unpoisoned();
         if let Some(own @ 2..) = counts.remove(&self.caller) {
             counts.insert(self.caller.clone(), own - 1);
         }

@@ -5,6 +5,7 @@ use axum::http::Version;
 use mesh_core::api_routes::ApiRoute;
 use mesh_core::query::AgentQuery;
 use mesh_net::metrics::MetricsResponse;
+use mesh_sys::sync::Unpoisoned;
 
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
@@ -203,7 +204,7 @@ pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<Metrics
     let expected = state.nodes.values().filter(|node| !state.has_vanished(node));
     server.metrics.nodes(expected.map(|node| node.liveness));
     problems::update_metric(request);
-    let registry = server.registry.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let registry = server.registry.lock().unpoisoned();
     // The lock keeps a concurrent scrape from seeing these gauges while they are rebuilt.
     let state = node.cluster_state();
     server.metrics.sites.update(&state);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{
@@ -19,6 +19,7 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Principal, Role};
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
@@ -100,7 +101,7 @@ impl ProblemTracker {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ProblemKey, Occurrence>> {
-        self.since.lock().unwrap_or_else(PoisonError::into_inner)
+        self.since.lock().unpoisoned()
     }
 }
 

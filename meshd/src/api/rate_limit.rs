@@ -3,12 +3,13 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use mesh_core::limits::NODES_MAX;
 use mesh_core::name::NodeName;
 use mesh_core::trust::Principal;
+use mesh_sys::sync::Unpoisoned;
 
 use super::body_budget::BodyBudget;
 use super::caller_key::CallerKey;
@@ -68,19 +69,25 @@ impl CallerRateLimits {
         &self, principal: &Principal, address: IpAddr,
     ) -> Result<(), Failure> {
         let now = self.started_at.elapsed();
-        lock(&self.requests).take(CallerKey::of(principal, address), now).map_err(|wait| {
-            let text =
-                format!("{principal} is sending too many requests: wait {} s", seconds(wait));
-            Failure::new(FailureKind::TooManyRequests, "too_many_requests", text)
-                .retry_after(seconds(wait))
-        })
+        self.requests.lock().unpoisoned().take(CallerKey::of(principal, address), now).map_err(
+            |wait| {
+                let text =
+                    format!("{principal} is sending too many requests: wait {} s", seconds(wait));
+                Failure::new(FailureKind::TooManyRequests, "too_many_requests", text)
+                    .retry_after(seconds(wait))
+            },
+        )
     }
 
     /// Acts as if `principal` had used up its request allowance for the next `duration`.
     #[cfg(test)]
     pub(super) fn exhaust(&self, principal: &Principal, address: IpAddr, duration: Duration) {
         let arrival_time = self.started_at.elapsed() + REQUEST_EVERY * REQUESTS_AT_ONCE + duration;
-        lock(&self.requests).arrival_times.insert(CallerKey::of(principal, address), arrival_time);
+        self.requests
+            .lock()
+            .unpoisoned()
+            .arrival_times
+            .insert(CallerKey::of(principal, address), arrival_time);
     }
 
     /// Counts `count` new service names that `node` registers.
@@ -89,7 +96,7 @@ impl CallerRateLimits {
     /// 409 with a retry delay, above a burst of `NAMES_AT_ONCE` and then one per `NAME_EVERY`.
     pub(super) fn take_names(&self, node: &NodeName, count: u32) -> Result<(), Failure> {
         let now = self.started_at.elapsed();
-        lock(&self.names).take(node, count, now).map_err(|wait| {
+        self.names.lock().unpoisoned().take(node, count, now).map_err(|wait| {
             let text = format!(
                 "node {node} is registering new service names too fast ({count} in this request): wait {} s, or reuse existing names",
                 seconds(wait)
@@ -100,7 +107,7 @@ impl CallerRateLimits {
 
     /// Refunds the names that were counted for a registration that failed.
     pub(super) fn refund_names(&self, node: &NodeName, count: u32) {
-        lock(&self.names).refund(node, count);
+        self.names.lock().unpoisoned().refund(node, count);
     }
 
     /// Reserves a blocking query slot for `principal` until the returned permit is dropped.
@@ -111,7 +118,7 @@ impl CallerRateLimits {
         &self, principal: &Principal, address: IpAddr,
     ) -> Result<WatchPermit<'_>, Failure> {
         let caller = CallerKey::of(principal, address);
-        let mut watches = lock(&self.watches);
+        let mut watches = self.watches.lock().unpoisoned();
         let count = watches.entry(caller.clone()).or_default();
         if *count >= WATCHES_EACH_MAX {
             let text =
@@ -179,7 +186,7 @@ pub(super) struct WatchPermit<'a> {
 
 impl Drop for WatchPermit<'_> {
     fn drop(&mut self) {
-        let mut watches = lock(&self.limits.watches);
+        let mut watches = self.limits.watches.lock().unpoisoned();
         if let Some(count) = watches.get_mut(&self.caller) {
             *count -= 1;
             if *count == 0 {
@@ -192,10 +199,6 @@ impl Drop for WatchPermit<'_> {
 /// Rounds up to whole seconds, at least one.
 fn seconds(wait: Duration) -> u64 {
     wait.as_secs() + 1
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -272,7 +275,7 @@ mod tests {
         all.pop();
         assert!(limits.acquire_watch(&principal, home).is_ok());
         all.clear();
-        assert!(lock(&limits.watches).is_empty());
+        assert!(limits.watches.lock().unpoisoned().is_empty());
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -19,6 +19,7 @@ use mesh_net::clock;
 use mesh_net::escape::one_line;
 use mesh_net::tasks::Stop;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Semaphore;
 
 const TICK: Duration = Duration::from_secs(2);
@@ -113,7 +114,7 @@ impl Providers {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(AuthMethodName, Revision), Health>> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        self.health.lock().unpoisoned()
     }
 }
 

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::{BackupDone, BackupInfo};
@@ -23,6 +23,7 @@ use mesh_net::files::{self, FileError};
 use mesh_net::tasks::Stop;
 use mesh_net::telemetry::Chain;
 use mesh_raft::{BackupError, Node, ReadError, decode_backup, peek};
+use mesh_sys::sync::Unpoisoned;
 
 use crate::config::Backups as Settings;
 use crate::metrics::Metrics;
@@ -86,7 +87,7 @@ impl Backups {
     }
 
     fn lock_status(&self) -> MutexGuard<'_, BackupStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+        self.status.lock().unpoisoned()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Creates and rotates the keys that sign JWT-SVIDs, and watches whether verifiers can find them.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{Condition, Severity};
@@ -14,6 +14,7 @@ use mesh_core::time::UnixMillis;
 use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
+use mesh_sys::sync::Unpoisoned;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -54,7 +55,7 @@ impl JwtKeyController {
     }
 
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        self.fault.lock().unpoisoned().iter().cloned().collect()
     }
 
     /// Runs until `stop`.
@@ -69,7 +70,7 @@ impl JwtKeyController {
                 fault = check => fault,
                 () = stop.requested() => return Ok(()),
             };
-            *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+            *self.fault.lock().unpoisoned() = fault;
         }
     }
 

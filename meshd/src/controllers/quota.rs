@@ -5,7 +5,7 @@
 //! agents. The allocation algorithm is in `mesh_core`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use mesh_core::state::MeshState;
 use mesh_core::stream::{Demands1, Shares1};
 use mesh_net::msgpack;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 use crate::liveness::{Agents, Tick};
@@ -102,7 +103,7 @@ impl QuotaAllocator {
     }
 
     fn lock(&self) -> MutexGuard<'_, QuotaTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unpoisoned()
     }
 }
 

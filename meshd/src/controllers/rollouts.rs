@@ -7,7 +7,7 @@ mod peers;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use callers::CallerCache;
@@ -25,6 +25,7 @@ use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::stream::{LeaderReply1, LeaderReport1};
 use mesh_core::trust::Principal;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 
 use super::scale::Autoscaler;
 use crate::leader::ReportSink;
@@ -224,7 +225,7 @@ impl RolloutController {
 
     /// Locks the table, and empties it if it is from an earlier term.
     fn table_of_current_term(&self) -> MutexGuard<'_, RolloutTable> {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.lock().unpoisoned();
         let term = self.node.metrics().term;
         if table.term != term {
             *table = RolloutTable { term, ..RolloutTable::default() };

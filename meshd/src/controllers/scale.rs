@@ -7,7 +7,7 @@ mod metrics;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -26,6 +26,7 @@ use mesh_core::trust::Principal;
 use mesh_net::clock;
 use mesh_net::tasks::Stop;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -70,7 +71,7 @@ impl Autoscaler {
         let autoscaler =
             Arc::new(Self { node, flows, started_at: Instant::now(), table, reported });
         let collector = Box::new(metrics::ScaleCollector(Arc::downgrade(&autoscaler)));
-        registry.lock().unwrap_or_else(PoisonError::into_inner).register_collector(collector);
+        registry.lock().unpoisoned().register_collector(collector);
         autoscaler
     }
 
@@ -195,7 +196,7 @@ impl Autoscaler {
     }
 
     fn lock(&self) -> MutexGuard<'_, ScaleTable> {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.lock().unpoisoned();
         let term = self.node.metrics().term;
         if table.term != term {
             *table = ScaleTable { term, ..ScaleTable::default() };

@@ -9,7 +9,7 @@ mod health;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::Condition;
@@ -22,6 +22,7 @@ use mesh_net::files::read_bounded;
 use mesh_net::tasks::Stop;
 use mesh_net::tls::describe;
 use mesh_net::{clock, pem};
+use mesh_sys::sync::Unpoisoned;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tokio::time::sleep;
@@ -215,10 +216,10 @@ impl UpstreamCa {
     }
 
     fn validation(&self) -> MutexGuard<'_, Option<(UnixMillis, Validation)>> {
-        self.validation.lock().unwrap_or_else(PoisonError::into_inner)
+        self.validation.lock().unpoisoned()
     }
 
     fn error(&self) -> MutexGuard<'_, Option<String>> {
-        self.error.lock().unwrap_or_else(PoisonError::into_inner)
+        self.error.lock().unpoisoned()
     }
 }

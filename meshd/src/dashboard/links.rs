@@ -1,11 +1,12 @@
 //! The codes of one-time sign-in links.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use aws_lc_rs::rand;
 use mesh_core::time::UnixMillis;
 use mesh_net::hash;
+use mesh_sys::sync::Unpoisoned;
 
 use crate::auth::tokens::NoRandomness;
 
@@ -23,7 +24,7 @@ impl LinkCodes {
         let mut random = [0; 32];
         rand::fill(&mut random).map_err(|_| NoRandomness)?;
         let code = hex::encode(random);
-        let mut unused = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unused = self.0.lock().unpoisoned();
         if unused.len() >= LINKS_MAX {
             unused.pop_front();
         }
@@ -34,7 +35,7 @@ impl LinkCodes {
     /// Uses up `code`, and returns whether it was valid.
     pub(super) fn redeem(&self, code: &str, now: UnixMillis) -> bool {
         let presented = hash::sha256(code.as_bytes());
-        let mut unused = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unused = self.0.lock().unpoisoned();
         let index = unused.iter().position(|(known, _)| hash::equal(known, &presented));
         index.and_then(|index| unused.remove(index)).is_some_and(|(_, expires_at)| now < expires_at)
     }

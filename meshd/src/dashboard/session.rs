@@ -5,12 +5,13 @@
 //! by the process that received them.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::{hmac, rand};
 use mesh_core::time::UnixMillis;
 use mesh_net::token::Secret;
+use mesh_sys::sync::Unpoisoned;
 use zeroize::Zeroizing;
 
 use crate::auth::tokens::NoRandomness;
@@ -105,13 +106,13 @@ impl Sessions {
 
     /// Returns whether `session` has neither expired nor been signed out.
     pub(super) fn is_active(&self, session: &Session, now: UnixMillis) -> bool {
-        let sign_outs = self.sign_outs.lock().unwrap_or_else(PoisonError::into_inner);
+        let sign_outs = self.sign_outs.lock().unpoisoned();
         session.id.0 > now.max(sign_outs.ended_until) && !sign_outs.ids.contains(&session.id)
     }
 
     /// Signs `session` out.
     pub(super) fn end(&self, session: &Session) {
-        let mut sign_outs = self.sign_outs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sign_outs = self.sign_outs.lock().unpoisoned();
         sign_outs.ids.insert(session.id);
         if sign_outs.ids.len() > SIGN_OUTS_MAX
             && let Some((expires_at, _)) = sign_outs.ids.pop_first()

@@ -1,7 +1,9 @@
 //! Admission control for new agent streams, which spreads out a thundering herd of connections.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use mesh_sys::sync::Unpoisoned;
 
 /// The burst of new streams, and the interval between further ones: 200 per second.
 const OPEN_AT_ONCE: u32 = 100;
@@ -34,7 +36,7 @@ impl AdmissionLimiter {
     #[cfg(test)]
     pub(crate) fn exhaust(&self, duration: Duration) {
         let arrival_time = self.started_at.elapsed() + duration + OPEN_EVERY * OPEN_AT_ONCE;
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner).arrival_time = arrival_time;
+        self.schedule.lock().unpoisoned().arrival_time = arrival_time;
     }
 
     /// Admits one agent.
@@ -43,7 +45,7 @@ impl AdmissionLimiter {
     /// Returns how long the agent should wait before it retries.
     pub(super) fn try_admit(&self) -> Result<(), Duration> {
         let now = self.started_at.elapsed();
-        self.schedule.lock().unwrap_or_else(PoisonError::into_inner).try_admit(now)
+        self.schedule.lock().unpoisoned().try_admit(now)
     }
 }
 

@@ -1,7 +1,7 @@
 //! A cache that compiles and serializes each resource once, however many agents subscribe to it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mesh_core::batch_plan::Piece;
@@ -15,6 +15,7 @@ use mesh_core::stream::ToAgent;
 use mesh_core::trust::SealedKey;
 use mesh_core::wording::words;
 use mesh_net::stream;
+use mesh_sys::sync::Unpoisoned;
 
 use super::edges::{fit_into_message, open_secret};
 use super::history::StateHistory;
@@ -94,7 +95,7 @@ impl ResourceCache {
         &self, key: &ResourceKey, (modified, base): (Revision, Revision),
         build: impl FnOnce() -> Option<Frames>,
     ) -> Option<Frames> {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock().unpoisoned();
         let existing = cached.entries.get(key);
         if existing.is_some_and(|frames| frames.modified > modified) {
             // This agent is behind the others, so bypass the cache.

@@ -8,10 +8,11 @@ use mesh_core::name::{InstanceId, NodeName};
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
 use mesh_core::stream::{Drain1, Drained1};
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::timeout;
 
 use super::acks;
-use super::stream::{AgentStream, lock};
+use super::stream::AgentStream;
 
 /// How long an agent's out-of-service change may take to reach the log before its drain query gets
 /// a negative response.
@@ -60,7 +61,7 @@ impl AgentStream<'_> {
     /// that has arrived is about to put one of them back.
     async fn out_of_service_at(&self, instances: &[InstanceId]) -> Option<Revision> {
         let written = self.health_written.lock().await;
-        let (state, queued) = (self.distributor.node.state(), lock(&self.health));
+        let (state, queued) = (self.distributor.node.state(), self.health.lock().unpoisoned());
         let is_returning = |id| queued.get(id).is_some_and(|one| one.health == Health::Passing);
         // A follower applies a write after the leader has acknowledged it.
         let is_out = state.revision >= *written

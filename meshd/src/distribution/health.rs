@@ -18,9 +18,10 @@ use mesh_core::stream::{HealthReport1, Left1};
 use mesh_core::trust::Principal;
 use mesh_net::log_throttle::LogThrottle;
 use mesh_raft::ProposeError;
+use mesh_sys::sync::Unpoisoned;
 
 use super::acks;
-use super::stream::{AgentStream, LOG_LINES_MAX, lock};
+use super::stream::{AgentStream, LOG_LINES_MAX};
 
 const HEALTH_EVERY: Duration = Duration::from_millis(250);
 
@@ -30,7 +31,7 @@ impl AgentStream<'_> {
         if self.leaving.is_cancelled() {
             return Ok(());
         }
-        let (total, mut health) = (report.changes.len(), lock(&self.health));
+        let (total, mut health) = (report.changes.len(), self.health.lock().unpoisoned());
         let valid = report.changes.into_iter().filter(|(_, change)| is_within_limits(change));
         let accepted: BTreeMap<_, _> = valid.collect();
         if accepted.len() < total {
@@ -57,7 +58,7 @@ impl AgentStream<'_> {
                 () = self.health_changed.notified() => {}
                 () = self.leaving.cancelled() => break,
             }
-            if lock(&self.health).is_empty() {
+            if self.health.lock().unpoisoned().is_empty() {
                 continue;
             }
             self.write_health().await;
@@ -71,14 +72,14 @@ impl AgentStream<'_> {
                 false
             }
         };
-        *lock(&self.leave_response) = Some(Left1 { known: all_acked });
+        *self.leave_response.lock().unpoisoned() = Some(Left1 { known: all_acked });
         self.subscription.wake();
         std::future::pending().await
     }
 
     async fn write_health(&self) {
         let mut written = self.health_written.lock().await;
-        let changes = std::mem::take(&mut *lock(&self.health));
+        let changes = std::mem::take(&mut *self.health.lock().unpoisoned());
         let node = &self.caller.node;
         match self.propose_health(changes.clone()).await {
             Ok(revision) => *written = revision.max(*written),
@@ -91,7 +92,7 @@ impl AgentStream<'_> {
             }
             Err(error) => {
                 tracing::warn!(%node, %error, "cannot write health changes, retrying");
-                let mut health = lock(&self.health);
+                let mut health = self.health.lock().unpoisoned();
                 for (instance, change) in changes {
                     // Changes that arrived in the meantime are newer.
                     health.entry(instance).or_insert(change);

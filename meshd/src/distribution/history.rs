@@ -1,12 +1,13 @@
 //! Recent states, which are the bases for deltas.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mesh_core::compile;
 use mesh_core::resource::ResourceKey;
 use mesh_core::revision::Revision;
 use mesh_core::state::MeshState;
+use mesh_sys::sync::Unpoisoned;
 
 /// The number of states kept as bases for deltas. An agent that is further behind gets a full
 /// update.
@@ -44,6 +45,6 @@ impl StateHistory {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<MeshState>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }

@@ -1,7 +1,8 @@
 //! A queue between two parts of a stream.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 
 /// A queue whose consumer takes all waiting items at once.
@@ -20,7 +21,7 @@ impl<T> Default for Queue<T> {
 impl<T> Queue<T> {
     /// Adds items and returns the new queue length.
     pub(super) fn put(&self, new_items: impl IntoIterator<Item = T>) -> usize {
-        let mut items = self.items.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut items = self.items.lock().unpoisoned();
         items.extend(new_items);
         let waiting = items.len();
         drop(items);
@@ -31,8 +32,7 @@ impl<T> Queue<T> {
     /// Waits for items and takes all of them. Supports a single consumer. Cancel safe.
     pub(super) async fn take(&self) -> Vec<T> {
         loop {
-            let items =
-                std::mem::take(&mut *self.items.lock().unwrap_or_else(PoisonError::into_inner));
+            let items = std::mem::take(&mut *self.items.lock().unpoisoned());
             if !items.is_empty() {
                 return items;
             }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +33,7 @@ use mesh_core::wording::words;
 use mesh_net::clock;
 use mesh_net::log_throttle::LogThrottle;
 use mesh_net::tls::PeerIdentity;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -253,7 +254,7 @@ impl<'a> AgentStream<'a> {
             match message {
                 ToServer::Hello(_) => return Err("a second hello".to_owned()),
                 ToServer::Subscribe(subscribe) => {
-                    let mut held = lock(&self.held_revisions);
+                    let mut held = self.held_revisions.lock().unpoisoned();
                     subscribe.remove.iter().for_each(|key| {
                         held.remove(key);
                     });
@@ -336,7 +337,7 @@ impl<'a> AgentStream<'a> {
             let state = node.cluster_state();
             // A server that is behind the agent may not know of the options yet.
             if !has_caught_up {
-                resend_level_dependent(&state, &mut lock(&self.held_revisions));
+                resend_level_dependent(&state, &mut self.held_revisions.lock().unpoisoned());
                 has_caught_up = state.revision >= self.cursor;
             }
             self.check_caller(&state)?;
@@ -346,7 +347,7 @@ impl<'a> AgentStream<'a> {
                 sent_servers.clone_from(&servers);
                 writer.message(&ToAgent::Servers(Servers1 { servers })).await?;
             }
-            let leave_response = lock(&self.leave_response).take();
+            let leave_response = self.leave_response.lock().unpoisoned().take();
             if let Some(leave_response) = leave_response {
                 writer.message(&ToAgent::Left(leave_response)).await?;
             }
@@ -376,7 +377,7 @@ impl<'a> AgentStream<'a> {
 
     /// Plans the batch from `cursor` to `state`, and records the stream's progress.
     fn plan_batch(&self, state: &ClusterState, cursor: Revision) -> Option<BatchPlan> {
-        let (node, held) = (&self.caller.node, lock(&self.held_revisions));
+        let (node, held) = (&self.caller.node, self.held_revisions.lock().unpoisoned());
         let newest = state.latest_relevant_revision(node, &held);
         self.distributor.liveness.agents.set_wanted(node, self.id, newest);
         self.subscription.record_examined(state.revision, newest);
@@ -467,7 +468,7 @@ impl<'a> AgentStream<'a> {
         &self, writer: &mut MessageWriter, state: &ClusterState, batch: &BatchPlan,
         updates: &[Piece],
     ) -> Result<(), String> {
-        mark_sent(&mut lock(&self.held_revisions), batch.full, updates);
+        mark_sent(&mut self.held_revisions.lock().unpoisoned(), batch.full, updates);
         self.start_propagation_timer(batch, updates);
         // Build one frame at a time, so that a slow agent does not pin the others in memory.
         let frames = |update: &Piece| {
@@ -475,10 +476,10 @@ impl<'a> AgentStream<'a> {
                 .ok_or_else(|| format!("cannot encode {}", words(&update.key)))
         };
         let (mut with_edge, mut with_options, mut large) = (Vec::new(), Vec::new(), Vec::new());
-        lock(&self.sent_edges).retain(&lock(&self.held_revisions));
+        self.sent_edges.lock().unpoisoned().retain(&self.held_revisions.lock().unpoisoned());
         for update in updates {
             let Frames { edge, options, items, .. } = frames(update)?;
-            large.extend(lock(&self.sent_edges).update(update, items));
+            large.extend(self.sent_edges.lock().unpoisoned().update(update, items));
             with_edge.extend((!edge.is_empty()).then_some(update));
             with_options.extend((!options.is_empty()).then_some(update));
         }
@@ -521,7 +522,7 @@ impl<'a> AgentStream<'a> {
     /// Returns the resources to send, each with the agent's base revision. A resource too large for
     /// a message is skipped and stays pending, because its next version may be smaller.
     fn sendable_updates(&self, state: &ClusterState, batch: &BatchPlan) -> Vec<Piece> {
-        let mut updates = resource_updates(&lock(&self.held_revisions), batch);
+        let mut updates = resource_updates(&self.held_revisions.lock().unpoisoned(), batch);
         updates.retain(|update| self.frames(state, update).is_some());
         updates
     }
@@ -538,7 +539,7 @@ impl<'a> AgentStream<'a> {
         let first = changes.map(|update| update.modified).min();
         let committed = first.and_then(|first| self.distributor.node.committed_at(first.index));
         let Some(since) = committed else { return };
-        let mut sent = lock(&self.unacked);
+        let mut sent = self.unacked.lock().unpoisoned();
         if sent.len() >= UNACKED_MAX {
             sent.pop_front();
         }
@@ -548,7 +549,7 @@ impl<'a> AgentStream<'a> {
     /// Records the propagation latency of the batches up to `revision`, which the agent has
     /// applied.
     fn observe_propagation(&self, revision: Revision) {
-        let mut sent = lock(&self.unacked);
+        let mut sent = self.unacked.lock().unpoisoned();
         while let Some((_, since)) = sent.front().copied().filter(|(sent, _)| *sent <= revision) {
             self.distributor.metrics.propagation.observe(since.elapsed().as_secs_f64());
             sent.pop_front();
@@ -591,7 +592,7 @@ impl<'a> AgentStream<'a> {
         let node = &self.caller.node;
         let should_meter = |key: &_| super::usage_gaps::should_meter(state, node, key);
         let is_open = !self.caller.supports(Feature::Metering)
-            && lock(&self.held_revisions).keys().any(should_meter);
+            && self.held_revisions.lock().unpoisoned().keys().any(should_meter);
         if is_open != state.ledger().old_agents.contains_key(node) {
             self.usage_gap.put(is_open);
         }
@@ -680,8 +681,4 @@ fn check_count(held: &HeldRevisions) -> Result<(), String> {
 
 fn addresses(state: &MeshState) -> Vec<String> {
     state.servers.values().map(|record| record.api_address.clone()).collect()
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

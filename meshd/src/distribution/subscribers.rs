@@ -4,12 +4,13 @@
 //! connections. The other streams learn the new revision later, at a limited rate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::compile::Touched;
 use mesh_core::name::ServiceName;
 use mesh_core::revision::Revision;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -139,7 +140,7 @@ impl Subscribers {
     }
 
     fn lock(&self) -> MutexGuard<'_, SubscriberTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

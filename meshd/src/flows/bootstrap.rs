@@ -6,13 +6,14 @@
 //! others.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::future::join_all;
 use mesh_core::name::ServerName;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::{Instant, sleep};
 
 use super::aggregate::{FlowTable, push_part, split_parts};
@@ -67,7 +68,7 @@ impl Flows {
         if !*self.ready.borrow() {
             return Err("this server has not loaded its flows yet".to_owned());
         }
-        let mut snapshot = self.snapshot.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut snapshot = self.snapshot.0.lock().unpoisoned();
         if request.copy == 0 {
             // Encode from a clone, because agents' reports wait for the lock.
             let table = self.lock().clone();

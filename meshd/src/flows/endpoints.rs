@@ -5,7 +5,7 @@
 //! in the catalog are counted, in the subsets that they belong to when the report arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,6 +16,7 @@ use mesh_core::name::{InstanceId, NodeName, ServerName, ServiceName, SubsetName}
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 use crate::rpc_codec::{decode_rpc, write};
@@ -203,7 +204,7 @@ impl EndpointStore {
     }
 
     fn lock(&self) -> MutexGuard<'_, StoreState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

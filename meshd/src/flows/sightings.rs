@@ -2,13 +2,14 @@
 //! kind: *ephemeral*.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use mesh_core::catalog::Liveness;
 use mesh_core::flow::{EndpointReport1, FlowReport1, Wire};
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::state::MeshState;
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 
 /// How long traffic must be reported, in milliseconds. One report may be from before a host died.
 const CONFIRMED_AFTER_MS: u64 = 8_000;
@@ -62,7 +63,7 @@ impl Sightings {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, (UnixMillis, UnixMillis)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

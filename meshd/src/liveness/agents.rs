@@ -2,7 +2,7 @@
 //! servers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 
 use mesh_core::api::AgentStatus;
@@ -12,6 +12,7 @@ use mesh_core::revision::Revision;
 use mesh_core::stream::{AgentHello1, Heartbeat1};
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 use super::Tick;
@@ -408,7 +409,7 @@ impl Agents {
     }
 
     fn lock(&self) -> MutexGuard<'_, AgentTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unpoisoned()
     }
 }
 

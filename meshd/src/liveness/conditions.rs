@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -13,6 +13,7 @@ use mesh_core::diagnosis::STILL_SERVING;
 use mesh_core::name::NodeName;
 use mesh_net::tasks::Stop;
 use mesh_net::{clock, logged_errors};
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 use super::LivenessTracker;
@@ -82,7 +83,7 @@ impl ConditionTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

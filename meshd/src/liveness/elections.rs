@@ -4,13 +4,14 @@
 //! changes. Only the leader reports the condition.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::api::Condition;
 use mesh_core::diagnosis::FREQUENT_ELECTIONS;
 use mesh_core::name::ServerName;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 use super::{LivenessTracker, Tick};
@@ -62,7 +63,7 @@ impl ElectionHistory {
     }
 
     fn lock(&self) -> MutexGuard<'_, KnownElections> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock().unpoisoned()
     }
 }
 

@@ -7,11 +7,12 @@
 //! queries them as well as it can. They also stay if this server reaches no other server at all,
 //! because they may be on the same side of the partition.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::name::ServerName;
 use mesh_net::client::{ClientBuilder, Trust};
+use mesh_sys::sync::Unpoisoned;
 
 use super::{LivenessTracker, Rules, Tick};
 
@@ -47,7 +48,7 @@ impl LeaderReachability {
     }
 
     fn lock(&self) -> MutexGuard<'_, ProbeHistory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

@@ -4,11 +4,12 @@
 //! with too many redirects a few of them to the server with the fewest. State kind: *ephemeral*.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mesh_core::name::ServerName;
 use mesh_core::stream::Redirect1;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 
 use super::leader_reachability::{LeaderReachability, redirect_after_ms};
@@ -55,7 +56,7 @@ struct Moves {
 impl Rebalancer {
     /// Records that a server has reported its agents.
     pub(super) fn record_report(&self, server: ServerName, now: Tick) {
-        let mut reporting = lock(&self.reporting);
+        let mut reporting = self.reporting.lock().unpoisoned();
         let (since, last) = reporting.entry(server).or_insert((now, now));
         if now.since(*last) > PAUSE_MAX_MS {
             *since = now;
@@ -66,7 +67,7 @@ impl Rebalancer {
     /// Returns the agent counts per server. Called on the leader.
     pub(super) fn agent_counts(&self, tracker: &LivenessTracker, now: Tick) -> AgentCounts {
         let settled = tracker.rules.ttl * SETTLED_LEASES;
-        let mut reporting = lock(&self.reporting);
+        let mut reporting = self.reporting.lock().unpoisoned();
         reporting.retain(|_, (_, last)| now.since(*last) <= PAUSE_MAX_MS);
         let stable = reporting.iter().filter(|(_, (since, _))| now.since(*since) >= settled);
         let counts = tracker.agents.by_server();
@@ -77,7 +78,7 @@ impl Rebalancer {
     /// Redirects a few of this server's agents to a server that has fewer.
     pub(super) fn rebalance(&self, tracker: &LivenessTracker, counts: &AgentCounts) {
         let state = tracker.node.state();
-        let mut moves = lock(&self.moves);
+        let mut moves = self.moves.lock().unpoisoned();
         let counts = moves.reachable_counts(counts, tracker.agents.now());
         let plan = plan_moves(&counts, tracker.node.name());
         let Some((to, count)) = plan else { return };
@@ -93,7 +94,7 @@ impl Rebalancer {
         tokio::time::sleep(Duration::from_millis(rules.ttl * SETTLED_LEASES)).await;
         loop {
             self.redirect_requested.notified().await;
-            let Some(target) = lock(&self.moves).targets.pop() else { continue };
+            let Some(target) = self.moves.lock().unpoisoned().targets.pop() else { continue };
             let reason = "another server has fewer agents".to_owned();
             return Redirect1 { reason, server: Some(target), pause_ms: 0 };
         }
@@ -152,10 +153,6 @@ fn plan_moves(counts: &AgentCounts, own_name: &ServerName) -> Option<(ServerName
     }
     let max_per_round = own.div_ceil(REDIRECT_SHARE);
     Some((target.clone(), max_per_round.min(own - mean).min(mean - fewest)))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -270,7 +267,7 @@ mod tests {
         let second = balance.wait_for_redirect(rules);
         tokio::pin!(second);
         assert!(tokio::time::timeout(moment, &mut second).await.is_err());
-        lock(&balance.moves).targets = vec!["ctl-2:7300".to_owned()];
+        balance.moves.lock().unpoisoned().targets = vec!["ctl-2:7300".to_owned()];
         balance.redirect_requested.notify_one();
         assert!(
             tokio::time::timeout(moment, &mut second).await.is_err(),

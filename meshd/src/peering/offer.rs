@@ -1,7 +1,7 @@
 //! What this mesh tells a peer, as the difference from what that has.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::{PeerFetchRequest, PeerFetchResponse};
@@ -13,6 +13,7 @@ use mesh_core::peering::PeerMesh;
 use mesh_core::state::{ClusterState, MeshState};
 use mesh_core::trust::Revoked;
 use mesh_net::hash;
+use mesh_sys::sync::Unpoisoned;
 use serde::Serialize;
 
 use crate::credentials::roots_pem;
@@ -29,7 +30,7 @@ pub(crate) struct OlderAgents(Mutex<Option<(Instant, BTreeSet<NodeName>)>>);
 
 impl OlderAgents {
     pub(crate) async fn list(&self, tracker: &LivenessTracker) -> BTreeSet<NodeName> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock().unpoisoned();
         let known = lock().clone();
         if known.as_ref().is_none_or(|(at, _)| at.elapsed() >= VERSIONS_FRESH_FOR)
             && let Ok(agents) = liveness::all_agents(tracker).await

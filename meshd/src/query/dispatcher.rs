@@ -2,7 +2,7 @@
 //! callers.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::limits::{ANSWER_BYTES_MAX, ANSWER_PIECE_BYTES_MAX, QUESTIONS_PER_NODE_MAX};
@@ -10,6 +10,7 @@ use mesh_core::name::NodeName;
 use mesh_core::query::{AgentQuery, CancelQueryV1, QueryResponseV1, QueryV1, ResponsePart};
 use mesh_core::stream::ToAgent;
 use mesh_core::trust::Principal;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::mpsc;
 
 use super::QueryError;
@@ -182,7 +183,7 @@ impl QueryDispatcher {
     }
 
     fn lock(&self) -> MutexGuard<'_, DispatcherState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

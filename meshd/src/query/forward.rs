@@ -4,7 +4,7 @@
 //! the stream keeps the response open for as long as the other server keeps polling.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::name::{NodeName, ServerName};
 use mesh_core::query::{AgentQuery, ResponsePart};
+use mesh_sys::sync::Unpoisoned;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
@@ -219,6 +220,6 @@ async fn call<T: DeserializeOwned>(
 
 impl ForwardedResponses {
     fn lock(&self) -> MutexGuard<'_, ForwardedTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
@@ -17,6 +17,7 @@ use mesh_core::usage::{Account, Ledger, QuotaBalance, SEPARATOR, UnsealedUsage};
 use mesh_core::why::WhyResponse;
 use mesh_net::clock;
 use mesh_raft::Node;
+use mesh_sys::sync::Unpoisoned;
 
 use crate::leader::ReportSink;
 
@@ -66,7 +67,7 @@ impl QuotaBalancer {
     }
 
     fn lock(&self, state: &ClusterState) -> MutexGuard<'_, QuotaTable> {
-        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.lock().unpoisoned();
         if table.epoch != state.revision.epoch {
             *table = QuotaTable { epoch: state.revision.epoch, ..QuotaTable::default() };
         }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use mesh_agent::backoff;
@@ -29,6 +29,7 @@ use mesh_net::telemetry::Chain;
 use mesh_net::tls::{Svid, SvidSource, TrustStore, roots_from_pem};
 use mesh_net::token::JoinToken;
 use mesh_proxy::state::config_store::{ConfigStore, MeshBatch};
+use mesh_sys::sync::Unpoisoned;
 pub(super) use phase_hooks::PendingChange;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -179,7 +180,7 @@ impl Agent {
 
     /// Returns the observations so far.
     pub(super) fn seen(&self) -> MutexGuard<'_, Observations> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock().unpoisoned()
     }
 
     /// Changes the health of its instance.

@@ -2,10 +2,11 @@
 //! results.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use mesh_sys::sync::Unpoisoned;
 use mesh_tests::cluster::Mesh;
 use mesh_tests::operator::Operator;
 use mesh_tests::registers::Registers;
@@ -53,7 +54,12 @@ impl History {
         match ran.code {
             Some(0) => {
                 let (by, ended) = (by.host.name.clone(), Instant::now());
-                lock(&self.acknowledged).push(Acknowledged { note, by, began: asked, ended });
+                self.acknowledged.lock().unpoisoned().push(Acknowledged {
+                    note,
+                    by,
+                    began: asked,
+                    ended,
+                });
                 true
             }
             // Exit code 3 means that no server accepted it, and 1 that the outcome is unknown.
@@ -71,7 +77,7 @@ impl History {
     /// Makes one linearizable read through `by`. Returns whether it succeeded.
     pub(crate) fn read(&self, by: &Operator) -> bool {
         let told: Vec<String> =
-            lock(&self.acknowledged).iter().map(|write| write.note.clone()).collect();
+            self.acknowledged.lock().unpoisoned().iter().map(|write| write.note.clone()).collect();
         let asked = Instant::now();
         let ran = by.cli(&["tokens", "--consistent", "-o", "json", "--timeout", LIMIT]);
         self.check_latency("a read", by, asked);
@@ -100,7 +106,7 @@ impl History {
     /// Returns the time from `since` to the first acknowledged write through any of `these` that
     /// began after it.
     pub(crate) fn resumed(&self, these: &[&str], since: Instant) -> Option<Duration> {
-        let all = lock(&self.acknowledged);
+        let all = self.acknowledged.lock().unpoisoned();
         let after =
             all.iter().filter(|write| write.began > since && these.contains(&write.by.as_str()));
         after.map(|write| write.ended - since).min()
@@ -112,11 +118,12 @@ impl History {
         for server in mesh.server_names() {
             assert!(self.read(&client(mesh, &server)), "{what}: a read from {server} failed");
         }
-        let wrong = lock(&self.wrong).clone();
+        let wrong = self.wrong.lock().unpoisoned().clone();
         assert!(wrong.is_empty(), "{what}: {wrong:#?}");
         let ordered = self.registers.judge();
         let ordered = ordered.unwrap_or_else(|wrong| panic!("{what}: not linearizable: {wrong}"));
-        let (kept, reads) = (lock(&self.acknowledged).len(), self.reads.load(Ordering::SeqCst));
+        let (kept, reads) =
+            (self.acknowledged.lock().unpoisoned().len(), self.reads.load(Ordering::SeqCst));
         let refused = self.refused.load(Ordering::SeqCst);
         assert!(kept > 0 && reads > 0, "{what}: {kept} writes, {reads} reads");
         println!(
@@ -132,7 +139,7 @@ impl History {
     }
 
     fn record_violation(&self, what: String) {
-        lock(&self.wrong).push(what);
+        self.wrong.lock().unpoisoned().push(what);
     }
 }
 
@@ -140,8 +147,4 @@ impl History {
 fn notes(answer: &Value) -> BTreeSet<String> {
     let all = answer.as_array().into_iter().flatten();
     all.filter_map(|token| token["note"].as_str().map(str::to_owned)).collect()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

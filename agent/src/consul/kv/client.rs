@@ -4,7 +4,7 @@
 //! and each service has a share of it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use mesh_core::api::{KvAction, KvChanges, KvChangesRequest, KvRequest};
@@ -12,6 +12,7 @@ use mesh_core::api_routes::route;
 use mesh_core::kv::KvReply;
 use mesh_core::name::ServiceName;
 use mesh_net::client::{Client, ClientError, ErrorKind};
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -63,7 +64,7 @@ impl KvClient {
         &self, service: &ServiceName,
     ) -> Result<OwnedSemaphorePermit, ConsulError> {
         let share = {
-            let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut turns = self.turns.lock().unpoisoned();
             turns.get(service).and_then(Weak::upgrade).unwrap_or_else(|| {
                 let share = Arc::new(Semaphore::new(SERVICE_REQUESTS_MAX));
                 turns.retain(|_, share| share.strong_count() > 0);
@@ -157,7 +158,7 @@ impl KvClient {
 
     fn client(&self) -> Result<Client, ClientError> {
         let current = self.clients.current();
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut own = self.own.lock().unpoisoned();
         let is_current = |(client, of): &&(Client, Arc<Client>)| {
             Arc::ptr_eq(of, &current) && client.addresses() == current.addresses()
         };

@@ -5,11 +5,12 @@
 //! request fails, every query reads again, and so learns that the servers are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::KvChangesRequest;
 use mesh_core::kv::KvQuery;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -109,7 +110,7 @@ impl KeyWatches {
     }
 
     fn lock(&self) -> MutexGuard<'_, WatchState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unpoisoned()
     }
 }
 

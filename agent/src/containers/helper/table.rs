@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::catalog::ContainerPlatform;
@@ -15,6 +15,7 @@ use mesh_core::limits::INSTANCES_PER_NODE_MAX;
 use mesh_core::name::InstanceId;
 use mesh_core::remedy;
 use mesh_net::files::read_bounded;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -469,7 +470,7 @@ impl ContainerTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, TableState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unpoisoned()
     }
 
     /// Runs `change`, and publishes the result.

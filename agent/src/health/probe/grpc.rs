@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,6 +14,7 @@ use mesh_http::RecvBody;
 use mesh_http::http1::SendError;
 use mesh_http::http2::Client;
 use mesh_http::message::{Body, Fields, Part, Request, Target, name};
+use mesh_sys::sync::Unpoisoned;
 use tokio::task::JoinSet;
 
 use crate::health::probe::{BODY_BYTES_MAX, connect};
@@ -29,7 +30,7 @@ pub(super) async fn check(
     let tasks = Arc::new(Mutex::new(JoinSet::new()));
     let owner = Arc::clone(&tasks);
     let client = Client::new(move |driver| {
-        owner.lock().unwrap_or_else(PoisonError::into_inner).spawn(driver);
+        owner.lock().unpoisoned().spawn(driver);
     });
     let path = Target::path("/grpc.health.v1.Health/Check");
     let mut request =

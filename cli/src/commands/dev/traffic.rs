@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use mesh_sys::sync::Unpoisoned;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -55,14 +56,14 @@ pub(super) struct PairStats {
 impl TrafficStats {
     /// Returns a copy of the current statistics.
     pub(super) fn read(&self) -> BTreeMap<(&'static str, &'static str), PairStats> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().unpoisoned().clone()
     }
 
     fn add(
         &self, source: &TrafficSource, response: Result<(StatusCode, String), String>,
         latency: Duration,
     ) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock().unpoisoned();
         let count = counts.entry((source.from, source.to)).or_default();
         match response {
             Ok((StatusCode::OK, body)) => {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use mesh_net::escape::one_line;
+use mesh_sys::sync::Unpoisoned;
 
 /// A handle to the notes. Clones share them.
 #[derive(Clone, Default)]
@@ -32,7 +33,7 @@ impl Notes {
     }
 
     fn lock(&self) -> MutexGuard<'_, SortedNotes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

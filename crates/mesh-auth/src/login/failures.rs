@@ -3,7 +3,7 @@
 //! Only failures that the provider has caused are recorded, so that a client cannot raise an alarm.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use mesh_core::api::Condition;
 use mesh_core::diagnosis::SITE_LOGIN;
@@ -11,6 +11,7 @@ use mesh_core::name::SiteName;
 use mesh_core::resource::ServiceEdge;
 use mesh_core::time::UnixMillis;
 use mesh_net::log_throttle::LogThrottle;
+use mesh_sys::sync::Unpoisoned;
 
 /// How long a failure is reported if neither the configuration changes nor a login succeeds.
 const REPORTED_MS: u64 = 15 * 60_000;
@@ -83,7 +84,7 @@ impl LoginFailures {
     }
 
     fn lock(&self) -> MutexGuard<'_, Failures> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

@@ -5,12 +5,13 @@
 //! host makes one attempt for a cookie and remembers the result, and the hosts take turns by the
 //! clock. A failure changes nothing: the session ends at its time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_core::policy::{IssuerOptions, Site, SiteOptions};
 use mesh_core::resource::ServiceEdge;
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -89,7 +90,7 @@ impl Renewals {
         &self, (edge, site, node): (&Arc<ServiceEdge>, LoginSite<'_>, &str),
         (cookie, stored, skips_turns): (&[u8], StoredSession, bool), now: UnixMillis,
     ) -> Option<Arc<Attempt>> {
-        let attempts = self.attempts.lock().unwrap_or_else(PoisonError::into_inner);
+        let attempts = self.attempts.lock().unpoisoned();
         let scope = site.site.name.as_str();
         let is_final = |attempt: &Arc<Attempt>| match &*attempt.result.borrow() {
             None | Some(Ok(_) | Err(LoginError::Refused(_))) => true,

@@ -2,11 +2,12 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use http::{StatusCode, Version};
+use mesh_sys::sync::Unpoisoned;
 use tokio::io::ReadBuf;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
@@ -133,14 +134,14 @@ impl<IO: Transport> SharedConn<IO> {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, ConnState<IO>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 
     /// Converts the connection for use outside of HTTP. Returns `None` while a body still refers to
     /// it.
     pub(super) fn into_raw(self: Arc<Self>) -> Option<Raw<IO>> {
         let state = Arc::into_inner(self)?.0.into_inner();
-        Some(state.unwrap_or_else(PoisonError::into_inner).into_raw())
+        Some(state.unpoisoned().into_raw())
     }
 }
 

@@ -6,11 +6,12 @@ use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use http::Method;
+use mesh_sys::sync::Unpoisoned;
 use request::{ClientRequest, StreamAttempt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -157,13 +158,13 @@ impl Client {
 
     /// Closes the connections of `key` once their open streams have finished.
     pub fn close(&self, key: &PoolKey) {
-        let app = self.apps.lock().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
+        let app = self.apps.lock().unpoisoned().get(key).cloned();
         app.iter().for_each(|app| app.close());
     }
 
     /// Removes the entries left by requests that were cancelled before they had a connection.
     pub fn prune(&self) {
-        let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut apps = self.apps.lock().unpoisoned();
         apps.retain(|_, app| Arc::strong_count(app) > 1 || !app.lock().is_empty());
     }
 
@@ -213,7 +214,7 @@ impl Client {
     }
 
     fn app(&self, key: &PoolKey) -> Arc<AppPool> {
-        let mut apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut apps = self.apps.lock().unpoisoned();
         if let Some(app) = apps.get(key) {
             return Arc::clone(app);
         }
@@ -281,7 +282,7 @@ impl Client {
 
 /// Removes `app` from `apps` if it has no connection, and only the caller and the map hold it.
 fn forget_if_unused(apps: &Mutex<HashMap<PoolKey, Arc<AppPool>>>, app: &Arc<AppPool>) {
-    let mut apps = apps.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut apps = apps.lock().unpoisoned();
     let is_unused = |known: &Arc<AppPool>| known.lock().is_empty() && Arc::strong_count(known) <= 2;
     if apps.get(&app.key).is_some_and(is_unused) {
         apps.remove(&app.key);
@@ -290,14 +291,14 @@ fn forget_if_unused(apps: &Mutex<HashMap<PoolKey, Arc<AppPool>>>, app: &Arc<AppP
 
 impl Drop for Client {
     fn drop(&mut self) {
-        let apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        let apps = self.apps.lock().unpoisoned();
         apps.values().for_each(|app| app.close());
     }
 }
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let apps = self.apps.lock().unwrap_or_else(PoisonError::into_inner);
+        let apps = self.apps.lock().unpoisoned();
         f.debug_struct("Client").field("apps", &apps.keys()).finish_non_exhaustive()
     }
 }
@@ -314,7 +315,7 @@ impl AppPool {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<H2Conn>>> {
-        self.conns.lock().unwrap_or_else(PoisonError::into_inner)
+        self.conns.lock().unpoisoned()
     }
 
     fn close(&self) {

@@ -8,10 +8,11 @@ mod outgoing;
 mod shutdown;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::Instant;
 
 use super::error::{H2Error, H2ErrorCode};
@@ -200,7 +201,7 @@ impl H2Conn {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, H2State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 
     /// Runs `work` on the state, then wakes the driver if there is output or the connection is

@@ -8,7 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use mesh_sys::sync::Unpoisoned;
 
 /// A register's value, or `None` before the first write. No value is ever written twice.
 pub type Value = Option<u64>;
@@ -83,20 +85,20 @@ impl fmt::Display for Violation {
 impl History {
     /// Records an invocation. Call this before sending the operation.
     pub fn ask(&self, key: usize, operation: Operation) -> PendingOperation {
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.lock().unpoisoned();
         events.push(Event::Invoke { key, operation });
         PendingOperation(events.len() - 1)
     }
 
     /// Records a response. Call this after receiving it.
     pub fn answer(&self, pending: PendingOperation, result: OperationResult) {
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.lock().unpoisoned();
         events.push(Event::Response { invocation: pending.0, result });
     }
 
     /// Returns the number of operations with a conclusive response.
     pub fn answered(&self) -> usize {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events = self.0.lock().unpoisoned();
         let is_conclusive = |event: &&Event| matches!(event, Event::Response { result, .. } if *result != OperationResult::Nothing);
         events.iter().filter(is_conclusive).count()
     }
@@ -106,7 +108,7 @@ impl History {
     /// # Errors
     /// Returns the first response of a register that cannot be explained.
     pub fn judge(&self) -> Result<(), Violation> {
-        let events = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let events = self.0.lock().unpoisoned().clone();
         let mut keys: BTreeMap<usize, Vec<Step>> = BTreeMap::new();
         for (index, event) in events.iter().enumerate() {
             match event {

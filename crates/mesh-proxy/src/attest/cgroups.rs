@@ -8,10 +8,11 @@ use std::fs::{self, DirEntry};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mesh_core::unit::UnitPath;
+use mesh_sys::sync::Unpoisoned;
 
 use super::starts::UnitStarts;
 
@@ -76,10 +77,7 @@ impl CgroupIndex {
                 loop {
                     starts.wait();
                     let Some(index) = weak.upgrade() else { return };
-                    index
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .note_starts(Instant::now());
+                    index.lock().unpoisoned().note_starts(Instant::now());
                 }
             })
         };

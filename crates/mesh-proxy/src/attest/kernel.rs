@@ -4,11 +4,12 @@ use std::io;
 use std::net::{SocketAddr, SocketAddrV6};
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::thread::available_parallelism;
 
 use mesh_net::log_throttle::LogThrottle;
 use mesh_sys::sock_diag::{Diag, DiagError, SocketInfo, TcpState};
+use mesh_sys::sync::Unpoisoned;
 use rustix::net::sockopt::socket_cookie;
 use rustix::net::{Shutdown, getpeername, getsockname, shutdown};
 
@@ -108,7 +109,7 @@ impl SockDiagPool {
                 Err(TryLockError::WouldBlock) => {}
             }
         }
-        socket_at(0).lock().unwrap_or_else(PoisonError::into_inner)
+        socket_at(0).lock().unpoisoned()
     }
 }
 

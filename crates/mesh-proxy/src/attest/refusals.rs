@@ -2,10 +2,11 @@
 //! Flows only call them `unknown`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use mesh_core::api::Condition;
+use mesh_sys::sync::Unpoisoned;
 
 /// How long after its last refusal a caller is still reported.
 const SHOWN_FOR: Duration = Duration::from_secs(15 * 60);
@@ -74,7 +75,7 @@ impl Refusals {
     }
 
     fn lock(&self) -> MutexGuard<'_, RefusalTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

@@ -1,10 +1,11 @@
 //! Buffers a request body so that it can be sent more than once.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use mesh_http::message::{Body, Part};
+use mesh_sys::sync::Unpoisoned;
 
 use super::ProxyBody;
 use crate::error::BodyError;
@@ -48,13 +49,13 @@ impl Replay {
 
     /// Returns whether the body can still be read from the start.
     pub(crate) fn is_replayable(&self) -> bool {
-        lock(&self.0).remaining.is_some()
+        self.0.lock().unpoisoned().remaining.is_some()
     }
 
     /// Returns the body from the start, if it is still replayable. This invalidates the previous
     /// reader.
     pub(crate) fn read(&self) -> Option<ProxyBody> {
-        let mut buffer = lock(&self.0);
+        let mut buffer = self.0.lock().unpoisoned();
         buffer.remaining?;
         buffer.current_reader += 1;
         Some(ProxyBody::from_replay(ReplayReader {
@@ -69,7 +70,7 @@ impl Replay {
     /// Returns a copy of the whole body without affecting the current reader, if the body has ended
     /// and is fully buffered.
     pub(crate) fn copy(&self) -> Option<ProxyBody> {
-        let buffer = lock(&self.0);
+        let buffer = self.0.lock().unpoisoned();
         buffer.remaining.filter(|_| buffer.body.is_end())?;
         let data = |part: &Part| match part {
             Part::Data(data) => Some(data.clone()),
@@ -109,7 +110,7 @@ impl ReplayReader {
     pub(super) fn poll_part(
         &mut self, cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Part, BodyError>>> {
-        let mut buffer = lock(&self.buffer);
+        let mut buffer = self.buffer.lock().unpoisoned();
         if buffer.current_reader != self.number {
             return Poll::Ready(Some(Err(BodyError::Retried)));
         }
@@ -129,14 +130,14 @@ impl ReplayReader {
     }
 
     pub(super) fn is_end(&self) -> bool {
-        let buffer = lock(&self.buffer);
+        let buffer = self.buffer.lock().unpoisoned();
         buffer.current_reader == self.number
             && self.position >= buffer.parts.len()
             && buffer.body.is_end()
     }
 
     pub(super) fn length(&self) -> Option<u64> {
-        let buffer = lock(&self.buffer);
+        let buffer = self.buffer.lock().unpoisoned();
         let rest = buffer.parts.get(self.position..).unwrap_or_default();
         let length = |part: &Part| match part {
             Part::Data(data) => data.len() as u64,
@@ -144,10 +145,6 @@ impl ReplayReader {
         };
         Some(buffer.body.length()? + rest.iter().map(length).sum::<u64>())
     }
-}
-
-fn lock(buffer: &Mutex<ReplayBuffer>) -> MutexGuard<'_, ReplayBuffer> {
-    buffer.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -237,8 +234,8 @@ mod tests {
             for (at, len) in lens.iter().enumerate() {
                 let part = Bytes::from(vec![at as u8; *len]);
                 read.extend_from_slice(&part);
-                lock(&replay.0).buffer_part(&Part::Data(part));
-                let buffer = lock(&replay.0);
+                replay.0.lock().unpoisoned().buffer_part(&Part::Data(part));
+                let buffer = replay.0.lock().unpoisoned();
                 let bytes = |part: &Part| match part {
                     Part::Data(data) => data.to_vec(),
                     Part::Trailers(_) => Vec::new(),

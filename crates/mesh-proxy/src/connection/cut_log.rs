@@ -1,11 +1,12 @@
 //! Reports every cut connection in the log, in a metric and to `mesh status`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::Condition;
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -132,7 +133,7 @@ impl CutLog {
     }
 
     fn recent(&self) -> MutexGuard<'_, BTreeMap<CutKind, RecentCuts>> {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock().unpoisoned();
         recent.retain(|_, cuts| cuts.last.0.elapsed() < SHOWN_FOR);
         recent
     }

@@ -4,7 +4,7 @@
 
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
@@ -26,6 +26,7 @@ use mesh_http::http1::protocols;
 use mesh_http::message::{Fields, Target};
 use mesh_net::fair_pool::Slot;
 use mesh_net::tls::TrustStore;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 
 use super::close_signal::CloseSignal;
@@ -301,7 +302,7 @@ impl ConnectionTracker {
         &self, config: &Arc<ActiveConfig>, trust: &TrustStore, is_replaced: bool,
     ) -> usize {
         let inputs = AuthzInputs { config: Arc::clone(config), trust: trust.bundle() };
-        let mut last_inputs = self.last_inputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_inputs = self.last_inputs.lock().unpoisoned();
         let before = last_inputs.take();
         let is_unchanged = |check: &AuthzCheck| {
             before.as_ref().is_some_and(|before| inputs.unchanged_for(before, check))
@@ -327,7 +328,7 @@ impl ConnectionTracker {
         let AuthzCheck::Http { service, .. } = check else { return false };
         let runs_elsewhere = now.snapshot.rules(service).is_none()
             && now.snapshot.endpoints.get(service).is_some_and(|of| !of.endpoints.is_empty());
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = self.moved.lock().unpoisoned();
         if runs_elsewhere && before.is_some_and(|it| it.config.snapshot.outside(service).is_some())
         {
             moved.insert(service.clone(), Instant::now());
@@ -337,8 +338,8 @@ impl ConnectionTracker {
 
     /// Returns whether the time of requests that `may_finish` has run out. The next check then closes them.
     pub(crate) fn end_grace(&self) -> bool {
-        let mut last_inputs = self.last_inputs.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_inputs = self.last_inputs.lock().unpoisoned();
+        let mut moved = self.moved.lock().unpoisoned();
         let has_ended = moved.extract_if(|_, at| at.elapsed() >= MOVE_GRACE).count() > 0;
         last_inputs.take_if(|_| has_ended);
         has_ended
@@ -396,7 +397,7 @@ impl ConnectionTracker {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, TrackedConnection>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().unpoisoned()
     }
 }
 

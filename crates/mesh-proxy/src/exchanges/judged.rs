@@ -10,8 +10,9 @@ use mesh_core::evidence::{AttemptOutcome, Sample};
 use mesh_core::name::ServiceName;
 use mesh_core::rollout::{CanarySplit, SliceRow};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_sys::sync::Unpoisoned;
 
-use super::{ExchangeTable, SEPARATOR, lock};
+use super::{ExchangeTable, SEPARATOR};
 use crate::state::canaries::GateAttempt;
 
 /// An exchange that has waited this long counts as hanging, and again when it ends.
@@ -99,7 +100,7 @@ impl ExchangeTable {
     pub(crate) fn take_judged(
         &self, rollouts: &BTreeMap<ServiceName, CanarySplit>, snapshot: &ProxySnapshot,
     ) -> Vec<SliceRow> {
-        let all = Vec::from_iter(lock(&self.index).all.iter().cloned());
+        let all = Vec::from_iter(self.index.lock().unpoisoned().all.iter().cloned());
         let rows = all.iter().filter_map(|series| {
             let mut labels = series.key.splitn(5, SEPARATOR);
             let [src, dst, node, instance, route] =

@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use mesh_core::evidence::{ExchangeReport, RouteSample, Sample};
 use mesh_core::flow::OTHER;
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
-
-use super::lock;
 
 /// The most edges with series of their own. Further ones have the caller and the destination `other`.
 const EDGES_MAX: usize = 2_000;
@@ -31,7 +30,7 @@ impl ExchangeMetrics {
 
     /// Adds the `reports` of one period.
     pub(crate) fn add(&self, reports: &[ExchangeReport]) {
-        let mut edges = lock(&self.0);
+        let mut edges = self.0.lock().unpoisoned();
         edges.values_mut().for_each(|sum| sum.waiting = 0);
         for RouteSample { src, dst, route, sample, .. } in reports.iter().flat_map(|it| &it.routes)
         {
@@ -47,7 +46,7 @@ impl ExchangeMetrics {
 
 impl Collector for ExchangeMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let edges = lock(&self.0).clone();
+        let edges = self.0.lock().unpoisoned().clone();
         if edges.is_empty() {
             return Ok(());
         }

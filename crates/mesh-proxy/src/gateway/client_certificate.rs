@@ -1,11 +1,12 @@
 //! Verifies the certificates of a site's clients, and describes them to the application.
 
 use std::fmt::Write;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mesh_core::policy::ClientCertificates;
 use mesh_net::tls::provider;
+use mesh_sys::sync::Unpoisoned;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use tokio_rustls::rustls::RootCertStore;
@@ -58,7 +59,7 @@ impl ClientChain {
     }
 
     pub(super) fn is_accepted_by(&self, verifier: &Verifier) -> bool {
-        let mut accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accepted = self.accepted.lock().unpoisoned();
         if Arc::ptr_eq(&accepted.0, verifier) && accepted.1.elapsed() < VERIFIED_FOR {
             return true;
         }

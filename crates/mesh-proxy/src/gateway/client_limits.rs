@@ -7,11 +7,12 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use mesh_net::fair_pool::{FairPool, Slot};
 use mesh_net::peer::network;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::token_bucket::{BucketConfig, BucketEmpty, Buckets};
 
 use crate::connection::close_signal::CloseSignal;
@@ -83,7 +84,7 @@ impl ClientLimits {
         make_room: impl FnOnce(usize) -> bool,
     ) -> Option<ConnectionPermit> {
         let (client, max) = (network(address), max.unwrap_or(CONNECTIONS_DEFAULT).max(1));
-        let mut table = lock(&self.usage);
+        let mut table = self.usage.lock().unpoisoned();
         let usage = table.entry(client).or_default();
         if usage.connections >= max {
             return None;
@@ -128,7 +129,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut table = lock(&self.usage);
+        let mut table = self.usage.lock().unpoisoned();
         match table.get_mut(&self.client) {
             Some(usage) if usage.connections > 1 => usage.connections -= 1,
             Some(_) | None => drop(table.remove(&self.client)),
@@ -155,12 +156,8 @@ impl ClientBuckets {
     ) -> Result<(), BucketEmpty> {
         let key = self.hasher.hash_one(network(address));
         let now_ns = now.duration_since(self.created_at).as_nanos().try_into().unwrap_or(u64::MAX);
-        lock(&self.buckets).take(key, config, now_ns).map(drop)
+        self.buckets.lock().unpoisoned().take(key, config, now_ns).map(drop)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -181,7 +178,7 @@ mod tests {
         assert!(admit(&limits, "2001:db8::3").is_none());
         assert!(admit(&limits, "2001:db8:0:1::3").is_some());
         drop(held);
-        assert!(lock(&limits.usage).is_empty());
+        assert!(limits.usage.lock().unpoisoned().is_empty());
     }
 
     #[test]

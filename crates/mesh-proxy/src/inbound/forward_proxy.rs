@@ -5,7 +5,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine;
@@ -18,6 +18,7 @@ use mesh_core::remedy::{self, Remedy};
 use mesh_http::http1::{self, Sent};
 use mesh_http::message::{Request, Response, name};
 use mesh_http::{Interim, NoInterim, RecvBody, Reject, Service, Upstream};
+use mesh_sys::sync::Unpoisoned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
@@ -156,7 +157,7 @@ impl RequestRelay {
             request.fields.set("proxy-authorization", password.authorization.as_bytes());
         }
         let connect = move || async move {
-            let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let first = self.first.lock().unpoisoned().take();
             match first {
                 Some(stream) => Ok(stream),
                 None => http1::connect(self.address).await,

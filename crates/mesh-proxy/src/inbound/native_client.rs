@@ -3,7 +3,7 @@
 //! stages as requests from a link.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::EndpointState;
@@ -14,6 +14,7 @@ use mesh_http::{
     http1, http2,
 };
 use mesh_link::ReadAhead;
+use mesh_sys::sync::Unpoisoned;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tokio_rustls::server::TlsStream;
@@ -102,7 +103,7 @@ pub(crate) async fn serve(
     let handler = NativeClient { worker: &worker, peer, service, drain: &drain, binding, upgraded };
     let serving = async {
         let Some(mut client) = serve_http(&worker, tls, &handler, &drain).await else { return };
-        let app_stream = handler.upgraded.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let app_stream = handler.upgraded.lock().unpoisoned().take();
         let Some(app_stream) = app_stream else { return };
         client.abort();
         if Box::pin(worker.relay_inbound(*app_stream, &mut client)).await == tcp::StreamEnd::Done {
@@ -211,8 +212,7 @@ impl Service for NativeClient<'_> {
         let mut response = match result {
             Ok(InboundResponse::Http(response)) => response,
             Ok(InboundResponse::Upgraded(Response { status, mut fields, body })) => {
-                *self.upgraded.lock().unwrap_or_else(PoisonError::into_inner) =
-                    Some(Box::new(body));
+                *self.upgraded.lock().unpoisoned() = Some(Box::new(body));
                 headers::switching_to_client(&mut fields, "");
                 return Response { status, fields, body: ProxyBody::empty() };
             }

@@ -4,7 +4,7 @@
 //! gateways and address checks apply. A client may name another host in each request.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::name::ServiceName;
 use mesh_core::path::host_and_port;
@@ -12,6 +12,7 @@ use mesh_core::policy::egress::HostPattern;
 use mesh_http::http1::{self, SendError, Sent};
 use mesh_http::message::{Request, Response, Target, name};
 use mesh_http::{Interim, Upstream};
+use mesh_sys::sync::Unpoisoned;
 
 use super::request_info::RequestInfo;
 use super::{CallerIdentity, Destination, LocalConnection, stream, tunnel};
@@ -131,7 +132,7 @@ impl LocalConnection {
 
 impl LastStream {
     fn client_for(&self, service: ServiceName, host: Box<HostPattern>) -> Arc<HostClient> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock().unpoisoned();
         last.take_if(|last| last.service != service || last.host != host);
         let new = || Arc::new(HostClient { service, host, client: Arc::default() });
         Arc::clone(last.get_or_insert_with(new))

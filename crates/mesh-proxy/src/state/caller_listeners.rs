@@ -2,8 +2,9 @@
 //! *ephemeral*.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use mesh_sys::sync::Unpoisoned;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
@@ -20,14 +21,14 @@ pub(crate) struct CallerListeners {
 
 impl CallerListeners {
     pub(crate) fn add(&self, listener: &Arc<TcpListener>) {
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock().unpoisoned();
         all.retain(|one| one.strong_count() > 0);
         all.push(Arc::downgrade(listener));
         self.changed.notify_one();
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<TcpListener>> {
-        let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.all.lock().unpoisoned();
         all.iter().filter_map(Weak::upgrade).collect()
     }
 

@@ -8,7 +8,7 @@ mod attempt;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -21,6 +21,7 @@ use mesh_core::rollout::{
     OutcomeReport, RolloutReport, Tally,
 };
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_sys::sync::Unpoisoned;
 
 /// The rollouts and gates of the services that this host calls.
 #[derive(Debug, Default)]
@@ -189,6 +190,6 @@ impl GateCounter {
     }
 
     fn lock(&self) -> MutexGuard<'_, GateSums> {
-        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sums.lock().unpoisoned()
     }
 }

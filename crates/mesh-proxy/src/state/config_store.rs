@@ -11,7 +11,7 @@ mod tls_alpn;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use arc_swap::ArcSwap;
 pub use edges::Edges;
@@ -25,6 +25,7 @@ use mesh_core::resource::{
 use mesh_core::revision::Revision;
 use mesh_core::secret::ApiKeyIndex;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
+use mesh_sys::sync::Unpoisoned;
 pub use options::Options;
 use tokio::sync::watch;
 use tokio_rustls::rustls::sign::CertifiedKey;
@@ -188,7 +189,7 @@ impl ConfigStore {
     }
 
     fn lock_original_endpoints(&self) -> MutexGuard<'_, Vec<Arc<ServiceEndpoints>>> {
-        self.original_endpoints.lock().unwrap_or_else(PoisonError::into_inner)
+        self.original_endpoints.lock().unpoisoned()
     }
 
     /// Returns the counters of the meters and quotas that the config defines.
@@ -461,7 +462,7 @@ impl ConfigStore {
     /// Requests the config of `service`, an undeclared service that a local caller wants to reach.
     /// Returns `false` if the limit on such services has been reached.
     pub fn want(&self, service: &ServiceName) -> bool {
-        let mut wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wanted = self.wanted.lock().unpoisoned();
         if wanted.contains(service) {
             return true;
         }
@@ -485,7 +486,7 @@ impl ConfigStore {
 
     /// Returns the services requested on first use.
     pub fn wanted(&self) -> BTreeSet<ServiceName> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.wanted.lock().unpoisoned().clone()
     }
 
     /// Returns a receiver that is notified whenever `Self::wanted` changes.

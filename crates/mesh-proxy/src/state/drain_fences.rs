@@ -5,10 +5,11 @@
 //! turned away has not reached the application, so its caller's agent tries another endpoint.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use mesh_core::name::InstanceId;
+use mesh_sys::sync::Unpoisoned;
 
 /// How long requests that were on their way are still served. It allows for a TLS handshake and a
 /// retransmission.
@@ -33,6 +34,6 @@ impl DrainFences {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<InstanceId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }

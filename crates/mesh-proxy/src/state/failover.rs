@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
 use mesh_core::api::Condition;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints};
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 
 /// The judgment of one service.
@@ -52,7 +53,7 @@ impl FailoverState {
 
     /// Has the endpoints of `service` probed.
     pub(crate) fn doubt(&self, service: &ServiceName) {
-        if self.doubted.lock().unwrap_or_else(PoisonError::into_inner).insert(service.clone()) {
+        if self.doubted.lock().unpoisoned().insert(service.clone()) {
             self.has_doubts.notify_one();
         }
     }
@@ -81,7 +82,7 @@ impl FailoverState {
     }
 
     pub(crate) fn take_doubts(&self) -> BTreeSet<ServiceName> {
-        std::mem::take(&mut self.doubted.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.doubted.lock().unpoisoned())
     }
 
     pub(crate) fn publish(

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mesh_core::intercept::{HelperEvent, HelperRequest, MemberRules};
+use mesh_sys::sync::Unpoisoned;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -81,7 +82,7 @@ impl Default for Firewall {
 impl Firewall {
     /// Returns the requests, the first time.
     pub(crate) fn take_requests(&self) -> Option<mpsc::Receiver<FirewallRequest>> {
-        lock(&self.receiver).take()
+        self.receiver.lock().unpoisoned().take()
     }
 
     /// Applies `rules`, after all earlier requests.
@@ -97,16 +98,12 @@ impl Firewall {
         let result = timeout(APPLY_TIMEOUT, exchange).await.ok().flatten();
         let result =
             result.unwrap_or_else(|| Err("the firewall helper did not respond".to_owned()));
-        *lock(&self.last_result) = Some(result.clone());
+        *self.last_result.lock().unpoisoned() = Some(result.clone());
         result
     }
 
     /// Returns the result of the last request, if there was one.
     pub(crate) fn last_result(&self) -> Option<Result<(), String>> {
-        lock(&self.last_result).clone()
+        self.last_result.lock().unpoisoned().clone()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

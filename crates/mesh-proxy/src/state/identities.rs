@@ -1,13 +1,14 @@
 //! The certificates and trust bundle that the proxy uses. The agent renews them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_net::tls::{Svid, SvidSource, TrustStore};
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
 /// The validity period of a certificate.
@@ -77,7 +78,7 @@ impl Identities {
         match self.service(service) {
             Some(source) => source.swap(svid),
             None => {
-                let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut removed = self.removed.lock().unpoisoned();
                 let source = match removed.remove(service).and_then(|source| source.upgrade()) {
                     Some(source) => {
                         source.swap(svid);
@@ -104,7 +105,7 @@ impl Identities {
     /// Removes the identity of `service`.
     pub fn remove(&self, service: &ServiceName) {
         if let Some(source) = self.service(service) {
-            let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut removed = self.removed.lock().unpoisoned();
             removed.insert(service.clone(), Arc::downgrade(&source));
         }
         self.services.rcu(|current| {

@@ -5,13 +5,14 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::Condition;
 use mesh_core::diagnosis::ProblemKind;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_net::local_app::probe_port;
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -128,7 +129,7 @@ impl MemberState {
     }
 
     fn current_faults(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, Condition)>> {
-        let (mut faults, now) = (lock(&self.faults), Instant::now());
+        let (mut faults, now) = (self.faults.lock().unpoisoned(), Instant::now());
         faults.retain(|_, (until, _)| now < *until);
         faults
     }
@@ -161,8 +162,4 @@ async fn connect(
 /// Returns whether something listens on the local `address`. The application sees no connection.
 pub(crate) async fn is_listening(address: SocketAddr) -> bool {
     !matches!(timeout(PROBE_TIMEOUT, probe_port(address)).await, Ok(Err(_)))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

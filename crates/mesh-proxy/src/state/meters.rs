@@ -8,7 +8,7 @@ mod attempts;
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 
 pub use allowances::Allowances;
 use attempts::{Attempt, OpenAttempts};
@@ -17,6 +17,7 @@ use http::StatusCode;
 use mesh_core::policy::{Metering, QuotaUnit, UsageQuota};
 use mesh_core::time::UnixMillis;
 use mesh_core::usage::{Account, ROWS_MAX, UsageCounts, UsageTable, overflow_row};
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::Instant;
 
 /// The counters of all meters and quotas on this host. State kind: *ephemeral*.
@@ -40,13 +41,15 @@ impl Meters {
     /// Takes everything counted since the last call, as usage on the day of `at`.
     pub fn take(&self, at: UnixMillis) -> UsageTable {
         let mut open = Vec::new();
-        lock(&self.streams)
+        self.streams
+            .lock()
+            .unpoisoned()
             .retain(|stream| stream.upgrade().map(|stream| open.push(stream)).is_some());
         open.into_iter().for_each(|stream| stream.flush());
-        let overdue = lock(&self.attempts).expire(Some(Instant::now()));
+        let overdue = self.attempts.lock().unpoisoned().expire(Some(Instant::now()));
         self.count(overdue);
         let mut table = self.allowances().take(at);
-        let services = mem::take(&mut *lock(&self.services));
+        let services = mem::take(&mut *self.services.lock().unpoisoned());
         for ServiceCounts { metering, meters } in services.into_values() {
             for (meter, rows) in metering.meters.iter().zip(meters) {
                 let account = Account::of_meter(meter, at);
@@ -62,18 +65,19 @@ impl Meters {
 
     /// Locks the state of the quotas. Requests wait for the guard, so hold it briefly.
     pub fn allowances(&self) -> MutexGuard<'_, Allowances> {
-        lock(&self.allowances)
+        self.allowances.lock().unpoisoned()
     }
 
     /// Counts the failed attempts that still wait for their request's outcome.
     pub fn count_open_attempts(&self) {
-        let all = lock(&self.attempts).expire(None);
+        let all = self.attempts.lock().unpoisoned().expire(None);
         self.count(all);
     }
 
     /// Counts the request `id` under the `status` that its caller got, if its first attempt failed.
     pub(crate) fn settle(&self, id: u128, status: StatusCode) {
-        let attempt = lock(&self.attempts).settle(id, status_class(status), Instant::now());
+        let attempt =
+            self.attempts.lock().unpoisoned().settle(id, status_class(status), Instant::now());
         self.count(attempt);
     }
 
@@ -90,7 +94,7 @@ impl Meters {
     fn add(
         &self, (metering, keys): (&Arc<Metering>, &str), status: &'static str, counts: UsageCounts,
     ) {
-        let mut services = lock(&self.services);
+        let mut services = self.services.lock().unpoisoned();
         let service =
             services.entry(Arc::as_ptr(metering).addr()).or_insert_with(|| ServiceCounts {
                 metering: Arc::clone(metering),
@@ -175,7 +179,7 @@ impl MeteredRequest {
     pub(crate) fn set_status(self: &Arc<Self>, class: &'static str, is_stream: bool) {
         self.status.get_or_init(|| class);
         if is_stream {
-            lock(&self.meters.streams).push(Arc::downgrade(self));
+            self.meters.streams.lock().unpoisoned().push(Arc::downgrade(self));
         }
     }
 
@@ -212,8 +216,11 @@ impl MeteredRequest {
         );
         if let Some(id) = open_id {
             let (metering, keys) = (Arc::clone(&self.metering), self.keys.meters.clone());
-            let due =
-                lock(&self.meters.attempts).add(id, Attempt { metering, keys, class: status }, now);
+            let due = self.meters.attempts.lock().unpoisoned().add(
+                id,
+                Attempt { metering, keys, class: status },
+                now,
+            );
             self.meters.count(due);
         }
         for (quota, row) in self.keys.quotas(&self.metering) {
@@ -248,8 +255,4 @@ pub(crate) fn status_class(status: StatusCode) -> &'static str {
         400..500 => "4xx",
         500.. => "5xx",
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

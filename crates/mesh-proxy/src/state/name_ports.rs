@@ -4,11 +4,12 @@
 //! process has served keeps working, and status asks for it to be declared.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::api::Condition;
 use mesh_core::name::ServiceName;
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::Instant;
 
 /// Maximum number of ports that are remembered for one service.
@@ -146,7 +147,7 @@ impl NamePorts {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ServiceName, BTreeMap<u16, PortUse>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mesh_core::name::InstanceId;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -183,7 +184,7 @@ impl PoolGate {
 
     /// Returns the meter, brought up to date.
     fn meter(&self) -> MutexGuard<'_, LoadMeter> {
-        let mut meter = self.meter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meter = self.meter.lock().unpoisoned();
         let now = Instant::now();
         let busy = (now - meter.updated_at).saturating_mul(meter.in_flight);
         meter.load.busy = meter.load.busy.saturating_add(busy);

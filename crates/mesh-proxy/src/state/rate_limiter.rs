@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Instant;
 
 use hashbrown::HashMap;
@@ -17,6 +17,7 @@ use mesh_core::quota::{Demand, WHOLE};
 use mesh_core::resource::{CompiledLimit, LimitId, LimitScope, OnLoss};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::stream::{Demands1, Shares1};
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::token_bucket::{BucketConfig, BucketEmpty, Buckets};
 
 /// How long to wait for the response to a report before sending another, in nanoseconds.
@@ -105,7 +106,7 @@ impl Limiter {
     ) -> Result<LimitGrant, BucketEmpty> {
         let now = self.now_ns();
         let state = self.state_for(&limit.id);
-        let mut state = lock(&state);
+        let mut state = state.lock().unpoisoned();
         state.requests = state.requests.saturating_add(1);
         let full =
             BucketConfig { per_second: limit.rate.per_second(), burst: f64::from(limit.burst) };
@@ -125,7 +126,7 @@ impl Limiter {
     /// was available.
     pub(crate) fn refund(&self, limit: &CompiledLimit, key: u64) {
         let state = self.state_for(&limit.id);
-        let mut state = lock(&state);
+        let mut state = state.lock().unpoisoned();
         state.requests = state.requests.saturating_sub(1);
         state.buckets.give_back(key);
     }
@@ -133,7 +134,7 @@ impl Limiter {
     /// Returns the status of `limit` for display.
     pub(crate) fn limit_status(&self, limit: &CompiledLimit) -> RateLimitState {
         let state = self.state_for(&limit.id);
-        let state = lock(&state);
+        let state = state.lock().unpoisoned();
         let share = state.quota.filter(|_| matches!(limit.scope, LimitScope::Mesh(_)));
         let now = self.now_ns();
         RateLimitState {
@@ -151,7 +152,7 @@ impl Limiter {
             let access = snapshot.rules(&id.service);
             access.is_some_and(|access| access.limits.iter().any(|limit| limit.id == *id))
         };
-        let mut states = self.states.write().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.states.write().unpoisoned();
         states.retain(|id, _| has(id));
         drop(states);
         // Create the state now, so that the servers' silence is measured from here and not from the
@@ -163,14 +164,14 @@ impl Limiter {
 
     /// Resets for a new stream, because a report sent on the previous one will get no response.
     pub fn start(&self) {
-        lock(&self.last_report).pending = false;
+        self.last_report.lock().unpoisoned().pending = false;
     }
 
     /// Returns the demand report for global limits, or `None` if there are none or the last report
     /// is still in flight.
     pub fn report(&self, snapshot: &ProxySnapshot) -> Option<Demands1> {
         let now = self.now_ns();
-        let mut last = lock(&self.last_report);
+        let mut last = self.last_report.lock().unpoisoned();
         if last.pending && now.saturating_sub(last.sent_ns) < REPORT_WAIT_NS {
             return None;
         }
@@ -187,7 +188,7 @@ impl Limiter {
 
     fn demand(&self, id: &LimitId, now_ns: u64) -> Demand {
         let state = self.state_for(id);
-        let mut state = lock(&state);
+        let mut state = state.lock().unpoisoned();
         let share = state.quota.filter(|share| now_ns < share.until_ns);
         let share = share.map_or(0, |share| share.part);
         Demand { share, calls: std::mem::take(&mut state.requests) }
@@ -196,16 +197,16 @@ impl Limiter {
     /// Applies the quotas in the response to the last report. Responses to earlier reports are
     /// ignored, which the servers' quota allocation relies on.
     pub fn apply_quotas(&self, response: &Shares1) {
-        let mut last = lock(&self.last_report);
+        let mut last = self.last_report.lock().unpoisoned();
         if !last.pending || response.number != last.number {
             return;
         }
         last.pending = false;
         let now = self.now_ns();
         let until_ns = last.sent_ns.saturating_add(response.lease_ms.saturating_mul(1_000_000));
-        let state = self.states.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.states.read().unpoisoned();
         for (id, state) in state.iter() {
-            let mut state = lock(state);
+            let mut state = state.lock().unpoisoned();
             state.unreachable_at_ns = state.unreachable_at_ns.max(until_ns);
             // 0 means no quota yet, because other hosts must release theirs first. Once this host's
             // lease has expired, its old quota may have gone to them.
@@ -217,12 +218,12 @@ impl Limiter {
     }
 
     fn state_for(&self, id: &LimitId) -> Arc<Mutex<LimitState>> {
-        let states = self.states.read().unwrap_or_else(PoisonError::into_inner);
+        let states = self.states.read().unpoisoned();
         if let Some(state) = states.get(id) {
             return Arc::clone(state);
         }
         drop(states);
-        let mut states = self.states.write().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.states.write().unpoisoned();
         let unreachable_at_ns = self.now_ns().saturating_add(SHARE_LEASE_MS * 1_000_000);
         let new =
             LimitState { buckets: Buckets::default(), requests: 0, quota: None, unreachable_at_ns };
@@ -259,10 +260,6 @@ fn local_quota(
         // Without any quota so far, assume that requests are spread evenly over the hosts.
         (None, OnLoss::Share) => LocalQuota::Fraction(1.0 / hosts().max(1) as f64),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
 use hashbrown::HashMap;
 use mesh_core::api::Condition;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::fair_share::{Decision, Holdings};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -230,8 +231,7 @@ impl HostShares {
     }
 
     fn recent(&self) -> MutexGuard<'_, BTreeMap<(Role, Box<str>), Excess>> {
-        let (mut all, now) =
-            (self.exceeded.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut all, now) = (self.exceeded.lock().unpoisoned(), Instant::now());
         all.retain(|_, excess| now - excess.at < SHOWN_FOR);
         all
     }

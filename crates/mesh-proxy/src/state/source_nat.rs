@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mesh_core::intercept::MemberRules;
+use mesh_sys::sync::Unpoisoned;
 use tokio::net::TcpSocket;
 use tokio::time::Instant;
 
@@ -98,7 +99,7 @@ impl SourceNat {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Route, Entry>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unpoisoned()
     }
 }
 

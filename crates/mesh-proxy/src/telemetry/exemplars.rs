@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use mesh_telemetry::trace::text;
 use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as messages;
 use prost::Message as _;
@@ -74,7 +75,7 @@ impl Exemplars {
     }
 
     fn store(&self, series: String, exemplar: Exemplar) {
-        let mut lines = self.by_series.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.by_series.lock().unpoisoned();
         if lines.len() >= EXEMPLARS_MAX {
             lines.clear();
         }
@@ -116,7 +117,7 @@ impl Exemplars {
 
     /// Returns a copy, so that requests do not wait while a large response is rendered.
     fn lines(&self) -> ExemplarsBySeries {
-        self.by_series.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.by_series.lock().unpoisoned().clone()
     }
 }
 

@@ -2,10 +2,11 @@
 //! started.
 
 use std::hash::BuildHasher;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_http::message::{Body, Part, Response};
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
@@ -98,14 +99,14 @@ impl GrpcMetrics {
         let hash = self.hasher.hash_one((side, src, dst));
         let is_match =
             |pair: &Arc<GrpcPairCounters>| pair.side == side && pair.src == src && pair.dst == dst;
-        let cache = self.cache.read().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.read().unpoisoned();
         if let Some(pair) = cache.find(hash, is_match) {
             return Arc::clone(pair);
         }
         drop(cache);
         let (src, dst, calls) = (src.to_owned(), dst.to_owned(), self.calls.clone());
         let pair = Arc::new(GrpcPairCounters { side, src, dst, calls, counts: Default::default() });
-        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.write().unpoisoned();
         if cache.len() >= KNOWN_CALLS_MAX {
             cache.clear();
         }

@@ -3,11 +3,12 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use mesh_core::limits::{TAPPED_CALLS_MAX, TAPPED_PATH_BYTES_MAX};
 use mesh_core::query::{TapCandidate, TapFilter, TappedCall, TappedCalls};
 use mesh_net::clock;
+use mesh_sys::sync::Unpoisoned;
 use mesh_telemetry::access_log::AccessRecord;
 
 use super::metrics::Side;
@@ -37,7 +38,7 @@ impl Taps {
     /// Starts capturing the requests that match `filter`.
     pub fn open(self: &Arc<Self>, filter: TapFilter) -> TapSubscription {
         let tap = Arc::new(Tap { filter, captured: Mutex::default() });
-        let mut subscribers = self.subscribers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.subscribers.write().unpoisoned();
         subscribers.push(Arc::clone(&tap));
         self.open.store(true, Ordering::Relaxed);
         TapSubscription { taps: Arc::clone(self), tap }
@@ -60,13 +61,13 @@ impl Taps {
         let AccessRecord { side, src, dst, request, code, .. } = *record;
         let inbound = side == Side::Inbound.as_str();
         let call = TapCandidate { inbound, src, dst, request, code };
-        let subscribers = self.subscribers.read().unwrap_or_else(PoisonError::into_inner);
+        let subscribers = self.subscribers.read().unpoisoned();
         for tap in subscribers.iter().filter(|tap| tap.filter.matches(&call)) {
             // Filter before counting, because only a few of many requests may match.
             if tap.filter.when.as_ref().is_some_and(|when| !when.matches(record)) {
                 continue;
             }
-            let mut captured = tap.captured.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut captured = tap.captured.lock().unpoisoned();
             if captured.calls.len() < TAPPED_CALLS_MAX {
                 captured.calls.push(to_tapped_call(record));
             } else {
@@ -80,13 +81,13 @@ impl TapSubscription {
     /// Returns the requests captured since the last call, up to `TAPPED_CALLS_MAX`, and how many
     /// more were dropped.
     pub fn take(&self) -> TappedCalls {
-        std::mem::take(&mut *self.tap.captured.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.tap.captured.lock().unpoisoned())
     }
 }
 
 impl Drop for TapSubscription {
     fn drop(&mut self) {
-        let mut subscribers = self.taps.subscribers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut subscribers = self.taps.subscribers.write().unpoisoned();
         subscribers.retain(|tap| !Arc::ptr_eq(tap, &self.tap));
         self.taps.open.store(!subscribers.is_empty(), Ordering::Relaxed);
     }

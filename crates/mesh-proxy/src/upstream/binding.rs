@@ -5,11 +5,12 @@
 //! to one endpoint, where they use dedicated application connections that close when the client
 //! connection does.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::Endpoint;
 use mesh_http::message::{Fields, name};
+use mesh_sys::sync::Unpoisoned;
 use mesh_telemetry::trace::IdGenerator;
 
 use super::endpoints::PickParams;
@@ -62,7 +63,7 @@ impl Binding {
 impl BoundConnection {
     /// Returns the endpoint of `pick_params` that this connection used last, if it is still usable.
     pub(crate) fn endpoint<'e>(&self, pick_params: &PickParams<'e>) -> Option<&'e Endpoint> {
-        let pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let pinned = self.pinned.lock().unpoisoned();
         let mut of_service =
             pinned.iter().rev().filter(|(service, _)| *service == pick_params.endpoints.service);
         of_service.find_map(|(_, used)| {
@@ -76,7 +77,7 @@ impl BoundConnection {
 
     /// Records that a request on this connection goes to `endpoint` of `service`.
     pub(crate) fn pin(&self, service: &ServiceName, endpoint: &Endpoint) {
-        let mut pinned = self.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pinned = self.pinned.lock().unpoisoned();
         pinned.retain(|(of, used)| of != service || !is_same_endpoint(used, endpoint));
         if pinned.len() == PINNED_ENDPOINTS_MAX {
             pinned.remove(0);
@@ -86,7 +87,7 @@ impl BoundConnection {
 
     /// Returns the endpoints that may hold application connections for this client connection.
     pub(crate) fn into_pinned(self) -> Vec<(ServiceName, Endpoint)> {
-        self.pinned.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.pinned.into_inner().unpoisoned()
     }
 }
 

@@ -9,7 +9,7 @@ mod responsive;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 pub(crate) use group::HashTableCache;
@@ -22,6 +22,7 @@ use mesh_core::hash::GOLDEN;
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName, ZoneName};
 use mesh_core::resource::{Balance, Endpoint, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::balance::{locality, split_mix, unit};
 pub(crate) use responsive::ResponsiveHosts;
 
@@ -281,7 +282,7 @@ impl LoadBalancer {
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<(u32, f64)> {
         let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
-        let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
+        let loads = self.loads.read().unpoisoned();
         loads.get(&key).map(|load| load.stats(self.now_ns()))
     }
 
@@ -292,10 +293,10 @@ impl LoadBalancer {
     ) -> f64 {
         let now_ns = self.now_ns();
         let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
-        let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
+        let loads = self.loads.read().unpoisoned();
         let Some(since_ns) = loads.get(&key).map(|load| load.since_ns()) else { return 1.0 };
         drop(loads);
-        let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.read().unpoisoned();
         let subsets = endpoint.subsets.iter().map(Some).chain([None]);
         subsets
             .filter_map(|subset| groups.get(&GroupRef(service, subset)))
@@ -308,13 +309,13 @@ impl LoadBalancer {
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<u64> {
         let key = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
-        let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
+        let loads = self.loads.read().unpoisoned();
         loads.get(&key)?.backoff_remaining_ns(self.now_ns()).map(|left| left.div_ceil(1_000_000))
     }
 
     /// Returns the attempts on each endpoint since the last call. Idle endpoints are omitted.
     pub(crate) fn take_attempts(&self) -> Vec<(EndpointKey, Traffic)> {
-        let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
+        let loads = self.loads.read().unpoisoned();
         let taken = loads.iter().filter_map(|(key, load)| Some((key, load.attempts.take()?)));
         taken.map(|(key, traffic)| (key.clone(), traffic)).collect()
     }
@@ -325,12 +326,12 @@ impl LoadBalancer {
         let known: HashSet<_> = all
             .flat_map(|of| of.endpoints.iter().map(|e| (&of.service, &e.node, &e.instance)))
             .collect();
-        let mut loads = self.loads.write().unwrap_or_else(PoisonError::into_inner);
+        let mut loads = self.loads.write().unpoisoned();
         loads.retain(|(service, node, instance), _| {
             known.contains(&(service, node, instance)) || snapshot.outside(service).is_some()
         });
         drop(loads);
-        let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.write().unpoisoned();
         groups.retain(|(service, _), _| snapshot.endpoints.contains_key(service));
     }
 
@@ -339,10 +340,10 @@ impl LoadBalancer {
     pub(crate) fn prune(&self, idle: Duration, snapshot: &ProxySnapshot) {
         let idle = u64::try_from(idle.as_nanos()).unwrap_or(u64::MAX);
         let since = self.now_ns().saturating_sub(idle);
-        let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.write().unpoisoned();
         groups.retain(|_, group| group.used_ns() >= since);
         drop(groups);
-        let mut loads = self.loads.write().unwrap_or_else(PoisonError::into_inner);
+        let mut loads = self.loads.write().unpoisoned();
         loads.retain(|(service, ..), load| {
             Arc::strong_count(load) > 1 || snapshot.outside(service).is_none()
         });
@@ -352,7 +353,7 @@ impl LoadBalancer {
     /// changed.
     fn group(&self, params: &PickParams<'_>, now_ns: u64) -> Arc<EndpointGroup> {
         let service = &params.endpoints.service;
-        let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.read().unpoisoned();
         let cached = groups.get(&GroupRef(service, params.subset)).cloned();
         drop(groups);
         if let Some(group) = cached.as_ref().filter(|group| group.is_built_from(params.endpoints)) {
@@ -367,7 +368,7 @@ impl LoadBalancer {
         // A request that started with an older snapshot must not overwrite a newer group.
         if cached.is_none_or(|cached| !cached.is_newer(params.endpoints)) {
             let key = (service.clone(), params.subset.cloned());
-            let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
+            let mut groups = self.groups.write().unpoisoned();
             groups.insert(key, Arc::clone(&group));
         }
         group
@@ -375,13 +376,13 @@ impl LoadBalancer {
 
     fn load(&self, service: &ServiceName, endpoint: &Endpoint) -> Arc<EndpointLoad> {
         let key_ref = EndpointKeyRef(service, &endpoint.node, &endpoint.instance);
-        let loads = self.loads.read().unwrap_or_else(PoisonError::into_inner);
+        let loads = self.loads.read().unpoisoned();
         if let Some(load) = loads.get(&key_ref) {
             return Arc::clone(load);
         }
         drop(loads);
         let key = (service.clone(), endpoint.node.clone(), endpoint.instance.clone());
-        let mut loads = self.loads.write().unwrap_or_else(PoisonError::into_inner);
+        let mut loads = self.loads.write().unpoisoned();
         let new =
             || Arc::new(EndpointLoad::new(self.now_ns(), self.metrics.aborted_responses(service)));
         Arc::clone(loads.entry(key).or_insert_with(new))

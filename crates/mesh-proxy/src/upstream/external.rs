@@ -11,7 +11,7 @@ mod tls;
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use hashbrown::HashMap;
@@ -21,6 +21,7 @@ use mesh_core::policy::egress::{EgressOptions, HostPattern};
 use mesh_core::resource::{ExternalHost, ExternalService, ExternalTls};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{PoolKey, Transport, http1, http2};
+use mesh_sys::sync::Unpoisoned;
 pub(crate) use pipe::Pipe;
 pub(crate) use resolver::{CacheLookup, ExternalResolver};
 pub(crate) use server_name::{GuardedStream, begins_hello};
@@ -70,7 +71,7 @@ pub(crate) struct ExternalPools {
 impl ExternalPools {
     /// Returns whether all connections of `caller` have the secrets with this `digest`.
     fn accepts(&self, (caller, digest): (&Arc<str>, u64)) -> bool {
-        let mut all = self.credentials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.credentials.lock().unpoisoned();
         *all.entry(Arc::clone(caller)).or_insert(digest) == digest
     }
 }
@@ -81,7 +82,7 @@ impl ExternalClients {
         &self, service: &ServiceName, external: &ExternalService, egress: Option<&EgressOptions>,
         credentials: Option<(&Arc<str>, u64)>, runtime: &Handle,
     ) -> Arc<ExternalPools> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().unpoisoned();
         let same = |existing: &&Arc<ExternalPools>| {
             is_same_definition(&existing.hosts, &external.hosts)
                 && existing.tls == external.tls
@@ -112,7 +113,7 @@ impl ExternalClients {
 
     /// Closes the idle connections of `key` to `service`.
     pub(crate) fn close(&self, service: &ServiceName, key: &PoolKey) {
-        if let Some(clients) = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(service) {
+        if let Some(clients) = self.0.lock().unpoisoned().get(service) {
             clients.http1.close(key);
             clients.http2.close(key);
         }
@@ -120,7 +121,7 @@ impl ExternalClients {
 
     /// Closes idle connections, and forgets services that are no longer external.
     pub(crate) fn prune(&self, snapshot: &ProxySnapshot) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock().unpoisoned();
         all.retain(|service, clients| {
             clients.http1.prune();
             clients.http2.prune();

@@ -11,7 +11,7 @@ mod metrics;
 mod outlier;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
 use concurrency::ConcurrencyLimiter;
@@ -21,6 +21,7 @@ use hashbrown::{Equivalent, HashMap};
 use mesh_core::api::{CircuitState, CircuitStatus};
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::resource::{Endpoint, Outlier, ServiceRoutes};
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::breaker::{Breaker, State};
 use mesh_traffic::concurrency::{AdaptiveLimit, Sample};
 use mesh_traffic::outlier::EjectionReason;
@@ -113,7 +114,7 @@ impl ResilienceRegistry {
     /// Returns whether `endpoint` of `service` is ejected, so that requests should go elsewhere if
     /// possible.
     pub(crate) fn is_ejected(&self, service: &ServiceName, endpoint: &Endpoint) -> bool {
-        let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.services.read().unpoisoned();
         let resilience = services.get(service);
         resilience
             .and_then(|resilience| resilience.endpoint_stats(endpoint))
@@ -124,7 +125,7 @@ impl ResilienceRegistry {
     pub(crate) fn ejection(
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Option<(u64, Option<EjectionReason>)> {
-        let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.services.read().unpoisoned();
         let (until_ms, reason) = services.get(service)?.endpoint_stats(endpoint)?.ejection()?;
         Some((until_ms.saturating_sub(self.now_ms()), reason))
     }
@@ -132,15 +133,14 @@ impl ResilienceRegistry {
     /// Returns the circuit breaker status of the service with `routes`, or `None` if policy sets no
     /// concurrency limit.
     pub(crate) fn circuit(&self, routes: &ServiceRoutes) -> Option<CircuitStatus> {
-        let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.services.read().unpoisoned();
         let known = services.get(&routes.service).cloned();
         drop(services);
         // A service that has not been called yet has the default state.
         let resilience = known.unwrap_or_else(|| Arc::new(ServiceResilience::new(Arc::default())));
         let protocol = routes.protocol.unwrap_or_default();
         let (under_way, most) = resilience.in_flight(&routes.resilience, protocol)?;
-        let evaluator_state =
-            resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let evaluator_state = resilience.evaluator_state.lock().unpoisoned();
         let (state, open_ms) = match evaluator_state.breaker.state() {
             State::Closed => (CircuitState::Closed, None),
             State::HalfOpen { .. } => (CircuitState::HalfOpen, None),
@@ -154,7 +154,7 @@ impl ResilienceRegistry {
     /// Returns how many retries the budget of `service` currently allows, or `None` if it has not
     /// been called yet.
     pub(crate) fn retries_left(&self, service: &ServiceName) -> Option<u32> {
-        let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.services.read().unpoisoned();
         services.get(service).map(|resilience| resilience.budget.left())
     }
 
@@ -165,12 +165,12 @@ impl ResilienceRegistry {
 
     /// Returns the state of `service`, creating it if necessary.
     pub(crate) fn get_or_create(&self, service: &ServiceName) -> Arc<ServiceResilience> {
-        let services = self.services.read().unwrap_or_else(PoisonError::into_inner);
+        let services = self.services.read().unpoisoned();
         if let Some(resilience) = services.get(service) {
             return Arc::clone(resilience);
         }
         drop(services);
-        let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.services.write().unpoisoned();
         let new = || Arc::new(ServiceResilience::new(Arc::clone(&self.wake_evaluator)));
         let resilience = Arc::clone(services.entry(service.clone()).or_insert_with(new));
         self.wake_evaluator.notify_one();
@@ -202,7 +202,7 @@ impl ServiceResilience {
     /// Starts an attempt on `endpoint`, whose outcome feeds outlier detection.
     pub(crate) fn begin(&self, endpoint: &Endpoint, policy: Outlier) -> OutlierAttempt {
         let stats = self.endpoint_stats(endpoint).unwrap_or_else(|| {
-            let mut all = self.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.endpoints.write().unpoisoned();
             let key = (endpoint.node.clone(), endpoint.instance.clone());
             Arc::clone(all.entry(key).or_default())
         });
@@ -210,7 +210,7 @@ impl ServiceResilience {
     }
 
     fn endpoint_stats(&self, endpoint: &Endpoint) -> Option<Arc<EndpointStats>> {
-        let all = self.endpoints.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.endpoints.read().unpoisoned();
         all.get(&InstanceKeyRef(&endpoint.node, &endpoint.instance)).cloned()
     }
 }

@@ -2,11 +2,12 @@
 //! request needs neither a new task nor its allocation.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
 use mesh_core::name::ServiceName;
 use mesh_link::Incoming;
+use mesh_sys::sync::Unpoisoned;
 
 use crate::connection::peer::Peer;
 
@@ -75,7 +76,7 @@ impl StreamTaskPool {
     }
 
     fn lock(&self) -> MutexGuard<'_, IdleTasks> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 
@@ -102,6 +103,6 @@ impl IdleTask {
     }
 
     fn lock(&self) -> MutexGuard<'_, TaskMailbox> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }

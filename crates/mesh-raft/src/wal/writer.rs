@@ -2,10 +2,11 @@
 //! in order. It stops at the first error.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use mesh_net::log_throttle::LogThrottle;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::watch;
 
 use super::disk::Disk;
@@ -129,7 +130,7 @@ impl Shared {
     /// Locks the state, ignoring poisoning: no code under this lock panics in the middle of an
     /// update.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unpoisoned()
     }
 
     /// Waits for the next batch, which has at most `batch_bytes` unless a single record is larger.
@@ -151,13 +152,10 @@ impl Shared {
             let due = state.commit_deadline.map(|due| due.saturating_duration_since(now));
             state = if let Some(time) = due.or_else(|| linger.take()) {
                 state.writer = WriterActivity::Lingering;
-                self.work_available
-                    .wait_timeout(state, time)
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .0
+                self.work_available.wait_timeout(state, time).unpoisoned().0
             } else {
                 state.writer = WriterActivity::Sleeping;
-                self.work_available.wait(state).unwrap_or_else(PoisonError::into_inner)
+                self.work_available.wait(state).unpoisoned()
             };
         }
     }

@@ -1,9 +1,10 @@
 //! The queue between the proxy's workers and a sink's writer. *Ephemeral*.
 
 use std::mem;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use mesh_core::time::UnixMillis;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Notify;
 
 use super::client::ClientRecord;
@@ -84,7 +85,7 @@ impl SinkQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, EntryBatch> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock().unpoisoned()
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::query::SlowCall;
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::Instant;
 
 /// The number of slowest requests retained per caller, service and minute.
@@ -99,7 +100,7 @@ impl SlowRequests {
 
     /// Returns the requests of this worker's latest minute that match `filter`.
     pub fn matching(&self, filter: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
-        let minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
+        let minute = self.minute.lock().unpoisoned();
         let calls = minute.pairs.iter().flat_map(|pair| &pair.calls);
         calls.filter(|call| filter(call)).cloned().collect()
     }
@@ -112,7 +113,7 @@ impl SlowRequests {
     /// Returns the minute that contains `now`, after moving any earlier one to the history.
     fn minute(&self, now: Instant) -> MutexGuard<'_, CurrentMinute> {
         let number = now.saturating_duration_since(self.started_at).as_secs() / 60;
-        let mut minute = self.minute.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut minute = self.minute.lock().unpoisoned();
         if minute.number < number {
             minute.number = number;
             let calls = minute.pairs.drain().flat_map(|pair| pair.calls);
@@ -124,7 +125,7 @@ impl SlowRequests {
 
 impl SlowHistory {
     fn add(&self, calls: impl Iterator<Item = SlowCall>) {
-        let mut history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.0.lock().unpoisoned();
         history.extend(calls);
         let excess = history.len().saturating_sub(SLOW_KEPT_MAX);
         history.drain(..excess);
@@ -132,7 +133,7 @@ impl SlowHistory {
 
     /// Returns the requests that match `filter`.
     pub fn matching(&self, filter: impl Fn(&SlowCall) -> bool) -> Vec<SlowCall> {
-        let history = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let history = self.0.lock().unpoisoned();
         history.iter().filter(|call| filter(call)).cloned().collect()
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use mesh_core::wording::words;
 use mesh_net::msgpack;
 use mesh_net::tasks::Stop;
 use mesh_raft::{Member, Node, is_listening};
+use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, timeout};
 
@@ -322,7 +323,7 @@ pub(crate) async fn view(autopilot: &Autopilot) -> BTreeMap<u64, ServerHealth> {
 
 impl HealthView {
     fn lock_healths(&self) -> MutexGuard<'_, BTreeMap<u64, ServerHealth>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 
     /// Encodes the leader's response to `HEALTH`.

@@ -1,11 +1,12 @@
 //! Reads a response body while sending whatever remains of the request.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -122,7 +123,7 @@ where
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Download<B, IO>>> {
-        self.download.lock().unwrap_or_else(PoisonError::into_inner)
+        self.download.lock().unpoisoned()
     }
 
     /// Sends as much of the request as possible, on behalf of the dedicated upload task.

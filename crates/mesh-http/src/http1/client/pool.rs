@@ -4,11 +4,12 @@
 //! request and response, and only well before the application would close it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -42,11 +43,11 @@ impl<IO> Default for IdlePool<IO> {
 
 impl<IO> IdlePool<IO> {
     fn lock(&self) -> MutexGuard<'_, HashMap<PoolKey, Vec<IdleConnection<IO>>>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock().unpoisoned()
     }
 
     fn uploading(&self) -> MutexGuard<'_, HashMap<PoolKey, watch::Receiver<()>>> {
-        self.uploading.lock().unwrap_or_else(PoisonError::into_inner)
+        self.uploading.lock().unpoisoned()
     }
 
     /// Makes the next request for `key` wait for its connection until the result is dropped.

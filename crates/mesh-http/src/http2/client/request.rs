@@ -1,11 +1,12 @@
 //! One HTTP/2 client request and its response.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::Method;
+use mesh_sys::sync::Unpoisoned;
 
 use super::head_of;
 use crate::body::{BodyError, RecvSource};
@@ -155,7 +156,7 @@ struct StreamResponseSource<B> {
 
 impl<B> StreamResponseSource<B> {
     fn upload(&self) -> MutexGuard<'_, Option<StreamUpload<B>>> {
-        self.upload.lock().unwrap_or_else(PoisonError::into_inner)
+        self.upload.lock().unpoisoned()
     }
 }
 

@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use mesh_http::Transport;
+use mesh_sys::sync::Unpoisoned;
 use rustix::net::sockopt::{set_socket_keepalive, set_socket_oobinline};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -29,7 +30,7 @@ impl Drop for SecondPort {
 
 fn second_ports() -> MutexGuard<'static, BTreeSet<u16>> {
     static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    PORTS.lock().unwrap_or_else(PoisonError::into_inner)
+    PORTS.lock().unpoisoned()
 }
 
 /// Returns whether `accepted` has come back although it was dialed from another port.

@@ -1,11 +1,12 @@
 //! A per-worker cache of metric handles, which avoids building labels for every request.
 
 use std::hash::{BuildHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use mesh_core::flow::Flows;
+use mesh_sys::sync::Unpoisoned;
 use mesh_telemetry::flow_table::{FlowCounters, FlowTable};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -124,7 +125,7 @@ impl MetricCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, MetricTables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tables.lock().unpoisoned()
     }
 }
 

@@ -3,8 +3,9 @@
 
 use std::fmt;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mesh_sys::sync::Unpoisoned;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::family::Family;
@@ -43,7 +44,7 @@ impl<S: CallerLabels, M: Clone> BoundedFamily<S, M> {
         if let Some(known) = self.family.get(&labels) {
             return known.clone();
         }
-        let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count = self.count.lock().unpoisoned();
         if *count >= SERIES_MAX {
             drop(count);
             return self.family.get_or_create_owned(&labels.into_overflow());

@@ -1,11 +1,12 @@
 //! The endpoints of a service or subset, preprocessed for load balancing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use hashbrown::HashMap;
 use mesh_core::name::ZoneName;
 use mesh_core::resource::{Balance, Balancer, Endpoint, EndpointState, ServiceEndpoints};
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::balance::choice::Cost;
 use mesh_traffic::balance::slow_start::ramp;
 use mesh_traffic::balance::table::{Table, TableMember};
@@ -345,7 +346,7 @@ impl HashTableCache {
         let step =
             |id, one: &TableMember| split_mix(split_mix(id ^ one.hash) ^ u64::from(one.weight));
         let id = members.iter().fold(kind, step);
-        let mut tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.0.lock().unpoisoned();
         if let Some(table) = tables.get(&id).and_then(Weak::upgrade) {
             return table;
         }
@@ -358,7 +359,7 @@ impl HashTableCache {
 
     #[cfg(test)]
     pub(super) fn held(&self) -> usize {
-        let tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let tables = self.0.lock().unpoisoned();
         tables.values().filter(|table| table.strong_count() > 0).count()
     }
 }

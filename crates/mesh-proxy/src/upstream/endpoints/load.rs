@@ -1,11 +1,12 @@
 //! Load and latency tracking for a single endpoint.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mesh_core::rollout::AttemptOutcome;
 use mesh_http::message::Part;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::balance::choice::Cost;
 use mesh_traffic::balance::ewma::{Ewma, FAILURE_NS};
 use mesh_traffic::retry::Outcome;
@@ -81,7 +82,7 @@ impl EndpointLoad {
         if usable && before == STATE_UNUSABLE {
             // The endpoint passes its health checks again, so its earlier latency is no longer
             // relevant.
-            *self.ewma.lock().unwrap_or_else(PoisonError::into_inner) = Ewma::new(now_ns);
+            *self.ewma.lock().unpoisoned() = Ewma::new(now_ns);
         }
         self.since_ns()
     }
@@ -98,13 +99,13 @@ impl EndpointLoad {
 
     /// Returns the number of requests in flight and the current latency estimate in nanoseconds.
     pub(super) fn stats(&self, now_ns: u64) -> (u32, f64) {
-        let ewma = *self.ewma.lock().unwrap_or_else(PoisonError::into_inner);
+        let ewma = *self.ewma.lock().unpoisoned();
         (self.outstanding.load(Ordering::Relaxed), ewma.decayed(now_ns))
     }
 
     /// Returns the cost of one more request for an endpoint with relative weight `share`.
     pub(super) fn cost(&self, share: f64, now_ns: u64) -> Cost {
-        let ewma = *self.ewma.lock().unwrap_or_else(PoisonError::into_inner);
+        let ewma = *self.ewma.lock().unpoisoned();
         ewma.cost(self.outstanding() / share, now_ns)
     }
 
@@ -365,7 +366,7 @@ impl InFlight {
     }
 
     fn observe_at(&self, latency: u64, now: u64) {
-        let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ewma = self.load.ewma.lock().unpoisoned();
         *ewma = ewma.observe(latency, now);
     }
 
@@ -387,7 +388,7 @@ impl Drop for InFlight {
                 self.gate.iter().for_each(|gate| gate.count_abandoned(waited));
             }
             let waited = waited.min(FAILURE_NS);
-            let mut ewma = self.load.ewma.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ewma = self.load.ewma.lock().unpoisoned();
             *ewma = ewma.observe_least(waited, now);
         }
     }

@@ -4,10 +4,11 @@
 //! must not avoid a host that another is using.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use mesh_core::name::NodeName;
+use mesh_sys::sync::Unpoisoned;
 
 /// How long a response outweighs failed attempts.
 const RESPONSIVE_FOR: Duration = Duration::from_secs(6);
@@ -18,7 +19,7 @@ pub(crate) struct ResponsiveHosts(Mutex<BTreeMap<NodeName, Instant>>);
 
 impl ResponsiveHosts {
     pub(crate) fn record(&self, node: &NodeName, now: Instant) {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.0.lock().unpoisoned();
         if let Some(latest) = hosts.get_mut(node) {
             *latest = now;
             return;
@@ -28,7 +29,7 @@ impl ResponsiveHosts {
     }
 
     pub(super) fn contains(&self, node: &NodeName, now: Instant) -> bool {
-        let hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let hosts = self.0.lock().unpoisoned();
         hosts.get(node).is_some_and(|latest| now.duration_since(*latest) < RESPONSIVE_FOR)
     }
 }

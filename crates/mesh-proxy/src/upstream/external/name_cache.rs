@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use mesh_core::policy::egress::HostPattern;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::Mutex as Gate;
 use tokio::time::timeout;
 
-use super::resolver::{RESOLVE_INTERVAL, RESOLVE_RETRY_DELAY, RESOLVE_TIMEOUT, lock, resolve_host};
+use super::resolver::{RESOLVE_INTERVAL, RESOLVE_RETRY_DELAY, RESOLVE_TIMEOUT, resolve_host};
 
 /// The most cached names. Further ones are resolved for each connection.
 const NAMES_MAX: usize = 8_192;
@@ -50,24 +51,28 @@ impl NameCache {
     /// Returns the addresses of `host`. While the resolver fails, those are the last known ones.
     pub(crate) async fn addresses(&self, host: &HostPattern) -> io::Result<Vec<SocketAddr>> {
         let entry = {
-            let mut all = lock(&self.0);
+            let mut all = self.0.lock().unpoisoned();
             let has_room = all.len() < NAMES_MAX || all.contains_key(host);
             if has_room { Arc::clone(all.entry(host.clone()).or_default()) } else { Arc::default() }
         };
-        let is_fresh = || lock(&entry.state).expires_at.is_some_and(|end| Instant::now() < end);
+        let is_fresh =
+            || entry.state.lock().unpoisoned().expires_at.is_some_and(|end| Instant::now() < end);
         if !is_fresh() {
             // One connection refreshes the addresses while the others keep using them.
-            let is_known = !lock(&entry.state).addresses.is_empty();
+            let is_known = !entry.state.lock().unpoisoned().addresses.is_empty();
             let guard =
                 if is_known { entry.gate.try_lock().ok() } else { Some(entry.gate.lock().await) };
             if guard.is_some() && !is_fresh() {
                 let lookup = resolve_host(host.name().to_owned(), host.port(), None);
                 let found = timeout(RESOLVE_TIMEOUT, lookup).await;
-                lock(&entry.state)
+                entry
+                    .state
+                    .lock()
+                    .unpoisoned()
                     .update(found.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())));
             }
         }
-        let state = lock(&entry.state);
+        let state = entry.state.lock().unpoisoned();
         if state.addresses.is_empty() {
             return Err(io::Error::other(format!(
                 "cannot resolve {}: {}",
@@ -83,9 +88,9 @@ impl NameCache {
     pub(crate) async fn resolves_to(
         &self, host: &HostPattern, address: SocketAddr,
     ) -> Option<bool> {
-        let entry = || lock(&self.0).get(host).cloned();
+        let entry = || self.0.lock().unpoisoned().get(host).cloned();
         if let Some(entry) = entry() {
-            let mut state = lock(&entry.state);
+            let mut state = entry.state.lock().unpoisoned();
             let (now, recent) = (Instant::now(), RESOLVE_INTERVAL - RESOLVE_RETRY_DELAY);
             // A failed lookup expires that soon by itself.
             let is_old = |end: Instant| now + RESOLVE_RETRY_DELAY < end && end < now + recent;
@@ -95,10 +100,13 @@ impl NameCache {
         }
         match self.addresses(host).await {
             Ok(addresses) => {
-                let rotates = || entry().is_some_and(|entry| lock(&entry.state).rotates);
+                let rotates =
+                    || entry().is_some_and(|entry| entry.state.lock().unpoisoned().rotates);
                 Some(addresses.contains(&address) || rotates() && self.had_address(host, address))
             }
-            Err(_) => entry().is_none_or(|entry| !lock(&entry.state).is_timed_out).then_some(false),
+            Err(_) => entry()
+                .is_none_or(|entry| !entry.state.lock().unpoisoned().is_timed_out)
+                .then_some(false),
         }
     }
 
@@ -107,27 +115,31 @@ impl NameCache {
         let is_it = |(former, since): &(SocketAddr, Instant)| {
             *former == address && since.elapsed() < FORMER_FOR
         };
-        lock(&self.0).get(host).is_some_and(|entry| lock(&entry.state).former.iter().any(is_it))
+        self.0
+            .lock()
+            .unpoisoned()
+            .get(host)
+            .is_some_and(|entry| entry.state.lock().unpoisoned().former.iter().any(is_it))
     }
 
     /// Returns whether the latest attempt to connect to `host` failed.
     pub(crate) fn is_failing(&self, host: &HostPattern) -> bool {
-        lock(&self.0).get(host).is_some_and(|entry| {
-            let state = lock(&entry.state);
+        self.0.lock().unpoisoned().get(host).is_some_and(|entry| {
+            let state = entry.state.lock().unpoisoned();
             state.is_failing && state.expires_at.is_some_and(|end| Instant::now() < end)
         })
     }
 
     /// Records whether an attempt to connect to `host` failed.
     pub(crate) fn set_failing(&self, host: &HostPattern, is_failing: bool) {
-        if let Some(entry) = lock(&self.0).get(host) {
-            lock(&entry.state).is_failing = is_failing;
+        if let Some(entry) = self.0.lock().unpoisoned().get(host) {
+            entry.state.lock().unpoisoned().is_failing = is_failing;
         }
     }
 
     pub(super) fn prune(&self) {
-        lock(&self.0).retain(|_, entry| {
-            let state = lock(&entry.state);
+        self.0.lock().unpoisoned().retain(|_, entry| {
+            let state = entry.state.lock().unpoisoned();
             let kept = if state.addresses.is_empty() { Duration::ZERO } else { UNUSED_MAX };
             Arc::strong_count(entry) > 1
                 || state.expires_at.is_some_and(|end| end + kept > Instant::now())

@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -17,6 +17,7 @@ use mesh_core::resource::{
 };
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::ProxySnapshot;
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Mutex as Gate, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
@@ -109,7 +110,8 @@ impl ExternalResolver {
     pub(crate) async fn look_up(
         &self, service: &ServiceName, hosts: &[ExternalHost], node: &NodeName,
     ) -> io::Result<Arc<ServiceEndpoints>> {
-        let gate = Arc::clone(&lock(&self.lookups).entry(service.clone()).or_default().gate);
+        let gate =
+            Arc::clone(&self.lookups.lock().unpoisoned().entry(service.clone()).or_default().gate);
         let guard = match Arc::clone(&gate).try_lock_owned() {
             Ok(guard) => guard,
             Err(_) => {
@@ -143,13 +145,13 @@ impl ExternalResolver {
         let failed = result.as_ref().err();
         let failed = failed
             .map(|reason| (Instant::now(), hosts.to_vec(), reason.kind(), reason.to_string()));
-        lock(&self.lookups).entry(service.clone()).or_default().last_failure = failed;
+        self.lookups.lock().unpoisoned().entry(service.clone()).or_default().last_failure = failed;
         result
     }
 
     /// Returns the error of a very recent failed lookup of `hosts`.
     fn recent_failure(&self, service: &ServiceName, hosts: &[ExternalHost]) -> Option<io::Error> {
-        let lookups = lock(&self.lookups);
+        let lookups = self.lookups.lock().unpoisoned();
         let (at, failed_hosts, kind, reason) = lookups.get(service)?.last_failure.as_ref()?;
         let is_recent = failed_hosts == hosts && at.elapsed() < RESOLVE_RETRY_DELAY;
         is_recent.then(|| io::Error::new(*kind, reason.clone()))
@@ -206,13 +208,13 @@ impl ExternalResolver {
     /// Returns the endpoints of `service`, if it has been resolved.
     pub(crate) fn endpoints(&self, service: &ServiceName) -> Option<Arc<ServiceEndpoints>> {
         let resolved = self.lock().get(service).map(|found| Arc::clone(&found.endpoints));
-        resolved.or_else(|| lock(&self.relays).get(service).cloned())
+        resolved.or_else(|| self.relays.lock().unpoisoned().get(service).cloned())
     }
 
     /// Returns `endpoints`, in the same `Arc` while they stay the same, so that load balancers keep
     /// their state.
     pub(crate) fn keep_relays(&self, endpoints: ServiceEndpoints) -> Arc<ServiceEndpoints> {
-        let mut all = lock(&self.relays);
+        let mut all = self.relays.lock().unpoisoned();
         if let Some(same) = all.get(&endpoints.service).filter(|last| ***last == endpoints) {
             return Arc::clone(same);
         }
@@ -243,18 +245,14 @@ impl ExternalResolver {
                 .get(service)
                 .is_some_and(|it| it.outside.is_some() && it.gateway().is_none())
         });
-        lock(&self.relays).retain(|service, _| snapshot.outside(service).is_some());
+        self.relays.lock().unpoisoned().retain(|service, _| snapshot.outside(service).is_some());
         self.names.prune();
-        lock(&self.lookups).retain(|service, _| snapshot.outside(service).is_some());
+        self.lookups.lock().unpoisoned().retain(|service, _| snapshot.outside(service).is_some());
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ServiceName, Resolution>> {
-        lock(&self.cache)
+        self.cache.lock().unpoisoned()
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Resolution {
@@ -435,7 +433,8 @@ mod tests {
         let (service, node): (ServiceName, _) = ("mail".parse().unwrap(), "n1".parse().unwrap());
         let here = hosts(&["127.0.0.1:25"]);
         // Simulate a hanging resolver.
-        let gate = Arc::clone(&lock(&names.lookups).entry(service.clone()).or_default().gate);
+        let gate =
+            Arc::clone(&names.lookups.lock().unpoisoned().entry(service.clone()).or_default().gate);
         let guard = gate.lock_owned().await;
         let reason = names.look_up(&service, &here, &node).await.unwrap_err();
         assert_eq!(reason.kind(), io::ErrorKind::TimedOut);

@@ -3,12 +3,13 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use hashbrown::HashMap;
 use mesh_core::resource::{ExternalHost, ExternalTls, Protocol};
 use mesh_net::tls::SvidSource;
+use mesh_sys::sync::Unpoisoned;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::AsyncReadExt;
@@ -95,7 +96,7 @@ impl ExternalTrust {
     ) -> io::Result<Arc<ClientConfig>> {
         let key = (ca.to_owned(), alpn);
         let cached = {
-            let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            let cache = self.cache.lock().unpoisoned();
             cache.get(&key).cloned()
         };
         if let Some((_, config)) = cached.filter(|(at, _)| at.elapsed() < CA_BUNDLE_RELOAD_INTERVAL)
@@ -127,7 +128,7 @@ impl ExternalTrust {
         let mut config = builder.with_root_certificates(roots).with_no_client_auth();
         config.alpn_protocols = alpn.map(<[u8]>::to_vec).into_iter().collect();
         let config = Arc::new(config);
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock().unpoisoned();
         cache.insert(key, (Instant::now(), Arc::clone(&config)));
         Ok(config)
     }

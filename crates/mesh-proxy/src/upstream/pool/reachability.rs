@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,6 +16,7 @@ use mesh_core::resource::EndpointState;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::Fields;
 use mesh_link::{LinkError, Target, TcpOpen};
+use mesh_sys::sync::Unpoisoned;
 use tokio::time::timeout;
 
 use super::{LinkKey, WorkerLinks};
@@ -93,7 +94,7 @@ impl Suspects {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<LinkKey, ConnectStage>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unpoisoned()
     }
 }
 

@@ -4,12 +4,13 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use hashbrown::HashMap;
 use mesh_core::identity::SpiffeId;
 use mesh_link::{LinkClient, Load};
+use mesh_sys::sync::Unpoisoned;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -155,7 +156,7 @@ impl LinkPool {
 
     /// Returns the slot of `key` on `worker`, creating it if necessary.
     pub(super) fn slot(&self, worker: usize, key: &LinkKey) -> Arc<LinkSlot> {
-        let mut table = lock(&self.tables[worker]);
+        let mut table = self.tables[worker].lock().unpoisoned();
         if let Some(slot) = table.get(key) {
             return Arc::clone(slot);
         }
@@ -171,7 +172,7 @@ impl LinkPool {
     pub(super) fn borrow(&self, worker: usize, key: &LinkKey) -> LinkLookup {
         let mut best = LinkLookup::Miss;
         for (_, table) in self.tables.iter().enumerate().filter(|(index, _)| *index != worker) {
-            let Some(slot) = lock(table).get(key).cloned() else { continue };
+            let Some(slot) = table.lock().unpoisoned().get(key).cloned() else { continue };
             match slot.find(self.now()) {
                 LinkLookup::Link(link) => return LinkLookup::Link(link),
                 saturated @ LinkLookup::Saturated(..) => best = saturated,
@@ -207,7 +208,7 @@ impl LinkPool {
     fn links_of(&self, source: &SpiffeId) -> usize {
         let mut count = 0;
         for table in &self.tables {
-            let table = lock(table);
+            let table = table.lock().unpoisoned();
             let own = table.iter().filter(|(key, _)| key.source == *source);
             count += own.map(|(_, slot)| slot.state().links.len()).sum::<usize>();
         }
@@ -218,7 +219,7 @@ impl LinkPool {
     /// retires as many as are missing, but at least a fixed fraction of the pool, so that not every
     /// new link has to scan all of them.
     fn evict(&self) {
-        let mut eviction = self.eviction.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut eviction = self.eviction.lock().unpoisoned();
         eviction.pending_permits.retain(|permit| permit.strong_count() > 0);
         let (now, waiting) = (self.now(), self.waiting.load(Ordering::Relaxed));
         let missing = waiting.saturating_sub(eviction.pending_permits.len());
@@ -242,7 +243,7 @@ impl LinkPool {
     fn idle_links(&self) -> impl Iterator<Item = (Arc<LinkSlot>, Arc<PooledLink>)> {
         let mut idle: Vec<(u64, Arc<LinkSlot>, Arc<PooledLink>)> = Vec::new();
         for table in &self.tables {
-            for slot in lock(table).values() {
+            for slot in table.lock().unpoisoned().values() {
                 let pooled = slot.state().links.clone();
                 let unused = pooled.into_iter().filter(|pooled| pooled.link.load().streams == 0);
                 idle.extend(unused.map(|pooled| (pooled.last_used(), Arc::clone(slot), pooled)));
@@ -299,14 +300,14 @@ impl LinkPool {
 
     /// Sets which callers declare which services as upstreams.
     pub(super) fn set_declared(&self, pairs: BTreeSet<(SpiffeId, SpiffeId)>) {
-        *self.declared.lock().unwrap_or_else(PoisonError::into_inner) = pairs;
+        *self.declared.lock().unpoisoned() = pairs;
     }
 
     /// Retires an idle link, unless it is a caller's last link to a declared upstream, which the
     /// next request should find ready.
     pub(super) fn retire_idle(&self, key: &LinkKey, slot: &LinkSlot, pooled: &Arc<PooledLink>) {
         // Hold the lock, so that one link remains if several become idle at once.
-        let declared = self.declared.lock().unwrap_or_else(PoisonError::into_inner);
+        let declared = self.declared.lock().unpoisoned();
         let pair = (key.source.clone(), key.destination.clone());
         if !declared.contains(&pair) || self.count_links(&pair) > 1 {
             self.retire(slot, pooled, RetireReason::Idle);
@@ -316,7 +317,7 @@ impl LinkPool {
     /// Returns the number of links from a caller to a service, across all of its agents.
     fn count_links(&self, (source, destination): &(SpiffeId, SpiffeId)) -> usize {
         let count_in = |table: &SlotTable| -> usize {
-            let table = lock(table);
+            let table = table.lock().unpoisoned();
             let own = table
                 .iter()
                 .filter(|(key, _)| key.source == *source && key.destination == *destination);
@@ -330,7 +331,9 @@ impl LinkPool {
         &self, worker: usize, reason: RetireReason,
         unwanted: impl Fn(&LinkKey, &PooledLink) -> bool,
     ) {
-        let slots: Vec<_> = lock(&self.tables[worker])
+        let slots: Vec<_> = self.tables[worker]
+            .lock()
+            .unpoisoned()
             .iter()
             .map(|(key, slot)| (key.clone(), Arc::clone(slot)))
             .collect();
@@ -344,7 +347,7 @@ impl LinkPool {
 
     /// Removes keys that have no links and whose address is not in `wanted`.
     pub(super) fn forget(&self, worker: usize, wanted: &HashSet<SocketAddr>) {
-        lock(&self.tables[worker]).retain(|key, slot| {
+        self.tables[worker].lock().unpoisoned().retain(|key, slot| {
             wanted.contains(&key.address)
                 || Arc::strong_count(slot) > 1
                 || !slot.state().links.is_empty()
@@ -361,7 +364,7 @@ impl LinkPool {
         let now = self.now();
         let mut all = Vec::new();
         for (worker, table) in self.tables.iter().enumerate() {
-            let table = lock(table);
+            let table = table.lock().unpoisoned();
             all.extend(table.iter().map(|(key, slot)| slot.status(key, worker, now)));
         }
         all
@@ -380,7 +383,7 @@ impl LinkPool {
 
 impl LinkSlot {
     fn state(&self) -> MutexGuard<'_, SlotState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unpoisoned()
     }
 
     /// Finds a link for a request at `now`.
@@ -491,10 +494,6 @@ impl Drop for WaiterGuard<'_> {
 
 /// The load of a link that does not exist.
 const NO_LINK: Load = Load { open: false, streams: 0, streams_max: 0, bulk: 0 };
-
-fn lock(table: &SlotTable) -> MutexGuard<'_, HashMap<LinkKey, Arc<LinkSlot>>> {
-    table.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[cfg(test)]
 mod tests;

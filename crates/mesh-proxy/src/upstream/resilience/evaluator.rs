@@ -1,14 +1,15 @@
 //! The single task that evaluates circuit breakers, adaptive concurrency limits and outlier
 //! ejection.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{Circuit, Endpoint, Outlier};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_core::wording::words;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::breaker::State;
 use mesh_traffic::outlier::{EjectionState, step};
 use tokio::time::sleep;
@@ -24,7 +25,7 @@ const RESILIENCE_DEBOUNCE: Duration = Duration::from_millis(2);
 /// stops.
 pub(crate) async fn run_evaluator(registry: Arc<ResilienceRegistry>, config: Arc<ConfigStore>) {
     loop {
-        let is_idle = registry.services.read().unwrap_or_else(PoisonError::into_inner).is_empty();
+        let is_idle = registry.services.read().unpoisoned().is_empty();
         let due = async {
             if is_idle {
                 std::future::pending::<()>().await;
@@ -44,7 +45,7 @@ impl ResilienceRegistry {
     /// Evaluates everything observed since the last run.
     pub(super) fn evaluate(&self, snapshot: &ProxySnapshot) {
         let now_ms = self.now_ms();
-        let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
+        let mut services = self.services.write().unpoisoned();
         services.retain(|service, _| {
             let keep = snapshot.endpoints.contains_key(service);
             if !keep {
@@ -84,8 +85,7 @@ impl ResilienceRegistry {
         now_ms: u64,
     ) {
         let (calls, probes, sample) = resilience.take_counts();
-        let mut evaluator_state =
-            resilience.evaluator_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut evaluator_state = resilience.evaluator_state.lock().unpoisoned();
         evaluator_state.add(sample, now_ms);
         let EvaluatorState { breaker, limit, .. } = &mut *evaluator_state;
         let before = breaker.state();
@@ -107,7 +107,7 @@ impl ResilienceRegistry {
         &self, service: &ServiceName, resilience: &ServiceResilience, policy: Outlier,
         usable: &[&Endpoint], now_ms: u64,
     ) -> usize {
-        let all = resilience.endpoints.read().unwrap_or_else(PoisonError::into_inner);
+        let all = resilience.endpoints.read().unpoisoned();
         if all.is_empty() {
             return 0;
         }
@@ -131,7 +131,7 @@ impl ResilienceRegistry {
             ejected_count += usize::from(record.standing() != EjectionState::In);
         }
         if stats.len() < known {
-            let mut all = resilience.endpoints.write().unwrap_or_else(PoisonError::into_inner);
+            let mut all = resilience.endpoints.write().unpoisoned();
             all.retain(|(node, instance), _| {
                 usable.iter().any(|one| one.node == *node && one.instance == *instance)
             });

@@ -1,9 +1,10 @@
 //! Outlier detection statistics for one endpoint, shared by all workers.
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mesh_core::resource::Outlier;
+use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::outlier::{EjectionReason, EjectionState, IntervalStats, OutlierRecord};
 use mesh_traffic::retry::Outcome;
 use tokio::sync::Notify;
@@ -50,7 +51,7 @@ impl EndpointStats {
 
     /// Returns when the ejection ends, on the registry's clock, and its reason.
     pub(super) fn ejection(&self) -> Option<(u64, Option<EjectionReason>)> {
-        let record = *self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let record = *self.record.lock().unpoisoned();
         match record.standing() {
             EjectionState::Out { until_ms } => Some((until_ms, record.fault())),
             EjectionState::In | EjectionState::Trial { .. } => None,
@@ -80,12 +81,12 @@ impl EndpointStats {
                 _ => None,
             },
         };
-        (*self.record.lock().unwrap_or_else(PoisonError::into_inner), interval)
+        (*self.record.lock().unpoisoned(), interval)
     }
 
     /// Applies `next`, and returns whether the endpoint has just been ejected.
     pub(super) fn apply(&self, next: OutlierRecord) -> bool {
-        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = self.record.lock().unpoisoned();
         let before = std::mem::replace(&mut *record, next).standing();
         if before == next.standing() {
             return false;
