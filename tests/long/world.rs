@@ -203,17 +203,22 @@ impl World {
     ///
     /// # Errors
     /// Describes what is still wrong after `limit`.
+    ///
+    /// # Panics
+    /// If the servers have different states at one revision.
     pub fn converges(&self, limit: Duration) -> Result<Duration, String> {
         let (began, operator) = (Instant::now(), self.mesh.operator());
         let agents = self.agent_names().len();
         let mut last = Value::Null;
         let clean = within(limit, || {
-            let mut is_clean_now = || {
+            let mut is_clean_now = |must_compare: bool| {
                 last = operator.json(&["status", "--timeout", "3s"]);
-                is_clean(&last, agents)
+                let same_hashes = compare_hashes(&last);
+                assert!(same_hashes != Some(false), "the replicas differ: {}", last["servers"]);
+                is_clean(&last, agents) && (same_hashes.is_some() || !must_compare)
             };
-            let first = is_clean_now().then(|| began.elapsed())?;
-            (1..CLEAN_CALLS).all(|_| is_clean_now()).then_some(first)
+            let first = is_clean_now(true).then(|| began.elapsed())?;
+            (1..CLEAN_CALLS).all(|_| is_clean_now(false)).then_some(first)
         });
         clean.ok_or_else(|| {
             let of = |list: &str, field: &str| {
@@ -249,10 +254,23 @@ impl World {
 
 fn is_clean(status: &Value, agents: usize) -> bool {
     let servers = status["servers"].as_array().map(Vec::as_slice).unwrap_or_default();
-    // Writes go on, so only the leader can compare the states at one log index.
+    // The leader's own comparison also covers what changes without a revision, such as the KV store.
     let same = servers.iter().all(|server| server["info"]["health"]["same_state"] == true);
     let all = status["agents"].as_array().map_or(0, Vec::len) == agents;
     status["ok"] == true && servers.len() == SERVERS.len() && same && all
+}
+
+/// Returns whether all servers report the same state hash, or `None` if they are not at one revision.
+/// The leader's verdict alone would not do, because it outlasts the comparison that it is based on.
+fn compare_hashes(status: &Value) -> Option<bool> {
+    let states = status["servers"].as_array()?.iter().map(|server| {
+        let own = &server["status"];
+        Some((own["revision"].as_str()?, own["state_hash"].as_str()?))
+    });
+    let states: Vec<_> = states.collect::<Option<_>>()?;
+    let (revision, hash) = *states.first()?;
+    let is_comparable = states.iter().all(|state| state.0 == revision);
+    is_comparable.then(|| states.iter().all(|state| state.1 == hash))
 }
 
 /// Returns whether a log line reports an error or a panic.
@@ -269,6 +287,21 @@ mod tests {
         assert!(is_wrong("2026-01-01T00:00:00.000000Z ERROR meshd: a request failed"));
         assert!(is_wrong("thread 'main' panicked at agent/src/main.rs:1:1:"));
         assert!(!is_wrong("2026-01-01T00:00:00.000000Z  INFO meshd: no ERROR so far"));
+    }
+
+    #[test]
+    fn hashes_are_compared_at_one_revision() {
+        let compare = |revision: &str, hash: &str| {
+            let own =
+                |revision, hash| serde_json::json!({ "revision": revision, "state_hash": hash });
+            let servers = [own("1.7", "a"), own("1.7", "a"), own(revision, hash)];
+            let servers = servers.map(|own| serde_json::json!({ "status": own }));
+            compare_hashes(&serde_json::json!({ "servers": servers }))
+        };
+        assert_eq!(compare("1.7", "a"), Some(true));
+        assert_eq!(compare("1.7", "b"), Some(false));
+        assert_eq!(compare("1.8", "b"), None);
+        assert_eq!(compare_hashes(&Value::Null), None);
     }
 
     #[test]
