@@ -136,10 +136,12 @@ def test_tokens_verify_through_rotations_a_restore_and_an_outage(lab):
     cluster.start_server()
     cluster.wait_for_agents()
     cluster.mesh("node", "remove", "host", "--yes")
-    lab.processes.wait_until(
-        "the removed node hands out no token",
-        lambda: lab.agent("jwt", "web", "--out", "jwts", check=False).returncode == 1,
-    )
+
+    def is_refused():
+        result = lab.agent("jwt", "web", "--out", "jwts", check=False)
+        return result.returncode == 1 and "this node was removed" in result.stderr
+
+    lab.processes.wait_until("the removed node hands out no token, and says why", is_refused)
 
 
 @pytest.mark.slow
