@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster, instance
+from harness.forms import by_form
 from harness.load import Load
 from harness.processes import LOOPBACK, free_port
 from harness.upstreams import Caller
@@ -137,7 +138,7 @@ def test_instances_follow_load_down_to_zero(lab):
     assert lab.web.call("elastic").status == 200
 
 
-@pytest.mark.parametrize("cycles", [1, pytest.param(25, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("cycles", [1, pytest.param(by_form(2, 25), marks=pytest.mark.slow)])
 def test_growing_and_shrinking_fails_no_request(lab, cycles):
     if not lab.running("cycled"):
         lab.deploy("cycled", "")

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import Cluster
+from harness.forms import by_form
 from harness.load import Load
 from harness.processes import Processes
 from harness.usage import BulkLoad, MeteredShop, avoid_midnight, metered, total
 
-MILLION = int(os.environ.get("MESH_USAGE_REQUESTS", 1_000_000))
+MANY_REQUESTS = int(os.environ.get("MESH_USAGE_REQUESTS", by_form(10_000, 1_000_000)))
 
 
 def slow(*values):
@@ -56,7 +57,9 @@ def partitioned(cluster):
         cluster.processes.run("nft", "delete table ip partition")
 
 
-@pytest.mark.parametrize(("requests", "rate"), [(1_000, 200), slow(MILLION, 5_000)])
+@pytest.mark.parametrize(
+    ("requests", "rate"), [(1_000, 200), slow(MANY_REQUESTS, by_form(1_000, 5_000))]
+)
 def test_totals_are_exact_through_failures(processes, binaries, service_manager, requests, rate):
     cluster = Cluster(processes, binaries, servers=3)
     shop, backup, phase = MeteredShop(cluster, 3), cluster.home / "backup", requests // 5
@@ -97,7 +100,7 @@ def test_totals_are_exact_through_failures(processes, binaries, service_manager,
     )
 
 
-@pytest.mark.parametrize("kills", [2, slow(20)])
+@pytest.mark.parametrize("kills", [2, slow(by_form(4, 20))])
 def test_kills_never_overcount_and_lose_only_within_gaps(cluster, processes, kills):
     shop, connections, killed_at = MeteredShop(cluster, 1), 2, []
     with Load(shop.port, 200, connections=connections) as load:
@@ -202,7 +205,8 @@ def test_full_disk_stops_no_traffic_and_is_reported(cluster, processes, request)
 
 
 @pytest.mark.parametrize(
-    ("limit", "rate", "most"), [(900, 150, 1_790), slow(100_000, 1_000, 102_000)]
+    ("limit", "rate", "most"),
+    [(900, 150, 1_790), slow(*by_form((6_000, 300, 7_800), (100_000, 1_000, 102_000)))],
 )
 def test_hosts_share_one_quota(cluster, processes, limit, rate, most):
     avoid_midnight(limit // 100 + 60)
@@ -223,14 +227,14 @@ def test_hosts_share_one_quota(cluster, processes, limit, rate, most):
 @pytest.mark.slow
 def test_invented_tenants_keep_memory_and_disk_bounded(cluster, processes):
     """Goes past the limit of 50,000 rows. Unit tests take the same tables to a million."""
-    avoid_midnight(900)
+    avoid_midnight(by_form(480, 900))
     key = 'key = ["header:x-tenant"]\n'
     quota = f'[[quota.orders]]\nname = "q"\nrequests = "2000000/day"\n{key}'
     shop = MeteredShop(cluster, 1, key + quota)
 
     def flood(first):
         with closing(shop.web.connect("orders")) as connection:
-            for tenant in range(first, 60_000, 32):
+            for tenant in range(first, by_form(51_000, 60_000), 32):
                 connection.request("GET", "/", headers={"x-tenant": f"tenant-{tenant}"})
                 assert connection.getresponse().read() == b"hello"
 
