@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from harness.forms import by_form
 from harness.postgresql import LOGIN, PROGRAMS
 from harness.shops import Shop, open_front
 
@@ -311,7 +312,13 @@ def test_causes_are_named_and_can_be_read_after_a_restart(mesh):
     mesh.processes.wait_until("the events are read again", lambda: before <= announced())
 
 
+BATCHES = [CATALOG[first : first + 10] for first in range(2, len(CATALOG), 10)]
+# A fault of a health check, of the policy, of the network and of a database.
+SHORT_NAMES = ("wrong check", "typo in a rule", "partition", "locked table")
+SHORT_BATCH = [incident for incident in CATALOG if incident.name in SHORT_NAMES]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(2, len(CATALOG), 10))
-def test_catalog(mesh, first):
-    play(mesh, [*CATALOG[first : first + 10], HEALTHY])
+@pytest.mark.parametrize("incidents", by_form([SHORT_BATCH], BATCHES))
+def test_catalog(mesh, incidents):
+    play(mesh, [*incidents, HEALTHY], is_alone=by_form(False, True))

@@ -11,11 +11,12 @@ from contextlib import suppress
 
 import pytest
 
+from harness.forms import by_form
 from harness.hosts import DATABASE, Host
 
 pytestmark = pytest.mark.slow
 
-ROUNDS = int(os.environ.get("MESH_TESTS_ROUNDS", "20"))
+ROUNDS = int(os.environ.get("MESH_TESTS_ROUNDS", by_form(1, 20)))
 
 
 class Galera:
