@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from harness import usage
+from harness.forms import by_form
 from harness.hosts import DATABASE, network_of
 from harness.processes import LOOPBACK
 from harness.providers import CLIENT, SECRET, Provider
@@ -93,7 +94,7 @@ from = ["etcd"]
 
 @pytest.fixture(scope="module")
 def sites(binaries):
-    usage.avoid_midnight(1200)
+    usage.avoid_midnight(by_form(480, 1200))
     with ExitStack() as stack:
         meshes = [stack.enter_context(site(name, binaries)) for name in NAMES]
         for pair in combinations(meshes, 2):
@@ -241,7 +242,7 @@ def drained(mesh):
         yield
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", by_form(NAMES[:1], NAMES))
 def test_users_and_the_quorum_outlast_the_loss_of_a_site(sites, users, name):
     [lost] = [mesh for mesh in sites if mesh.name == name]
     first, second = others = [mesh for mesh in sites if mesh is not lost]
