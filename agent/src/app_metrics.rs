@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::registry::{HostOptions, HostState};
+use crate::registry::{Host, Instance};
 
 /// Maximum number of applications per host whose metrics are exposed.
 const APPS_MAX: usize = 32;
@@ -175,8 +175,7 @@ impl AppMetrics {
 /// Scrapes the applications in `host` until `stop`. Each scrape of the agent triggers a fetch from
 /// every application that has none in flight.
 pub(crate) async fn run(
-    apps: Arc<AppMetrics>, host: watch::Receiver<Arc<HostState>>,
-    options: watch::Receiver<Arc<HostOptions>>, stop: CancellationToken,
+    apps: Arc<AppMetrics>, host: watch::Receiver<Arc<Host>>, stop: CancellationToken,
 ) {
     let mut agent_scrapes = apps.agent_scrapes.subscribe();
     let mut scrapes: JoinSet<(ScrapeTarget, Result<Exposition, String>)> = JoinSet::new();
@@ -198,7 +197,7 @@ pub(crate) async fn run(
                 if changed.is_err() {
                     break;
                 }
-                let targets = scrape_targets(&host.borrow(), &options.borrow());
+                let targets = scrape_targets(&host.borrow());
                 apps.retain_targets(&targets);
                 last_scraped.retain(|id, _| targets.iter().any(|target| target.instance == *id));
                 for target in targets {
@@ -228,18 +227,15 @@ async fn scrape(target: ScrapeTarget) -> (ScrapeTarget, Result<Exposition, Strin
 
 /// Returns the instances that expose metrics. If there are too many, the first ones by name are
 /// used.
-fn scrape_targets(host: &HostState, options: &HostOptions) -> Vec<ScrapeTarget> {
-    let target = |(id, declared): (&InstanceId, &Arc<crate::registry::DeclaredInstance>)| {
-        let metrics = declared.file.metrics.as_ref()?;
+fn scrape_targets(host: &Host) -> Vec<ScrapeTarget> {
+    let target = |(id, declared): (&InstanceId, &Arc<Instance>)| {
+        let metrics = declared.metrics.as_ref()?;
         Some(ScrapeTarget {
             instance: id.clone(),
-            service: declared.file.service.to_string(),
-            address: SocketAddr::new(declared.file.address, metrics.port),
-            socket: options
-                .get(id)
-                .and_then(|of| of.socket.clone())
-                .filter(|_| metrics.port == declared.file.port),
-            network: options.get(id).and_then(|of| of.network()).map(str::to_owned),
+            service: declared.service.to_string(),
+            address: SocketAddr::new(declared.address, metrics.port),
+            socket: declared.socket.clone().filter(|_| metrics.port == declared.port),
+            network: declared.network().map(str::to_owned),
             path: metrics.path.clone(),
         })
     };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, Command};
 
-use crate::config::{Config, ConfigError, ExtendedConfig, SETTINGS};
+use crate::config::{AgentSettings, Config, ConfigError, ExtendedConfig, SETTINGS};
 
 /// The default settings file, which `--config` overrides.
 pub const CONFIG_FILE: &str = "/etc/mesh/agent.toml";
@@ -61,6 +61,12 @@ pub fn command() -> Command {
 /// exit.
 pub fn read(args: impl IntoIterator<Item = OsString>, host: &str) -> Result<Config, ArgsError> {
     read_extended(args, host).map(|(config, _)| config)
+}
+
+/// Reads all settings, as the agent does without flags.
+pub(crate) fn read_settings(host: &str) -> Result<AgentSettings, ArgsError> {
+    let (config, later) = read_extended(["mesh-agent".into()], host)?;
+    Ok(AgentSettings::new(config, later))
 }
 
 /// Like [`read`], but also returns the [`ExtendedConfig`].

@@ -3,6 +3,7 @@
 //!
 //! Every setting has one entry in `SETTINGS`.
 
+mod model;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use mesh_net::token::JOIN_TOKEN_FILE;
 pub use mesh_proxy::config::LocalCallers;
 use mesh_telemetry::access_log;
 pub use mesh_telemetry::access_log::SinkConfig;
+pub(crate) use model::AgentSettings;
 pub(crate) use sources::SourceConfig;
 
 #[doc(hidden)]

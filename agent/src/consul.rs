@@ -50,7 +50,8 @@ use tokio::sync::{mpsc, watch};
 use crate::Clock;
 use crate::api_clients::ApiClients;
 use crate::health::{CheckUpdate, Report};
-use crate::registry::{HostCommand, HostOptions, HostState};
+use crate::registry::Host;
+use crate::registry::HostCommand;
 use crate::status::Status;
 
 /// The parts of the agent that the API uses.
@@ -62,8 +63,7 @@ pub(crate) struct ConsulDeps {
     pub(crate) agent_ports: BTreeSet<u16>,
     /// `None` until a server has been reached once.
     pub(crate) catalog: watch::Receiver<Option<Arc<Catalog>>>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     pub(crate) status: watch::Receiver<Status>,
     pub(crate) commands: mpsc::Sender<HostCommand>,

@@ -44,7 +44,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::ControlMetrics;
-use crate::registry::HostState;
+use crate::registry::Host;
 use crate::status::StatusRegistry;
 
 /// The dependencies and settings of the DNS server.
@@ -60,7 +60,7 @@ pub(crate) struct Dns {
     pub(crate) consul_api: Option<SocketAddr>,
     /// The proxy's listeners for each name.
     pub(crate) states: watch::Receiver<VirtualIpStates>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) metrics: ControlMetrics,
     /// The mesh's zone, such as `mesh`.

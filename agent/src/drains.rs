@@ -6,7 +6,7 @@ use mesh_core::name::InstanceId;
 use mesh_core::stream::{Drain1, Drained1};
 use tokio::sync::watch;
 
-use crate::registry::HostState;
+use crate::registry::Host;
 
 /// Tracks drain confirmation requests and the servers' responses. Clones share the state.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ impl DrainTracker {
     }
 
     /// Returns the request to send to a server, or `None` if all requests have a response.
-    pub(super) fn pending_request(&self, host: &HostState) -> Option<Drain1> {
+    pub(super) fn pending_request(&self, host: &Host) -> Option<Drain1> {
         let number = *self.requested.borrow();
         if number <= self.latest_response.borrow().number {
             return None;

@@ -7,6 +7,7 @@ mod acme;
 mod chains;
 mod keys;
 mod logouts;
+mod model;
 mod secret_store;
 
 use std::collections::BTreeMap;
@@ -15,7 +16,6 @@ use std::sync::Arc;
 
 use mesh_auth::AuthRuntime;
 use mesh_core::name::{NodeName, ServiceName};
-use mesh_core::policy::AcmeOptions;
 use mesh_proxy::state::config_store::{ConfigStore, Edges, Gateways};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -55,17 +55,15 @@ pub(crate) async fn run(deps: GatewayDeps, shutdown: CancellationToken) {
 struct GatewayConfig {
     gateways: Arc<Gateways>,
     edges: Arc<Edges>,
-    /// The further keys of ACME servers.
-    acme: BTreeMap<ServiceName, AcmeOptions>,
+    /// The ACME servers, by gateway and name.
+    acme: BTreeMap<(ServiceName, ServiceName), model::AcmeServer>,
 }
 
 async fn follow_config(store: &ConfigStore, sender: watch::Sender<GatewayConfig>) {
     let mut changed = store.changed();
     loop {
-        let config = store.load_active();
-        let acme =
-            config.edges.all().flat_map(|edge| config.options.of(&edge.service).acme.clone());
-        let (acme, edges) = (acme.collect(), Arc::clone(&config.edges));
+        let config = store.current();
+        let (acme, edges) = (model::acme_servers(&config), Arc::clone(&config.edges));
         drop(config);
         let next = GatewayConfig { gateways: store.gateways(), edges, acme };
         if *sender.borrow() != next {

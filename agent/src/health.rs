@@ -17,7 +17,6 @@ use std::time::Duration;
 use checker::Checker;
 use mesh_core::catalog::CheckStatus;
 use mesh_core::command::HealthChange;
-use mesh_core::hostfile::CheckFile;
 use mesh_core::name::InstanceId;
 pub(crate) use probe::{is_unit_running, probe_all};
 pub(crate) use state::WARNING_MARK;
@@ -30,8 +29,8 @@ use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
 pub use crate::compat::health_aliases::*;
-use crate::registry::check_names::{rename_results, with_names};
-use crate::registry::{DeclaredInstance, HostOptions, HostState};
+use crate::registry::check_names::rename_results;
+use crate::registry::{Check, Host, HostState, Instance};
 
 /// Maximum number of queued probe outcomes.
 const OUTCOMES_MAX: usize = 256;
@@ -82,25 +81,30 @@ pub(crate) const NODE_CHECKS_MAX: usize = 32;
 /// Returns the health of the instances in `host` before their first probe, restored from before the
 /// restart.
 pub fn initial(host: &HostState, store: &HealthStore) -> Report {
+    restore(&host.clone().into(), store)
+}
+
+/// Like `initial`, for the agent's own model.
+pub(crate) fn restore(host: &Host, store: &HealthStore) -> Report {
     let stored = store.load();
-    let change = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
+    let change = |(id, instance): (&InstanceId, &Arc<Instance>)| {
         let mut known = stored.get(id).cloned().unwrap_or_default();
-        rename_results(&mut known, &declared.file.checks);
-        let status = |(name, _): (String, &CheckFile)| {
-            let previous = known.get(&name).cloned();
+        rename_results(&mut known, &instance.file().checks);
+        let status = |check: &Check| {
+            let previous = known.get(&check.name).cloned();
             let state = previous.map_or(CheckState::Unknown, CheckState::Restored);
-            (name, state.status())
+            (check.name.clone(), state.status())
         };
-        let checks = with_names(&declared.file.checks).into_iter().map(status).collect();
-        (id.clone(), combined_health(declared, checks))
+        (id.clone(), combined_health(instance, instance.checks.iter().map(status).collect()))
     };
     host.instances.iter().map(change).collect()
 }
 
 /// Gives a renamed instance its health, which `report` may still have under a former name.
-pub(crate) fn follow_renames(mut report: Arc<Report>, options: &HostOptions) -> Arc<Report> {
-    for (id, of) in options {
-        if let Some(health) = of.former_names.iter().find_map(|old| report.get(old)).cloned() {
+pub(crate) fn follow_renames(mut report: Arc<Report>, host: &Host) -> Arc<Report> {
+    for (id, instance) in &host.instances {
+        if let Some(health) = instance.former_names.iter().find_map(|old| report.get(old)).cloned()
+        {
             Arc::make_mut(&mut report).entry(id.clone()).or_insert(health);
         }
     }
@@ -108,9 +112,7 @@ pub(crate) fn follow_renames(mut report: Arc<Report>, options: &HostOptions) -> 
 }
 
 /// Combines `checks` into an instance's health, taking maintenance and drain into account.
-fn combined_health(
-    declared: &DeclaredInstance, mut checks: BTreeMap<String, CheckStatus>,
-) -> HealthChange {
+fn combined_health(declared: &Instance, mut checks: BTreeMap<String, CheckStatus>) -> HealthChange {
     let health = combine_checks(checks.values());
     HealthChange { health: declared.out.cover(health, &mut checks), checks }
 }
@@ -122,33 +124,35 @@ pub async fn run(
     sources: Sources, report: watch::Sender<Arc<Report>>, store: HealthStore,
     shutdown: CancellationToken,
 ) {
-    let (_sender, options) = watch::channel(Arc::default());
+    let Sources { host, words: updates, cgroups: cgroup_root } = sources;
     let check_updates = Arc::new(mpsc::channel(1).1.into());
-    run_with_options(sources, (options, check_updates), report, store, shutdown).await;
+    let checking = |host| {
+        let inputs = CheckerInputs { host, updates, check_updates, cgroup_root };
+        run_checks(inputs, report, store, shutdown)
+    };
+    Host::follow(host, checking).await;
 }
 
-/// Options are published before the instances that they belong to, so they are read after them.
-fn reconcile(
-    checker: &mut Checker, host: &mut watch::Receiver<Arc<HostState>>,
-    options: &mut watch::Receiver<Arc<HostOptions>>,
-) {
-    let host = host.borrow_and_update().clone();
-    checker.options = options.borrow_and_update().clone();
-    checker.reconcile(&host);
+/// All inputs of the health checker. It holds the locks while it runs.
+pub(crate) struct CheckerInputs {
+    pub(crate) host: watch::Receiver<Arc<Host>>,
+    pub(crate) updates: Arc<tokio::sync::Mutex<mpsc::Receiver<HealthUpdate>>>,
+    pub(crate) check_updates: CheckUpdates,
+    pub(crate) cgroup_root: Option<PathBuf>,
 }
 
-/// Like `run`, with the ports, headers and TLS settings of the checks in `options`.
-pub(crate) async fn run_with_options(
-    mut sources: Sources,
-    (mut options, check_updates): (watch::Receiver<Arc<HostOptions>>, CheckUpdates),
-    report: watch::Sender<Arc<Report>>, store: HealthStore, shutdown: CancellationToken,
+/// Like `run`, with all keys of the checks.
+pub(crate) async fn run_checks(
+    inputs: CheckerInputs, report: watch::Sender<Arc<Report>>, store: HealthStore,
+    shutdown: CancellationToken,
 ) {
-    let mut updates = Arc::clone(&sources.words).lock_owned().await;
+    let CheckerInputs { mut host, updates, check_updates, cgroup_root } = inputs;
+    let mut updates = updates.lock_owned().await;
     let mut check_updates = check_updates.lock_owned().await;
     let (results, mut outcomes) = mpsc::channel(OUTCOMES_MAX);
-    let mut checker = Checker::new(store.load(), results, sources.cgroups.map(Arc::new));
+    let mut checker = Checker::new(store.load(), results, cgroup_root.map(Arc::new));
     checker.restored_ttl_times = store.load_ttl_times();
-    reconcile(&mut checker, &mut sources.host, &mut options);
+    reconcile(&mut checker, &mut host);
     checker.publish(&report);
     let mut saved = (report.borrow().clone(), checker.ttl_update_times());
     // Saves run one at a time in the background, so that a stalled disk does not delay check
@@ -160,17 +164,16 @@ pub(crate) async fn run_with_options(
         // All branches are cancel safe: each takes one item or none.
         tokio::select! {
             () = shutdown.cancelled() => break,
-            changed = sources.host.changed() => match changed {
-                Ok(()) => reconcile(&mut checker, &mut sources.host, &mut options),
+            changed = host.changed() => match changed {
+                Ok(()) => reconcile(&mut checker, &mut host),
                 Err(_) => break,
             },
-            Ok(()) = options.changed() => reconcile(&mut checker, &mut sources.host, &mut options),
             Some(outcome) = outcomes.recv() => checker.record_outcome(outcome),
             Some(update) = updates.recv() => checker.handle_update(update),
             Some(CheckUpdate { instance, check, result, reply }) = check_updates.recv() => {
                 // The check may have been registered a moment ago.
-                if [sources.host.has_changed(), options.has_changed()].iter().flatten().any(|it| *it) {
-                    reconcile(&mut checker, &mut sources.host, &mut options);
+                if host.has_changed().unwrap_or(false) {
+                    reconcile(&mut checker, &mut host);
                 }
                 let applied = checker.apply_ttl_update(&instance, Some(&check), &result);
                 checker.publish(&report);
@@ -196,6 +199,11 @@ pub(crate) async fn run_with_options(
     save_on_disk(&mut saving, &store, Some(last), checker.ttl_update_times());
     // An error can only be a panic, which is already logged.
     let _ = saving.join_next().await;
+}
+
+fn reconcile(checker: &mut Checker, host: &mut watch::Receiver<Arc<Host>>) {
+    let host = host.borrow_and_update().clone();
+    checker.reconcile(&host);
 }
 
 /// Saves the report, if there is a new one, and then the TTL update times, on the blocking pool.

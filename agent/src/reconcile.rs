@@ -16,16 +16,15 @@ use mesh_core::stream::ExposedPort;
 use mesh_core::unit::UnitPath;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::attest::{CallerRule, Callers, Uid, UserError, uid_of};
-use mesh_proxy::state::config_store::{ConfigStore, Gateways, Hosted};
+use mesh_proxy::state::config_store::{ConfigStore, Hosted};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::accounts::primary_group;
 use crate::health::{Report, follow_renames};
-use crate::registry::{
-    DeclaredInstance, HostOptions, HostProblem, HostState, bridges, is_rename_pending,
-};
+use crate::registry::{Host, Instance};
+use crate::registry::{HostProblem, bridges};
 use crate::status::{InstanceLine, StatusRegistry};
 
 /// How often user names are resolved again.
@@ -46,8 +45,7 @@ pub(crate) struct LocalPublisher {
     pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) status_registry: Arc<StatusRegistry>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     pub(crate) exposed: watch::Receiver<Vec<ExposedPort>>,
 }
@@ -107,7 +105,6 @@ pub(crate) async fn run(
             // Cancel safe: no branch consumes anything.
             let closed = tokio::select! {
                 changed = publisher.host.changed() => changed.is_err(),
-                changed = publisher.options.changed() => changed.is_err(),
                 changed = publisher.health.changed() => changed.is_err(),
                 changed = publisher.exposed.changed() => changed.is_err(),
                 () = sleep(attestation.next_lookup_delay()) => false,
@@ -127,40 +124,19 @@ pub(crate) async fn run(
 impl LocalPublisher {
     /// Publishes the host's instances.
     pub(crate) fn publish(&mut self) {
-        // In this order, none is newer than the next.
+        // In this order, the health is never newer than the instances.
         let health = self.health.borrow_and_update().clone();
         let host = self.host.borrow_and_update().clone();
-        let options = self.options.borrow_and_update().clone();
-        if is_rename_pending(&host, &options) {
-            return;
-        }
-        let health = follow_renames(health, &options);
+        let health = follow_renames(health, &host);
         let exposed = self.exposed.borrow_and_update().clone();
-        self.config_store.publish_bridges(bridges::judge(&host, &options).0);
-        self.config_store.publish_app_listeners(&options);
+        self.config_store.publish_bridges(bridges::judge(&host).0);
         let upstreams = host.instances.values().flat_map(|declared| {
-            let file = &declared.file;
-            file.upstreams.iter().map(|one| (file.service.clone(), one.service.clone()))
+            let upstreams = declared.upstreams.iter();
+            upstreams.map(|upstream| (declared.service.clone(), upstream.service.clone()))
         });
         self.config_store.publish_declared_upstreams(upstreams.collect());
-        let gateways = gateways(&host, &options);
-        let mut hosted = hosted(&host, &gateways, &health);
-        for (id, instance) in &mut hosted {
-            // It takes traffic although it has no port.
-            if options.get(id).is_some_and(|of| of.gateway_options.egress) {
-                Arc::make_mut(instance).health = health_of(&health, id);
-            }
-        }
-        self.config_store.publish_local(&pools::with_stopped_slots(hosted, &options));
-        let states = gateways.keys().filter_map(|id| {
-            let is_out = !host.instances.get(id)?.out.is_none();
-            // The proxy has a former name until it gets the gateways.
-            let of = options.get(id)?;
-            let names = of.former_names.iter().chain([id]);
-            Some(names.map(move |name| (name.clone(), (of.gateway_options.clone(), is_out))))
-        });
-        self.config_store.publish_gateway_states(states.flatten().collect());
-        self.config_store.publish_gateways(gateways);
+        let hosted = pools::with_stopped_slots(hosted(&host, &health), &host);
+        host.publish_to(&self.config_store, &hosted);
         self.status_registry.update(|status| {
             status.instances = lines(&host, &health);
             status.exposed = exposed;
@@ -170,12 +146,8 @@ impl LocalPublisher {
     /// Resolves users and applies the rules that identify callers.
     pub(crate) async fn update_caller_rules(&mut self, attestation: &mut AttestationState) {
         let host = self.host.borrow().clone();
-        let options = self.options.borrow().clone();
-        if is_rename_pending(&host, &options) {
-            return;
-        }
         attestation.users = resolve_users(&host, &attestation.users).await;
-        let (rules, mut problems) = rules(&host, &options, &attestation.users);
+        let (rules, mut problems) = rules(&host, &attestation.users);
         if rules != attestation.rules {
             self.callers.set_rules(rules.clone());
             attestation.rules = rules;
@@ -185,40 +157,33 @@ impl LocalPublisher {
     }
 }
 
-/// Returns the gateway instances of `host`. Pure.
-fn gateways(host: &HostState, options: &HostOptions) -> Gateways {
-    let gateway = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-        Some((id.clone(), (declared.file.service.clone(), options.get(id)?.gateway.clone()?)))
-    };
-    host.instances.iter().filter_map(gateway).collect()
-}
-
 /// Returns the instances of `host` as the proxy sees them. Pure.
-pub(crate) fn hosted(host: &HostState, gateways: &Gateways, health: &Report) -> Hosted {
+pub(crate) fn hosted(host: &Host, health: &Report) -> Hosted {
     let attested: BTreeSet<&ServiceName> = host
         .instances
         .values()
-        .filter(|declared| declared.file.unit.is_some() || declared.file.user.is_some())
-        .map(|declared| &declared.file.service)
         // A port that any process can dial must not lend it a gateway's identity.
-        .chain(gateways.values().map(|(service, _)| service))
+        .filter(|declared| {
+            declared.unit.is_some() || declared.user.is_some() || declared.gateway.is_some()
+        })
+        .map(|declared| &declared.service)
         .collect();
-    let instance = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-        let file = &declared.file;
-        let listeners = file.upstreams.iter().filter_map(|upstream| {
+    let instance = |(id, declared): (&InstanceId, &Arc<Instance>)| {
+        // The proxy must never pick an instance that has no port, except for an egress gateway.
+        let takes_traffic = !declared.is_client_only() || declared.is_egress_gateway();
+        let listeners = declared.upstreams.iter().filter_map(|upstream| {
             let listen = upstream.listen?;
             Some(UpstreamListener { service: upstream.service.clone(), listen })
         });
-        let dials = file.upstreams.iter().filter_map(|upstream| {
+        let dials = declared.upstreams.iter().filter_map(|upstream| {
             Some(DialledUpstream { service: upstream.service.clone(), at: upstream.at? })
         });
         let hosted = HostedInstance {
             id: id.clone(),
-            service: file.service.clone(),
-            address: declared.address(),
-            // The proxy must never pick an instance that has no port.
-            health: if file.is_client_only() { Health::Critical } else { health_of(health, id) },
-            exclusive: attested.contains(&file.service),
+            service: declared.service.clone(),
+            address: declared.listen_address(),
+            health: if takes_traffic { health_of(health, id) } else { Health::Critical },
+            exclusive: attested.contains(&declared.service),
             upstreams: listeners.collect(),
             dials: dials.collect(),
         };
@@ -227,14 +192,14 @@ pub(crate) fn hosted(host: &HostState, gateways: &Gateways, health: &Report) -> 
     host.instances.iter().map(instance).collect()
 }
 
-fn lines(host: &HostState, health: &Report) -> BTreeMap<InstanceId, InstanceLine> {
-    let line = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
+fn lines(host: &Host, health: &Report) -> BTreeMap<InstanceId, InstanceLine> {
+    let line = |(id, declared): (&InstanceId, &Arc<Instance>)| {
         let checks = health.get(id).map(|change| &change.checks).into_iter().flatten();
         let is_manual = |name: &str| [MAINTENANCE, DRAINED].contains(&name);
         let failing = checks.filter(|(name, status)| !status.passing && !is_manual(name));
         let line = InstanceLine {
-            service: declared.file.service.clone(),
-            address: declared.address(),
+            service: declared.service.clone(),
+            address: declared.listen_address(),
             health: health_of(health, id),
             failing: failing.map(|(name, s)| (name.clone(), s.output.clone())).collect(),
             out: declared.out.reason(),
@@ -251,8 +216,8 @@ fn health_of(health: &Report, id: &InstanceId) -> Health {
 /// Resolves the users that `host` names. `before` holds the previous results.
 ///
 /// Lookups run concurrently, because an unresponsive directory server costs seconds for each.
-async fn resolve_users(host: &HostState, before: &Users) -> Users {
-    let names = host.instances.values().filter_map(|declared| declared.file.user.clone());
+async fn resolve_users(host: &Host, before: &Users) -> Users {
+    let names = host.instances.values().filter_map(|declared| declared.user.clone());
     let names: BTreeSet<String> = names.collect();
     let lookups: Vec<_> = names.into_iter().map(resolve_user).collect();
     let found: Vec<_> = stream::iter(lookups).buffer_unordered(USERS_AT_ONCE).collect().await;
@@ -315,20 +280,18 @@ fn merge_lookup(
 /// An instance with an invalid user or unit gets no rule. It never gets a weaker one than it
 /// declared. An instance with `calls_as` gets none either, because the instance that it shares its
 /// processes with has the same one.
-fn rules(
-    host: &HostState, options: &HostOptions, users: &Users,
-) -> (Vec<CallerRule>, Vec<HostProblem>) {
+fn rules(host: &Host, users: &Users) -> (Vec<CallerRule>, Vec<HostProblem>) {
     let (mut rules, mut problems) = (Vec::new(), Vec::new());
     for declared in host.instances.values() {
         let (rule, error) = rule(declared, users);
         if let Some(reason) = error {
-            let message = format!("instance.{}: {reason}", declared.file.id);
+            let message = format!("instance.{}: {reason}", declared.id);
             problems.push(HostProblem { file: declared.source.display().to_string(), message });
         }
-        if let Some(pool) = options.get(&declared.file.id).and_then(|of| of.pool.as_ref()) {
+        if let Some(pool) = &declared.pool {
             rules.extend(rule.iter().flat_map(|rule| pools::slot_rules(pool, rule)));
         }
-        let calls_as_itself = options.get(&declared.file.id).is_none_or(|of| of.calls_as.is_none());
+        let calls_as_itself = declared.calls_as.is_none();
         match rule {
             Some(rule) if calls_as_itself && !rules.contains(&rule) => rules.push(rule),
             Some(_) | None => {}
@@ -338,13 +301,13 @@ fn rules(
 }
 
 /// Returns an instance's rule, if it declares a usable one, and any problem with it.
-fn rule(declared: &DeclaredInstance, users: &Users) -> (Option<CallerRule>, Option<String>) {
-    let (file, service) = (&declared.file, declared.file.service.clone());
-    let unit = match file.unit.as_deref().map(str::parse::<UnitPath>).transpose() {
+fn rule(declared: &Instance, users: &Users) -> (Option<CallerRule>, Option<String>) {
+    let service = declared.service.clone();
+    let unit = match declared.unit.as_deref().map(str::parse::<UnitPath>).transpose() {
         Ok(unit) => unit,
         Err(cause) => return (None, Some(Chain(&cause).to_string())),
     };
-    let Some(name) = &file.user else {
+    let Some(name) = &declared.user else {
         let by_unit = |unit| CallerRule { service, unit: Some(unit), uid: None };
         return (unit.map(by_unit), None);
     };
@@ -361,7 +324,7 @@ mod tests {
     use mesh_core::command::HealthChange;
 
     use super::*;
-    use crate::registry::tests::{host, options};
+    use crate::registry::tests::host;
 
     #[test]
     fn instances_show_their_explicit_ports_and_health() {
@@ -369,7 +332,7 @@ mod tests {
             "[instance.web-1]\nservice = \"web\"\nport = 80\n\
              upstreams = [\"mail\", { service = \"db\", listen = \"127.0.0.1:9001\" }]\n",
         );
-        let hosted = hosted(&host, &Gateways::new(), &Report::new());
+        let hosted = hosted(&host, &Report::new());
         let web = &hosted["web-1"];
         assert_eq!(web.address, "127.0.0.1:80".parse().unwrap());
         assert_eq!(web.health, Health::Critical, "not known yet");
@@ -385,7 +348,7 @@ mod tests {
              [instance.d]\nservice = \"d\"\nport = 4\nunit = \"d.service\"\n",
         );
         let users = resolve_users(&host, &Users::new()).await;
-        let (rules, problems) = rules(&host, &HostOptions::new(), &users);
+        let (rules, problems) = rules(&host, &users);
         let services: Vec<&str> = rules.iter().map(|rule| rule.service.as_str()).collect();
         assert_eq!(services, ["a", "d"]);
         assert_eq!(rules[0].uid, Some(Uid::Known(0)));
@@ -398,18 +361,17 @@ mod tests {
         let host = host("[instance.job]\nservice = \"job\"\nuser = \"root\"\n");
         let passing = HealthChange { health: Health::Passing, checks: BTreeMap::new() };
         let health = Report::from([("job".parse().unwrap(), passing)]);
-        assert_eq!(hosted(&host, &Gateways::new(), &health)["job"].health, Health::Critical);
+        assert_eq!(hosted(&host, &health)["job"].health, Health::Critical);
     }
 
     #[test]
     fn no_process_acts_as_a_gateway() {
         let text = "[instance.edge]\nservice = \"edge\"\ngateway = { http = \"[::]:80\" }\n\
                     [instance.other]\nservice = \"edge\"\nport = 1\n";
-        let (host, options) = (host(text), options(text));
-        let gateways = gateways(&host, &options);
-        assert_eq!(gateways.len(), 1);
-        assert!(hosted(&host, &gateways, &Report::new()).values().all(|one| one.exclusive));
-        assert_eq!(rules(&host, &options, &Users::new()).0, []);
+        let host = host(text);
+        assert!(host.instances["edge"].gateway.is_some());
+        assert!(hosted(&host, &Report::new()).values().all(|one| one.exclusive));
+        assert_eq!(rules(&host, &Users::new()).0, []);
     }
 
     #[tokio::test]
@@ -418,7 +380,7 @@ mod tests {
                     [instance.mq]\nservice = \"mq\"\nport = 2\nuser = 7\n";
         let host = host(text);
         let users = resolve_users(&host, &Users::new()).await;
-        let (rules, _) = rules(&host, &options(text), &users);
+        let (rules, _) = rules(&host, &users);
         let uid = Some(Uid::Known(7));
         assert_eq!(rules, [CallerRule { service: "mq".parse().unwrap(), unit: None, uid }]);
     }
@@ -450,7 +412,7 @@ mod tests {
             let user = merge_lookup(found, &before, since + after);
             assert_eq!(user.missing_since, (!is_found).then_some(since), "{case}");
             let users = Users::from([(name(), user)]);
-            let (rules, problems) = rules(&host, &HostOptions::new(), &users);
+            let (rules, problems) = rules(&host, &users);
             assert_eq!(rules.first().and_then(|rule| rule.uid), want, "{case}");
             assert_eq!(rules.is_empty(), want.is_none(), "{case}");
             assert_eq!(problems.is_empty(), is_found, "{case}");

@@ -1,13 +1,14 @@
 //! The host's service registrations: the files in `services.d`, and those added over the agent's
 //! socket.
 //!
-//! The files are the source of truth. `HostState` is derived from them and republished in full on
+//! The files are the source of truth. `Host` is derived from them and republished in full on
 //! every change.
 
 mod conflicts;
 mod files;
 mod last_good;
 mod maintenance;
+mod model;
 mod moved_listeners;
 mod node_policy;
 mod ports;
@@ -31,12 +32,12 @@ use std::time::Duration;
 pub use files::Loader;
 pub use maintenance::OutOfServiceChange;
 use mesh_core::catalog::OutOfServiceReason;
-use mesh_core::hostfile::{InstanceFile, InstanceOptions, identity_conflicts};
+use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::resource::ResourceKey;
 use mesh_core::snapshot::ProxySnapshot;
+pub(crate) use model::{Check, Host, Instance};
 pub(crate) use node_policy::AllowedServices;
-pub(crate) use renames::is_rename_pending;
 use serde::{Deserialize, Serialize};
 pub(crate) use slots::{SlotOrigin, SlotView};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -48,7 +49,7 @@ const RESCAN: Duration = Duration::from_secs(30);
 const PORT_RESCAN: Duration = Duration::from_millis(500);
 const DEBOUNCE: Duration = Duration::from_millis(100);
 
-/// Everything this host declares.
+/// The part of what this host declares that the first release knew.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostState {
     /// The instances, by name.
@@ -56,10 +57,6 @@ pub struct HostState {
     /// Errors in the files. The last valid contents of a broken file stay active.
     pub problems: Vec<HostProblem>,
 }
-
-/// The options of the instances in a `HostState`, which as a public type cannot gain a field for
-/// them. They are published just before that state, and can also change without it.
-pub(crate) type HostOptions = BTreeMap<InstanceId, InstanceOptions>;
 
 /// A declared instance, with the privileges of its file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,27 +107,6 @@ impl HostState {
         all.sort();
         all.dedup();
         all
-    }
-
-    /// Returns a problem for each instance whose calls do not get the intended identity. Users
-    /// whose names are in `uids` are compared by uid.
-    fn identity_problems(
-        &self, options: &HostOptions, uids: &BTreeMap<String, u32>,
-    ) -> Vec<HostProblem> {
-        let with_uid = |declared: &Arc<DeclaredInstance>| {
-            let mut file = declared.file.clone();
-            if let Some(uid) = file.user.as_ref().and_then(|name| uids.get(name)) {
-                file.user = Some(uid.to_string());
-            }
-            file
-        };
-        let files: Vec<InstanceFile> = self.instances.values().map(with_uid).collect();
-        let instances = files.iter().filter_map(|file| Some((file, options.get(&file.id)?)));
-        let conflicts = identity_conflicts(instances).into_iter();
-        conflicts
-            .filter(|conflict| conflict.breaks_calls)
-            .map(|conflict| HostProblem { file: conflict.origin.file, message: conflict.message })
-            .collect()
     }
 
     /// Returns the resources that this host's agent must subscribe to.
@@ -185,13 +161,18 @@ pub async fn run(
     loader: Loader, state: watch::Sender<Arc<HostState>>,
     commands: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>, shutdown: CancellationToken,
 ) -> Option<Loader> {
-    run_with_options(loader, state, watch::Sender::default(), commands, shutdown).await
+    let host = watch::Sender::new(Arc::new(Host::from(HostState::clone(&state.borrow()))));
+    let publish_state = |scanned: Host| {
+        let next = Arc::new(scanned.to_state());
+        publish(&host, scanned);
+        state.send_if_modified(|current| *std::mem::replace(current, Arc::clone(&next)) != *next);
+    };
+    watch_files(loader, publish_state, commands, shutdown).await
 }
 
-/// Like `run`, and also keeps `options` in sync.
-pub(crate) async fn run_with_options(
-    mut loader: Loader, state: watch::Sender<Arc<HostState>>,
-    options: watch::Sender<Arc<HostOptions>>,
+/// Like `run`, and calls `publish` with the whole result of each scan.
+pub(crate) async fn watch_files(
+    mut loader: Loader, publish: impl Fn(Host),
     commands: Arc<tokio::sync::Mutex<mpsc::Receiver<HostCommand>>>, shutdown: CancellationToken,
 ) -> Option<Loader> {
     let mut commands = commands.lock_owned().await;
@@ -223,7 +204,7 @@ pub(crate) async fn run_with_options(
         };
         let task = tokio::task::spawn_blocking(move || {
             let pending_reply = command.map(|command| loader.execute(command));
-            let scanned = loader.scan();
+            let scanned = loader.scan_host();
             (loader, scanned, pending_reply)
         });
         let Ok((returned_loader, scanned, pending_reply)) = task.await else {
@@ -235,11 +216,7 @@ pub(crate) async fn run_with_options(
             return None;
         };
         loader = returned_loader;
-        let scanned_options = loader.options(&scanned);
-        if **options.borrow() != scanned_options {
-            options.send_replace(Arc::new(scanned_options));
-        }
-        publish(&state, scanned);
+        publish(scanned);
         if let Some(reply) = pending_reply {
             // Reply only after publishing, so that the requester sees its change.
             reply.send();
@@ -247,8 +224,9 @@ pub(crate) async fn run_with_options(
     }
 }
 
-fn publish(state: &watch::Sender<Arc<HostState>>, scanned: HostState) {
-    state.send_if_modified(|current| {
+/// Sends `scanned` if it differs, and logs its new problems.
+pub(crate) fn publish(host: &watch::Sender<Arc<Host>>, scanned: Host) {
+    host.send_if_modified(|current| {
         if **current == scanned {
             return false;
         }

@@ -29,7 +29,7 @@ use start::{first_address, first_snapshot, lock, take_over};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ExtendedConfig, InterceptOthers};
+use crate::config::{AgentSettings, Config, ExtendedConfig, InterceptOthers};
 use crate::containers::{ContainerFollower, Containers};
 use crate::control::ApiClients;
 use crate::control::cache::Cache;
@@ -44,7 +44,7 @@ use crate::identity::{Enrolled, IdentityStore, Join, load_or_enrol};
 use crate::pools::Pools;
 use crate::reconcile::LocalPublisher;
 use crate::registry::AllowedServices;
-use crate::registry::HostState;
+use crate::registry::Host;
 use crate::status::StatusRegistry;
 use crate::workload::TokenStore;
 use crate::{Clock, generation, identity};
@@ -82,7 +82,7 @@ pub async fn run_extended(
     config: Config, extended: ExtendedConfig, mut deps: Deps,
 ) -> Result<(), RunError> {
     let predecessor = deps.predecessor.take();
-    let result = start(config, extended, deps, predecessor.as_ref()).await;
+    let result = start(AgentSettings::new(config, extended), deps, predecessor.as_ref()).await;
     if let (Err(reason), Some(predecessor)) = (&result, &predecessor) {
         predecessor.refuse(reason);
     }
@@ -90,19 +90,17 @@ pub async fn run_extended(
 }
 
 async fn start(
-    config: Config, extended: ExtendedConfig, deps: Deps, predecessor: Option<&Predecessor>,
+    config: AgentSettings, deps: Deps, predecessor: Option<&Predecessor>,
 ) -> Result<(), RunError> {
     let Deps { clock, registry, shutdown, handover, predecessor: _ } = deps;
     let lock = match predecessor {
         None => lock(&config.data_dir)?,
-        Some(predecessor) => {
-            take_over((&config, &extended), &handover.listeners, predecessor).await?
-        }
+        Some(predecessor) => take_over(&config, &handover.listeners, predecessor).await?,
     };
     let store = IdentityStore::open(&config.data_dir)?;
     let address = first_address(&config, &store)?;
     let credential = identity::credential(std::env::var_os("CREDENTIALS_DIRECTORY"));
-    let port = extended.advertise_port.unwrap_or(config.inbound.port());
+    let port = config.advertise_port.unwrap_or(config.inbound.port());
     let join = Join {
         node: &config.node,
         servers: &config.servers,
@@ -119,7 +117,7 @@ async fn start(
     let generation = generation::next(&config.data_dir);
     let status_registry = StatusRegistry::new(config.node.clone(), generation, clock());
     let status_registry = Arc::new(status_registry);
-    let parts = AgentParts::new(config, extended, enrolled, svid, store, status_registry, clock)?;
+    let parts = AgentParts::new(config, enrolled, svid, store, status_registry, clock)?;
     let mut follower = ContainerFollower::new(parts.containers.clone(), &parts.config.services_dir);
     // Otherwise the follower keeps trying, and reports it.
     if let (Err(error), Some(_)) = (follower.start().await, predecessor) {
@@ -132,8 +130,7 @@ async fn start(
 
 /// The state shared by an agent's tasks.
 struct AgentParts {
-    config: Config,
-    extended: ExtendedConfig,
+    config: AgentSettings,
     enrolled: Enrolled,
     store: IdentityStore,
     identities: Arc<Identities>,
@@ -163,8 +160,7 @@ struct AgentParts {
 struct TaskChannels {
     /// The catalog that Consul's API serves.
     catalog: watch::Sender<Option<Arc<crate::consul::Catalog>>>,
-    host: watch::Sender<Arc<HostState>>,
-    options: watch::Sender<Arc<crate::registry::HostOptions>>,
+    host: watch::Sender<Arc<Host>>,
     health: watch::Sender<Arc<Report>>,
     exposed: watch::Sender<Vec<mesh_core::stream::ExposedPort>>,
     connected: watch::Sender<u64>,
@@ -176,8 +172,8 @@ struct TaskChannels {
 
 impl AgentParts {
     fn new(
-        config: Config, extended: ExtendedConfig, enrolled: Enrolled, svid: Svid,
-        store: IdentityStore, status_registry: Arc<StatusRegistry>, clock: Clock,
+        config: AgentSettings, enrolled: Enrolled, svid: Svid, store: IdentityStore,
+        status_registry: Arc<StatusRegistry>, clock: Clock,
     ) -> Result<Self, RunError> {
         let (cache, cached) = Cache::open(&config.data_dir, &enrolled.host);
         tracing::info!("{}", cached.note);
@@ -212,7 +208,7 @@ impl AgentParts {
             auth: AuthRuntime::with_proxy(
                 config.ca_bundle.clone(),
                 Some(config.data_dir.join("issuers")),
-                extended.outbound_proxy.clone(),
+                config.outbound_proxy.clone(),
             ),
             limiter: Limiter::new(status_registry.status().generation),
             outbox: Outbox::open(
@@ -235,7 +231,6 @@ impl AgentParts {
             containers: Arc::default(),
             container_names: Arc::new(NameTracker::of_containers(&config.data_dir)),
             config,
-            extended,
             enrolled,
             store,
             status_registry,
@@ -255,7 +250,6 @@ impl AgentParts {
             callers: self.callers.clone(),
             status_registry: self.status_registry.clone(),
             host: channels.host.subscribe(),
-            options: channels.options.subscribe(),
             health: channels.health.subscribe(),
             exposed: channels.exposed.subscribe(),
         }
@@ -306,11 +300,10 @@ impl AgentParts {
 }
 
 impl TaskChannels {
-    fn new(health: Report, host: HostState) -> Self {
+    fn new(health: Report, host: Host) -> Self {
         Self {
             host: watch::Sender::new(Arc::new(host)),
             health: watch::Sender::new(Arc::new(health)),
-            options: watch::Sender::default(),
             catalog: watch::Sender::default(),
             exposed: watch::Sender::default(),
             connected: watch::Sender::new(0),

@@ -210,8 +210,8 @@ impl HostUsage {
 
     /// Returns the meters and quotas of the hosted services and of the external ones.
     fn metered(&self) -> Vec<Arc<Metering>> {
-        let config = self.config_store.load_active();
-        let all = config.options.all().filter_map(|options| options.metering.clone());
+        let config = self.config_store.current();
+        let all = config.services().filter_map(|(_, settings)| settings.metering.clone());
         all.filter(|metering| {
             metering.service().is_some_and(|of| config.snapshot.rules(of).is_some())
         })

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::{code_lines, only_in_product, product_sources, root, sources};
+use crate::{code_lines, only_in, only_in_product, product_sources, root, sources};
 
 fn product_files() -> impl Iterator<Item = (String, String)> {
     product_sources().into_iter().flat_map(|directory| sources(&directory))
@@ -84,4 +84,48 @@ fn hidden_encodings_are_decoded_in_one_place() {
     only_in_product("\"mesh-peer-", &[&core("pseudo_service.rs")]);
     only_in_product("\"mesh-egress-hosts", &[&core("name.rs")]);
     only_in_product("PASSED_METHOD", &[&core("policy/egress")]);
+}
+
+/// Decision 0023 explains the model that all other code of the agent and the proxy sees.
+#[test]
+fn agent_and_proxy_name_companions_only_in_their_converters() {
+    let of_policy = ["Proxy", "Service", "Route", "Rule", "Site", "Issuer", "Acme", "Egress"];
+    let others = ["Rollout", "Instance", "Check", "Gateway"];
+    let types = of_policy.iter().chain(&others).map(|name| format!("{name}Options"));
+    let bundles =
+        ["OptionsByRoute", "ActiveConfig", "load_active", "ExtendedConfig", "_with_options"];
+    let converters = [
+        "crates/mesh-proxy/src/state/model",
+        "agent/src/config/model.rs",
+        "agent/src/gateway/model.rs",
+        "agent/src/registry/model.rs",
+    ];
+    // These receive or store configuration in its released forms, before it is converted.
+    let inputs = [
+        "crates/mesh-proxy/src/state/config_store.rs",
+        "crates/mesh-proxy/src/state/config_store/options.rs",
+        "agent/src/control/cache.rs",
+        "agent/src/config.rs",
+        "agent/src/args.rs",
+        "agent/src/main.rs",
+    ];
+    // These write the service files of registrations through Consul's API.
+    let writers = [
+        "agent/src/consul/definition.rs",
+        "agent/src/consul/registration.rs",
+        "agent/src/registry/registered.rs",
+    ];
+    let allowed = [&converters[..], &inputs, &writers].concat();
+    for word in types.chain(bundles.map(str::to_owned)) {
+        // Each has a released function that only calls the converter.
+        let adapter = match word.as_str() {
+            "ActiveConfig" => Some("crates/mesh-proxy/src/listener/virtual_ip.rs"),
+            "ExtendedConfig" => Some("agent/src/run.rs"),
+            _ => None,
+        };
+        let allowed = Vec::from_iter(allowed.iter().copied().chain(adapter));
+        for directory in ["agent/src", "crates/mesh-proxy/src"] {
+            only_in(directory, &word, &allowed);
+        }
+    }
 }

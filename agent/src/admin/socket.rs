@@ -40,7 +40,8 @@ use crate::flows::plaintext::{PlainReport, rejected_host};
 use crate::health::HealthUpdate;
 use crate::hot_restart::{Handover, HandoverError, InFlightCounts};
 use crate::identity::IdentityExporter;
-use crate::registry::{HostCommand, HostOptions, HostProblem, HostState, OutOfServiceChange};
+use crate::registry::Host;
+use crate::registry::{HostCommand, HostProblem, OutOfServiceChange};
 use crate::status::StatusRegistry;
 
 const SOCKET_CONNECTIONS_MAX: usize = 64;
@@ -254,8 +255,7 @@ fn create_listener(path: &Path) -> io::Result<StdListener> {
 pub(crate) struct SocketService {
     pub(crate) usage: Arc<crate::usage::HostUsage>,
     pub(crate) commands: mpsc::Sender<HostCommand>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) status_registry: Arc<StatusRegistry>,
     pub(crate) health_updates: mpsc::Sender<HealthUpdate>,
     pub(crate) drains: DrainTracker,
@@ -463,9 +463,9 @@ impl SocketService {
                 serde_json::to_value(exported).map_err(|error| error.to_string())
             }
             Request::PlainCalls(report) => {
-                let (host, options) = (self.host.borrow().clone(), self.options.borrow().clone());
-                self.plaintext_flows.add((&host, &options), &report);
-                let warning = rejected_host((&host, &options), &self.config_store.load(), &report);
+                let host = self.host.borrow().clone();
+                self.plaintext_flows.add(&host, &report);
+                let warning = rejected_host(&host, &self.config_store.load(), &report);
                 self.status_registry.report("plaintext", warning);
                 Ok(serde_json::Value::Null)
             }
@@ -513,8 +513,8 @@ impl SocketService {
         let health = self.status_registry.status().instances;
         let services = host.instances.iter().map(|(id, declared)| ServiceLine {
             instance: id.clone(),
-            service: declared.file.service.to_string(),
-            address: declared.address().to_string(),
+            service: declared.service.to_string(),
+            address: declared.listen_address().to_string(),
             source: declared.source.display().to_string(),
             health: health.get(id).map(|line| line.health.as_str().to_owned()),
             out: declared.out.reason(),

@@ -3,13 +3,10 @@
 
 use std::time::Duration;
 
-use mesh_core::catalog::OutOfServiceReason;
-use mesh_core::hostfile;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::registry::{DeclaredInstance, Exec};
 
 /// Starts an application that responds to every request with `answer`, or never responds if it is
 /// empty.
@@ -32,22 +29,13 @@ async fn app(answer: &'static str, tasks: &mut JoinSet<()>) -> u16 {
     port
 }
 
-fn host(ports: &[(&str, u16)]) -> HostState {
-    let mut state = HostState::default();
-    for (name, port) in ports {
-        let text = format!(
-            "[instance.{name}-1]\nservice = \"{name}\"\nport = 1\nmetrics = {{ port = {port} }}\n"
-        );
-        let file = hostfile::parse("test", &text).unwrap().remove(0);
-        let declared = DeclaredInstance {
-            file,
-            source: "test".into(),
-            exec: Exec::Refused,
-            out: OutOfServiceReason::default(),
-        };
-        state.instances.insert(declared.file.id.clone(), Arc::new(declared));
-    }
-    state
+fn host(ports: &[(&str, u16)]) -> Host {
+    let instance = |(name, port): &(&str, u16)| {
+        format!(
+            "[instance.{name}-1]\nservice = '{name}'\nport = 1\nmetrics = {{ port = {port} }}\n"
+        )
+    };
+    crate::registry::tests::host(&String::from_iter(ports.iter().map(instance)))
 }
 
 #[tokio::test]
@@ -64,12 +52,7 @@ async fn broken_application_does_not_affect_others() {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Arc::clone(&apps)));
     let (host, stop) = (watch::Sender::new(Arc::new(host(&ports))), CancellationToken::new());
-    tasks.spawn(run(
-        Arc::clone(&apps),
-        host.subscribe(),
-        watch::channel(Arc::default()).1,
-        stop.clone(),
-    ));
+    tasks.spawn(run(Arc::clone(&apps), host.subscribe(), stop.clone()));
     let want = "# HELP mesh_app_up Whether the last scrape of an application's metrics succeeded\n# TYPE mesh_app_up gauge\nmesh_app_up{service=\"broken\",instance=\"broken-1\",node=\"web-7\"} 0\nmesh_app_up{service=\"good\",instance=\"good-1\",node=\"web-7\"} 1\nmesh_app_up{service=\"hostile\",instance=\"hostile-1\",node=\"web-7\"} 1\nmesh_app_up{service=\"other\",instance=\"other-1\",node=\"web-7\"} 1\n# HELP x Application metric\n# TYPE x counter\nx_total{service=\"good\",instance=\"good-1\",node=\"web-7\",exported_node=\"mine\"} 7\nx_total{service=\"other\",instance=\"other-1\",node=\"web-7\"} 8\n# EOF\n";
     let read = || {
         let mut body = mesh_net::metrics::encode(&registry, Format::OpenMetrics).unwrap().body;

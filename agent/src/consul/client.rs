@@ -3,13 +3,13 @@
 use http::{HeaderMap, header};
 use mesh_core::catalog::KeyHash;
 use mesh_core::hash::sha256;
-use mesh_core::hostfile::InstanceOptions;
 use mesh_core::name::ServiceName;
 use mesh_proxy::attest::{Caller, CallerRule, Callers};
 use tokio::net::TcpStream;
 
 use super::ConsulDeps;
 use super::request::{ConsulError, Params};
+use crate::registry::Instance;
 
 /// The service behind a request.
 #[derive(Clone)]
@@ -102,11 +102,9 @@ impl ConsulClient {
     }
 }
 
-fn services_with(
-    deps: &ConsulDeps, matches: impl Fn(&InstanceOptions) -> bool,
-) -> Vec<ServiceName> {
-    let (host, options) = (deps.host.borrow().clone(), deps.options.borrow().clone());
-    let ids = options.iter().filter(|(_, of)| matches(of));
-    let all = ids.filter_map(|(id, _)| Some(host.instances.get(id)?.file.service.clone()));
+fn services_with(deps: &ConsulDeps, matches: impl Fn(&Instance) -> bool) -> Vec<ServiceName> {
+    let host = deps.host.borrow().clone();
+    let matching = host.instances.values().filter(|instance| matches(instance));
+    let all = matching.map(|instance| instance.service.clone());
     Vec::from_iter(std::collections::BTreeSet::from_iter(all))
 }

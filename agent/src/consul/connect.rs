@@ -96,9 +96,8 @@ impl CertificateReader {
             ClientOrigin::Container(key) => Some(&**key),
             ClientOrigin::Token(_) => return denied("it does not leave this host"),
         };
-        let (host, options) = (self.deps.host.borrow().clone(), self.deps.options.borrow().clone());
-        crate::identity::check_export((&host, &options), service, network)
-            .map_err(ConsulError::Denied)?;
+        let host = self.deps.host.borrow().clone();
+        crate::identity::check_export(&host, service, network).map_err(ConsulError::Denied)?;
         let missing = || ConsulError::Failed(format!("{service} has no certificate yet"));
         let svid = self.deps.identities.service(service).ok_or_else(missing)?.current();
         Ok(json!({

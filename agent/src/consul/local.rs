@@ -62,13 +62,12 @@ impl LocalInstance {
 /// Returns the instances that have a port, were registered or were imported.
 pub(super) fn instances(deps: &ConsulDeps) -> Vec<LocalInstance> {
     let host = deps.host.borrow().clone();
-    let options = deps.options.borrow().clone();
     let specs = desired(&host, &deps.health.borrow()).into_iter();
     let all = specs.filter_map(|(id, spec)| {
-        let (address, options) = (host.instances.get(&id)?.file.address, options.get(&id)?);
+        let instance = host.instances.get(&id)?;
         let (consul, registration) =
-            (options.attributes.consul.clone(), options.registration.clone());
-        Some(LocalInstance { spec, address, consul, registration })
+            (instance.attributes.consul.clone(), instance.registration.clone());
+        Some(LocalInstance { spec, address: instance.address, consul, registration })
     });
     all.filter(|one| !one.spec.is_client_only() || one.consul.is_some()).collect()
 }

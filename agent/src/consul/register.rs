@@ -20,7 +20,6 @@ use super::request::{ConsulError, invalid};
 use super::rights::{Rights, is_own};
 use super::{ConsulDeps, share};
 use crate::health::{CheckUpdate, NODE_CHECKS_MAX, ProbeResult};
-use crate::registry::check_names::with_names;
 use crate::registry::registered::{check_id, labeled_checks, registered_id, set_checks};
 use crate::registry::{HostCommand, OutOfServiceChange};
 
@@ -285,12 +284,11 @@ impl RegistrationWriter {
         let declared =
             found.and_then(|it| self.deps.host.borrow().instances.get(&it.spec.id).cloned());
         let Some(declared) = declared else { return };
-        let mut names =
-            Vec::from_iter(with_names(&declared.file.checks).into_iter().map(|it| it.0));
+        let mut names = Vec::from_iter(declared.checks.iter().map(|check| check.name.clone()));
         names.sort();
         let mut health = self.deps.health.clone();
         let started = health.wait_for(|report| {
-            let running = report.get(&declared.file.id).map(|of| of.checks.keys());
+            let running = report.get(&declared.id).map(|of| of.checks.keys());
             running.is_some_and(|all| all.filter(|name| is_own_check(name)).eq(&names))
         });
         drop(timeout(STEP_TIMEOUT, started).await);
@@ -345,8 +343,7 @@ impl RegistrationWriter {
         if host.instances.contains_key(&new.id) {
             return invalid(format!("instance.{} already exists: use another ID", new.id));
         }
-        if host.instances.values().filter(|one| one.file.service == new.service).count()
-            > INSTANCES_MAX
+        if host.instances.values().filter(|one| one.service == new.service).count() > INSTANCES_MAX
         {
             return invalid(format!(
                 "{} already has {INSTANCES_MAX} instances on this host: deregister some",
@@ -361,8 +358,8 @@ impl RegistrationWriter {
         &self, service: &ServiceName, wanted: &[(ServiceName, u16)],
     ) -> Result<(), ConsulError> {
         let host = self.deps.host.borrow();
-        let own = host.instances.values().filter(|one| one.file.service == *service);
-        let declared = own.flat_map(|one| &one.file.upstreams);
+        let own = host.instances.values().filter(|one| one.service == *service);
+        let declared = own.flat_map(|one| &one.upstreams);
         let ports: Vec<_> =
             declared.filter_map(|it| Some((&it.service, it.listen?.port()))).collect();
         match wanted.iter().find(|(name, port)| !ports.contains(&(name, *port))) {

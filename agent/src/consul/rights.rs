@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use mesh_core::api::RegistrarScope;
 use mesh_core::catalog::{ConsulService, ServiceGlob};
-use mesh_core::hostfile::{InstanceFile, InstanceOptions};
 use mesh_core::name::ServiceName;
 use mesh_proxy::container_sockets;
 use tokio::net::lookup_host;
@@ -17,6 +16,7 @@ use tokio::time::timeout;
 use super::ConsulDeps;
 use super::local::LocalInstance;
 use super::request::{ConsulError, invalid};
+use crate::registry::Instance;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -122,15 +122,13 @@ impl<'a> Rights<'a> {
         if port == 0 || self.network.is_some() || !is_own(ip) {
             return Ok(());
         }
-        let (all_options, none) = (self.deps.options.borrow().clone(), InstanceOptions::default());
-        let is_taken = self.deps.host.borrow().instances.iter().any(|(id, declared)| {
-            let (file, options) = (&declared.file, all_options.get(id).unwrap_or(&none));
-            let is_shared = [service, self.caller].contains(&&file.service)
-                || (options.registration.is_some() && self.manages(&file.service));
-            is_agent_port(file, options, port)
+        let is_taken = self.deps.host.borrow().instances.values().any(|instance| {
+            let is_shared = [service, self.caller].contains(&&instance.service)
+                || (instance.registration.is_some() && self.manages(&instance.service));
+            is_agent_port(instance, port)
                 || (!is_shared
-                    && options.network().is_none()
-                    && is_application_port(file, options, port))
+                    && instance.network().is_none()
+                    && is_application_port(instance, port))
         });
         if is_taken || self.deps.agent_ports.contains(&port) {
             return Err(ConsulError::Denied(format!(
@@ -148,23 +146,23 @@ impl<'a> Rights<'a> {
 }
 
 /// Returns whether the agent listens on `port` for an instance, or keeps it for a slot of its pool.
-fn is_agent_port(file: &InstanceFile, options: &InstanceOptions, port: u16) -> bool {
-    let upstreams = file.upstreams.iter().filter_map(|upstream| upstream.listen.as_ref());
+fn is_agent_port(instance: &Instance, port: u16) -> bool {
+    let upstreams = instance.upstreams.iter().filter_map(|upstream| upstream.listen.as_ref());
     let gateway =
-        options.gateway.iter().flat_map(|of| of.tcp.iter().chain(&of.http).chain(&of.https));
+        instance.gateway.iter().flat_map(|of| of.tcp.iter().chain(&of.http).chain(&of.https));
     upstreams.chain(gateway).any(|listener| listener.port() == port)
-        || options.pool.as_ref().is_some_and(|pool| pool.ports.contains(&port))
+        || instance.pool.as_ref().is_some_and(|pool| pool.ports.contains(&port))
 }
 
 /// Returns whether an instance serves requests, metrics or health checks on `port`.
-fn is_application_port(file: &InstanceFile, options: &InstanceOptions, port: u16) -> bool {
-    let ports = [file.port].into_iter().chain(options.attributes.all_ports());
-    let ports = ports.chain(file.metrics.iter().map(|metrics| metrics.port));
+fn is_application_port(instance: &Instance, port: u16) -> bool {
+    let ports = [instance.port].into_iter().chain(instance.attributes.all_ports());
+    let ports = ports.chain(instance.metrics.iter().map(|metrics| metrics.port));
     // A check of the whole node may probe any program, and a container has ports of its own.
-    let is_node_check = options.attributes.consul.as_ref().is_some_and(|it| it.node_check);
-    let checks = options.checks.values().filter(|_| !is_node_check).filter_map(|check| check.port);
+    let is_node_check = instance.attributes.consul.as_ref().is_some_and(|it| it.node_check);
+    let checks = instance.checks.iter().filter(|_| !is_node_check).filter_map(|check| check.port);
     ports.chain(checks).any(|own| own == port)
-        && (options.registration.is_none() || is_own(file.address))
+        && (instance.registration.is_none() || is_own(instance.address))
 }
 
 /// Asks the routing table, because `ip_nonlocal_bind` lets any bind succeed. No packet is sent.

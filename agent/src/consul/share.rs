@@ -8,7 +8,7 @@ use mesh_core::hostfile::InstanceFile;
 use mesh_core::limits::CHECK_OUTPUT_BYTES_MAX;
 
 use super::request::{ConsulError, invalid};
-use crate::registry::HostState;
+use crate::registry::Host;
 use crate::registry::check_names::with_names;
 
 /// The maximum size of all registrations on a host.
@@ -24,13 +24,13 @@ const CHECK_BYTES: usize = CHECK_OUTPUT_BYTES_MAX + 32;
 const ENTRY_BYTES: usize = 6;
 
 /// Rejects `new` if it is larger than the registration that it replaces and exceeds a limit.
-pub(super) fn check(host: &HostState, new: &InstanceFile) -> Result<(), ConsulError> {
+pub(super) fn check(host: &Host, new: &InstanceFile) -> Result<(), ConsulError> {
     let new_bytes = size(new);
-    if host.instances.get(&new.id).is_some_and(|old| new_bytes <= size(&old.file)) {
+    if host.instances.get(&new.id).is_some_and(|old| new_bytes <= size(old.file())) {
         return Ok(());
     }
     let (mut of_service, mut of_host) = (new_bytes, new_bytes);
-    for file in host.instances.values().map(|declared| &declared.file) {
+    for file in host.instances.values().map(|instance| instance.file()) {
         if file.id != new.id && file.meta.contains_key(labels::ID) {
             let bytes = size(file);
             of_host += bytes;
@@ -62,7 +62,7 @@ mod tests {
     use crate::registry::tests::host;
 
     /// Returns a host with one registration of `service`, which has `keys` values of 500 bytes.
-    fn registered(service: &str, number: usize, keys: usize) -> HostState {
+    fn registered(service: &str, number: usize, keys: usize) -> Host {
         let mut lines = vec![format!(
             "[instance.{service}-{number}]\nservice = '{service}'\nport = 80\nmeta.'consul:id' = 'a'"
         )];
@@ -83,13 +83,13 @@ mod tests {
             ("larger above the share", vec![("web", 34, 60)], ("web", 0, 61), of_service),
         ];
         for (name, existing, new, want) in cases {
-            let mut state = HostState::default();
+            let mut state = Host::default();
             for (service, count, keys) in existing {
                 let all = (0..count).flat_map(|number| registered(service, number, keys).instances);
                 state.instances.extend(all);
             }
             let new = registered(new.0, new.1, new.2).instances.into_values().next().unwrap();
-            match check(&state, &new.file) {
+            match check(&state, new.file()) {
                 Ok(()) => assert_eq!(want, "", "{name}"),
                 Err(error) => {
                     assert!(

@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::engine::SIGKILL;
 use super::protocol::Request;
 use super::rules::AgentAddresses;
-use crate::config::{Config, ExtendedConfig};
+use crate::config::AgentSettings;
 
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,19 +51,17 @@ struct Helper {
 }
 
 /// Reads the agent's settings, as the agent does without flags.
-pub(super) fn agent_config() -> Result<(Config, ExtendedConfig), String> {
+pub(super) fn agent_config() -> Result<AgentSettings, String> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    crate::args::read_extended(["mesh-agent".into()], &host)
-        .map_err(|error| Chain(&error).to_string())
+    crate::args::read_settings(&host).map_err(|error| Chain(&error).to_string())
 }
 
 pub(super) async fn run() -> Result<(), String> {
-    let (config, extended) = agent_config()?;
+    let config = agent_config()?;
     telemetry::init_at(config.log_format, &config.log).map_err(|error| error.to_string())?;
     mesh_net::open_files::raise();
     let listener = listen().map_err(|error| format!("cannot listen: {}", Chain(&*error)))?;
-    let table =
-        ContainerTable::restore(&config.services_dir, AgentAddresses::of(&config, &extended))?;
+    let table = ContainerTable::restore(&config.services_dir, AgentAddresses::of(&config))?;
     let helper = Arc::new(Helper { table, agent_socket: config.socket });
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let table = &helper.table;
@@ -88,12 +86,12 @@ pub(super) async fn run() -> Result<(), String> {
 }
 
 impl AgentAddresses {
-    fn of(config: &Config, extended: &ExtendedConfig) -> Self {
+    fn of(config: &AgentSettings) -> Self {
         let consul = config.dns_consul.map(|_| "consul".to_owned());
         Self {
             zones: [config.dns_zone.clone()].into_iter().chain(consul).collect(),
-            listeners: config.http.into_iter().chain(extended.consul_http).collect(),
-            instance_port: extended.consul_http.map(|_| extended.instance_port()),
+            listeners: config.http.into_iter().chain(config.consul_http).collect(),
+            instance_port: config.consul_http.map(|_| config.instance_port()),
         }
     }
 }

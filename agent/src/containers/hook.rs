@@ -135,7 +135,7 @@ async fn podman_container(
     id: &str, state: &RuntimeState, infra: Option<&String>,
 ) -> Result<Option<(Container, Option<String>)>, String> {
     let platform = ContainerPlatform::Podman;
-    let services_dir = super::helper::agent_config().map(|(config, _)| config.services_dir);
+    let services_dir = super::helper::agent_config().map(|config| config.services_dir);
     let path =
         grant_path(&services_dir.unwrap_or_else(|_| "/etc/mesh/services.d".into()), platform);
     let grant = Grant::parse(platform, &read_bounded(&path, FILE_BYTES_MAX).unwrap_or_default());

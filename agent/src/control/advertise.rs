@@ -13,7 +13,7 @@ use mesh_net::telemetry::Chain;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::config::Config;
+use crate::config::AgentSettings;
 
 /// How long registration waits for name resolution.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
@@ -36,7 +36,9 @@ pub(crate) struct AdvertiseAddress {
 impl AdvertiseAddress {
     /// Creates the state for an agent whose listener is bound to `inbound`. `address` is used until
     /// another one is detected.
-    pub(crate) fn new(config: &Config, address: Option<IpAddr>, inbound: SocketAddr) -> Self {
+    pub(crate) fn new(
+        config: &AgentSettings, address: Option<IpAddr>, inbound: SocketAddr,
+    ) -> Self {
         Self {
             // The listener may be IPv4 only, although the setting is `[::]`.
             detector: AddressDetector { inbound, ..AddressDetector::new(config) },
@@ -129,7 +131,7 @@ pub(crate) struct AddressDetector {
 }
 
 impl AddressDetector {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &AgentSettings) -> Self {
         let listen_ip = Some(config.inbound.ip()).filter(|address| !address.is_unspecified());
         Self {
             configured: config.address.or(listen_ip),
@@ -310,15 +312,16 @@ fn source_towards(target: SocketAddr) -> io::Result<IpAddr> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
     use super::*;
+    use crate::config::Config;
 
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
     /// A documentation address that no host has (RFC 5737).
     const GONE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 7));
 
-    fn config(servers: &[&str], data_dir: PathBuf) -> Config {
+    fn config(servers: &[&str], data_dir: PathBuf) -> AgentSettings {
         let servers = servers.iter().map(|server| (*server).to_owned()).collect();
         let config = Config::new("web-1".parse().unwrap(), servers, data_dir);
-        Config { inbound: SocketAddr::from(([0, 0, 0, 0], 7443)), ..config }
+        Config { inbound: SocketAddr::from(([0, 0, 0, 0], 7443)), ..config }.into()
     }
 
     #[test]
@@ -329,7 +332,9 @@ mod tests {
         let (dir, ipv6) = (tempfile::tempdir().unwrap(), "::1".parse::<IpAddr>().unwrap());
         let detector = |servers: &[&str]| {
             let inbound = "[::]:7443".parse().unwrap();
-            AddressDetector::new(&Config { inbound, ..config(servers, dir.path().to_owned()) })
+            let mut config = config(servers, dir.path().to_owned());
+            config.inbound = inbound;
+            AddressDetector::new(&config)
         };
         assert_eq!(detector(&["[::1]:7300"]).find(), Ok(ipv6), "the only family");
         let both = detector(&["[::1]:7300", "127.0.0.1:7300"]);
@@ -362,7 +367,8 @@ mod tests {
 
     #[tokio::test]
     async fn configured_address_and_port_are_advertised() {
-        let config = Config { address: Some(GONE), ..config(&["ctl-1:port"], "/nowhere".into()) };
+        let mut config = config(&["ctl-1:port"], "/nowhere".into());
+        config.address = Some(GONE);
         let advertise = AdvertiseAddress::new(&config, None, config.inbound).with_port(Some(17443));
         let request = advertise.refresh(&mut false).await.unwrap();
         assert_eq!((request.address, request.port), (GONE, 17443));

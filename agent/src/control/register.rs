@@ -29,9 +29,8 @@ use super::ApiClients;
 use super::advertise::AdvertiseAddress;
 use crate::backoff;
 use crate::health::{Report, follow_renames};
-use crate::registry::{
-    AllowedServices, DeclaredInstance, HostOptions, HostState, is_rename_pending,
-};
+use crate::registry::AllowedServices;
+use crate::registry::{Host, Instance};
 use crate::status::StatusRegistry;
 
 /// The interval between full comparisons when nothing changes.
@@ -80,18 +79,17 @@ fn is_health_stale(desired: &Specs, acked: &Specs) -> bool {
 }
 
 /// Returns the instances of `host` to register, with their health.
-pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
-    let spec = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
+pub(crate) fn desired(host: &Host, health: &Report) -> Specs {
+    let spec = |(id, declared): (&InstanceId, &Arc<Instance>)| {
         let HealthChange { health, checks } =
             health.get(id).cloned().unwrap_or_else(|| unknown_health(declared));
-        let file = &declared.file;
         let spec = InstanceSpec {
             id: id.clone(),
-            service: file.service.clone(),
-            port: file.port,
-            weight: file.weight,
-            meta: file.meta.clone(),
-            upstreams: file.upstreams.iter().map(|up| up.service.clone()).collect(),
+            service: declared.service.clone(),
+            port: declared.port,
+            weight: declared.weight,
+            meta: declared.meta.clone(),
+            upstreams: declared.upstreams.iter().map(|up| up.service.clone()).collect(),
             health,
             checks,
         };
@@ -102,15 +100,17 @@ pub(crate) fn desired(host: &HostState, health: &Report) -> Specs {
 
 /// Returns the attributes to register. Consul's DNS names need an instance's tags, and its address
 /// if that is neither loopback nor the `node`'s.
-fn attributes(host: &HostState, options: &HostOptions, node: Option<IpAddr>) -> Attributes {
-    let of = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-        let (file, mut all) = (&declared.file, options.get(id)?.attributes.clone());
+fn attributes(host: &Host, node: Option<IpAddr>) -> Attributes {
+    let of = |(id, declared): (&InstanceId, &Arc<Instance>)| {
+        let mut all = declared.attributes.clone();
         let has_own_address =
-            !file.address.is_loopback() && node.is_some_and(|it| it != file.address);
-        if !file.is_client_only() && (has_own_address || file.meta.contains_key(labels::TAGS)) {
+            !declared.address.is_loopback() && node.is_some_and(|it| it != declared.address);
+        if !declared.is_client_only()
+            && (has_own_address || declared.meta.contains_key(labels::TAGS))
+        {
             let consul = all.consul.get_or_insert_default();
             if has_own_address && consul.address.is_none() {
-                consul.address = Some(file.address.to_string());
+                consul.address = Some(declared.address.to_string());
             }
         }
         (!all.is_empty()).then(|| (id.clone(), all))
@@ -120,8 +120,8 @@ fn attributes(host: &HostState, options: &HostOptions, node: Option<IpAddr>) -> 
 
 /// Returns the health of an instance whose checks have not run yet. A pool's slot has just
 /// passed them, and the pool itself has none.
-fn unknown_health(declared: &DeclaredInstance) -> HealthChange {
-    let is_pooled = declared.file.pool_name().is_some();
+fn unknown_health(declared: &Instance) -> HealthChange {
+    let is_pooled = declared.pool_name().is_some();
     HealthChange {
         health: if is_pooled { Health::Passing } else { Health::Critical },
         checks: BTreeMap::new(),
@@ -133,8 +133,7 @@ pub(crate) struct Registrar {
     /// Receives whether the node is drained, which the health path of gateways reports.
     pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) clients: Arc<ApiClients>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     /// Counts opened streams. Each new stream triggers a full comparison.
     pub(crate) connected: watch::Receiver<u64>,
@@ -263,7 +262,6 @@ impl Registrar {
                     return Ok(());
                 }
                 changed = self.host.changed() => return changed,
-                changed = self.options.changed() => return changed,
                 changed = self.connected.changed() => {
                     progress.start_over();
                     return changed;
@@ -282,17 +280,13 @@ impl Registrar {
     async fn sync_once(&mut self, progress: &mut SyncProgress) {
         let health = self.health.borrow().clone();
         let host = self.host.borrow_and_update().clone();
-        let options = self.options.borrow_and_update().clone();
-        if is_rename_pending(&host, &options) {
-            return;
-        }
-        let mut desired = desired(&host, &follow_renames(health, &options));
+        let mut desired = desired(&host, &follow_renames(health, &host));
         for (id, spec) in &mut desired {
-            if options.get(id).is_some_and(|of| of.attributes.egress_gateway) {
+            if host.instances.get(id).is_some_and(|instance| instance.attributes.egress_gateway) {
                 spec.port = InstanceAttributes::EGRESS_GATEWAY_PORT;
             }
         }
-        let attributes = attributes(&host, &options, *self.advertise.address().borrow());
+        let attributes = attributes(&host, *self.advertise.address().borrow());
         let before = std::mem::replace(&mut progress.attributes, attributes);
         progress.rejected.retain(|id, rejection| {
             desired.get(id).is_some_and(|spec| same_registration(spec, &rejection.spec))
@@ -489,7 +483,7 @@ fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, reason: &Cl
 /// A service is excluded if any of its instances was not rejected by the policy, because the policy
 /// may have changed since the other rejections.
 fn forbidden_services(
-    rejected: &BTreeMap<InstanceId, RejectedInstance>, host: &HostState,
+    rejected: &BTreeMap<InstanceId, RejectedInstance>, host: &Host,
 ) -> BTreeSet<ServiceName> {
     let is_forbidden =
         |id: &InstanceId| rejected.get(id).is_some_and(|rejection| rejection.by_policy);
@@ -498,7 +492,7 @@ fn forbidden_services(
     let mut services: BTreeSet<_> =
         by_policy.map(|rejection| rejection.spec.service.clone()).collect();
     for (_, declared) in host.instances.iter().filter(|(id, _)| !is_forbidden(id)) {
-        services.remove(&declared.file.service);
+        services.remove(&declared.service);
     }
     services
 }

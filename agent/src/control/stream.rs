@@ -32,7 +32,7 @@ use crate::api_clients::is_node_removed;
 use crate::drains::DrainTracker;
 use crate::flows::Outbox;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
-use crate::registry::HostState;
+use crate::registry::Host;
 use crate::status::{NODE_REMOVED, StatusRegistry};
 use crate::{Clock, backoff};
 
@@ -57,7 +57,7 @@ pub(crate) struct ControlStream {
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) identities: Arc<Identities>,
     pub(crate) clients: Arc<ApiClients>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) reports: StatusReports,
     /// Counts streams on which a server sent its hello.
     pub(crate) connected: watch::Sender<u64>,
@@ -351,7 +351,8 @@ impl ControlStream {
     }
 
     fn wanted(&self) -> BTreeSet<ResourceKey> {
-        let (mut declared, active) = (self.host.borrow().wanted(), self.config_store.load_active());
+        let (mut declared, active) =
+            (self.host.borrow().to_state().wanted(), self.config_store.current());
         declared.extend(subscriptions::destinations(&active.edges));
         let mut first_use = self.config_store.wanted();
         let keys = subscriptions::wanted(&declared, &first_use, &active.snapshot);

@@ -7,9 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use mesh_core::catalog::ConsulService;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::policy::{PeerService, name_at};
-use mesh_core::resource::{DiscoveredEndpoint, Discovery, Endpoint, EndpointState, ProxyOptions};
+use mesh_core::resource::{DiscoveredEndpoint, Discovery, Endpoint, EndpointState};
 use mesh_core::snapshot::ProxySnapshot;
-use mesh_proxy::state::config_store::ActiveConfig;
+use mesh_proxy::state::model::{ProxyConfig, ServiceConfig};
 use mesh_traffic::balance::split_mix;
 
 use super::limits::INSTANCES_MAX;
@@ -64,8 +64,8 @@ impl ServiceQuery {
     }
 
     /// Returns whether this stands for `candidate`.
-    pub(super) fn is(&self, candidate: &ServiceName, config: &ActiveConfig) -> bool {
-        self.import.is_none() || config.options.of(candidate).import == self.import
+    pub(super) fn is(&self, candidate: &ServiceName, config: &ProxyConfig) -> bool {
+        self.import.is_none() || config.service(candidate).import == self.import
     }
 }
 
@@ -166,7 +166,7 @@ fn address(hex: &str) -> Option<IpAddr> {
 /// Builds the reply to a query for this zone from `config`. A service with standbys is answered by the
 /// first of `sites` that has an instance. `seed` seeds the shuffle.
 pub(super) fn reply(
-    query: &Query<'_>, name: &ConsulName, config: &ActiveConfig, local: LocalAddresses,
+    query: &Query<'_>, name: &ConsulName, config: &ProxyConfig, local: LocalAddresses,
     sites: &[ServiceName], agentless: Vec<DnsTarget>, seed: u64,
 ) -> Reply {
     let snapshot = &*config.snapshot;
@@ -207,7 +207,7 @@ pub(super) fn reply(
                 );
                 match routes.and_then(|it| Discovery::of(&it.outside.as_ref()?.hosts)) {
                     Some(discovery) => discovered(discovery, wanted),
-                    None => healthy(snapshot, config.options.of(service), wanted, local),
+                    None => healthy(snapshot, config.service(service), wanted, local),
                 }
             };
             let mut sites = sites.iter().map(|site| (site, targets(site)));
@@ -223,7 +223,7 @@ pub(super) fn reply(
                 return negative(ResponseCode::NxDomain);
             }
             if query.kind == kind::SRV {
-                let peer = config.options.of(service).import.as_ref().map(|import| &import.peer);
+                let peer = config.service(service).import.as_ref().map(|import| &import.peer);
                 return srv_reply(
                     query,
                     &healthy,
@@ -239,9 +239,10 @@ pub(super) fn reply(
 
 /// Returns the instances that `wanted` selects and that accept requests.
 fn healthy(
-    snapshot: &ProxySnapshot, options: &ProxyOptions, wanted: &ServiceQuery, local: LocalAddresses,
+    snapshot: &ProxySnapshot, settings: &ServiceConfig, wanted: &ServiceQuery,
+    local: LocalAddresses,
 ) -> Vec<DnsTarget> {
-    let registered = || options.all_attributes().filter_map(|one| one.consul.as_deref());
+    let registered = || settings.all_attributes().filter_map(|one| one.consul.as_deref());
     if wanted.alias.is_some() && !registered().any(|one| one.name == wanted.alias) {
         return Vec::new();
     }
@@ -255,7 +256,7 @@ fn healthy(
     let scale = if is_scaled { ConsulService::WEIGHT_SCALE } else { 1 };
     let mut found = Vec::new();
     for endpoint in all.iter().filter(|endpoint| is_available(endpoint)) {
-        let attributes = options.attributes(&endpoint.node, &endpoint.instance);
+        let attributes = settings.attributes(&endpoint.node, &endpoint.instance);
         let consul = attributes.and_then(|of| of.consul.as_deref());
         let is_in_subset =
             endpoint.subsets.iter().any(|it| wanted.tag.as_deref() == Some(it.as_str()));
@@ -273,7 +274,7 @@ fn healthy(
     }
     // The servers send an instance without a port only while it is healthy.
     let endpoints: BTreeSet<_> = all.iter().map(|one| (&one.node, &one.instance)).collect();
-    for (node, instances) in &options.instances {
+    for (node, instances) in &settings.instances {
         let portless = instances.iter().filter(|(id, _)| !endpoints.contains(&(node, *id)));
         let listed = portless.filter_map(|(_, attributes)| attributes.consul.as_deref());
         found.extend(listed.filter(|consul| has_tag(Some(consul))).filter_map(|consul| {
@@ -294,11 +295,11 @@ fn is_available(endpoint: &Endpoint) -> bool {
 /// Returns the instances without an agent that `wanted` selects. Their host names are resolved here,
 /// because most clients of this zone follow no CNAME. Returns `None` if that fails for all of them.
 pub(super) async fn agentless(
-    options: &ProxyOptions, wanted: &ServiceQuery,
+    settings: &ServiceConfig, wanted: &ServiceQuery,
 ) -> Option<Vec<DnsTarget>> {
     let name = wanted.alias.as_deref().unwrap_or(wanted.service.as_str());
     let (mut found, mut has_failed) = (Vec::new(), false);
-    for own in &options.agentless {
+    for own in &settings.agentless {
         let has_tag = |tag: &String| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
         if own.name.eq_ignore_ascii_case(name) && wanted.tag.as_ref().is_none_or(has_tag) {
             match tokio::net::lookup_host((own.address.as_str(), own.port)).await {

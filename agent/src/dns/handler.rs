@@ -8,7 +8,7 @@ use std::time::Duration;
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_proxy::VirtualIpState;
-use mesh_proxy::listener::virtual_ip::{VirtualIpStates, current_ports};
+use mesh_proxy::listener::virtual_ip::VirtualIpStates;
 use mesh_proxy::state::config_store::ConfigStore;
 use tokio::sync::{Semaphore, watch};
 
@@ -155,14 +155,14 @@ impl QueryHandler {
                 if let Err(error) = self.wait_for_service(&candidate).await {
                     return Reply::without(ResponseCode::ServFail, error);
                 }
-                let config = self.config_store.load_active();
+                let config = self.config_store.current();
                 if !wanted.is(&candidate, &config) {
                     continue;
                 }
-                let options = config.options.of(&candidate);
-                if !options.agentless.is_empty() {
+                let settings = config.service(&candidate);
+                if !settings.agentless.is_empty() {
                     let problem = || format!("cannot resolve the host of {candidate}");
-                    agentless = self.wait(consul::agentless(options, wanted), problem).await;
+                    agentless = self.wait(consul::agentless(settings, wanted), problem).await;
                 }
                 if wanted.may_fail_over() {
                     sites = self.config_store.failover_order(&candidate);
@@ -171,7 +171,7 @@ impl QueryHandler {
                     // One that cannot be loaded has no instance to offer.
                     let _ = self.wait_for_service(standby).await;
                 }
-                if config.options.of(&candidate).all_attributes().any(|of| of.unix_socket)
+                if settings.all_attributes().any(|of| of.unix_socket)
                     && let ServiceLookup::Found(address, _) =
                         self.find(&candidate, in_container).await
                 {
@@ -182,7 +182,7 @@ impl QueryHandler {
         }
         let seed = self.shuffle_counter.fetch_add(1, Ordering::Relaxed);
         let problem = agentless.as_ref().err().cloned();
-        let config = self.config_store.load_as_probed(&sites);
+        let config = self.config_store.current_as_probed(&sites);
         let reply = consul::reply(
             query,
             &name,
@@ -217,7 +217,7 @@ impl QueryHandler {
         // Subscribe even if the host already has the service for another reason, which may go away.
         self.config_store.want(service);
         if in_container {
-            let ports = current_ports(&self.config_store.load_active(), service);
+            let ports = self.config_store.current().name_ports(service);
             return ServiceLookup::Found(virtual_ip, ports.unwrap_or_default());
         }
         if let Some(state) = states.borrow().get(service) {

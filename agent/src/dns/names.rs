@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{FILE_BYTES_MAX, LOOKED_UP_MAX};
-use crate::registry::HostState;
+use crate::registry::Host;
 
 /// The services that are addressed by name. Ephemeral, except for the part stored on disk.
 #[derive(Debug)]
@@ -91,8 +91,8 @@ impl NameTracker {
     }
 
     /// Sets the declared names to the upstreams of `host` that have no port.
-    pub(crate) fn declare(&self, host: &HostState) {
-        let upstreams = host.instances.values().flat_map(|declared| &declared.file.upstreams);
+    pub(crate) fn declare(&self, host: &Host) {
+        let upstreams = host.instances.values().flat_map(|declared| &declared.upstreams);
         let by_name = upstreams.filter(|upstream| upstream.listen.is_none());
         let declared = by_name.map(|upstream| upstream.service.clone()).collect();
         self.change(|sets| sets.declared = declared);
@@ -162,7 +162,7 @@ fn read(path: &Path) -> StoredNames {
 /// Keeps `names` in sync with the declarations in `host` and persists looked-up names until `stop`,
 /// so that the next process finds all of them.
 pub(super) async fn run_name_tracker(
-    names: Arc<NameTracker>, mut host: watch::Receiver<Arc<HostState>>, stop: CancellationToken,
+    names: Arc<NameTracker>, mut host: watch::Receiver<Arc<Host>>, stop: CancellationToken,
 ) {
     let (mut all, mut foreign_ports) = (names.all(), names.foreign_ports.subscribe());
     let mut saved = names.initial.clone();

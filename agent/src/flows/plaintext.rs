@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 
 use mesh_core::api::Condition;
 use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
-use mesh_core::hostfile::InstanceFile;
 use mesh_core::intercept::Plaintext;
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
 use mesh_core::remedy;
@@ -16,7 +15,7 @@ use mesh_core::snapshot::ProxySnapshot;
 use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
 
-use crate::registry::{HostOptions, HostState};
+use crate::registry::{Host, Instance};
 
 /// Maximum number of source addresses listed per report, because SYNs are easy to spoof.
 const PLAIN_SOURCES_MAX: usize = 16;
@@ -27,8 +26,8 @@ pub(crate) struct PlaintextFlows(Mutex<Flows>);
 
 impl PlaintextFlows {
     /// Adds the counts in `report`. Ports that no longer belong to a service in `host` are ignored.
-    pub(crate) fn add(&self, host: (&HostState, &HostOptions), report: &PlainReport) {
-        let service_at = |port: u16| instance_at(host, port).map(|file| &file.service);
+    pub(crate) fn add(&self, host: &Host, report: &PlainReport) {
+        let service_at = |port: u16| instance_at(host, port).map(|instance| &instance.service);
         let mut flows = self.0.lock().unpoisoned();
         let mut add = |src: String, port: u16, calls: u64| {
             let Some(service) = service_at(port) else { return };
@@ -55,30 +54,24 @@ impl PlaintextFlows {
 }
 
 /// Returns the instance on whose `port` plaintext connections are counted.
-fn instance_at<'a>(
-    (host, options): (&'a HostState, &HostOptions), port: u16,
-) -> Option<&'a InstanceFile> {
-    let has_port = |file: &InstanceFile| {
-        file.port == port || options.get(&file.id).is_some_and(|of| of.attributes.has_port(port))
-    };
-    host.instances
-        .values()
-        .map(|declared| &declared.file)
-        .find(|file| file.plaintext.is_some() && has_port(file))
+fn instance_at(host: &Host, port: u16) -> Option<&Arc<Instance>> {
+    let has_port =
+        |instance: &Instance| instance.port == port || instance.attributes.has_port(port);
+    host.instances.values().find(|instance| instance.plaintext.is_some() && has_port(instance))
 }
 
 /// Returns a warning if `report` shows that a strict port has rejected another host of its service. That host
 /// should intercept its connections, whereas any other source may be a port scan.
 pub(crate) fn rejected_host(
-    host: (&HostState, &HostOptions), snapshot: &ProxySnapshot, report: &PlainReport,
+    host: &Host, snapshot: &ProxySnapshot, report: &PlainReport,
 ) -> Option<Condition> {
     report.calls.iter().find_map(|PlainCall { from, port, .. }| {
-        let file = instance_at(host, *port).filter(|file| file.plaintext == Some(Plaintext::Strict))?;
-        let mut members = snapshot.endpoints.get(&file.service)?.endpoints.iter();
+        let instance = instance_at(host, *port).filter(|instance| instance.plaintext == Some(Plaintext::Strict))?;
+        let mut members = snapshot.endpoints.get(&instance.service)?.endpoints.iter();
         let node = &members.find(|one| one.address.ip() == *from && one.node != snapshot.host.node)?.node;
-        let message = format!("{node} connects to port {port} of {} without the mesh, which plaintext = \"strict\" rejects unless it is in except_from", file.service);
+        let message = format!("{node} connects to port {port} of {} without the mesh, which plaintext = \"strict\" rejects unless it is in except_from", instance.service);
         let fix = remedy::intercept_caller(node).into();
-        Some(Condition::warning("not_intercepted", Some(file.service.clone()), message, fix))
+        Some(Condition::warning("not_intercepted", Some(instance.service.clone()), message, fix))
     })
 }
 
@@ -134,11 +127,8 @@ mod tests {
         let call = |port, connections| PlainCall { from: [10, 0, 0, 9].into(), port, connections };
         let plain = PlaintextFlows::default();
         let report = PlainReport { watched: vec![80, 81], calls: vec![call(80, 3), call(81, 7)] };
-        plain.add((&host, &HostOptions::new()), &report);
-        plain.add(
-            (&host, &HostOptions::new()),
-            &PlainReport { watched: vec![80], calls: vec![call(80, 2)] },
-        );
+        plain.add(&host, &report);
+        plain.add(&host, &PlainReport { watched: vec![80], calls: vec![call(80, 2)] });
         let taken = plain.take();
         let seen: Vec<_> = taken
             .iter()
@@ -157,7 +147,7 @@ mod tests {
         let mut calls: Vec<_> = (1..=200).map(|last| call(last, 1)).collect();
         calls.push(call(201, 9));
         let plain = PlaintextFlows::default();
-        plain.add((&host, &HostOptions::new()), &PlainReport { watched: vec![], calls });
+        plain.add(&host, &PlainReport { watched: vec![], calls });
         let taken = plain.take();
         let of =
             |src: &str| taken.iter().find(|(key, _)| key.src == src).map(|(_, sums)| sums.calls);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_core::catalog::{CheckStatus, Health};
 use mesh_core::command::HealthChange;
-use mesh_core::hostfile::{CheckFile, CheckKind, CheckOptions};
+use mesh_core::hostfile::CheckKind;
 use mesh_core::name::InstanceId;
 use mesh_core::time::UnixMillis;
 use mesh_net::clock;
@@ -19,8 +19,8 @@ use super::schedule::{CheckSchedule, ProbeOutcome, ScheduleStart};
 use super::state::{CheckState, ProbeResult, clip};
 use super::store::TtlUpdateTimes;
 use super::{HealthUpdate, NODE_CHECK_PREFIX, NODE_CHECKS_MAX, Report, combined_health};
-use crate::registry::check_names::{rename_results, with_names};
-use crate::registry::{DeclaredInstance, HostOptions, HostState, is_rename_pending};
+use crate::registry::check_names::rename_results;
+use crate::registry::{Check, Host, Instance};
 
 /// How far in the future a TTL update's time may be, in case the clock was set back since.
 const AHEAD_MS_MAX: u64 = 60_000;
@@ -36,25 +36,20 @@ pub(super) struct Checker {
     restored: BTreeMap<InstanceId, BTreeMap<String, CheckStatus>>,
     /// The TTL update times that belong to `restored`.
     pub(super) restored_ttl_times: TtlUpdateTimes,
-    /// The options that `reconcile` applies.
-    pub(super) options: Arc<HostOptions>,
     permits: Arc<Semaphore>,
     cgroup_root: Option<Arc<PathBuf>>,
     next_run: u64,
 }
 
 pub(super) struct InstanceChecks {
-    declared: Arc<DeclaredInstance>,
+    declared: Arc<Instance>,
     pub(super) checks: Vec<TrackedCheck>,
-    /// The options that the checks were started with, by index.
-    options: BTreeMap<usize, CheckOptions>,
     /// The invocation of the instance's unit that the check results apply to.
     invocation_id: Option<u64>,
 }
 
 pub(super) struct TrackedCheck {
-    name: String,
-    check: CheckFile,
+    check: Check,
     state: CheckState,
     /// For a TTL check, the time of the last update.
     updated_at: Option<UnixMillis>,
@@ -66,10 +61,8 @@ pub(super) struct TrackedCheck {
 impl InstanceChecks {
     /// Returns the names of the checks that have an ID in Consul's API.
     fn names_by_id(&self) -> BTreeMap<String, String> {
-        let entry = |(index, options): (&usize, &CheckOptions)| {
-            Some((options.label.as_ref()?.id.clone(), self.checks.get(*index)?.name.clone()))
-        };
-        self.options.iter().filter_map(entry).collect()
+        let entry = |check: &Check| Some((check.label.as_ref()?.id.clone(), check.name.clone()));
+        self.declared.checks.iter().filter_map(entry).collect()
     }
 }
 
@@ -90,7 +83,6 @@ impl Checker {
             results,
             restored,
             restored_ttl_times,
-            options: Arc::default(),
             permits,
             cgroup_root,
             next_run: 0,
@@ -98,15 +90,9 @@ impl Checker {
     }
 
     /// Starts and stops checks so that exactly those in `host` run.
-    pub(super) fn reconcile(&mut self, host: &HostState) {
-        if is_rename_pending(host, &self.options) {
-            return;
-        }
+    pub(super) fn reconcile(&mut self, host: &Host) {
         for (id, declared) in &host.instances {
-            let options = self.check_options(id);
-            let same = |entry: &InstanceChecks| {
-                same_checks(&entry.declared, declared) && entry.options == options
-            };
+            let same = |entry: &InstanceChecks| same_checks(&entry.declared, declared);
             if let Some(entry) = self.instances.get_mut(id).filter(|entry| same(entry)) {
                 let is_back_in_service = !entry.declared.out.is_none() && declared.out.is_none();
                 entry.declared = declared.clone();
@@ -116,22 +102,20 @@ impl Checker {
                 continue;
             }
             let old_names = self.instances.get(id).map(InstanceChecks::names_by_id);
-            let network = |all: &BTreeMap<usize, CheckOptions>| all.get(&0)?.network.clone();
+            let network = |instance: &Instance| instance.checks.first()?.network.clone();
             let is_restarted = self
                 .instances
                 .get(id)
-                .is_some_and(|old| network(&old.options) != network(&options));
-            let former_names = self.options.get(id).map(|of| of.former_names.clone());
-            let names = former_names.iter().flatten().chain([id]);
+                .is_some_and(|old| network(&old.declared) != network(declared));
+            let names = declared.former_names.iter().chain([id]);
             let mut last_results = BTreeMap::from_iter(names.flat_map(|name| self.stop(name)));
             last_results.retain(|_, _| !is_restarted);
-            rename_results(&mut last_results, &declared.file.checks);
+            rename_results(&mut last_results, &declared.file().checks);
             // Names depend on the order of the checks, but a result stays with its check's ID.
             if let Some(old_names) = old_names.filter(|names| !names.is_empty()) {
-                let new = with_names(&declared.file.checks).into_iter().enumerate();
-                let moved = new.filter_map(|(index, (name, _))| {
-                    let old_name = old_names.get(&options.get(&index)?.label.as_ref()?.id)?;
-                    Some((name, last_results.get(old_name)?.clone()))
+                let moved = declared.checks.iter().filter_map(|check| {
+                    let old_name = old_names.get(&check.label.as_ref()?.id)?;
+                    Some((check.name.clone(), last_results.get(old_name)?.clone()))
                 });
                 last_results = moved.collect();
             }
@@ -160,31 +144,30 @@ impl Checker {
         entry.checks.iter().for_each(|tracked| tracked.task.abort());
         let decided = entry.checks.into_iter().filter(|w| w.state != CheckState::Unknown);
         decided
-            .map(|tracked| (tracked.name, (tracked.state.status(), tracked.updated_at)))
+            .map(|tracked| (tracked.check.name, (tracked.state.status(), tracked.updated_at)))
             .collect()
     }
 
     fn start(
-        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>,
+        &mut self, id: &InstanceId, declared: &Arc<Instance>,
         last_results: &BTreeMap<String, LastResult>,
     ) {
-        let mut checks = Vec::with_capacity(declared.file.checks.len());
-        let options = self.check_options(id);
-        for (name, check) in with_names(&declared.file.checks) {
-            let (state, updated_at) = match last_results.get(&name) {
+        let mut checks = Vec::with_capacity(declared.checks.len());
+        for check in &declared.checks {
+            let (state, updated_at) = match last_results.get(&check.name) {
                 Some((status, updated_at)) => (CheckState::Restored(status.clone()), *updated_at),
-                None if self.options.get(id).is_some_and(|options| options.slot_of.is_some()) => {
+                None if declared.slot_of.is_some() => {
                     let status =
                         CheckStatus { passing: true, output: "passed at startup".to_owned() };
                     (CheckState::Known { status, opposite_streak: 0 }, None)
                 }
-                None if options.get(&checks.len()).is_some_and(|it| it.starts_passing) => {
+                None if check.starts_passing => {
                     let status = CheckStatus { passing: true, output: String::new() };
                     (CheckState::Restored(status), None)
                 }
                 None => (CheckState::Unknown, None),
             };
-            let in_container = self.options.get(id).is_some_and(|of| of.container.is_some());
+            let in_container = declared.container.is_some();
             let first = match state {
                 CheckState::Unknown if in_container => ScheduleStart::Started,
                 _ => ScheduleStart::Now,
@@ -192,39 +175,28 @@ impl Checker {
             let state = if first == ScheduleStart::Started { just_started() } else { state };
             let start = updated_at
                 .map_or(first, |updated_at| ScheduleStart::TtlAge(age(updated_at, clock::now())));
-            let (run, task) = self.schedule(id, declared, (checks.len(), check), start);
-            checks.push(TrackedCheck { name, check: check.clone(), state, updated_at, run, task });
+            let (run, task) = self.schedule(id, declared, check, start);
+            checks.push(TrackedCheck { check: check.clone(), state, updated_at, run, task });
         }
         let invocation_id = self.target(declared).invocation_id();
         let declared = declared.clone();
-        self.instances
-            .insert(id.clone(), InstanceChecks { declared, checks, options, invocation_id });
+        self.instances.insert(id.clone(), InstanceChecks { declared, checks, invocation_id });
     }
 
-    fn check_options(&self, id: &InstanceId) -> BTreeMap<usize, CheckOptions> {
-        self.options.get(id).map(|options| options.checks.clone()).unwrap_or_default()
+    fn target(&self, declared: &Arc<Instance>) -> ProbeTarget {
+        ProbeTarget { declared: declared.clone(), cgroup_root: self.cgroup_root.clone() }
     }
 
-    fn target(&self, declared: &Arc<DeclaredInstance>) -> ProbeTarget {
-        ProbeTarget {
-            declared: declared.clone(),
-            cgroup_root: self.cgroup_root.clone(),
-            options: CheckOptions::default(),
-        }
-    }
-
-    /// Spawns the task for the check at `index`. Returns its run number and abort handle.
+    /// Spawns the task for `check`. Returns its run number and abort handle.
     fn schedule(
-        &mut self, id: &InstanceId, declared: &Arc<DeclaredInstance>,
-        (index, check): (usize, &CheckFile), start: ScheduleStart,
+        &mut self, id: &InstanceId, declared: &Arc<Instance>, check: &Check, start: ScheduleStart,
     ) -> (u64, AbortHandle) {
         self.next_run += 1;
-        let options = self.check_options(id).remove(&index).unwrap_or_default();
         let schedule = CheckSchedule {
             instance: id.clone(),
             run: self.next_run,
             check: check.clone(),
-            target: ProbeTarget { options, ..self.target(declared) },
+            target: self.target(declared),
             start,
             permits: self.permits.clone(),
             results: self.results.clone(),
@@ -251,7 +223,7 @@ impl Checker {
         let declared = entry.declared.clone();
         let is_ttl = |(_, tracked): &(usize, &TrackedCheck)| {
             matches!(tracked.check.kind, CheckKind::Ttl(_))
-                && name.is_none_or(|it| it == tracked.name)
+                && name.is_none_or(|it| it == tracked.check.name)
         };
         let checks = entry.checks.iter().enumerate().filter(is_ttl);
         let checks: Vec<_> =
@@ -262,7 +234,7 @@ impl Checker {
             ));
         }
         for (index, check) in checks {
-            let (run, task) = self.schedule(id, &declared, (index, &check), ScheduleStart::Now);
+            let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Now);
             let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
             let Some(tracked) = entry else { continue };
             tracked.task.abort();
@@ -285,7 +257,7 @@ impl Checker {
         tracked.state = state.after(&outcome.result, tracked.check.rise, tracked.check.fall);
         let after = tracked.state.status();
         if before != after.passing {
-            let (instance, check) = (&outcome.instance, &tracked.name);
+            let (instance, check) = (&outcome.instance, &tracked.check.name);
             let (passing, output) = (after.passing, &after.output);
             tracing::info!(%instance, %check, passing, %output, "check changed");
         }
@@ -323,7 +295,7 @@ impl Checker {
         let checks: Vec<_> =
             checks.map(|(index, tracked)| (index, tracked.check.clone())).collect();
         for (index, check) in checks {
-            let (run, task) = self.schedule(id, &declared, (index, &check), ScheduleStart::Started);
+            let (run, task) = self.schedule(id, &declared, &check, ScheduleStart::Started);
             let entry = self.instances.get_mut(id).and_then(|entry| entry.checks.get_mut(index));
             let Some(tracked) = entry else { continue };
             tracked.task.abort();
@@ -351,12 +323,12 @@ impl Checker {
     /// Gives every instance the checks of the whole node. One that fails drains the instances,
     /// because they are not at fault, and a pool must not replace them.
     fn add_node_checks(&self, report: &mut Report) {
-        let holders = self.options.iter().filter(|(_, options)| {
-            options.attributes.consul.as_ref().is_some_and(|consul| consul.node_check)
+        let holders = self.instances.values().filter(|entry| {
+            entry.declared.attributes.consul.as_ref().is_some_and(|consul| consul.node_check)
         });
-        let checks = holders.filter_map(|(id, options)| {
-            let label = options.checks.get(&0)?.label.as_ref()?;
-            let status = self.instances.get(id)?.checks.first()?.state.status();
+        let checks = holders.filter_map(|entry| {
+            let tracked = entry.checks.first()?;
+            let (label, status) = (tracked.check.label.as_ref()?, tracked.state.status());
             Some((format!("{NODE_CHECK_PREFIX}{}", label.id), status))
         });
         for (name, status) in checks.take(NODE_CHECKS_MAX) {
@@ -375,7 +347,7 @@ impl Checker {
             let entries = entry
                 .checks
                 .iter()
-                .filter_map(|tracked| Some((tracked.name.clone(), tracked.updated_at?)));
+                .filter_map(|tracked| Some((tracked.check.name.clone(), tracked.updated_at?)));
             entries.collect()
         };
         let all = self.instances.iter().map(|(id, entry)| (id.clone(), times(entry)));
@@ -392,9 +364,9 @@ impl Checker {
             | CheckKind::Ttl(_)
             | CheckKind::Unit => tracked.state.status(),
         };
-        let checks = entry.checks.iter().map(|tracked| (tracked.name.clone(), status(tracked)));
-        let container =
-            self.options.get(&entry.declared.file.id).and_then(|of| of.container.as_ref());
+        let checks =
+            entry.checks.iter().map(|tracked| (tracked.check.name.clone(), status(tracked)));
+        let container = entry.declared.container.as_ref();
         let unready = container.and_then(|it| it.unready.clone());
         let unready =
             unready.map(|output| ("container".to_owned(), CheckStatus { passing: false, output }));
@@ -441,10 +413,9 @@ pub(super) fn age(updated_at: UnixMillis, now: UnixMillis) -> Duration {
 }
 
 /// Returns whether both declarations result in the same probes.
-fn same_checks(a: &DeclaredInstance, b: &DeclaredInstance) -> bool {
-    let (this, that) = (&a.file, &b.file);
-    a.address() == b.address()
+fn same_checks(a: &Instance, b: &Instance) -> bool {
+    a.listen_address() == b.listen_address()
         && a.exec == b.exec
-        && this.checks == that.checks
-        && (&this.unit, &this.user) == (&that.unit, &that.user)
+        && a.checks == b.checks
+        && (&a.unit, &a.user) == (&b.unit, &b.user)
 }

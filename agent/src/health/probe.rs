@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::hostfile::{CheckFile, CheckKind, CheckOptions};
+use mesh_core::hostfile::CheckKind;
 use mesh_core::redact::REDACTED;
 use mesh_net::local_app::{connect_unix, probe_port};
 use mesh_proxy::{container_sockets, published_port};
@@ -20,7 +20,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::state::ProbeResult;
-use crate::registry::{DeclaredInstance, EXEC_REFUSED, Exec};
+use crate::registry::{Check, Instance};
+use crate::registry::{EXEC_REFUSED, Exec};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// How long Docker's port forwarder gets to find out that nothing listens behind it.
@@ -30,11 +31,9 @@ const FORWARDER_PATIENCE: Duration = Duration::from_millis(80);
 #[derive(Clone, Debug)]
 pub(super) struct ProbeTarget {
     /// The instance.
-    pub(super) declared: Arc<DeclaredInstance>,
+    pub(super) declared: Arc<Instance>,
     /// The cgroup v2 mount point, if there is one.
     pub(super) cgroup_root: Option<Arc<PathBuf>>,
-    /// The port, headers and TLS setting of the check.
-    pub(super) options: CheckOptions,
 }
 
 impl ProbeTarget {
@@ -43,19 +42,16 @@ impl ProbeTarget {
     /// This is deliberately synchronous, because reading cgroupfs takes microseconds.
     pub(super) fn invocation_id(&self) -> Option<u64> {
         let root = self.cgroup_root.as_ref().map(|root| root.as_path());
-        unit::invocation_id(root, self.declared.file.unit.as_deref())
+        unit::invocation_id(root, self.declared.unit.as_deref())
     }
 }
 
 /// Probes each check of `declared` once, and returns the output of the first that fails.
 pub(crate) async fn probe_all(
-    declared: &Arc<DeclaredInstance>, options: &mesh_core::hostfile::InstanceOptions,
-    cgroup_root: Option<&Arc<PathBuf>>,
+    declared: &Arc<Instance>, cgroup_root: Option<&Arc<PathBuf>>,
 ) -> Result<(), String> {
-    for (index, check) in declared.file.checks.iter().enumerate() {
-        let options = options.checks.get(&index).cloned().unwrap_or_default();
-        let target =
-            ProbeTarget { declared: declared.clone(), cgroup_root: cgroup_root.cloned(), options };
+    let target = ProbeTarget { declared: declared.clone(), cgroup_root: cgroup_root.cloned() };
+    for check in &declared.checks {
         let result = probe(check, &target).await;
         if !result.good {
             return Err(result.output);
@@ -72,26 +68,24 @@ pub(crate) fn is_unit_running(root: &Path, name: &str) -> bool {
 /// Probes `check` once.
 ///
 /// Finishes within the check's timeout. Cancel safe: a running command is killed.
-pub(super) async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResult {
+pub(super) async fn probe(check: &Check, target: &ProbeTarget) -> ProbeResult {
     let limit = Duration::from_millis(check.timeout_ms);
-    let (file, options) = (&target.declared.file, &target.options);
-    let ip = options.address.unwrap_or(file.address);
-    let address = SocketAddr::new(ip, options.port.unwrap_or(file.port));
+    let instance = &target.declared;
+    let ip = check.address.unwrap_or(instance.address);
+    let address = SocketAddr::new(ip, check.port.unwrap_or(instance.port));
     let result = match &check.kind {
-        CheckKind::Http(path) => with_timeout(limit, http::get(address, path, options)).await,
-        CheckKind::Tcp => with_timeout(limit, accepts(address, options)).await,
-        CheckKind::Grpc(service) => {
-            with_timeout(limit, grpc::check(address, service, options)).await
-        }
+        CheckKind::Http(path) => with_timeout(limit, http::get(address, path, check)).await,
+        CheckKind::Tcp => with_timeout(limit, accepts(address, check)).await,
+        CheckKind::Grpc(service) => with_timeout(limit, grpc::check(address, service, check)).await,
         CheckKind::Exec(argv) => match target.declared.exec {
             Exec::Allowed => {
-                exec::run(argv, limit, file.user.as_deref(), options.allows_warning).await
+                exec::run(argv, limit, instance.user.as_deref(), check.allows_warning).await
             }
             Exec::Refused => Err(EXEC_REFUSED.to_owned()),
         },
         CheckKind::Unit => {
             let root = target.cgroup_root.as_ref().map(|root| root.as_path());
-            unit::check_running(root, file.unit.as_deref())
+            unit::check_running(root, instance.unit.as_deref())
         }
         // These checks are not probed. Their status comes from elsewhere.
         CheckKind::Ttl(_) | CheckKind::Alias(_) => {
@@ -117,8 +111,8 @@ async fn with_timeout(
     timeout(limit, attempt).await.unwrap_or_else(|_| Err(format!("no response within {limit:?}")))
 }
 
-async fn accepts(address: SocketAddr, options: &CheckOptions) -> Result<String, String> {
-    let result = match (&options.socket, &options.network) {
+async fn accepts(address: SocketAddr, check: &Check) -> Result<String, String> {
+    let result = match (&check.socket, &check.network) {
         (Some(path), _) => connect_unix(path).await.map(|_| path.display().to_string()),
         (None, Some(key)) => {
             container_sockets::probe(key, address.port()).await.map(|()| in_container(address))
@@ -134,12 +128,12 @@ async fn accepts(address: SocketAddr, options: &CheckOptions) -> Result<String, 
     };
     result
         .map(|name| format!("{name} accepts connections"))
-        .map_err(|error| cannot_connect(address, options, &error))
+        .map_err(|error| cannot_connect(address, check, &error))
 }
 
 /// Connects to the check's Unix socket if it has one, and otherwise to `address`.
-async fn connect(address: SocketAddr, options: &CheckOptions) -> io::Result<TcpStream> {
-    match (&options.socket, &options.network) {
+async fn connect(address: SocketAddr, check: &Check) -> io::Result<TcpStream> {
+    match (&check.socket, &check.network) {
         (Some(path), _) => connect_unix(path).await,
         (None, Some(key)) => container_sockets::connect(key, address.port()).await,
         (None, None) => TcpStream::connect(address).await,
@@ -150,11 +144,11 @@ fn in_container(address: SocketAddr) -> String {
     format!("port {} of the container", address.port())
 }
 
-fn cannot_connect(address: SocketAddr, options: &CheckOptions, error: &io::Error) -> String {
-    match options.socket {
+fn cannot_connect(address: SocketAddr, check: &Check, error: &io::Error) -> String {
+    match check.socket {
         // The error names the path.
         Some(_) => format!("cannot connect to {error}"),
-        None if options.network.is_some() => {
+        None if check.network.is_some() => {
             format!("cannot connect to {}: {error}", in_container(address))
         }
         None => format!("cannot connect to {address}: {error}"),

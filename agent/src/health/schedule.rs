@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::hostfile::{CheckFile, CheckKind};
+use mesh_core::hostfile::CheckKind;
 use mesh_core::name::InstanceId;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::probe::{ProbeTarget, probe};
 use super::state::{ProbeResult, wait_before};
 use crate::backoff::random_permille;
+use crate::registry::Check;
 
 /// How often a unit is checked, so that a stopped one is out of service within a second.
 const UNIT_EVERY: Duration = Duration::from_millis(250);
@@ -53,7 +54,7 @@ pub(super) enum ScheduleStart {
 pub(super) struct CheckSchedule {
     pub(super) instance: InstanceId,
     pub(super) run: u64,
-    pub(super) check: CheckFile,
+    pub(super) check: Check,
     pub(super) target: ProbeTarget,
     pub(super) start: ScheduleStart,
     /// Limits the number of concurrent probes.
@@ -103,7 +104,7 @@ impl CheckSchedule {
             }
         }
         let mut passes = 0;
-        for _ in (0..CONTAINER_START_PROBES_MAX).filter(|_| self.target.options.network.is_some()) {
+        for _ in (0..CONTAINER_START_PROBES_MAX).filter(|_| self.check.network.is_some()) {
             let result = self.probe_after(START_PAUSE_MAX).await?;
             passes = if result.good { passes + 1 } else { 0 };
             self.send_outcome(result, false).await?;
@@ -116,7 +117,7 @@ impl CheckSchedule {
 
     /// Waits until probe `number` is due and runs it.
     async fn run_probe(&self, number: u64) -> Result<ProbeResult, CheckerGone> {
-        self.probe_after(wait_before(&self.check, number, random_permille())).await
+        self.probe_after(wait_before(self.check.interval_ms, number, random_permille())).await
     }
 
     async fn probe_after(&self, pause: Duration) -> Result<ProbeResult, CheckerGone> {

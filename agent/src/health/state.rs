@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mesh_core::catalog::{CheckStatus, Health};
-use mesh_core::hostfile::CheckFile;
 use mesh_core::limits::CHECK_OUTPUT_BYTES_MAX;
 
 const FIRST_WITHIN_MS: u64 = 1_000;
@@ -86,12 +85,12 @@ pub fn combine_checks<'a>(checks: impl IntoIterator<Item = &'a CheckStatus>) -> 
 ///
 /// # Panics
 /// Panics if `jitter_permille` exceeds 1000.
-pub(super) fn wait_before(check: &CheckFile, number: u64, jitter_permille: u32) -> Duration {
+pub(super) fn wait_before(interval_ms: u64, number: u64, jitter_permille: u32) -> Duration {
     assert!(jitter_permille <= 1000, "jitter_permille must be at most 1000");
     let jitter = u64::from(jitter_permille);
     let ms = match number {
-        0 => check.interval_ms.min(FIRST_WITHIN_MS) * jitter / 1000,
-        _ => check.interval_ms * 9 / 10 + check.interval_ms * jitter / 5000,
+        0 => interval_ms.min(FIRST_WITHIN_MS) * jitter / 1000,
+        _ => interval_ms * 9 / 10 + interval_ms * jitter / 5000,
     };
     Duration::from_millis(ms)
 }
@@ -116,7 +115,6 @@ pub(super) fn clip(text: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests fail by panicking")]
 
-    use mesh_core::hostfile::CheckKind;
     use proptest::prelude::*;
 
     use super::*;
@@ -193,9 +191,7 @@ mod tests {
 
         #[test]
         fn waits_stay_near_the_interval(ms in 100..3_600_000u64, n in 0..9u64, j in 0..=1000u32) {
-            let kind = CheckKind::Tcp;
-            let check = CheckFile { kind, interval_ms: ms, timeout_ms: 1, rise: 1, fall: 1 };
-            let wait = wait_before(&check, n, j).as_millis() as u64;
+            let wait = wait_before(ms, n, j).as_millis() as u64;
             if n == 0 {
                 prop_assert!(wait <= 1_000 && wait <= ms);
             } else {

@@ -10,6 +10,8 @@ use tokio::time::timeout;
 use super::checker::age;
 use super::schedule::ProbeOutcome;
 use super::*;
+use crate::registry::DeclaredInstance;
+use crate::registry::check_names::with_names;
 
 fn host(text: &str) -> Arc<HostState> {
     let files = hostfile::parse("web.toml", text).unwrap();
@@ -122,24 +124,18 @@ async fn changing_only_the_port_of_a_check_restarts_it() {
              check = [{{ tcp = true, port = {port}, interval = \"100ms\", fall = 1 }}]\n"
         )
     };
-    let options = |port: u16| Arc::new(crate::registry::tests::options(&text(port)));
-    let (_hosts, host) = watch::channel(host(&text(1)));
-    let (options_tx, options_rx) = watch::channel(options(up.local_addr().unwrap().port()));
+    let probing = |port: u16| Arc::new(crate::registry::tests::host(&text(port)));
+    let (hosts, host) = watch::channel(probing(up.local_addr().unwrap().port()));
     let (report, mut seen) = watch::channel(Arc::default());
     let (_updates, updates) = mpsc::channel(1);
-    let words = Arc::new(tokio::sync::Mutex::new(updates));
+    let updates = Arc::new(tokio::sync::Mutex::new(updates));
     let (store, shutdown) = (HealthStore::new(dir.path()), CancellationToken::new());
-    let sources = Sources { host, words, cgroups: None };
-    let task = tokio::spawn(run_with_options(
-        sources,
-        (options_rx, Arc::new(mpsc::channel(1).1.into())),
-        report,
-        store,
-        shutdown.clone(),
-    ));
+    let check_updates = Arc::new(mpsc::channel(1).1.into());
+    let inputs = CheckerInputs { host, updates, check_updates, cgroup_root: None };
+    let task = tokio::spawn(run_checks(inputs, report, store, shutdown.clone()));
 
     until(&mut seen, "a", Some(Health::Passing)).await;
-    options_tx.send(options(1)).unwrap();
+    hosts.send(probing(1)).unwrap();
     until(&mut seen, "a", Some(Health::Critical)).await;
     shutdown.cancel();
     timeout(Duration::from_secs(5), task).await.unwrap().unwrap();
@@ -172,7 +168,7 @@ async fn restored_results_last_until_first_probe() {
     let restored = BTreeMap::from([(id("a"), BTreeMap::from([("tcp".to_owned(), status)]))]);
     let mut checker = Checker::new(restored, results, None);
     let text = "[instance.a]\nservice = \"a\"\nport = 1\ncheck = [{ tcp = true }]\n";
-    checker.reconcile(&host(text));
+    checker.reconcile(&model(&host(text)));
     let health = |checker: &Checker| checker.report(&checker.instances[&id("a")]).health;
     assert_eq!(health(&checker), Health::Passing);
     let run = checker.instances[&id("a")].checks[0].run;
@@ -191,6 +187,10 @@ async fn restored_results_last_until_first_probe() {
         unit_started: false,
     });
     assert_eq!(health(&checker), Health::Critical);
+}
+
+fn model(state: &HostState) -> Host {
+    state.clone().into()
 }
 
 /// A running health checker and its channels.
@@ -278,11 +278,11 @@ async fn restart_or_edit_does_not_extend_ttl() {
     let mut checker = Checker::new(restored, results, None);
     checker.restored_ttl_times =
         BTreeMap::from([(id("a"), BTreeMap::from([("ttl".to_owned(), hour_ago)]))]);
-    checker.reconcile(&host(&text(1)));
+    checker.reconcile(&model(&host(&text(1))));
     for port in [2, 3] {
         let outcome = timeout(Duration::from_secs(10), outcomes.recv()).await.unwrap().unwrap();
         assert_eq!(outcome.result.output, "TTL expired: no update for 3600s");
-        checker.reconcile(&host(&text(port)));
+        checker.reconcile(&model(&host(&text(port))));
     }
 }
 
@@ -455,15 +455,15 @@ async fn undrained_instance_is_probed_first_if_its_unit_restarted() {
     let cgroups = Some(Arc::new(root.path().to_owned()));
     let mut checker = Checker::new(restored, results, cgroups);
     let health = |checker: &Checker| checker.report(&checker.instances[&id("a")]).health;
-    checker.reconcile(&host(text));
-    checker.reconcile(&drained);
-    checker.reconcile(&host(text));
+    checker.reconcile(&model(&host(text)));
+    checker.reconcile(&model(&drained));
+    checker.reconcile(&model(&host(text)));
     assert_eq!(health(&checker), Health::Passing, "the same invocation");
 
-    checker.reconcile(&drained);
+    checker.reconcile(&model(&drained));
     std::fs::rename(&unit, root.path().join("old")).unwrap();
     std::fs::rename(runs("second"), &unit).unwrap();
-    checker.reconcile(&host(text));
+    checker.reconcile(&model(&host(text)));
     assert_eq!(health(&checker), Health::Critical, "the new invocation has not been probed yet");
     // The first result takes effect, and the restart is already known by then.
     let outcome = outcomes.recv().await.unwrap();
@@ -483,8 +483,8 @@ async fn undrained_instance_without_unit_is_always_probed_first() {
     let (results, _outcomes) = mpsc::channel(8);
     let mut checker = Checker::new(restored, results, None);
     let health = |checker: &Checker| checker.report(&checker.instances[&id("a")]).health;
-    checker.reconcile(&drained);
+    checker.reconcile(&model(&drained));
     assert_eq!(health(&checker), Health::Draining);
-    checker.reconcile(&host(text));
+    checker.reconcile(&model(&host(text)));
     assert_eq!(health(&checker), Health::Critical, "without a unit, a restart cannot be ruled out");
 }

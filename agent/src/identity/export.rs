@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use mesh_core::api::UpstreamChainInfo;
 use mesh_core::api_routes::route;
-use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_core::trust::{Bundle, CertDer};
@@ -16,7 +15,7 @@ use serde::Serialize;
 
 use super::{Identities, IdentityStore};
 use crate::api_clients::ApiClients;
-use crate::registry::{HostOptions, HostState};
+use crate::registry::Host;
 
 /// How long an export waits for the servers before it uses the chains on disk.
 const FETCH_MAX: Duration = Duration::from_secs(3);
@@ -105,29 +104,36 @@ impl IdentityExporter {
 /// Attestation names a service and not an instance, so every unit and user that it may have matched must
 /// have opted in.
 pub(crate) fn check_export(
-    (host, options): (&HostState, &HostOptions), service: &ServiceName, network: Option<&str>,
+    host: &Host, service: &ServiceName, network: Option<&str>,
 ) -> Result<(), String> {
     let denied = |fix: &str| Err(format!("the leaf includes a private key: {fix} to allow it"));
     if network.is_some() {
-        return match options.values().any(|of| of.network() == network && of.export_key) {
+        return match host
+            .instances
+            .values()
+            .any(|instance| instance.network() == network && instance.export_key)
+        {
             true => Ok(()),
             false => denied("give the container the label mesh.export_key=true"),
         };
     }
-    let (allowed, others): (Vec<&InstanceFile>, Vec<_>) = (host.instances.values())
-        .map(|declared| &declared.file)
-        .filter(|file| file.service == *service && (file.unit.is_some() || file.user.is_some()))
-        .filter(|file| options.get(&file.id).is_none_or(|options| options.calls_as.is_none()))
-        .partition(|file| options.get(&file.id).is_some_and(|options| options.export_key));
-    let lacking = others.into_iter().find(|file| {
-        !allowed.iter().any(|other| other.unit == file.unit && other.user == file.user)
+    let (allowed, others): (Vec<_>, Vec<_>) = (host.instances.values())
+        .filter(|instance| {
+            instance.service == *service && (instance.unit.is_some() || instance.user.is_some())
+        })
+        .filter(|instance| instance.calls_as.is_none())
+        .partition(|instance| instance.export_key);
+    let lacking = others.into_iter().find(|instance| {
+        !allowed.iter().any(|other| other.unit == instance.unit && other.user == instance.user)
     });
-    match lacking.map(|file| (file, file.pool_name())) {
-        Some((file, _)) if options.get(&file.id).is_some_and(|of| of.container.is_some()) => {
-            denied(&format!("give the container of {} the label mesh.export_key=true", file.id))
+    match lacking.map(|instance| (instance, instance.pool_name())) {
+        Some((instance, _)) if instance.container.is_some() => {
+            denied(&format!("give the container of {} the label mesh.export_key=true", instance.id))
         }
         Some((_, Some(pool))) => denied(&format!("set export_key = true in [pool.{pool}]")),
-        Some((file, None)) => denied(&format!("set export_key = true in [instance.{}]", file.id)),
+        Some((instance, None)) => {
+            denied(&format!("set export_key = true in [instance.{}]", instance.id))
+        }
         None if allowed.is_empty() => Err(format!("{service} has left this host")),
         None => Ok(()),
     }

@@ -23,7 +23,7 @@ use super::revalidate::{CertAction, CertChecker};
 use super::store::StoredSvid;
 use super::{Enrolled, IdentityStore, StoreError, check_identity, parse_leaf, renew_at};
 use crate::api_clients::{ApiClients, is_node_removed};
-use crate::registry::{HostOptions, HostState};
+use crate::registry::Host;
 use crate::status::{NODE_REMOVED, StatusRegistry};
 use crate::{Clock, backoff};
 
@@ -43,8 +43,7 @@ pub(crate) struct CertManager {
     pub(crate) store: IdentityStore,
     pub(crate) enrolled: Enrolled,
     pub(crate) clients: Arc<ApiClients>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     /// Changes when instances were registered, after which their services can get certificates.
     pub(crate) registered: watch::Receiver<u64>,
     /// Changes with the active config, and therefore with the trust bundle.
@@ -176,7 +175,7 @@ impl RenewalSlot {
 
 /// Returns the validity of each certificate that is being renewed. That of a service which has left
 /// the host is only kept for a while, and its expiry is no fault.
-pub(crate) fn used_leaves(identities: &Identities, host: &HostState) -> BTreeMap<String, Validity> {
+pub(crate) fn used_leaves(identities: &Identities, host: &Host) -> BTreeMap<String, Validity> {
     let (services, mut leaves) = (host.services(), identities.leaves());
     for unused in identities.services().iter().filter(|one| services.binary_search(one).is_err()) {
         if let Some(source) = identities.service(unused) {
@@ -218,9 +217,9 @@ fn cap_delays(slots: &mut BTreeMap<CertOwner, RenewalSlot>, now: UnixMillis) {
 
 impl CertManager {
     fn services_of_containers(&self) -> impl Iterator<Item = ServiceName> + use<> {
-        let (host, options) = (self.host.borrow(), self.options.borrow());
-        let ids = options.iter().filter(|(_, of)| of.container.is_some());
-        let all = ids.filter_map(|(id, _)| Some(host.instances.get(id)?.file.service.clone()));
+        let host = self.host.borrow();
+        let contained = host.instances.values().filter(|instance| instance.container.is_some());
+        let all = contained.map(|instance| instance.service.clone());
         BTreeSet::from_iter(all).into_iter()
     }
 

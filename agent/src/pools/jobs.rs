@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::catalog::{Health, OutOfServiceReason};
+use mesh_core::catalog::Health;
 use mesh_core::hostfile::{InstanceDefinition, Pool};
 use mesh_core::name::ServiceName;
 use mesh_core::wording::words;
@@ -17,7 +17,8 @@ use super::manager::ManagerDeps;
 use super::slot_cgroup;
 use super::store::SlotPhase;
 use crate::health::{self, Report};
-use crate::registry::{DeclaredInstance, Exec};
+use crate::registry::Exec;
+use crate::registry::Instance;
 use crate::starter::{self, Action, StarterError};
 
 /// The pause between probes of a starting instance. It grows with the time that the start takes.
@@ -114,16 +115,9 @@ impl SlotJob {
     async fn probe_until_ready(&self) -> Result<(), String> {
         let (started_at, limit) =
             (Instant::now(), Duration::from_millis(self.pool.start_timeout_ms));
-        let (file, out) = (self.slot.file.clone(), OutOfServiceReason::default());
-        let declared = Arc::new(DeclaredInstance {
-            source: file.origin.file.clone().into(),
-            file,
-            exec: Exec::Refused,
-            out,
-        });
+        let declared = Arc::new(Instance::from_definition(self.slot.clone(), Exec::Refused));
         let cgroup_root = self.deps.pools.cgroup_root.as_ref();
-        while let Err(output) = health::probe_all(&declared, &self.slot.options, cgroup_root).await
-        {
+        while let Err(output) = health::probe_all(&declared, cgroup_root).await {
             if started_at.elapsed() >= limit {
                 // The output may be a whole error page.
                 let output = output.lines().next().unwrap_or_default();

@@ -23,7 +23,8 @@ use super::store::{self, SlotPhase, StoredPool, StoredPools};
 use super::{ManagedPool, Pools};
 use crate::drains::DrainTracker;
 use crate::health::Report;
-use crate::registry::{HostOptions, HostState, SlotOrigin, SlotView};
+use crate::registry::Host;
+use crate::registry::{SlotOrigin, SlotView};
 
 type PoolTable = BTreeMap<InstanceId, ManagedPool>;
 
@@ -32,8 +33,7 @@ type PoolTable = BTreeMap<InstanceId, ManagedPool>;
 pub(crate) struct ManagerDeps {
     pub(crate) pools: Arc<Pools>,
     pub(crate) config_store: Arc<ConfigStore>,
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) health: watch::Receiver<Arc<Report>>,
     pub(crate) drains: DrainTracker,
 }
@@ -69,8 +69,7 @@ impl PoolManager {
             tokio::select! {
                 () = shutdown.cancelled() => break,
                 () = pools.changed.notified() => {}
-                Ok(()) = self.deps.options.changed() => {}
-                Ok(()) = self.deps.host.changed(), if has_pools => {}
+                Ok(()) = self.deps.host.changed() => {}
                 Ok(()) = self.deps.health.changed(), if has_pools => {}
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
                 Some(joined) = self.jobs.join_next_with_id() => match joined {
@@ -112,7 +111,7 @@ impl PoolManager {
         let mut table = pools.lock();
         self.update_declarations(&mut table);
         let mut taken: BTreeSet<SocketAddr> =
-            host.instances.values().map(|one| one.address()).collect();
+            host.instances.values().map(|one| one.listen_address()).collect();
         taken.extend(table.values().flat_map(occupied));
         let (mut view, mut gates) = (SlotView::default(), BTreeMap::new());
         for (name, pool) in table.iter_mut() {
@@ -122,7 +121,7 @@ impl PoolManager {
             };
             let mut slots: Vec<_> =
                 spec.ports.clone().filter_map(|port| Some((spec.slot_id(port)?, port))).collect();
-            slots.retain(|(id, _)| host.instances.get(id).is_none_or(|one| one.file.is_slot()));
+            slots.retain(|(id, _)| host.instances.get(id).is_none_or(|one| one.is_slot()));
             let ports = slots.iter().map(|(_, port)| *port);
             let usable: Vec<u16> =
                 ports.filter(|port| !taken.contains(&address(&spec, *port))).collect();
@@ -147,14 +146,14 @@ impl PoolManager {
     /// A removed pool's slots keep their phases until they have stopped, so that it resumes if its file
     /// returns in time.
     fn update_declarations(&mut self, table: &mut PoolTable) {
-        let options = self.deps.options.borrow_and_update().clone();
-        for spec in options.values().filter_map(|options| options.pool.as_ref()) {
+        let host = self.deps.host.borrow_and_update().clone();
+        for spec in host.instances.values().filter_map(|instance| instance.pool.as_ref()) {
             table
                 .entry(spec.name.clone())
                 .or_insert_with(|| self.deps.pools.new_pool(StoredPool::default()));
         }
         table.retain(|name, pool| {
-            let spec = options.get(name).and_then(|options| options.pool.clone());
+            let spec = host.instances.get(name).and_then(|instance| instance.pool.clone());
             let phases = &mut pool.slots.stored.phases;
             if let Some(spec) = &spec {
                 let undeclared = phases.iter_mut().filter(|(port, _)| !spec.ports.contains(port));

@@ -28,7 +28,7 @@ pub(super) async fn stop_slot(
     let address = SocketAddr::new(ip, port);
     // The same unit may now be declared as a plain instance.
     let is_adopted =
-        || deps.host.borrow().instances.values().any(|other| other.address() == address);
+        || deps.host.borrow().instances.values().any(|other| other.listen_address() == address);
     while !is_adopted()
         && let Err(error) =
             starter::request(&starter::socket_path(), Action::Stop, name.as_str(), port).await

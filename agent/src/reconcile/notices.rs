@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::health::is_unit_running;
-use crate::registry::{DeclaredInstance, HostState};
+use crate::registry::{Host, Instance};
 use crate::status::StatusRegistry;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -20,7 +20,7 @@ const UNITS_MAX: usize = 8;
 
 /// Keeps the notices in `status` current. Never returns.
 pub(super) async fn report(
-    host: watch::Receiver<Arc<HostState>>, callers: Arc<Callers>, status: Arc<StatusRegistry>,
+    host: watch::Receiver<Arc<Host>>, callers: Arc<Callers>, status: Arc<StatusRegistry>,
 ) {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -39,19 +39,19 @@ pub(super) async fn report(
 }
 
 /// Returns a notice for each instance that gets requests although its unit does not run. Pure.
-fn stopped_units(host: &HostState, is_running: impl Fn(&str) -> bool) -> Vec<Condition> {
-    let notice = |declared: &Arc<DeclaredInstance>| {
-        let file = &declared.file;
-        let is_always_healthy = file.checks.is_empty()
-            && !file.is_client_only()
-            && !file.is_slot()
+fn stopped_units(host: &Host, is_running: impl Fn(&str) -> bool) -> Vec<Condition> {
+    let notice = |declared: &Arc<Instance>| {
+        let is_always_healthy = declared.checks.is_empty()
+            && !declared.is_client_only()
+            && !declared.is_slot()
             && declared.out.is_none();
-        let unit = file.unit.as_deref().filter(|unit| is_always_healthy && !is_running(unit))?;
+        let unit =
+            declared.unit.as_deref().filter(|unit| is_always_healthy && !is_running(unit))?;
         let message = format!(
             "{} counts as healthy only because it has no check: its unit {unit} is not running, or is misspelled",
-            file.id
+            declared.id
         );
-        Some(Condition::notice("unit_not_running", Some(file.service.clone()), message))
+        Some(Condition::notice("unit_not_running", Some(declared.service.clone()), message))
     };
     host.instances.values().filter_map(notice).take(UNITS_MAX).collect()
 }

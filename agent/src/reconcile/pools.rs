@@ -9,12 +9,12 @@ use mesh_core::snapshot::HostedInstance;
 use mesh_proxy::attest::CallerRule;
 use mesh_proxy::state::config_store::Hosted;
 
-use crate::registry::HostOptions;
+use crate::registry::Host;
 
 /// Makes each pool and its stopped slots destinations of last resort, whose requests the pool's
 /// gate holds or redirects. This also keeps the proxy's own listeners off the slots' ports.
-pub(super) fn with_stopped_slots(mut hosted: Hosted, options: &HostOptions) -> Hosted {
-    for pool in options.values().filter_map(|options| options.pool.as_ref()) {
+pub(super) fn with_stopped_slots(mut hosted: Hosted, host: &Host) -> Hosted {
+    for pool in host.instances.values().filter_map(|instance| instance.pool.as_ref()) {
         let Some(own) = hosted.get_mut(&pool.name) else { continue };
         Arc::make_mut(own).health = Health::Draining;
         let blank = HostedInstance {

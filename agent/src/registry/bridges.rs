@@ -5,24 +5,22 @@ use std::collections::BTreeMap;
 use mesh_core::hostfile::Bridge;
 use mesh_core::name::InstanceId;
 
-use super::{HostOptions, HostProblem, HostState};
+use super::HostProblem;
+use crate::registry::Host;
 
 /// Returns the bridges that identify containers, and a problem for each of the others.
-pub(crate) fn judge(
-    host: &HostState, options: &HostOptions,
-) -> (BTreeMap<InstanceId, Bridge>, Vec<HostProblem>) {
-    let all = options
-        .iter()
-        .filter_map(|(id, of)| Some((host.instances.get(id)?, of, of.bridge.as_ref()?)));
+pub(crate) fn judge(host: &Host) -> (BTreeMap<InstanceId, Bridge>, Vec<HostProblem>) {
+    let all =
+        host.instances.values().filter_map(|instance| Some((instance, instance.bridge.as_ref()?)));
     let (mut usable, mut problems) = (BTreeMap::new(), Vec::new());
-    for (declared, of, bridge) in all.clone() {
-        let is_shared = all.clone().any(|(other, _, theirs)| {
-            other.file.service != declared.file.service
+    for (declared, bridge) in all.clone() {
+        let is_shared = all.clone().any(|(other, theirs)| {
+            other.service != declared.service
                 && theirs.interface == bridge.interface
                 && !bridge.source.covers(&theirs.source)
         });
-        let id = &declared.file.id;
-        if of.has_static_bridge || !is_shared && !bridge.source.is_one_address() {
+        let id = &declared.id;
+        if declared.has_static_bridge || !is_shared && !bridge.source.is_one_address() {
             usable.insert(id.clone(), bridge.clone());
             continue;
         }
@@ -38,7 +36,7 @@ pub(crate) fn judge(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::tests::{host, options};
+    use crate::registry::tests::host;
 
     #[test]
     fn part_of_a_network_needs_fixed_addresses() {
@@ -58,7 +56,7 @@ mod tests {
                 )
             };
             let text: String = ('a'..).zip(1..).zip(&sources).map(instance).collect();
-            let (usable, problems) = judge(&host(&text), &options(&text));
+            let (usable, problems) = judge(&host(&text));
             assert_eq!(String::from_iter(usable.keys().map(|id| id.as_str())), want, "{sources:?}");
             assert_eq!(problems.len() + usable.len(), sources.len());
         }

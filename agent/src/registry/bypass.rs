@@ -26,7 +26,7 @@ use mesh_sys::sock_diag::{Diag, Socket, TcpState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{HostOptions, HostState};
+use crate::registry::Host;
 
 /// The least pause between two looks. It grows on a host with many sockets.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
@@ -42,8 +42,7 @@ const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// What the watch reads.
 pub(crate) struct BypassWatch {
-    pub(crate) host: watch::Receiver<Arc<HostState>>,
-    pub(crate) options: watch::Receiver<Arc<HostOptions>>,
+    pub(crate) host: watch::Receiver<Arc<Host>>,
     pub(crate) callers: Arc<Callers>,
     pub(crate) config: Arc<ConfigStore>,
     /// The path of `intercept.toml`.
@@ -58,17 +57,15 @@ impl BypassWatch {
     pub(crate) async fn run(self, report: impl Fn(Vec<Condition>)) {
         let (mut seen, mut lookups) = (BTreeSet::new(), Lookups::new());
         loop {
-            let (host, options) = (self.host.borrow().clone(), self.options.borrow().clone());
+            let host = self.host.borrow().clone();
             let (relayed, started_at) = (self.relayed_hosts(), Instant::now());
-            let is_on_host = |id| options.get(id).is_none_or(|of| of.network().is_none());
             let has_rules = host
                 .instances
-                .iter()
-                .any(|(id, one)| one.file.plaintext.is_some() && is_on_host(id));
+                .values()
+                .any(|instance| instance.plaintext.is_some() && instance.network().is_none());
             let (callers, file) = (Arc::clone(&self.callers), self.intercept_file.clone());
-            let with_connections = has_rules
-                || !relayed.is_empty()
-                || self.config.load_active().host_index().is_some();
+            let with_connections =
+                has_rules || !relayed.is_empty() || self.config.current().host_index().is_some();
             let look = move || list_sockets(&callers, &file, with_connections);
             let listed = match host.instances.is_empty() {
                 true => Ok(Ok(SocketTable::default())),
@@ -78,7 +75,7 @@ impl BypassWatch {
             match listed.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(mut table) => {
                     table.keep_lasting(&mut seen);
-                    let mut found = table.conditions(&host, &options);
+                    let mut found = table.conditions(&host);
                     found.extend(self.past_egress_rules(&table, &relayed, &mut lookups).await);
                     report(found);
                 }
@@ -93,7 +90,7 @@ impl BypassWatch {
 
     /// Returns the hosts that this host must reach through a gateway, each with its service.
     fn relayed_hosts(&self) -> Vec<(ServiceName, ExternalHost)> {
-        let config = self.config.load_active();
+        let config = self.config.current();
         let relayed = config.snapshot.routes.values().filter(|routes| routes.gateway().is_some());
         let mut all = Vec::new();
         for routes in relayed {
@@ -109,7 +106,7 @@ impl BypassWatch {
         &self, table: &SocketTable, relayed: &[(ServiceName, ExternalHost)], lookups: &mut Lookups,
     ) -> Vec<Condition> {
         lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_EVERY);
-        let index = self.config.load_active().host_index().unwrap_or_default();
+        let index = self.config.current().host_index().unwrap_or_default();
         let mut found = BTreeMap::new();
         for (caller, to) in table.direct_calls() {
             for (external, host) in relayed.iter().filter(|(_, host)| host.port() == to.port()) {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{HostOptions, HostState};
+use super::{Host, HostState};
 
 /// How often ports are probed for exposure, and below how often while one is exposed.
 const EXPOSURE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,29 +37,27 @@ pub struct ExposurePlan {
 /// because of `plaintext = "strict"`. One that declares loopback may still be listening on all
 /// addresses.
 pub fn plan(host: &HostState, advertised: IpAddr) -> ExposurePlan {
-    plan_with_options(host, &HostOptions::new(), advertised)
+    classify(&host.clone().into(), advertised)
 }
 
-/// Like `plan`, with the further ports in `options`, and without the instances that are public or
-/// listen on a Unix socket or in a container.
-fn plan_with_options(host: &HostState, options: &HostOptions, advertised: IpAddr) -> ExposurePlan {
+/// Like `plan`, with the further ports, and without the instances that are public or listen on a
+/// Unix socket or in a container.
+fn classify(host: &Host, advertised: IpAddr) -> ExposurePlan {
     let mut plan = ExposurePlan::default();
-    let listening = host.instances.iter().filter(|(id, declared)| {
-        !declared.file.is_client_only()
-            && options
-                .get(*id)
-                .is_none_or(|of| !of.public && of.socket.is_none() && of.network().is_none())
+    let listening = host.instances.iter().filter(|(_, instance)| {
+        let has_own_port = instance.socket.is_none() && instance.network().is_none();
+        !instance.is_client_only() && !instance.public && has_own_port
     });
     let ports = listening.flat_map(|(id, declared)| {
-        let further = options.get(id).into_iter().flat_map(|of| of.attributes.further_ports());
-        [declared.file.port].into_iter().chain(further).map(move |port| (id, declared, port))
+        let further = declared.attributes.further_ports();
+        [declared.port].into_iter().chain(further).map(move |port| (id, declared, port))
     });
     let ports = Vec::from_iter(ports);
     // The rules close a port for all instances that have it.
-    let strict = ports.iter().filter(|(_, one, _)| one.file.plaintext == Some(Plaintext::Strict));
+    let strict = ports.iter().filter(|(_, one, _)| one.plaintext == Some(Plaintext::Strict));
     let strict = Vec::from_iter(strict.map(|(_, _, port)| *port));
     for (id, declared, port) in ports {
-        let address = SocketAddr::new(declared.file.address, port);
+        let address = SocketAddr::new(declared.address, port);
         let port = |address| ExposedPort { instance: id.clone(), address };
         if !address.ip().is_loopback() {
             let list =
@@ -68,7 +66,7 @@ fn plan_with_options(host: &HostState, options: &HostOptions, advertised: IpAddr
             continue;
         }
         let external = SocketAddr::new(advertised, address.port());
-        let other = host.instances.values().any(|other| other.address() == external);
+        let other = host.instances.values().any(|other| other.listen_address() == external);
         // If another instance has that address, a probe would reach that one.
         if !advertised.is_loopback() && !other {
             plan.to_try.push(port(external));
@@ -84,28 +82,20 @@ pub async fn run(
     host: watch::Receiver<Arc<HostState>>, advertised: watch::Receiver<Option<IpAddr>>,
     exposed: watch::Sender<Vec<ExposedPort>>, shutdown: CancellationToken,
 ) {
-    let (_sender, options) = watch::channel(Arc::default());
-    run_with_options(host, options, advertised, exposed, shutdown).await;
+    Host::follow(host, |host| watch_ports(host, advertised, exposed, shutdown)).await;
 }
 
-/// Like `run`, but takes the instances' `options` into account.
-pub(crate) async fn run_with_options(
-    mut host: watch::Receiver<Arc<HostState>>, mut options: watch::Receiver<Arc<HostOptions>>,
-    mut advertised: watch::Receiver<Option<IpAddr>>, exposed: watch::Sender<Vec<ExposedPort>>,
-    shutdown: CancellationToken,
+/// Like `run`, with all keys of the instances.
+pub(crate) async fn watch_ports(
+    mut host: watch::Receiver<Arc<Host>>, mut advertised: watch::Receiver<Option<IpAddr>>,
+    exposed: watch::Sender<Vec<ExposedPort>>, shutdown: CancellationToken,
 ) {
     loop {
         let state = host.borrow_and_update().clone();
         // Without a known address, there is nowhere to probe for a bypass.
         let address = *advertised.borrow_and_update();
-        let declared = options.borrow_and_update().clone();
-        let plan = plan_with_options(
-            &state,
-            &declared,
-            address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-        );
-        let probing =
-            async { [probe_ports(plan).await, probe_containers(&state, &declared).await].concat() };
+        let plan = classify(&state, address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
+        let probing = async { [probe_ports(plan).await, probe_containers(&state).await].concat() };
         let Some(found) = shutdown.run_until_cancelled(probing).await else { return };
         exposed.send_if_modified(|current| {
             let changed = *current != found;
@@ -128,7 +118,6 @@ pub(crate) async fn run_with_options(
             () = shutdown.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
             changed = host.changed() => if changed.is_err() { return },
-            changed = options.changed() => if changed.is_err() { return },
             changed = advertised.changed() => if changed.is_err() { return },
         }
     }
@@ -148,13 +137,12 @@ async fn probe_ports(plan: ExposurePlan) -> Vec<ExposedPort> {
 }
 
 /// Returns the ports that the neighbors of containers reach.
-async fn probe_containers(host: &HostState, options: &HostOptions) -> Vec<ExposedPort> {
+async fn probe_containers(host: &Host) -> Vec<ExposedPort> {
     let mut found = Vec::new();
-    for (id, of) in options {
-        let declared = host.instances.get(id).filter(|one| !one.file.is_client_only());
-        let (Some(key), Some(declared)) = (of.network(), declared) else { continue };
-        let ports = [declared.file.port].into_iter().chain(of.attributes.further_ports());
-        for port in Vec::from_iter(ports.filter(|port| !of.direct_ports.contains(port))) {
+    for (id, instance) in &host.instances {
+        let Some(key) = instance.network().filter(|_| !instance.is_client_only()) else { continue };
+        let ports = [instance.port].into_iter().chain(instance.attributes.further_ports());
+        for port in Vec::from_iter(ports.filter(|port| !instance.direct_ports.contains(port))) {
             // The helper's failure is reported by itself, and its rules outlast it.
             let probed = timeout(EXPOSURE_PROBE_TIMEOUT, probe_as_neighbor(key, port)).await;
             if let Ok(Ok(Some(address))) = probed {
@@ -195,11 +183,11 @@ mod tests {
             instance: id.parse().unwrap(),
             address: address.parse().unwrap(),
         };
-        let found = plan(&host, "10.0.0.7".parse().unwrap());
+        let found = plan(&host.to_state(), "10.0.0.7".parse().unwrap());
         assert_eq!(found.exposed, [port("b", "10.0.0.7:81")]);
         let tried = [port("a", "10.0.0.7:80"), port("d", "10.0.0.7:82")];
         assert_eq!(found.to_try, tried, "c's external address belongs to b");
-        let local = plan(&host, "127.0.0.1".parse().unwrap());
+        let local = plan(&host.to_state(), "127.0.0.1".parse().unwrap());
         assert_eq!(local.to_try, tried[1..], "a loopback advertise address adds no probes");
     }
 }

@@ -28,7 +28,7 @@ use super::ports::{PortClaims, reserved_addresses};
 use super::registered::{in_container, owner, predates, resolve, takes_over, with_labels};
 use super::renames::FormerNames;
 use super::slots::SlotView;
-use super::{AllowedServices, DeclaredInstance, HostCommand, HostOptions, HostProblem, HostState};
+use super::{AllowedServices, DeclaredInstance, Host, HostCommand, HostProblem, HostState};
 use crate::registry::Exec;
 use crate::registry::validate::{find_unread_files, precedence};
 
@@ -142,6 +142,11 @@ impl Loader {
 
     /// Reads the current declarations. Blocks on disk I/O.
     pub fn scan(&mut self) -> HostState {
+        self.scan_host().to_state()
+    }
+
+    /// Like `scan`, with all keys of the instances.
+    pub(crate) fn scan_host(&mut self) -> Host {
         let mut problems = Vec::new();
         let mut paths: Vec<PathBuf> = Vec::new();
         let mut deleted = Vec::new();
@@ -192,31 +197,30 @@ impl Loader {
         self.update_orphans(Instant::now());
         paths.retain(|path| !self.orphans.contains_key(path));
         self.resolved = self.resolve_registrations(&paths);
-        let mut state = self.merge_files(&paths, problems);
-        let conflicts =
-            state.identity_problems(&self.options(&state), &crate::accounts::user_ids());
-        state.problems.extend(conflicts);
-        state.problems.extend(super::bridges::judge(&state, &self.options(&state)).1);
+        let mut host = self.convert(self.merge_files(&paths, problems));
+        host.problems.extend(host.identity_problems(&crate::accounts::user_ids()));
+        host.problems.extend(super::bridges::judge(&host).1);
         let overlaps =
             hostfile::pool_overlaps(self.loaded.values().flat_map(|file| &file.instances));
-        state.problems.extend(
+        host.problems.extend(
             overlaps
                 .into_iter()
                 .map(|(origin, message)| HostProblem { file: origin.file, message }),
         );
-        state.problems.truncate(PROBLEMS_MAX);
-        state
+        host.problems.truncate(PROBLEMS_MAX);
+        host
     }
 
-    /// Returns the options of the instances in `state`, the result of the latest scan.
-    pub(crate) fn options(&self, state: &HostState) -> HostOptions {
-        let options = |(id, declared): (&InstanceId, &Arc<DeclaredInstance>)| {
-            let mut options = self.definition(declared)?.options.clone();
-            options.former_names = self.former_names.of(id).to_vec();
-            options.former_names.retain(|name| !state.instances.contains_key(name));
-            Some((id.clone(), options))
-        };
-        state.instances.iter().filter_map(options).collect()
+    /// Joins the instances in `state`, the result of the latest scan, with their further keys.
+    fn convert(&self, state: HostState) -> Host {
+        let names = BTreeSet::from_iter(state.instances.keys().cloned());
+        Host::new(state, |declared| {
+            let definition = self.definition(declared);
+            let mut keys = definition.map(|found| found.options.clone()).unwrap_or_default();
+            keys.former_names = self.former_names.of(&declared.file.id).to_vec();
+            keys.former_names.retain(|name| !names.contains(name));
+            keys
+        })
     }
 
     fn definition(&self, declared: &DeclaredInstance) -> Option<&InstanceDefinition> {

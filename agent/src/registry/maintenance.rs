@@ -183,7 +183,10 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
     use super::*;
-    use crate::registry::tests::host;
+
+    fn host(text: &str) -> HostState {
+        crate::registry::tests::host(text).to_state()
+    }
 
     const FILES: &str = "[instance.web-1]\nservice = \"web\"\nport = 1\n\
                          [instance.web-2]\nservice = \"web\"\nport = 2\n\

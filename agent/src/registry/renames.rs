@@ -9,8 +9,6 @@ use mesh_core::name::InstanceId;
 use mesh_net::telemetry::Chain;
 use mesh_net::{files, msgpack};
 
-use super::{HostOptions, HostState};
-
 const FILE_BYTES_MAX: u64 = 4 << 20;
 const NAMES_MAX: usize = 8;
 
@@ -84,9 +82,4 @@ pub(super) fn is_same_application(a: &InstanceDefinition, b: &InstanceDefinition
         && (!a.file.is_client_only()
             || (&a.file.unit, &a.file.user, template(a))
                 == (&b.file.unit, &b.file.user, template(b)))
-}
-
-/// Returns whether `options` have a rename that `host` is about to get.
-pub(crate) fn is_rename_pending(host: &HostState, options: &HostOptions) -> bool {
-    options.values().flat_map(|of| &of.former_names).any(|old| host.instances.contains_key(old))
 }

@@ -24,26 +24,11 @@ use crate::status::StatusRegistry;
 const WEB: &str = "[instance.web-1]\nservice = \"web\"\nport = 8080\n";
 const DB: &str = "[instance.db-1]\nservice = \"db\"\nport = 5432\n";
 
-pub(crate) fn host(text: &str) -> HostState {
-    let files = hostfile::parse("test.toml", text).unwrap();
-    let declared = files.into_iter().map(|file| {
-        let source = "test.toml".into();
-        (
-            file.id.clone(),
-            Arc::new(DeclaredInstance {
-                file,
-                source,
-                exec: Exec::Refused,
-                out: Default::default(),
-            }),
-        )
-    });
-    HostState { instances: declared.collect(), problems: vec![] }
-}
-
-pub(crate) fn options(text: &str) -> HostOptions {
-    let definitions = hostfile::parse_definitions("test.toml", text).unwrap();
-    definitions.into_iter().map(|one| (one.file.id, one.options)).collect()
+pub(crate) fn host(text: &str) -> super::Host {
+    let definitions = hostfile::parse_definitions("test.toml", text).unwrap().into_iter();
+    let instances = definitions.map(|one| Instance::from_definition(one, Exec::Refused));
+    let instances = instances.map(|instance| (instance.id.clone(), Arc::new(instance)));
+    super::Host { instances: instances.collect(), problems: vec![] }
 }
 
 struct Host {
@@ -93,9 +78,8 @@ fn renamed_instance_keeps_its_former_names_and_its_maintenance() {
         host.write("a.toml", &text.replace("web-1", name));
         host.loader().scan();
         let mut restarted = host.loader();
-        let state = restarted.scan();
-        let options = restarted.options(&state);
-        let found = options[name].former_names.iter().map(InstanceId::as_str);
+        let state = restarted.scan_host();
+        let found = state.instances[name].former_names.iter().map(InstanceId::as_str);
         assert_eq!(Vec::from_iter(found), former);
         assert_eq!(state.instances[name].out.is_none(), former.is_empty(), "{name}");
     }
@@ -333,14 +317,12 @@ fn listener_waits_for_the_port_of_another_program() {
         let moved = text.replace("127.0.0.1:9001", to);
         let host = Host::new(&[("a.toml", &text)]);
         let mut loader = host.loader();
-        let before = loader.scan();
-        let options = loader.options(&before);
+        let before = loader.scan_host();
         host.write("a.toml", &moved);
         host.write("0.toml", &instance("heir", keys));
         for mut loader in [loader, host.loader()] {
-            let state = loader.scan();
-            assert_eq!(state.instances["a"].file, before.instances["a"].file);
-            assert_eq!(loader.options(&state), options);
+            let state = loader.scan_host();
+            assert_eq!(state.instances, before.instances);
             assert!(state.problems[1].message.contains(&format!("cannot listen on {to}")));
         }
 
@@ -524,9 +506,8 @@ fn options_survive_a_broken_file_and_the_socket() {
     host.loader().execute(add).send();
     host.write("a.toml", "[broken");
     let mut loader = host.loader();
-    let state = loader.scan();
-    let options = loader.options(&state);
-    assert!(options["web-1"].public && options["db-1"].public, "{options:?}");
+    let state = loader.scan_host();
+    assert!(state.instances["web-1"].public && state.instances["db-1"].public, "{state:?}");
 }
 
 /// Stores a registration of `web` with the further `keys`, as Consul's API does.
@@ -592,7 +573,7 @@ fn calls_as_matches_a_user_name_with_its_uid() {
     let text = format!("{WEB}user = \"app\"\n{DB}user = 7\ncalls_as = \"web\"\n");
     let problems = |uid: u32| {
         let uids = BTreeMap::from([("app".to_owned(), uid)]);
-        host(&text).identity_problems(&options(&text), &uids).len()
+        host(&text).identity_problems(&uids).len()
     };
     assert_eq!((problems(7), problems(8)), (0, 1));
 }
@@ -606,7 +587,7 @@ fn missing_directory_is_reported() {
 }
 
 struct Running {
-    state: watch::Receiver<Arc<HostState>>,
+    state: watch::Receiver<Arc<super::Host>>,
     socket: PathBuf,
     shutdown: CancellationToken,
     tasks: tokio::task::JoinSet<()>,
@@ -614,7 +595,7 @@ struct Running {
 
 fn start(host: &Host) -> Running {
     let mut loader = host.loader();
-    let state = watch::Sender::new(Arc::new(loader.scan()));
+    let state = watch::Sender::new(Arc::new(loader.scan_host()));
     let (commands, taken) = mpsc::channel(8);
     let shutdown = CancellationToken::new();
     let socket = host.data.path().join("agent.sock");
@@ -634,7 +615,6 @@ fn start(host: &Host) -> Running {
     let identity =
         crate::identity::IdentityExporter { store, identities, clients: Arc::clone(&clients) };
     let service = SocketService {
-        options: watch::channel(Arc::default()).1,
         usage: crate::usage::HostUsage::open(
             &socket.with_extension("data"),
             ConfigStore::new(mesh_proxy::testing::empty()),
@@ -668,7 +648,7 @@ fn start(host: &Host) -> Running {
     let listener = UnixListener::from_std(listener).unwrap();
     tasks.spawn(serve(listener, service, shutdown.clone()));
     let taken = Arc::new(tokio::sync::Mutex::new(taken));
-    let reading = run(loader, state, taken, shutdown.clone());
+    let reading = watch_files(loader, move |host| publish(&state, host), taken, shutdown.clone());
     tasks.spawn(async move { drop(reading.await) });
     Running { state: seen, socket, shutdown, tasks }
 }
@@ -703,7 +683,7 @@ async fn the_socket_adds_and_removes() {
     let answer = send_request(&mut stream, &add).await;
     assert_eq!(answer, serde_json::json!({ "ok": true, "result": ["db-1"] }));
     assert_eq!(
-        names(&running.state.borrow()),
+        names(&running.state.borrow().to_state()),
         ["db-1", "web-1"],
         "the change is visible once the response arrives"
     );
@@ -740,7 +720,7 @@ async fn the_socket_adds_and_removes() {
 
     let answer = send_request(&mut stream, r#"{"op":"service_remove","name":"db-1"}"#).await;
     assert_eq!(answer["ok"], true);
-    assert_eq!(names(&running.state.borrow()), ["web-1"]);
+    assert_eq!(names(&running.state.borrow().to_state()), ["web-1"]);
     running.shutdown.cancel();
     timeout(Duration::from_secs(5), running.tasks.join_all()).await.unwrap();
 }

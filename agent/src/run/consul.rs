@@ -19,14 +19,14 @@ pub(super) async fn open(
     parts: &AgentParts, channels: &TaskChannels, files: &HostFileHandles, proxy: &mut ProxyHandle,
     listeners: &Listeners,
 ) -> Result<Option<(ConsulListeners, ConsulDeps)>, RunError> {
-    let AgentParts { config, extended, .. } = parts;
-    let Some(address) = extended.consul_http else { return Ok(None) };
-    let instance_port = extended.instance_port();
+    let config = &parts.config;
+    let Some(address) = config.consul_http else { return Ok(None) };
+    let instance_port = config.instance_port();
     let bind = |address, purpose, key| {
         listeners.tcp(address).map_err(|source| ProxyError::Bind { address, purpose, key, source })
     };
     let mut api = ConsulListeners::new(bind(address, "Consul's HTTP API", "consul_http")?);
-    if let Some((address, files)) = extended.consul_remote.clone() {
+    if let Some((address, files)) = config.consul_remote.clone() {
         let listener = bind(address, "Consul's HTTP API with tokens", "consul_remote.listen")?;
         api.add_remote(listener, files).await.map_err(RunError::RemoteCertificate)?;
     }
@@ -38,7 +38,7 @@ pub(super) async fn open(
     instance_address::serve(&proxy.workers, &instances, lookup).map_err(RunError::Accept)?;
     proxy.fixed_listeners.push(instances);
     let of_proxy = proxy.fixed_listeners.iter().map(|listener| listener.local_addr().ok());
-    let remote = extended.consul_remote.as_ref().map(|(address, _)| *address);
+    let remote = config.consul_remote.as_ref().map(|(address, _)| *address);
     let own = of_proxy.chain([Some(address), remote, config.admin, config.dns, config.dns_consul]);
     let deps = ConsulDeps {
         identity: parts.enrolled.host.clone(),
@@ -46,7 +46,6 @@ pub(super) async fn open(
         agent_ports: own.flatten().map(|address| address.port()).collect(),
         catalog: channels.catalog.subscribe(),
         host: channels.host.subscribe(),
-        options: channels.options.subscribe(),
         health: channels.health.subscribe(),
         status: parts.status_registry.changed(),
         commands: files.commands.clone(),
@@ -63,8 +62,8 @@ pub(super) async fn open(
 pub(super) fn agent_servers(
     parts: &AgentParts, channels: &TaskChannels, consul: Option<&(ConsulListeners, ConsulDeps)>,
 ) -> AgentServers {
-    let (http, api) = (parts.config.http, parts.extended.consul_http);
-    let (catalog, instance_port) = (channels.catalog.subscribe(), parts.extended.instance_port());
+    let (http, api) = (parts.config.http, parts.config.consul_http);
+    let (catalog, instance_port) = (channels.catalog.subscribe(), parts.config.instance_port());
     let queue = consul.map(|(listeners, _)| listeners.container_queue());
     Arc::new(move |key, service, address| match address {
         _ if Some(address) == http => Some(LocalAddress::ByHost),

@@ -103,11 +103,9 @@ impl RunningAgent {
         let proxy_metrics = ProxyMetrics::register(&mut registry);
         let (tracer, spans) = Tracer::new(parts.config.otlp.clone(), &mut registry);
         let mut loader = parts.loader();
-        let host = loader.scan();
-        let options = loader.options(&host);
+        let host = loader.scan_host();
         let store = HealthStore::new(&parts.config.data_dir);
-        let channels = TaskChannels::new(health::initial(&host, &store), host);
-        channels.options.send_replace(Arc::new(options));
+        let channels = TaskChannels::new(health::restore(&host, &store), host);
         let aux_listeners = AuxListeners::open(&parts, listeners)?;
         // Apply the host's own config before the first connection is accepted.
         let mut publisher = parts.local(&channels);
@@ -143,7 +141,7 @@ impl RunningAgent {
         parts.status_registry.update(|status| status.listening = true);
 
         let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound())
-            .with_port(parts.extended.advertise_port)
+            .with_port(parts.config.advertise_port)
             .with_servers(&parts.enrolled.servers);
         advertise.warn_if_unusable();
         let files = HostFileHandles::new(loader);
@@ -151,12 +149,12 @@ impl RunningAgent {
         let containers = follower.serve(FollowerDeps {
             listeners: proxy.containers(),
             servers: super::consul::agent_servers(&parts, &channels, consul.as_ref()),
-            sources: parts.extended.sources.clone(),
+            sources: parts.config.sources.clone(),
             status: parts.status_registry.clone(),
         });
         let containers = containers.await;
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
-        let settings = format!("{:#?}\n{:#?}\n", parts.config, parts.extended);
+        let settings = parts.config.description.clone();
         let query_context = QueryContext {
             usage: usage.clone(),
             recording: RecordingUploader::new(
@@ -224,8 +222,7 @@ impl RunningAgent {
             self.parts.status_registry.wait_until_settled(SETTLED_WITHIN).await;
             self.parts.status_registry.status().ready().map_err(RunError::NotReady)?;
             // A released process still serves these.
-            let refused =
-                bridges::judge(&self.channels.host.borrow(), &self.channels.options.borrow()).1;
+            let refused = bridges::judge(&self.channels.host.borrow()).1;
             refused.into_iter().try_for_each(|problem| Err(RunError::NotReady(problem.message)))?;
             predecessor.serving(&self.parts.old_processes).await?;
             handover.listeners.lead();

@@ -10,7 +10,7 @@ use mesh_core::trust::Bundle;
 use mesh_net::listeners::Listeners;
 use mesh_net::tls::roots_from_pem;
 
-use crate::config::{Config, ExtendedConfig};
+use crate::config::AgentSettings;
 use crate::control::advertise::AddressDetector;
 use crate::error::RunError;
 use crate::hot_restart::Predecessor;
@@ -43,10 +43,9 @@ pub(super) fn lock(data_dir: &Path) -> Result<File, RunError> {
 /// Shows the previous process `predecessor` that this one can take over, without writing anything. Then
 /// takes the data directory once that process has stopped writing to it.
 pub(super) async fn take_over(
-    (config, extended): (&Config, &ExtendedConfig), listeners: &Listeners,
-    predecessor: &Predecessor,
+    config: &AgentSettings, listeners: &Listeners, predecessor: &Predecessor,
 ) -> Result<File, RunError> {
-    listeners.adopt(predecessor.sockets(extended.old_processes_max()).await?);
+    listeners.adopt(predecessor.sockets(config.old_processes_max()).await?);
     match lock(&config.data_dir) {
         // The previous process holds the lock, as expected.
         Err(RunError::InUse { .. }) => {}
@@ -63,7 +62,7 @@ pub(super) async fn take_over(
 /// Only a host that has yet to join waits for DNS. Any other host serves from the state on disk
 /// even if DNS is unavailable, and registration determines the address later.
 pub(super) fn first_address(
-    config: &Config, store: &IdentityStore,
+    config: &AgentSettings, store: &IdentityStore,
 ) -> Result<Option<IpAddr>, RunError> {
     let detector = AddressDetector::new(config);
     if matches!(store.enrolled(), Ok(None)) || matches!(store.node_key(), Ok(None)) {

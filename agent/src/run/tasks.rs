@@ -36,7 +36,7 @@ use crate::control::stream::{self, ControlStream, StatusReports};
 use crate::dns::{self, Dns};
 use crate::error::RunError;
 use crate::gateway::{self, GatewayDeps};
-use crate::health::{self, HealthStore, HealthUpdate, Sources};
+use crate::health::{self, CheckerInputs, HealthStore, HealthUpdate};
 use crate::hot_restart::{Handover, InFlightCounts};
 use crate::identity::{self, CertFollower, CertManager};
 use crate::metrics::ControlMetrics;
@@ -103,8 +103,8 @@ pub(super) struct AuxListeners {
 
 impl AuxListeners {
     pub(super) fn open(parts: &AgentParts, listeners: &Listeners) -> Result<Self, RunError> {
-        let AgentParts { config, extended, .. } = parts;
-        let workload = extended.workload_socket.as_deref();
+        let config = &parts.config;
+        let workload = config.workload_socket.as_deref();
         let workload =
             workload.map(|path| admin::socket::bind_public(path, listeners)).transpose()?;
         let socket = config
@@ -256,7 +256,6 @@ impl AgentParts {
             config_store: self.config_store.clone(),
             clients: self.clients.clone(),
             host: host.clone(),
-            options: channels.options.subscribe(),
             health,
             connected: channels.connected.subscribe(),
             node_record: channels.node_record.subscribe(),
@@ -273,7 +272,6 @@ impl AgentParts {
             enrolled: enrolled.unwrap_or_else(|| self.enrolled.clone()),
             clients: self.clients.clone(),
             host: host.clone(),
-            options: channels.options.subscribe(),
             registered: channels.registered.subscribe(),
             config_changes: self.config_store.changed(),
             status_registry: self.status_registry.clone(),
@@ -285,18 +283,15 @@ impl AgentParts {
         let report = channels.health.clone();
         let mut group = self.spawn_file_watcher(channels, files);
         let cgroup_root = self.callers.cgroup_root().map(Path::to_owned);
-        let sources = Sources {
+        let inputs = CheckerInputs {
             host: host.clone(),
-            words: files.health_updates_rx.clone(),
-            cgroups: cgroup_root,
+            updates: files.health_updates_rx.clone(),
+            check_updates: files.check_updates_rx.clone(),
+            cgroup_root,
         };
-        let options = (channels.options.subscribe(), files.check_updates_rx.clone());
-        group.spawn("health", |stop| {
-            health::run_with_options(sources, options, report, store, stop)
-        });
+        group.spawn("health", |stop| health::run_checks(inputs, report, store, stop));
         let bypass = registry::bypass::BypassWatch {
             host: host.clone(),
-            options: channels.options.subscribe(),
             callers: self.callers.clone(),
             config: self.config_store.clone(),
             intercept_file: self.config.services_dir.with_file_name("intercept.toml"),
@@ -304,10 +299,7 @@ impl AgentParts {
         let status = self.status_registry.clone();
         group
             .spawn_until_stopped("bypass", bypass.run(move |all| status.report_all("bypass", all)));
-        let public = channels.options.subscribe();
-        group.spawn("exposed", |stop| {
-            exposed::run_with_options(host, public, address, exposed_tx, stop)
-        });
+        group.spawn("exposed", |stop| exposed::watch_ports(host, address, exposed_tx, stop));
         let status = self.status_registry.clone();
         let report = move |condition| status.report("cache", condition);
         group.spawn("cache", |stop| {
@@ -316,7 +308,7 @@ impl AgentParts {
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn_until_stopped("jwts", self.jwts.clone().run());
         group.spawn("register", |stop| register::run(registrar, stop));
-        if self.extended.consul_http.is_some() {
+        if self.config.consul_http.is_some() {
             let (clients, connected) = (self.clients.clone(), channels.connected.subscribe());
             let (data_dir, catalog) = (self.config.data_dir.clone(), channels.catalog.clone());
             group.spawn("catalog", |stop| {
@@ -328,7 +320,7 @@ impl AgentParts {
             config_store: self.config_store.clone(),
             clients: self.clients.clone(),
             auth: self.auth.clone(),
-            dns_command: self.extended.acme_dns_command.clone(),
+            dns_command: self.config.acme_dns_command.clone(),
             clock: self.clock.clone(),
             status: self.status_registry.clone(),
         };
@@ -338,8 +330,8 @@ impl AgentParts {
             "pool orders",
             pools::poll_orders(self.pools.clone(), self.clients.clone()),
         );
-        if !self.extended.sources.is_empty() {
-            let (node, sources) = (self.enrolled.host.node.clone(), self.extended.sources.clone());
+        if !self.config.sources.is_empty() {
+            let (node, sources) = (self.enrolled.host.node.clone(), self.config.sources.clone());
             let deps = (self.clients.clone(), self.status_registry.clone());
             group.spawn("sources", |stop| crate::sources::run(node, sources, deps, stop));
         }
@@ -351,7 +343,6 @@ impl AgentParts {
             pools: self.pools.clone(),
             config_store: self.config_store.clone(),
             host: channels.host.subscribe(),
-            options: channels.options.subscribe(),
             health: channels.health.subscribe(),
             drains: channels.drains.clone(),
         }
@@ -370,9 +361,9 @@ impl AgentParts {
         self.container_names.looked_up().iter().for_each(|it| _ = self.config_store.want(it));
         Dns {
             container_names: self.container_names.clone(),
-            aliases: (!self.extended.has_loopback_names).then(Arc::default),
+            aliases: (!self.config.has_loopback_names).then(Arc::default),
             container_sockets: self.containers.dns_sockets.subscribe(),
-            consul_api: self.extended.consul_http,
+            consul_api: self.config.consul_http,
             config_store: self.config_store.clone(),
             names: self.names.clone(),
             states: proxy.names(),
@@ -423,7 +414,7 @@ impl AgentParts {
         let (old, proxy) = (self.old_processes.clone(), viewer.clone());
         let (status, names) = (self.status_registry.clone(), self.names.clone());
         let resolver = crate::status::resolver::ResolverWatch::default();
-        let aliases = (!self.extended.has_loopback_names).then(dns::Aliases::default);
+        let aliases = (!self.config.has_loopback_names).then(dns::Aliases::default);
         let is_resolver = self.config.dns.is_some_and(|address| address.port() == 53);
         let collect = move || {
             let looked_up = names.looked_up();
@@ -468,12 +459,16 @@ impl AgentParts {
         // There is no loader left if the disk was so slow that the previous task was aborted.
         let loader = idle_loader.unwrap_or_else(|| self.loader());
         let (files, state) = (files.clone(), channels.host.clone());
-        let options = channels.options.clone();
         let mut group = TaskGroup::default();
         group.spawn("host", |stop| async move {
             let commands = files.commands_rx.clone();
-            let idle_loader =
-                registry::run_with_options(loader, state, options, commands, stop).await;
+            let idle_loader = registry::watch_files(
+                loader,
+                |host| registry::publish(&state, host),
+                commands,
+                stop,
+            )
+            .await;
             *files.loader.lock().unpoisoned() = idle_loader;
         });
         group
@@ -507,7 +502,6 @@ impl AgentParts {
                 usage,
                 commands: files.commands.clone(),
                 host: channels.host.subscribe(),
-                options: channels.options.subscribe(),
                 status_registry: self.status_registry.clone(),
                 health_updates: files.health_updates.clone(),
                 drains: channels.drains.clone(),
@@ -537,7 +531,6 @@ impl AgentParts {
             let api = crate::workload::WorkloadApi::new(
                 self.callers.clone(),
                 channels.host.subscribe(),
-                channels.options.subscribe(),
                 self.config_store.clone(),
                 self.identities.clone(),
                 self.jwts.clone(),
@@ -561,9 +554,7 @@ impl AgentParts {
             group.spawn("consul", |_| serving);
         }
         group.spawn("dns", |stop| dns::run(dns_server, stop));
-        group.spawn("apps", |stop| {
-            app_metrics::run(apps, channels.host.subscribe(), channels.options.subscribe(), stop)
-        });
+        group.spawn("apps", |stop| app_metrics::run(apps, channels.host.subscribe(), stop));
         let status_registry = self.status_registry.clone();
         group.spawn("ready", |stop| notify_systemd(status_registry, stop));
         group.spawn("watchdog", |stop| async move {

@@ -250,6 +250,7 @@ fn host_without_key_needs_its_address_to_reenroll() {
         servers: vec![],
     };
     store.put_enrolled(&enrolled).unwrap();
+    let config = AgentSettings::from(config);
     assert!(matches!(first_address(&config, &store), Err(RunError::Address { .. })));
     store.put_node_key(b"key").unwrap();
     assert_eq!(first_address(&config, &store).unwrap(), None, "servers know it");

@@ -18,7 +18,7 @@ use super::messages::{
 };
 use super::tokens::{TokenStore, not_yet};
 use crate::identity::{Identities, check_export};
-use crate::registry::{HostOptions, HostState};
+use crate::registry::Host;
 
 /// A method of `SpiffeWorkloadAPI`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,8 +81,7 @@ impl Status {
 /// What the Workload API is served from.
 pub(crate) struct WorkloadApi {
     pub(super) callers: Arc<Callers>,
-    pub(super) host: watch::Receiver<Arc<HostState>>,
-    pub(super) options: watch::Receiver<Arc<HostOptions>>,
+    pub(super) host: watch::Receiver<Arc<Host>>,
     pub(super) networks: Mutex<ContainerNetworks>,
     config: Arc<ConfigStore>,
     identities: Arc<Identities>,
@@ -91,11 +90,10 @@ pub(crate) struct WorkloadApi {
 
 impl WorkloadApi {
     pub(crate) fn new(
-        callers: Arc<Callers>, host: watch::Receiver<Arc<HostState>>,
-        options: watch::Receiver<Arc<HostOptions>>, config: Arc<ConfigStore>,
+        callers: Arc<Callers>, host: watch::Receiver<Arc<Host>>, config: Arc<ConfigStore>,
         identities: Arc<Identities>, tokens: Arc<TokenStore>,
     ) -> Self {
-        Self { callers, host, options, networks: Mutex::default(), config, identities, tokens }
+        Self { callers, host, networks: Mutex::default(), config, identities, tokens }
     }
 
     /// Returns the service of `client`, and the message that it gets now for `request`.
@@ -142,8 +140,8 @@ impl WorkloadApi {
     fn x509_svid(
         &self, Workload { service, network }: &Workload,
     ) -> Result<X509SvidResponse, Status> {
-        let (host, options) = (self.host.borrow().clone(), self.options.borrow().clone());
-        check_export((&host, &options), service, network.as_deref()).map_err(Status::denied)?;
+        let host = self.host.borrow().clone();
+        check_export(&host, service, network.as_deref()).map_err(Status::denied)?;
         let svid = self.identities.service(service).map(|source| source.current());
         let missing = || Status::unavailable(format!("{service} has no valid certificate now"));
         let svid = svid.filter(|svid| clock::now() < svid.not_after).ok_or_else(missing)?;
@@ -159,12 +157,12 @@ impl WorkloadApi {
     async fn jwt_svid(
         &self, service: &ServiceName, request: JwtSvidRequest,
     ) -> Result<JwtSvidResponse, Status> {
-        let config = self.config.load_active();
+        let config = self.config.current();
         let spiffe_id = config.snapshot.host.service_id(service).to_string();
         let audiences = BTreeSet::from_iter(request.audience);
         let first =
             audiences.first().ok_or_else(|| Status::invalid("an audience is required"))?.clone();
-        let listed = &config.options.of(service).jwt;
+        let listed = &config.service(service).jwt;
         if !request.spiffe_id.is_empty() && request.spiffe_id != spiffe_id {
             return Err(Status::denied(format!("the process has only the identity {spiffe_id}")));
         } else if !config.snapshot.routes.contains_key(service) {
@@ -205,7 +203,7 @@ impl WorkloadApi {
     }
 
     fn issuer(&self, service: &ServiceName) -> Result<Arc<JwtIssuer>, Status> {
-        let issuer = self.config.load_active().options.of(service).jwt_issuer.clone();
+        let issuer = self.config.current().service(service).jwt_issuer.clone();
         let missing = "this host knows no keys for JWTs: policy needs [spiffe] with an issuer";
         issuer
             .filter(|issuer| !issuer.keys.is_empty())

@@ -32,10 +32,10 @@ impl WorkloadApi {
     /// Returns what `client` is now. A container is its network, and any other process its unit and user.
     pub(super) async fn identify(&self, client: &UnixClient) -> Result<Workload, Status> {
         if let Some(network) = self.container_network(client).await {
-            let (host, options) = (self.host.borrow().clone(), self.options.borrow().clone());
-            let inside = options.iter().filter(|(_, options)| options.network() == Some(&network));
-            let services =
-                inside.filter_map(|(id, _)| Some(host.instances.get(id)?.file.service.clone()));
+            let host = self.host.borrow().clone();
+            let inside =
+                host.instances.values().filter(|instance| instance.network() == Some(&network));
+            let services = inside.map(|instance| instance.service.clone());
             let mut services = BTreeSet::from_iter(services);
             if let (Some(service), true) = (services.pop_first(), services.is_empty()) {
                 return Ok(Workload { service, network: Some(network) });
@@ -59,9 +59,10 @@ impl WorkloadApi {
         if !networks.keys.contains_key(&cookie)
             && networks.refreshed_at.is_none_or(|at| at.elapsed() >= REFRESH_PAUSE)
         {
-            let options = self.options.borrow().clone();
-            let attached =
-                BTreeSet::from_iter(options.values().filter_map(|options| options.network()));
+            let host = self.host.borrow().clone();
+            let attached = BTreeSet::from_iter(
+                host.instances.values().filter_map(|instance| instance.network()),
+            );
             networks.keys.retain(|_, key| attached.contains(key.as_str()));
             let asking = async {
                 for key in attached {

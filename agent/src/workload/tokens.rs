@@ -10,12 +10,12 @@ use mesh_core::api_routes::route;
 use mesh_core::catalog::KeyHash;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
-use mesh_core::resource::ProxyOptions;
 use mesh_core::time::UnixMillis;
 use mesh_net::telemetry::Chain;
 use mesh_net::tls::TrustStore;
 use mesh_net::{clock, files, msgpack};
 use mesh_proxy::state::config_store::ConfigStore;
+use mesh_proxy::state::model::ServiceConfig;
 use mesh_sys::sync::Unpoisoned;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -76,11 +76,11 @@ impl TokenStore {
     pub(super) fn get(
         &self, service: &ServiceName, audience: &str,
     ) -> Option<(String, UnixMillis)> {
-        let (config, tokens) = (self.config.load_active(), self.tokens());
+        let (config, tokens) = (self.config.current(), self.tokens());
         (!self.is_revoked(&config.snapshot.host.service_id(service))).then_some(())?;
         let issued = tokens
             .get(service)
-            .filter(|issued| is_valid(issued, config.options.of(service), clock::now()))?;
+            .filter(|issued| is_valid(issued, config.service(service), clock::now()))?;
         Some((issued.tokens.get(audience)?.clone(), issued.expires_at))
     }
 
@@ -89,8 +89,8 @@ impl TokenStore {
     /// # Errors
     /// Returns the reason for an operator to read.
     pub(crate) fn export(&self, service: &ServiceName) -> Result<ExportedJwts, String> {
-        let config = self.config.load_active();
-        let audiences = &config.options.of(service).jwt;
+        let config = self.config.current();
+        let audiences = &config.service(service).jwt;
         if !config.snapshot.hosted.values().any(|instance| instance.service == *service) {
             return Err(format!("no service file of this host declares {service}"));
         } else if self.is_revoked(&config.snapshot.host.service_id(service)) {
@@ -125,10 +125,10 @@ impl TokenStore {
         let (mut changed, mut failures) = (self.config.changed(), BTreeMap::<_, Failure>::new());
         let mut was_failing = false;
         loop {
-            let config = self.config.load_active();
+            let config = self.config.current();
             let hosted = config.snapshot.hosted.values().map(|instance| &instance.service);
             let wanted = BTreeSet::from_iter(
-                hosted.filter(|service| !config.options.of(service).jwt.is_empty()),
+                hosted.filter(|service| !config.service(service).jwt.is_empty()),
             );
             let count = self.tokens().len();
             let is_revoked =
@@ -138,7 +138,7 @@ impl TokenStore {
             let is_due = |service: &ServiceName| {
                 self.tokens()
                     .get(service)
-                    .is_none_or(|issued| is_due(issued, config.options.of(service), clock::now()))
+                    .is_none_or(|issued| is_due(issued, config.service(service), clock::now()))
             };
             failures.retain(|service, _| wanted.contains(service) && is_due(service));
             for service in &wanted {
@@ -186,10 +186,9 @@ impl TokenStore {
     }
 
     fn condition(&self, service: &ServiceName, reason: &str) -> Condition {
-        let (config, kind) = (self.config.load_active(), "jwt_not_renewed");
+        let (config, kind) = (self.config.current(), "jwt_not_renewed");
         let mut expiries = config
-            .options
-            .of(service)
+            .service(service)
             .jwt
             .values()
             .map(|audience| Some(self.get(service, audience)?.1));
@@ -233,18 +232,21 @@ pub(super) fn not_yet(service: &ServiceName) -> String {
 }
 
 /// Returns whether a verifier that follows the issuer accepts `issued`.
-fn is_valid(issued: &IssuedJwts, options: &ProxyOptions, now: UnixMillis) -> bool {
-    let issuer = options.jwt_issuer.as_ref().filter(|issuer| issuer.url == issued.issuer);
+fn is_valid(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> bool {
+    let issuer = settings.jwt_issuer.as_ref().filter(|issuer| issuer.url == issued.issuer);
     now < issued.expires_at && issuer.is_some_and(|issuer| issuer.keys.contains_key(&issued.key_id))
 }
 
 /// Tokens are renewed at half of their life, and as soon as policy asks for others.
-fn is_due(issued: &IssuedJwts, options: &ProxyOptions, now: UnixMillis) -> bool {
+fn is_due(issued: &IssuedJwts, settings: &ServiceConfig, now: UnixMillis) -> bool {
     let lifetime = issued.expires_at.since(issued.issued_at);
-    !is_valid(issued, options, now)
+    !is_valid(issued, settings, now)
         || now.since(issued.issued_at) >= lifetime / 2
-        || options.jwt_issuer.as_ref().is_some_and(|issuer| issuer.ttl_ms.abs_diff(lifetime) > 1000)
-        || options.jwt.values().any(|audience| !issued.tokens.contains_key(audience))
+        || settings
+            .jwt_issuer
+            .as_ref()
+            .is_some_and(|issuer| issuer.ttl_ms.abs_diff(lifetime) > 1000)
+        || settings.jwt.values().any(|audience| !issued.tokens.contains_key(audience))
 }
 
 #[cfg(test)]
@@ -262,12 +264,13 @@ mod tests {
         }))
         .unwrap();
         let state = |url: &str, ttl_ms: u64, key: &str, audience: &str, now| {
-            let mut options = ProxyOptions::DEFAULT;
+            let mut options = mesh_core::policy::ProxyOptions::DEFAULT;
             let issuer =
                 json!({ "url": url, "site": null, "ttl_ms": ttl_ms, "keys": { key: "AQ" } });
             options.jwt_issuer = Some(Arc::new(from_value(issuer).unwrap()));
             options.jwt.insert("file".to_owned(), audience.to_owned());
-            [is_valid, is_due].map(|test| test(&issued, &options, UnixMillis(now)))
+            let settings = ServiceConfig::for_test(options);
+            [is_valid, is_due].map(|test| test(&issued, &settings, UnixMillis(now)))
         };
         assert_eq!(state("https://a", 600_000, "k", "vault", 299_999), [true, false]);
         assert_eq!(state("https://a", 600_000, "k", "vault", 300_000), [true, true]);

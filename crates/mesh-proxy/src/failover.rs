@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::RequestError;
 use crate::http::headers;
-use crate::state::config_store::ActiveConfig;
 use crate::state::failover::Verdict;
+use crate::state::model::ProxyConfig;
 use crate::upstream::pool::LinkKey;
 use crate::worker::Worker;
 
@@ -45,7 +45,7 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
     let (mut changed, mut probes) = (shared.config.changed(), FuturesUnordered::new());
     let (mut sites, mut called) = (BTreeMap::<ServiceName, Site>::new(), BTreeSet::new());
     loop {
-        let (config, doubts) = (shared.config.load_active(), shared.config.failover.take_doubts());
+        let (config, doubts) = (shared.config.current(), shared.config.failover.take_doubts());
         let now = u64::try_from(origin.elapsed().as_millis()).unwrap_or(u64::MAX);
         called.extend(doubts.iter().cloned());
         called.retain(|name| config.snapshot.routes.contains_key(name));
@@ -70,7 +70,7 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
                 probes.push(probe(&worker, caller.cloned(), name.clone(), endpoint.clone()));
             }
             let is_ejected = |one: &Endpoint| shared.resilience.is_ejected(name, one);
-            let failover = config.options.of(name).failover.as_ref();
+            let failover = config.service(name).failover.as_ref();
             verdicts.insert(name.clone(), site.judge(&all.endpoints, is_ejected, failover, now));
         }
         // The first site that works takes over at once, so that the others still wait their turn.
@@ -122,32 +122,36 @@ pub(crate) async fn watch_sites(worker: Arc<Worker>) {
 /// Returns each service that this host calls and that fails over, with its standbys, and each import
 /// that it has called or that has members of a cluster.
 fn chains<'a>(
-    config: &'a ActiveConfig, was_called: impl Fn(&ServiceName) -> bool,
+    config: &'a ProxyConfig, was_called: impl Fn(&ServiceName) -> bool,
     declared: &BTreeMap<ServiceName, ServiceName>,
 ) -> Vec<Vec<&'a ServiceName>> {
-    let used = config.options.by_service().filter(|(name, options)| match options.failover {
+    let used = config.services().filter(|(name, settings)| match settings.failover {
         Some(_) => was_called(name) || declared.contains_key(*name),
-        None => options.import.is_some() && was_called(name),
+        None => settings.import.is_some() && was_called(name),
     });
-    let members = config.options.all().flat_map(|options| &options.remote_members);
-    let chains = used.map(|(name, options)| [name].into_iter().chain(options.standbys()).collect());
+    let members = config
+        .services()
+        .map(|(_, settings)| settings)
+        .flat_map(|settings| &settings.remote_members);
+    let chains =
+        used.map(|(name, settings)| [name].into_iter().chain(settings.standbys()).collect());
     chains.chain(members.map(|name| vec![name])).collect()
 }
 
 fn conditions(
-    config: &ActiveConfig, chains: &[Vec<&ServiceName>],
+    config: &ProxyConfig, chains: &[Vec<&ServiceName>],
     (sites, verdicts): (&BTreeMap<ServiceName, Site>, &BTreeMap<ServiceName, Verdict>),
 ) -> Vec<Condition> {
     let share = |name: &ServiceName| verdicts.get(name).map_or(0.0, |one| one.share);
     let mut found = Vec::new();
     for (&name, standbys) in chains.iter().filter_map(|chain| chain.split_first()) {
-        let bars = &config.options.of(name).failover_bars;
+        let bars = &config.service(name).failover_bars;
         let is_barred = |to: &ServiceName| bars.iter().any(|bar| bar.takes_away(to));
         let working = standbys.iter().filter(|to| share(to) > 0.0);
         let Some(to) = working.min_by_key(|to| is_barred(to)) else { continue };
         let Some(site) = sites.get(name).filter(|_| share(name) < 1.0) else { continue };
         // A service of a group need not run in every member.
-        if config.options.of(to).is_counterpart && !site.has_run_lately() {
+        if config.service(to).is_counterpart && !site.has_run_lately() {
             continue;
         }
         let cause = site.failure().map_or_else(
@@ -164,7 +168,7 @@ fn conditions(
         found.push(Condition::warning("failover_active", Some(name.clone()), message, fix));
     }
     let standbys: BTreeSet<_> = chains.iter().flat_map(|chain| &chain[1..]).collect();
-    let peer_of = |name| config.options.of(name).import.as_ref().map(|import| &import.peer);
+    let peer_of = |name| config.service(name).import.as_ref().map(|import| &import.peer);
     // One report for a whole peer leaves room for this host's other conditions.
     let mut lost = BTreeMap::new();
     for (name, site) in sites {

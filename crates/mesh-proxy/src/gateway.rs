@@ -24,12 +24,10 @@ mod tls;
 mod unserved;
 
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 pub(crate) use unserved::unserved_sites;
 
 use arc_swap::ArcSwap;
-use mesh_core::hostfile::{GatewayListeners, GatewayOptions};
 use mesh_core::name::{NodeName, ServiceName, SiteName};
 use mesh_sys::sync::Unpoisoned;
 use tokio_rustls::rustls;
@@ -39,6 +37,7 @@ use self::sites::SiteTable;
 use self::tls::TlsSettings;
 use crate::connection::close_signal::CloseSignal;
 use crate::state::config_store::ConfigStore;
+use crate::state::model::GatewayInstance;
 use crate::state::shares::Shares;
 use crate::worker::{Shared, Worker};
 
@@ -47,10 +46,7 @@ struct Gateway {
     service: ServiceName,
     config: Arc<ConfigStore>,
     node: NodeName,
-    settings: ArcSwap<GatewayListeners>,
-    options: ArcSwap<GatewayOptions>,
-    /// Whether the instance is drained or in maintenance.
-    is_out: AtomicBool,
+    settings: ArcSwap<GatewayInstance>,
     limits: ClientLimits,
     /// The connections of each site. They run out before those of `limits`.
     shares: Shares,
@@ -61,14 +57,12 @@ struct Gateway {
 }
 
 impl Gateway {
-    fn new(service: ServiceName, shared: &Shared) -> Result<Self, rustls::Error> {
+    fn new(settings: &GatewayInstance, shared: &Shared) -> Result<Self, rustls::Error> {
         Ok(Self {
-            service,
+            service: settings.service.clone(),
             config: Arc::clone(&shared.config),
             node: shared.config.load().host.node.clone(),
-            settings: ArcSwap::default(),
-            options: ArcSwap::default(),
-            is_out: AtomicBool::new(false),
+            settings: ArcSwap::from_pointee(settings.clone()),
             limits: ClientLimits::new(shared.limits.connections_max),
             shares: Shares::new(shared.limits.connections_max / 16 * 13, 0),
             tls: TlsSettings::new()?,
@@ -79,14 +73,10 @@ impl Gateway {
 
     /// Applies the settings of the service file to new connections, and loads new certificates
     /// before a client needs them.
-    fn update(&self, settings: &GatewayListeners, (options, is_out): (GatewayOptions, bool)) {
+    fn update(&self, settings: &GatewayInstance) {
         if **self.settings.load() != *settings {
             self.settings.store(Arc::new(settings.clone()));
         }
-        if **self.options.load() != options {
-            self.options.store(Arc::new(options));
-        }
-        self.is_out.store(is_out, Ordering::Relaxed);
         self.sites();
     }
 
@@ -99,12 +89,12 @@ impl Gateway {
 
     /// Returns whether `peer` is in `forwarded_from`.
     fn trusts(&self, peer: IpAddr) -> bool {
-        self.options.load().forwarded_from.iter().any(|network| network.contains(peer))
+        self.settings.load().forwarded_from.iter().any(|network| network.contains(peer))
     }
 
     /// Returns why a load balancer should send no new requests here.
     fn reason_to_avoid(&self) -> Option<&'static str> {
-        if self.is_out.load(Ordering::Relaxed) || self.config.is_node_drained() {
+        if self.settings.load().is_out || self.config.is_node_drained() {
             return Some("draining");
         }
         self.sites().is_empty().then_some("no sites")
@@ -114,7 +104,7 @@ impl Gateway {
     /// acknowledges a change as soon as it is published.
     fn sites(&self) -> Arc<SiteTable> {
         let sites = self.sites.load_full();
-        if self.config.read_active(|config| sites.is_built_from(&config.edges)) {
+        if self.config.read(|config| sites.is_built_from(config, &self.service)) {
             sites
         } else {
             self.rebuild()
@@ -124,8 +114,8 @@ impl Gateway {
     #[cold]
     fn rebuild(&self) -> Arc<SiteTable> {
         let _guard = self.rebuilding.lock().unpoisoned();
-        let (sites, config) = (self.sites.load_full(), self.config.load_active());
-        if sites.is_built_from(&config.edges) {
+        let (sites, config) = (self.sites.load_full(), self.config.current());
+        if sites.is_built_from(&config, &self.service) {
             return sites;
         }
         let next = Arc::new(sites.updated(&config, &self.service, &self.tls));

@@ -45,13 +45,10 @@ use admission::AdmissionChecks;
 use dialer::DialTarget;
 pub(crate) use exchange::validate_link_request;
 use mesh_auth::Verified;
-use mesh_core::access::{
-    AccessRequest, Decision, allows_as_user, decide_with_options, needs_user_with_options,
-};
-use mesh_core::hostfile::InstanceOptions;
+use mesh_core::access::{AccessRequest, Decision};
 use mesh_core::inspect::Forward;
 use mesh_core::name::{InstanceId, ServiceName};
-use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
+use mesh_core::resource::Protocol;
 use mesh_http::http1::Sent;
 use mesh_http::message::{Body, Request, Response, name};
 use mesh_http::{
@@ -72,8 +69,8 @@ use crate::error::{AuthFailure, RequestError};
 use crate::http::headers::Annotations;
 use crate::http::normalize::{Canonical, check_protocol, protocol_mismatch};
 use crate::http::{grpc, headers};
-use crate::state::config_store::ActiveConfig;
 use crate::state::meters::MeteredRequest;
+use crate::state::model::{AppListener, ProxyConfig, ServiceConfig};
 use crate::state::shares::Role;
 use crate::tcp::tunnel::AppStream;
 use crate::telemetry::flow::ByteCounter;
@@ -105,7 +102,7 @@ pub(crate) struct InboundContext<'a> {
 /// Determines which application connections an authorized request may use, and how.
 pub(crate) struct AppSendParams<'a> {
     context: &'a InboundContext<'a>,
-    options: &'a ProxyOptions,
+    settings: &'a ServiceConfig,
     /// The id of the client connection that the request is bound to.
     connection_id: Option<u128>,
     single_use: bool,
@@ -123,8 +120,8 @@ impl AppSendParams<'_> {
                 owner: self.connection_id,
             },
             single_use: self.single_use,
-            max_header_bytes: self.options.max_header_bytes(),
-            preserve_case: self.options.preserve_header_case,
+            max_header_bytes: self.settings.max_header_bytes(),
+            preserve_case: self.settings.preserve_header_case,
             interim: self.context.interim,
         }
     }
@@ -177,14 +174,14 @@ impl Worker {
         let (registration, config) = self.register_request(context, &policy_view);
         let checks = AdmissionChecks::new(self, context, &config, &policy_view);
         let authz_result = checks.authorize(authentication, &mut request);
-        let seated = self.seat_callee(account, &context.peer.name, checks.options, &registration);
+        let seated = self.seat_callee(account, &context.peer.name, checks.settings, &registration);
         let mut admission =
             seated.and_then(|()| checks.charge_rate_limits(&authz_result, &annotations));
         let mut recorder =
             checks.recorder((&authz_result, &admission), &annotations, size, (started_at, trace));
         let mut cookies = None;
-        if let Some(hook) = checks.options.authorize.as_ref().filter(|_| admission.is_ok()) {
-            let (hook, seen) = ((hook, checks.options), (&*policy_view, &annotations));
+        if let Some(hook) = checks.settings.authorize.as_ref().filter(|_| admission.is_ok()) {
+            let (hook, seen) = ((hook, checks.settings), (&*policy_view, &annotations));
             // Boxed, so that other requests do not carry this future's state.
             let mut check = Box::pin(self.authorize_externally(hook, context, seen, &mut request));
             match while_allowed(&registration, service, check.as_mut()).await {
@@ -237,11 +234,14 @@ impl Worker {
     /// the service allows. Returns what the caller's agent attached to the request.
     fn prepare_headers(&self, context: &InboundContext<'_>, fields: &mut Fields) -> Annotations {
         let InboundContext { peer, service, upgrade: offered, .. } = *context;
-        let trusts_proxy =
-            || self.shared.config.load_active().inspector(service).trusts_proxy(peer.id());
+        let trusts_proxy = || {
+            self.shared
+                .config
+                .read_service(service, |settings| settings.inspector().trusts_proxy(peer.id()))
+        };
         let annotations = headers::to_app(fields, &peer.uri, trusts_proxy);
         if !offered.is_empty() {
-            upgrade::offer(fields, offered, service, &self.shared.config.load_active());
+            upgrade::offer(fields, offered, service, &self.shared.config.current());
         }
         annotations
     }
@@ -258,8 +258,8 @@ impl Worker {
         if let Some(offered) =
             request.fields.get(name::UPGRADE).and_then(|all| str::from_utf8(all).ok())
         {
-            self.shared.config.read_options(|all| {
-                normalize_upgrade_for_policy(&mut fields, offered, all.of(context.service))
+            self.shared.config.read_service(context.service, |settings| {
+                normalize_upgrade_for_policy(&mut fields, offered, settings)
             });
         }
         InboundRequest {
@@ -279,7 +279,7 @@ impl Worker {
     /// decides it.
     fn register_request(
         &self, context: &InboundContext<'_>, policy_view: &Arc<InboundRequest>,
-    ) -> (Registration, Arc<ActiveConfig>) {
+    ) -> (Registration, Arc<ProxyConfig>) {
         self.register_and_load(AuthzCheck::Http {
             peer: Arc::clone(context.peer),
             service: context.service.clone(),
@@ -307,7 +307,7 @@ impl Worker {
                 };
                 let InboundContext { peer, target, .. } = *params.context;
                 let dialed = DialTarget { instance, address, port: target.port };
-                let dialer = self.app_dialer(dialed, Some(peer), params.options)?;
+                let dialer = self.app_dialer(dialed, Some(peer), params.settings)?;
                 registration.close.set_port(dialer.counted_port);
                 dialer
             }
@@ -354,23 +354,23 @@ impl Worker {
         sent.map(|sent| sent.over(AppConnection::Plain))
     }
 
-    /// Allows or denies a request or connection according to `access`, the rules of `service`. This
+    /// Allows or denies a request or connection according to the rules of `service`. This
     /// is the only place that does so. A service that is not hosted here has no rules, so
     /// everything is rejected. A bad `credential` is rejected even where no rule requires a user.
     fn authorize(
-        &self, (access, options): (Option<&ServiceAccess>, &ProxyOptions), peer: &Peer,
-        service: &ServiceName, traffic: Traffic<'_>, credential: Result<(), AuthFailure>,
+        &self, settings: &ServiceConfig, peer: &Peer, service: &ServiceName, traffic: Traffic<'_>,
+        credential: Result<(), AuthFailure>,
     ) -> Result<Decision, RequestError> {
-        let access = access.ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
-        let declared = access.protocol.unwrap_or_default();
+        let rules = settings.rules().ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
+        let declared = rules.protocol.unwrap_or_default();
         let denied = |rule: &str| {
             let (rule, caller) = (rule.to_owned(), peer.uri.to_string());
             Err(RequestError::Denied { rule, caller, service: service.to_string() })
         };
         // A cluster may span peers. Its rules still have to admit their members.
         let is_member = || {
-            *peer.id() == access.id
-                || options.clustered
+            *peer.id() == rules.id
+                || settings.clustered
                     && peer.id().as_service().is_some_and(|(_, name)| name == service)
         };
         let policy_view = match traffic {
@@ -387,25 +387,24 @@ impl Worker {
         if peer.is_revoked(&self.shared.identities.trust()) {
             return denied("revoked");
         }
-        let headers =
-            policy_view.filter(|_| access.looks_at_headers()).map(InboundRequest::headers);
+        let headers = policy_view.filter(|_| rules.looks_at_headers()).map(InboundRequest::headers);
         let http = policy_view
             .map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
         let request = AccessRequest { caller: peer.id(), http };
         let context = policy_view.map(InboundRequest::context).unwrap_or_default();
-        let decision = decide_with_options(access, options, &request, context);
-        recording::record(self, access, &request, policy_view, !decision.allowed);
+        let decision = rules.decide(&request, context);
+        recording::record(self, rules, &request, policy_view, !decision.allowed);
         if decision.allowed {
             credential?;
             if policy_view.is_some_and(|policy_view| policy_view.requires_user)
-                && !allows_as_user(access, options, &request, context)
+                && !rules.allow_as_user(&request, context)
             {
                 return match context.user {
                     Some(_) => denied("login (without a session, a rule must require the user)"),
                     None => Err(AuthFailure::MissingCredential(service.clone()).into()),
                 };
             }
-        } else if http.is_some() && needs_user_with_options(access, options, &request, context) {
+        } else if http.is_some() && rules.need_user(&request, context) {
             credential?;
             return Err(AuthFailure::MissingCredential(service.clone()).into());
         }
@@ -418,7 +417,7 @@ impl Worker {
 
     /// Returns whether `target` is one of the `member_ports` of its instance.
     fn is_member_port(&self, target: &Target) -> bool {
-        let is_listed = |of: &InstanceOptions| of.attributes.has_member_port(target.port);
+        let is_listed = |of: &AppListener| of.attributes.has_member_port(target.port);
         target.port != 0 && {
             // Without an instance, any may be picked.
             let is_requested =
@@ -469,35 +468,35 @@ async fn unless_withdrawn<T>(
 /// Rewrites or rejects anything in `request` that could make the application see something other
 /// than `policy_view`, which is what policy saw.
 fn align_with_policy_view(
-    context: &InboundContext<'_>, (config, options): (&ActiveConfig, &ProxyOptions),
-    access: Option<&ServiceAccess>, policy_view: &InboundRequest, request: &mut Request<ProxyBody>,
+    context: &InboundContext<'_>, settings: &ServiceConfig, policy_view: &InboundRequest,
+    request: &mut Request<ProxyBody>,
 ) -> Result<(), RequestError> {
     let InboundContext { peer, service, .. } = *context;
     let Request { target, fields, body, .. } = request;
     let size = fields.block().len() + target.path_and_query.len();
-    if size > HEAD_BYTES_MIN && size > options.max_header_bytes() + ADDED_HEADER_BYTES {
+    if size > HEAD_BYTES_MIN && size > settings.max_header_bytes() + ADDED_HEADER_BYTES {
         return Err(RequestError::Rejected(Reject::HEAD_TOO_LARGE));
     }
-    if fields.style().is_some() && !options.preserve_header_case {
+    if fields.style().is_some() && !settings.preserve_header_case {
         fields.clear_style();
     }
-    let Some(access) = access else { return Ok(()) };
-    // Options arrive with the routes, so the rules and the edge can be newer.
-    if let Some(hook) = config.edges.of(service).and_then(|edge| edge.authorize.as_ref())
-        && options.authorize.is_none()
+    let Some(rules) = settings.rules() else { return Ok(()) };
+    // `authorize` arrives with the routes, so the rules and the edge can be newer.
+    if let Some(hook) = settings.edge.as_ref().and_then(|edge| edge.authorize.as_ref())
+        && settings.authorize.is_none()
     {
         let reason = format!("the agent has not received all settings of {service} yet");
         return Err(AuthFailure::AuthzUnavailable { service: hook.service.clone(), reason }.into());
     }
-    let inspects_headers = access.looks_at_headers()
-        || !access.limits.is_empty()
-        || options.authorize.is_some()
-        || !options.claim_headers.is_empty()
-        || options.metering.as_ref().is_some_and(|it| it.header_names().next().is_some());
+    let inspects_headers = rules.looks_at_headers()
+        || !rules.limits.is_empty()
+        || settings.authorize.is_some()
+        || !settings.claim_headers.is_empty()
+        || settings.metering.as_ref().is_some_and(|it| it.header_names().next().is_some());
     if !inspects_headers && context.upgrade.is_empty() && !policy_view.needs_spelling_check() {
         return Ok(());
     }
-    let inspector = config.inspector(service);
+    let inspector = settings.inspector();
     if !policy_view.may_upgrade(&inspector) {
         return Err(RequestError::Withdrawn(service.to_string()));
     }
@@ -523,7 +522,7 @@ fn align_with_policy_view(
         {
             fields.set(name::HOST, host.as_bytes());
         }
-        drop_policy_aliases(fields, body, &inspector, access.protocol == Some(Protocol::Grpc));
+        drop_policy_aliases(fields, body, &inspector, rules.protocol == Some(Protocol::Grpc));
     }
     Ok(())
 }

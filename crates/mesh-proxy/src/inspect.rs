@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use crate::connection::cut_log::CutCount;
 use crate::exchanges;
 use crate::listener::transparent::addresses::AddressIndex;
-use crate::listener::virtual_ip::{VirtualIpStates, current_ports};
+use crate::listener::virtual_ip::VirtualIpStates;
 use crate::runtime::ProxyHandle;
 use crate::state::config_store::ConfigStore;
 use crate::telemetry::tap::Taps;
@@ -44,7 +44,7 @@ impl ProxyHandle {
 
 /// Returns the service that a redirected connection to `address` goes to.
 pub fn service_at(config: &ConfigStore, address: std::net::SocketAddr) -> Option<ServiceName> {
-    AddressIndex::default().find(&config.load_active(), address).map(|found| found.service)
+    AddressIndex::default().find(&config.current(), address).map(|found| found.service)
 }
 
 impl Viewer {
@@ -71,11 +71,10 @@ impl Viewer {
     /// Returns what this host cannot do for clustered services, the ports that its callers dial and
     /// names lack, and the recently cut connections.
     pub fn conditions(&self) -> Vec<Condition> {
-        let (worker, config) = (&self.0[0], self.0[0].shared.config.load_active());
-        let ports = worker.shared.name_ports.conditions(|service| current_ports(&config, service));
+        let (worker, config) = (&self.0[0], self.0[0].shared.config.current());
+        let ports = worker.shared.name_ports.conditions(|service| config.name_ports(service));
         let store = &worker.shared.config;
-        let sites =
-            crate::gateway::unserved_sites(&store.gateways(), &store.gateway_states(), &config);
+        let sites = crate::gateway::unserved_sites(&store.gateway_instances(), &config);
         let issuers = worker.shared.auth.conditions(mesh_net::clock::now());
         [
             worker.shared.members.conditions(),
@@ -238,7 +237,7 @@ impl Viewer {
         let (config, count) = (&self.0[0].shared.config, |service, port| -> u64 {
             self.0.iter().map(|worker| worker.connections.in_flight_to(service, port) as u64).sum()
         });
-        let index = config.load_active().host_index().unwrap_or_default();
+        let index = config.current().host_index().unwrap_or_default();
         count(service, port)
             + index.relayed_by(service).map(|external| count(external, 0)).sum::<u64>()
     }

@@ -38,7 +38,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 pub(crate) fn holds_handshakes(config: &ConfigStore) -> bool {
-    !held_addresses(&config.load_active()).is_empty()
+    !held_addresses(&config.current()).is_empty()
 }
 
 /// Decides on the handshakes with members. It needs no helper while there are none.
@@ -66,7 +66,7 @@ pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperC
 async fn run_session(workers: &[Arc<Worker>], helper: &HelperConnector) -> io::Result<()> {
     let (config, index) = (&workers[0].shared.config, AddressIndex::default());
     let (mut session, mut changed) = (HelperSession::open(helper, &[])?, config.changed());
-    let (mut wanted, mut sent) = (held_addresses(&config.load_active()), BTreeSet::new());
+    let (mut wanted, mut sent) = (held_addresses(&config.current()), BTreeSet::new());
     let (mut sent_at, mut is_waiting, mut decisions) =
         (Instant::now(), false, FuturesUnordered::new());
     let (mut is_changed, mut turn) = (true, 0);
@@ -88,7 +88,7 @@ async fn run_session(workers: &[Arc<Worker>], helper: &HelperConnector) -> io::R
             },
             Some(verdict) = decisions.next() => session.send(&verdict).await?,
             Ok(()) = changed.changed() => {
-                wanted = held_addresses(&config.load_active());
+                wanted = held_addresses(&config.current());
                 is_changed |= wanted != sent;
             }
             () = sleep_until(deadline) => match is_waiting {

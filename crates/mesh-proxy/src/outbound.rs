@@ -44,7 +44,7 @@ use mesh_core::hostfile::Bridge;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::remedy;
-use mesh_core::resource::{ProxyOptions, Resilience, ServiceRoutes};
+use mesh_core::resource::{Resilience, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::{Request, Response};
 use mesh_http::{
@@ -65,6 +65,7 @@ use crate::connection::peer::short_name;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
 use crate::shares::LocalCaller;
+use crate::state::model::{HttpLimits, ProxyConfig, RouteTable};
 use crate::state::shares::Account;
 use crate::tcp;
 use crate::telemetry::metrics::Side;
@@ -76,7 +77,7 @@ use crate::worker::Worker;
 #[derive(Clone, Debug)]
 pub(crate) struct CallerIdentity {
     /// The SPIFFE ID.
-    id: SpiffeId,
+    pub(crate) id: SpiffeId,
     /// The short name, for metrics and logs.
     name: Arc<str>,
     /// Provides the current certificate.
@@ -148,7 +149,7 @@ pub(crate) fn serve_virtual_ip(
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
         let source = worker.identify(&stream, None, &caller);
-        let config = worker.shared.config.load_active();
+        let config = worker.shared.config.current();
         let port = config.further_port(&service, dialed);
         drop(config);
         if port == 0 {
@@ -197,7 +198,7 @@ pub(crate) async fn serve_target(
     }
     destination.keep_privilege(&worker, || stream.peer_addr().ok());
     let is_clustered =
-        worker.shared.config.read_options(|all| all.of(&destination.service).clustered);
+        worker.shared.config.read_service(&destination.service, |settings| settings.clustered);
     ServeFuture(Box::pin(async move {
         let close = &registration.close;
         let stream = match source.as_ref().ok().filter(|_| is_clustered) {
@@ -406,14 +407,12 @@ impl LocalConnection {
         self.worker.connections.cuts.record(Side::Outbound.as_str(), ends, cut, 1);
     }
 
-    /// Returns the highest value of `limit` among the services that this connection may call.
-    fn highest(&self, limit: fn(&ProxyOptions) -> usize) -> usize {
-        self.worker.shared.config.read_options(|options| match &self.target_mode {
-            TargetMode::Fixed(service) => limit(options.of(service)),
-            TargetMode::Instance(target) => limit(options.of(&target.service)),
-            TargetMode::ByHost => {
-                options.all().map(limit).fold(limit(&ProxyOptions::DEFAULT), usize::max)
-            }
+    /// Returns the highest limits among the services that this connection may call.
+    fn limits(&self) -> HttpLimits {
+        self.worker.shared.config.read(|config| match &self.target_mode {
+            TargetMode::Fixed(service) => config.service(service).http_limits(),
+            TargetMode::Instance(target) => config.service(&target.service).http_limits(),
+            TargetMode::ByHost => config.highest_limits,
         })
     }
 }
@@ -444,19 +443,16 @@ impl Service for LocalConnection {
     }
 
     fn max_header_bytes(&self) -> usize {
-        self.highest(ProxyOptions::max_header_bytes)
+        self.limits().max_header_bytes
     }
 
     fn max_streams(&self) -> usize {
-        self.highest(ProxyOptions::max_streams)
+        self.limits().max_streams
     }
 
     fn preserves_header_case(&self) -> bool {
         // A route may lead to any service. The agent of one that does not preserve case ignores it.
-        self.worker
-            .shared
-            .config
-            .read_options(|options| options.all().any(|one| one.preserve_header_case))
+        self.worker.shared.config.read(|config| config.highest_limits.preserves_header_case)
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {
@@ -594,15 +590,15 @@ impl Worker {
     /// service and waits for them.
     pub(crate) async fn wait_for_routes(
         &self, service: &ServiceName,
-    ) -> Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError> {
+    ) -> Result<(Arc<ProxySnapshot>, Arc<RouteTable>), RequestError> {
         let unknown = || RequestError::NoRoutes(service.to_string());
-        let lookup = |snapshot: Arc<ProxySnapshot>| {
-            let routes = snapshot.routes.get(service).cloned();
+        let lookup = |config: &ProxyConfig| {
+            let routes = config.service(service).routes.clone();
             // A request needs both routes and endpoints.
-            let complete = routes.filter(|_| snapshot.endpoints.contains_key(service));
-            complete.map(|routes| (snapshot, routes))
+            let complete = routes.filter(|_| config.snapshot.endpoints.contains_key(service));
+            complete.map(|routes| (Arc::clone(&config.snapshot), routes))
         };
-        if let Some(both) = lookup(self.load()) {
+        if let Some(both) = self.shared.config.read(lookup) {
             return Ok(both);
         }
         // Subscribe to changes before requesting the service and before checking again.
@@ -612,7 +608,7 @@ impl Worker {
         }
         let arrives = async {
             loop {
-                if let Some(both) = lookup(self.load()) {
+                if let Some(both) = self.shared.config.read(lookup) {
                     return Some(both);
                 }
                 changed.changed().await.ok()?;

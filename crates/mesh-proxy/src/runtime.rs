@@ -137,7 +137,7 @@ pub async fn start_with_auth(
     let transparent_listener = deps.redirected.map(open_transparent).transpose()?;
     let datacenter = deps.live.load().host.datacenter.clone();
     let config_changed = deps.live.changed();
-    deps.live.load_active().apply_peers(&deps.identities.trust());
+    deps.live.current().apply_peers(&deps.identities.trust());
     let acceptor = mtls::acceptor(&deps.identities, datacenter).map_err(ProxyError::Tls)?;
     let inbound_address = inbound.local_addr().unwrap_or(deps.inbound);
     let http_address = http.as_ref().and_then(|http| http.local_addr().ok());

@@ -12,7 +12,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::ProxyOptions;
 use mesh_sys::sync::Unpoisoned;
 use mesh_traffic::fair_share::Decision;
 pub(crate) use monitor::ShareMonitor;
@@ -22,6 +21,7 @@ use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
 use crate::connection::tracker::Registration;
 use crate::error::RequestError;
+use crate::state::model::ServiceConfig;
 use crate::state::shares::{Account, Role, Shares};
 use crate::worker::Worker;
 
@@ -51,8 +51,8 @@ impl Worker {
         let (name, close) =
             (service.map_or(NO_SERVICE, ServiceName::as_str), &caller.registration.close);
         let config = &self.shared.config;
-        let limit =
-            service.and_then(|own| config.read_options(|all| all.of(own).host_connection_limit));
+        let limit = service
+            .and_then(|own| config.read_service(own, |settings| settings.host_connection_limit));
         let on_listener = |shares: &Arc<Shares>| {
             self.seat((shares, LISTENER_SHARE), shares.account(Role::Caller, name), close)
         };
@@ -63,14 +63,14 @@ impl Worker {
 
     /// Counts a request or a connection of `caller` to the service of `account`.
     pub(crate) fn seat_callee(
-        &self, account: Arc<Account>, caller: &str, options: &ProxyOptions,
+        &self, account: Arc<Account>, caller: &str, settings: &ServiceConfig,
         registration: &Registration,
     ) -> Result<(), RequestError> {
         let (host, held) = (&self.shared.shares.host, account.held());
         let lacks_memory = held >= account.ceiling.load(Relaxed);
         // The callee's share is divided among its callers in turn.
         if (lacks_memory || host.is_full() && matches!(host.decide(&account).0, Decision::Refuse))
-            && options.host_connection_limit.is_none_or(|limit| held < limit as usize)
+            && settings.host_connection_limit.is_none_or(|limit| held < limit as usize)
             && self.read_callers(&account, |seats| !is_large(seats, caller))
         {
             self.evict(
@@ -81,7 +81,7 @@ impl Worker {
             registration.close.keep_seat(account.seat());
             return Ok(());
         }
-        self.seat_on_host(account, options.host_connection_limit, &registration.close)
+        self.seat_on_host(account, settings.host_connection_limit, &registration.close)
     }
 
     /// Counts a gateway's connection for the first site that it asks for.

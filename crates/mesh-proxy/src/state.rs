@@ -9,6 +9,7 @@ pub(crate) mod firewall;
 pub mod identities;
 pub(crate) mod members;
 pub mod meters;
+pub mod model;
 pub(crate) mod name_ports;
 pub(crate) mod overload;
 pub mod pools;

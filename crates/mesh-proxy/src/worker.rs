@@ -29,9 +29,10 @@ use crate::connection::peer::VerifiedPeer;
 use crate::connection::tracker::{AuthzCheck, ConnectionTracker, Registration};
 use crate::non_service_limit::NonServiceLimit;
 use crate::state::caller_listeners::CallerListeners;
-use crate::state::config_store::{ActiveConfig, ConfigStore};
+use crate::state::config_store::ConfigStore;
 use crate::state::identities::Identities;
 use crate::state::members::MemberState;
+use crate::state::model::ProxyConfig;
 use crate::state::name_ports::NamePorts;
 use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
@@ -127,9 +128,9 @@ impl Worker {
 
     /// Registers a request and only then loads the config that it is authorized against. Any change
     /// is therefore either in that config or caught by the next check.
-    pub(crate) fn register_and_load(&self, check: AuthzCheck) -> (Registration, Arc<ActiveConfig>) {
+    pub(crate) fn register_and_load(&self, check: AuthzCheck) -> (Registration, Arc<ProxyConfig>) {
         let registered = self.connections.register(check);
-        (registered, self.shared.config.load_active())
+        (registered, self.shared.config.current())
     }
 
     /// Picks an endpoint that is not in `tried`, avoiding ejected ones if possible.
@@ -184,10 +185,9 @@ impl Worker {
         if port == 0 {
             return self.shared.config.failover.down_endpoints(params.endpoints);
         }
-        self.shared.config.read_options(|options| {
-            let options = options.of(&params.endpoints.service);
+        self.shared.config.read_service(&params.endpoints.service, |settings| {
             let has_port = |one: &Endpoint| {
-                options.attributes(&one.node, &one.instance).is_some_and(|of| of.has_port(port))
+                settings.attributes(&one.node, &one.instance).is_some_and(|of| of.has_port(port))
             };
             params.endpoints.endpoints.iter().filter(|one| !has_port(one)).collect()
         })

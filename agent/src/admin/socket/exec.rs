@@ -35,21 +35,23 @@ impl SocketService {
         &self, service: &ServiceName, program: &str, sudo_user: Option<&str>,
     ) -> Result<serde_json::Value, String> {
         let host = self.host.borrow().clone();
-        let files = host.instances.values().map(|declared| &declared.file);
-        let files: Vec<_> = files.filter(|file| file.service == *service).collect();
-        if files.is_empty() {
+        let own = host.instances.values().filter(|instance| instance.service == *service);
+        let instances = Vec::from_iter(own);
+        if instances.is_empty() {
             return Err(format!(
                 "{service} is not a service of this host\n  hint: `mesh service list` shows its services"
             ));
         }
         let rules = self.callers.rules();
-        let options = self.options.borrow().clone();
-        let own = files.iter().filter_map(|file| options.get(&file.id));
-        let container = own.filter(|of| of.registration.is_none()).find_map(|of| of.network());
+        let mut declared = instances.iter().filter(|instance| instance.registration.is_none());
+        let container = declared.find_map(|instance| instance.network());
         let mut target = match find_target(service, &rules) {
             Some(target) => target,
             None if container.is_some() => ExecTarget { container, ..ExecTarget::default() },
-            None if files.iter().all(|file| file.unit.is_none() && file.user.is_none()) => {
+            None if instances
+                .iter()
+                .all(|instance| instance.unit.is_none() && instance.user.is_none()) =>
+            {
                 ExecTarget::default()
             }
             None => {

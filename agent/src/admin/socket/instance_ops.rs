@@ -30,7 +30,7 @@ impl SocketService {
     pub(super) async fn update_ttl(
         &self, name: &InstanceId, good: bool, output: String,
     ) -> Result<serde_json::Value, String> {
-        let instances = self.host.borrow().meant(name)?;
+        let instances = self.host.borrow().to_state().meant(name)?;
         let (reply, reply_rx) = oneshot::channel();
         let update = HealthUpdate {
             instances: instances.clone(),
@@ -54,16 +54,16 @@ impl SocketService {
     /// Reports the progress of draining `name`.
     pub(super) async fn drained(&self, name: &InstanceId) -> Result<serde_json::Value, String> {
         let host = self.host.borrow().clone();
-        let matched = host.meant(name)?;
+        let matched = host.to_state().meant(name)?;
         let in_service = |id: &&InstanceId| {
             host.instances.get(*id).is_some_and(|instance| instance.out.is_none())
         };
         if let Some(id) = matched.iter().find(in_service) {
             return Err(format!("{id} is in service, expected it to be drained first"));
         }
-        let options = self.options.borrow().clone();
         let is_stopping = |id| {
-            options.get(id).and_then(|of| of.container.as_ref()).is_some_and(|it| it.is_stopping)
+            let container = host.instances.get(id).and_then(|instance| instance.container.as_ref());
+            container.is_some_and(|container| container.is_stopping)
         };
         // It stops within seconds, whether or not the callers know.
         for id in matched.iter().filter(|id| is_stopping(*id)) {
@@ -76,11 +76,10 @@ impl SocketService {
         let mut open: u64 = 0;
         for instance in matched {
             if known {
-                self.config_store.drain_fences().close_soon(&instance.file.id);
+                self.config_store.drain_fences().close_soon(&instance.id);
             }
-            let (file, of) = (&instance.file, options.get(&instance.file.id));
-            let port = of.map_or(file.port, |of| of.counted_port(file.port));
-            let calls = self.in_flight.calls(&file.service, port).await;
+            let port = instance.counted_port(instance.port);
+            let calls = self.in_flight.calls(&instance.service, port).await;
             open = open.saturating_add(calls);
         }
         json(&DrainStatus { connected, known, open })

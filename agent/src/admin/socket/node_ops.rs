@@ -1,8 +1,8 @@
 //! Socket requests that let the CLI work on a node without an API token.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::hostfile::InstanceFile;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::Protocol;
 use mesh_core::why::WhyQuery;
@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::SocketService;
 use super::instance_ops::json;
+use crate::registry::Instance;
 
 /// The timeout for a request to the servers. It is shorter than the socket's own timeout, so that
 /// the cause is reported.
@@ -37,7 +38,7 @@ impl SocketService {
     /// Lists the services in the proxy's configuration. This works without servers.
     pub(super) fn catalog(&self) -> Result<serde_json::Value, String> {
         let (snapshot, hosted) = (self.config_store.load(), self.host.borrow().services());
-        let (config, mut entries) = (self.config_store.load_active(), Vec::new());
+        let (config, mut entries) = (self.config_store.current(), Vec::new());
         let is_usable = |name| {
             snapshot
                 .endpoints
@@ -53,7 +54,7 @@ impl SocketService {
                 .unwrap_or_default();
             let endpoints = endpoints.iter().filter(|endpoint| !endpoint.is_idle_pool());
             let healthy = endpoints.clone().filter(|endpoint| endpoint.state.usable());
-            let options = config.options.of(service);
+            let settings = config.service(service);
             entries.push(CatalogEntry {
                 service,
                 protocol: routes.protocol,
@@ -62,9 +63,9 @@ impl SocketService {
                 healthy_here: healthy.filter(|one| snapshot.is_local(service, one)).count(),
                 hosted: hosted.contains(service),
                 external: routes.outside.is_some(),
-                has_standby: options.standbys().iter().any(|standby| {
+                has_standby: settings.standbys().iter().any(|standby| {
                     is_usable(standby)
-                        && !options.failover_bars.iter().any(|bar| bar.takes_away(standby))
+                        && !settings.failover_bars.iter().any(|bar| bar.takes_away(standby))
                 }),
             });
         }
@@ -74,16 +75,18 @@ impl SocketService {
     /// Lists the local instances to which the agent connects from loopback, and tells nothing else
     /// about their callers.
     pub(super) fn loopback_callers(&self) -> Result<serde_json::Value, String> {
-        let (config, host) = (self.config_store.load_active(), self.host.borrow().clone());
-        let files = host.instances.values().map(|declared| &declared.file).filter(|file| {
-            let options = config.options.of(&file.service);
-            let knows_callers = options.preserves_source_address() || options.proxy_protocol;
-            let in_container =
-                self.options.borrow().get(&file.id).is_some_and(|of| of.network().is_some());
-            !file.is_client_only() && file.address.is_loopback() && !knows_callers && !in_container
+        let (config, host) = (self.config_store.current(), self.host.borrow().clone());
+        let unaware = host.instances.values().filter(|instance| {
+            let settings = config.service(&instance.service);
+            let knows_callers = settings.preserves_source_address() || settings.proxy_protocol;
+            let is_on_loopback = instance.address.is_loopback() && instance.network().is_none();
+            !instance.is_client_only() && is_on_loopback && !knows_callers
         });
-        let entry = |file: &InstanceFile| serde_json::json!({ "instance": file.id, "service": file.service, "port": file.port, "unit": file.unit });
-        Ok(files.map(entry).collect())
+        let entry = |instance: &Arc<Instance>| {
+            let Instance { id, service, port, unit, .. } = &**instance;
+            serde_json::json!({ "instance": id, "service": service, "port": port, "unit": unit })
+        };
+        Ok(unaware.map(entry).collect())
     }
 
     /// Relays `query` to a server, because a calling host does not have the callee's rules.

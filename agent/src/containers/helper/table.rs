@@ -296,9 +296,7 @@ impl ContainerTable {
     /// Returns whether the grants or the agent's settings have changed.
     fn read_settings(&self) -> bool {
         let grants = Grants::read(&self.services_dir);
-        let agent = super::agent_config()
-            .ok()
-            .map(|(config, extended)| AgentAddresses::of(&config, &extended));
+        let agent = super::agent_config().ok().map(|config| AgentAddresses::of(&config));
         let mut state = self.lock();
         let agent = agent.unwrap_or_else(|| state.agent.clone());
         if grants.by_platform.keys().any(|platform| platform.uses_cni()) {

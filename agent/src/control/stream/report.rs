@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::LeaveSignal;
 use crate::control::monitor::HostFaults;
 use crate::health::Report;
-use crate::registry::HostState;
+use crate::registry::Host;
 use crate::status::Status;
 
 /// Maximum instances per health report. 128 instances with 16 checks of 256 bytes take half a
@@ -27,7 +27,7 @@ pub(crate) struct StatusReports {
     /// Counts registrations. A server ignores the health of instances that are not registered yet.
     registered: watch::Receiver<u64>,
     exposed: watch::Receiver<Vec<ExposedPort>>,
-    host: watch::Receiver<Arc<HostState>>,
+    host: watch::Receiver<Arc<Host>>,
     reported: Report,
     faults: Option<FaultSources>,
 }
@@ -42,7 +42,7 @@ struct FaultSources {
 impl StatusReports {
     pub(crate) fn new(
         health: watch::Receiver<Arc<Report>>, registered: watch::Receiver<u64>,
-        exposed: watch::Receiver<Vec<ExposedPort>>, host: watch::Receiver<Arc<HostState>>,
+        exposed: watch::Receiver<Vec<ExposedPort>>, host: watch::Receiver<Arc<Host>>,
     ) -> Self {
         Self { health, registered, exposed, host, reported: Report::new(), faults: None }
     }

@@ -106,17 +106,16 @@ impl AcmeSite {
     }
 
     fn new(edge: &ServiceEdge, site: &Site, config: &GatewayConfig) -> Option<Self> {
-        let SiteMode::Acme(provider) = &site.mode else { return None };
-        let provider = edge.acme.get(provider)?;
-        let keys = config.acme.get(&provider.name).cloned().unwrap_or_default();
-        let binding_key = keys
+        let SiteMode::Acme(name) = &site.mode else { return None };
+        let provider = config.acme.get(&(edge.service.clone(), name.clone()))?;
+        let binding_key = provider
             .eab
             .as_ref()
             .and_then(|eab| edge.secrets.get(&SecretId::Named(eab.secret.clone())));
         let instances = || config.gateways.values().filter(|(service, _)| *service == edge.service);
         let has_http = instances().any(|(_, listeners)| listeners.http.is_some());
         let has_https = instances().any(|(_, listeners)| listeners.https.is_some());
-        let account = edge.secrets.get(&SecretId::AcmeAccount(provider.name.clone()))?;
+        let account = edge.secrets.get(&SecretId::AcmeAccount(name.clone()))?;
         let order = edge.secrets.get(&SecretId::Order(site.name.clone()));
         (has_http || has_https).then(|| Self {
             name: site.name.clone(),
@@ -126,15 +125,18 @@ impl AcmeSite {
                 hosts: site.hosts.iter().cloned().collect(),
                 email: provider.email.clone(),
                 challenge: provider.challenge,
-                uses_dns: keys.uses_dns,
-                binding: keys.eab.map(|eab| (eab, binding_key.map_or(0, |key| key.version))),
+                uses_dns: provider.uses_dns,
+                binding: provider
+                    .eab
+                    .clone()
+                    .map(|eab| (eab, binding_key.map_or(0, |key| key.version))),
                 requested_at: edge.renewals.get(&site.name).copied(),
             },
             has_http,
             has_https,
             account_key: account.value.clone(),
             binding_key: binding_key.map(|key| key.value.clone()),
-            dns_wait: Duration::from_millis(keys.dns_wait_ms.unwrap_or(DNS_WAIT_MS)),
+            dns_wait: Duration::from_millis(provider.dns_wait_ms.unwrap_or(DNS_WAIT_MS)),
             certificate: edge.secrets.get(&SecretId::Certificate(site.name.clone())).cloned(),
             order: order.map(|secret| OrderState::decode(&site.name, secret)).unwrap_or_default(),
         })

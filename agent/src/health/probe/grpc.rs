@@ -9,7 +9,6 @@ use std::task::{Context, Poll};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
-use mesh_core::hostfile::CheckOptions;
 use mesh_http::RecvBody;
 use mesh_http::http1::SendError;
 use mesh_http::http2::Client;
@@ -18,13 +17,14 @@ use mesh_sys::sync::Unpoisoned;
 use tokio::task::JoinSet;
 
 use crate::health::probe::{BODY_BYTES_MAX, connect};
+use crate::registry::Check;
 
 /// Queries the health of `service` from the application at `address`. An empty name means the whole
 /// server. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
 pub(super) async fn check(
-    address: SocketAddr, service: &str, options: &CheckOptions,
+    address: SocketAddr, service: &str, check: &Check,
 ) -> Result<String, String> {
     // The client's tasks end with this probe.
     let tasks = Arc::new(Mutex::new(JoinSet::new()));
@@ -39,13 +39,11 @@ pub(super) async fn check(
     request.fields.set(name::CONTENT_TYPE, b"application/grpc");
     request.fields.set(name::TE, b"trailers");
     request.fields.set("user-agent", b"mesh-agent");
-    let options = options.clone();
+    let check = check.clone();
     let dial = move || -> BoxFuture<'static, _> {
-        let options = options.clone();
+        let check = check.clone();
         Box::pin(async move {
-            connect(address, &options)
-                .await
-                .map_err(|source| SendError::Connect { address, source })
+            connect(address, &check).await.map_err(|source| SendError::Connect { address, source })
         })
     };
     let response =

@@ -8,12 +8,12 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use mesh_core::hostfile::CheckOptions;
 use mesh_net::registry_client::Url;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::health::WARNING_MARK;
 use crate::health::probe::{BODY_BYTES_MAX, cannot_connect, connect, tls};
+use crate::registry::Check;
 
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The limit of Go's client, which Consul uses.
@@ -28,23 +28,21 @@ struct ProbeResponse {
 /// Requests `path` from `address`. A 2xx status passes. The caller applies the timeout.
 ///
 /// Cancel safe: the connection closes when the future is dropped.
-pub(super) async fn get(
-    address: SocketAddr, path: &str, options: &CheckOptions,
-) -> Result<String, String> {
-    let host = options.headers.get("host").cloned().unwrap_or_else(|| address.to_string());
-    let (mut path, mut options) = (path.to_owned(), options.clone());
+pub(super) async fn get(address: SocketAddr, path: &str, check: &Check) -> Result<String, String> {
+    let host = check.headers.get("host").cloned().unwrap_or_else(|| address.to_string());
+    let (mut path, mut check) = (path.to_owned(), check.clone());
     for _ in 0..REDIRECTS_MAX {
         let ProbeResponse { status, location, output } =
-            request(address, (&host, &path), &options).await?;
-        if status == StatusCode::TOO_MANY_REQUESTS && options.allows_warning {
+            request(address, (&host, &path), &check).await?;
+        if status == StatusCode::TOO_MANY_REQUESTS && check.allows_warning {
             return Ok(format!("{WARNING_MARK} {output}"));
         }
-        let is_followed = options.follows_redirects && status.is_redirection();
+        let is_followed = check.follows_redirects && status.is_redirection();
         let Some(location) = location.filter(|_| is_followed) else {
             return if status.is_success() { Ok(output) } else { Err(output) };
         };
         // The application has responded. Whether the other server does says nothing about it.
-        let Some(next) = path_on_same_server((&host, &path), options.tls, &location) else {
+        let Some(next) = path_on_same_server((&host, &path), check.tls, &location) else {
             return Ok(format!(
                 "{}: the redirect to another server was not followed",
                 reason(status)
@@ -52,8 +50,8 @@ pub(super) async fn get(
         };
         path = next;
         let keeps_method = matches!(status.as_u16(), 307 | 308);
-        if !keeps_method && options.method.as_deref() != Some("HEAD") {
-            (options.method, options.body) = (None, None);
+        if !keeps_method && check.method.as_deref() != Some("HEAD") {
+            check.switch_to_get();
         }
     }
     Err(format!("stopped after {REDIRECTS_MAX} redirects"))
@@ -69,22 +67,21 @@ fn path_on_same_server((host, path): (&str, &str), is_tls: bool, location: &str)
 }
 
 async fn request(
-    address: SocketAddr, (host, path): (&str, &str), options: &CheckOptions,
+    address: SocketAddr, (host, path): (&str, &str), check: &Check,
 ) -> Result<ProbeResponse, String> {
-    let mut headers = options.headers.clone();
+    let mut headers = check.headers.clone();
     headers.remove("host");
     headers.entry("user-agent".to_owned()).or_insert_with(|| "mesh-agent".to_owned());
-    let request = Request::builder().method(options.method.as_deref().unwrap_or("GET")).uri(path);
+    let request = Request::builder().method(check.method.as_deref().unwrap_or("GET")).uri(path);
     let request = request.header("host", host).header("connection", "close");
     let request = headers
         .into_iter()
         .fold(request, |request, (name, value)| request.header(name, value))
-        .body(Full::from(options.body.clone().unwrap_or_default()))
+        .body(Full::from(check.body.clone().unwrap_or_default()))
         .map_err(|error| format!("cannot build a request for {path}: {error}"))?;
-    let stream = connect(address, options)
-        .await
-        .map_err(|error| cannot_connect(address, options, &error))?;
-    if !options.tls {
+    let stream =
+        connect(address, check).await.map_err(|error| cannot_connect(address, check, &error))?;
+    if !check.tls {
         return send(stream, address, request).await;
     }
     let stream = tls::handshake(stream, host, address)

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use mesh_core::hostfile::{InstanceDefinition, parse_definitions};
+use mesh_core::hostfile::{CheckFile, CheckOptions, parse_definitions};
 use mesh_net::testing::TestCa;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -18,12 +18,15 @@ use super::*;
 fn target(address: SocketAddr, exec: Exec, more: &str) -> ProbeTarget {
     let (ip, port) = (address.ip(), address.port());
     let text = format!("[instance.a]\nservice = \"a\"\naddress = \"{ip}\"\nport = {port}\n{more}");
-    let InstanceDefinition { file, mut options } =
-        parse_definitions("a.toml", &text).unwrap().remove(0);
-    let options = options.checks.remove(&0).unwrap_or_default();
-    let declared =
-        DeclaredInstance { file, source: "a.toml".into(), exec, out: Default::default() };
-    ProbeTarget { declared: Arc::new(declared), cgroup_root: None, options }
+    let definition = parse_definitions("a.toml", &text).unwrap().remove(0);
+    let declared = Arc::new(Instance::from_definition(definition, exec));
+    ProbeTarget { declared, cgroup_root: None }
+}
+
+/// Probes `check` with the further keys of the target's first check.
+async fn probe(check: &CheckFile, target: &ProbeTarget) -> ProbeResult {
+    let keys = target.declared.checks.first().map(|first| CheckOptions::clone(first));
+    super::probe(&Check::new(String::new(), check, keys.unwrap_or_default()), target).await
 }
 
 fn check(kind: CheckKind, timeout_ms: u64) -> CheckFile {

@@ -6,11 +6,10 @@ use std::ops::RangeInclusive;
 
 use mesh_core::api::Condition;
 use mesh_core::diagnosis::{PLAINTEXT_BYPASS, PLAINTEXT_UNVERIFIED};
-use mesh_core::hostfile::{InstanceFile, InstanceOptions};
 use mesh_core::intercept::{MemberRules, Net, Plaintext};
 use mesh_core::name::ServiceName;
 
-use crate::registry::{HostOptions, HostState};
+use crate::registry::{Host, Instance};
 
 /// How many ports or clients a message names.
 const LISTED_MAX: usize = 8;
@@ -69,40 +68,36 @@ impl SocketTable {
     }
 
     /// Returns a warning for what contradicts `plaintext = "strict"`, and a notice for other instances.
-    pub(super) fn conditions(&self, host: &HostState, options: &HostOptions) -> Vec<Condition> {
-        let none = InstanceOptions::default();
-        let all =
-            host.instances.iter().map(|(id, one)| (&one.file, options.get(id).unwrap_or(&none)));
-        let all = all.filter(|(_, of)| of.network().is_none());
-        let listed: BTreeSet<_> = all.clone().flat_map(|(file, of)| ports_of(file, of)).collect();
+    pub(super) fn conditions(&self, host: &Host) -> Vec<Condition> {
+        let all = host.instances.values().filter(|instance| instance.network().is_none());
+        let listed: BTreeSet<_> = all.clone().flat_map(|instance| ports_of(instance)).collect();
+        let is_private = |instance: &Instance| !instance.public && instance.gateway.is_none();
         let mut found = Vec::new();
-        for (file, of) in
-            all.filter(|(file, of)| !file.is_client_only() && !of.public && of.gateway.is_none())
-        {
-            let is_strict = file.plaintext == Some(Plaintext::Strict);
+        for instance in all.filter(|instance| !instance.is_client_only() && is_private(instance)) {
+            let is_strict = instance.plaintext == Some(Plaintext::Strict);
             let findings =
-                [self.unlisted_ports(file, of, &listed), self.open_connections(file, of)];
+                [self.unlisted_ports(instance, &listed), self.open_connections(instance)];
             let sockets = self.udp.iter().flatten().filter(|one| {
                 let port = one.local.port();
                 is_strict
-                    && one.service.as_ref() == Some(&file.service)
+                    && one.service.as_ref() == Some(&instance.service)
                     && one.remote.port() == 0
                     && !one.local.ip().is_loopback()
                     && self.is_ephemeral(port)
                     && !listed.contains(&port)
-                    && !of.direct_ports.contains(&port)
+                    && !instance.direct_ports.contains(&port)
             });
             // The kernel does not tell a listener there from the socket of a client.
             let ports = BTreeSet::from_iter(sockets.map(|one| one.local.port()));
             found.extend(list(ports.iter().map(u16::to_string)).map(|ports| {
                 let message = format!(
                     "{} has UDP sockets on {ports}, which take plaintext from any host",
-                    file.service
+                    instance.service
                 );
-                Condition::notice("udp_socket", Some(file.service.clone()), message)
+                Condition::notice("udp_socket", Some(instance.service.clone()), message)
             }));
             for (message, fix) in findings.into_iter().flatten() {
-                let service = Some(file.service.clone());
+                let service = Some(instance.service.clone());
                 let mut condition = match is_strict {
                     true => Condition::warning(PLAINTEXT_BYPASS, service, message, String::new()),
                     false => Condition::notice(PLAINTEXT_BYPASS, service, message),
@@ -124,16 +119,18 @@ impl SocketTable {
 
     /// Describes the ports that other hosts reach in plaintext, whatever `plaintext` says.
     fn unlisted_ports(
-        &self, file: &InstanceFile, of: &InstanceOptions, listed: &BTreeSet<u16>,
+        &self, instance: &Instance, listed: &BTreeSet<u16>,
     ) -> Option<(String, String)> {
-        let main = self.listening.iter().find(|one| one.local.port() == file.port);
+        let main = self.listening.iter().find(|one| one.local.port() == instance.port);
         let process = main.and_then(|one| one.process);
         let is_open = |one: &&HostSocket| {
             let is_own = match &one.service {
-                Some(service) => *service == file.service,
+                Some(service) => *service == instance.service,
                 None => process.is_some() && one.process == process,
             };
-            is_own && !one.local.ip().is_loopback() && !of.direct_ports.contains(&one.local.port())
+            is_own
+                && !one.local.ip().is_loopback()
+                && !instance.direct_ports.contains(&one.local.port())
         };
         let tcp = self.listening.iter().filter(is_open).map(|one| one.local.port());
         let tcp = tcp.filter(|port| !listed.contains(port)).map(|port| (port, "tcp"));
@@ -144,19 +141,17 @@ impl SocketTable {
         let ports: BTreeSet<_> = tcp.chain(udp.map(|port| (port, "udp"))).collect();
         let ports = list(ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")))?;
         Some((
-            format!("{} also listens on {ports}, where no rule applies and nothing is encrypted", file.service),
+            format!("{} also listens on {ports}, where no rule applies and nothing is encrypted", instance.service),
             "bind those ports to loopback, or list them in its service file: in ports or member_ports for the mesh to carry TCP, or in direct_ports to accept that".to_owned(),
         ))
     }
 
-    fn open_connections(
-        &self, file: &InstanceFile, of: &InstanceOptions,
-    ) -> Option<(String, String)> {
+    fn open_connections(&self, instance: &Instance) -> Option<(String, String)> {
         // A port in a range may also be the source port of any program.
         let open = self.listening.iter().map(|one| one.local.port());
-        let open = open.filter(|port| of.attributes.has_port(*port));
+        let open = open.filter(|port| instance.attributes.has_port(*port));
         let ports: BTreeSet<_> =
-            of.attributes.further_ports().chain([file.port]).chain(open).collect();
+            instance.attributes.further_ports().chain([instance.port]).chain(open).collect();
         let direct = self.connected.iter().filter(|one| {
             ports.contains(&one.local.port())
                 && !self.except_from.iter().any(|net| net.contains(one.remote.ip()))
@@ -167,7 +162,7 @@ impl SocketTable {
         Some((
             format!(
                 "{} has open plaintext connections that bypass the mesh: {clients}",
-                file.service
+                instance.service
             ),
             "restart those clients, so that they connect through their agents".to_owned(),
         ))
@@ -175,8 +170,8 @@ impl SocketTable {
 }
 
 /// Returns the TCP ports that an instance's file accounts for.
-fn ports_of(file: &InstanceFile, of: &InstanceOptions) -> Vec<u16> {
-    of.attributes.all_ports().chain([file.port]).collect()
+fn ports_of(instance: &Instance) -> Vec<u16> {
+    instance.attributes.all_ports().chain([instance.port]).collect()
 }
 
 fn list(items: impl ExactSizeIterator<Item = String>) -> Option<String> {
@@ -206,7 +201,7 @@ mod tests {
         table.udp.get_or_insert_default();
         let mut seen = table.connected.iter().map(|one| (one.local, one.remote)).collect();
         table.keep_lasting(&mut seen);
-        let found = table.conditions(&host(file), &HostOptions::new());
+        let found = table.conditions(&host(file));
         found.into_iter().map(|one| (one.severity, one.message)).collect()
     }
 

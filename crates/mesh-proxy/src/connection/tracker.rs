@@ -2,7 +2,6 @@
 //! is authorized, and is checked again whenever policy, revocation or identity changes. Only
 //! connections that have become denied are closed.
 
-use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -10,9 +9,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 use http::Method;
 use mesh_auth::Verified;
-use mesh_core::access::{
-    AccessRequest, HttpRequest, RequestContext, allows_as_user, decide_with_options,
-};
+use mesh_core::access::{AccessRequest, HttpRequest, RequestContext};
 use mesh_core::identity::SpiffeId;
 use mesh_core::inspect::{Forward, Inspector};
 use mesh_core::name::{InstanceId, ServiceName};
@@ -36,7 +33,7 @@ use super::peer::{Peer, PeerTransport};
 use crate::error::RequestError;
 use crate::http::normalize::Canonical;
 use crate::http::{headers, normalize};
-use crate::state::config_store::{ActiveConfig, AppListeners};
+use crate::state::model::{AppListeners, ProxyConfig};
 use crate::state::shares::{Account, Role};
 
 /// How long a request to an external service may go on after that service has moved into the mesh. This
@@ -141,7 +138,7 @@ struct TrackedConnection {
 /// being reused, so they can be compared by pointer.
 #[derive(Debug)]
 struct AuthzInputs {
-    config: Arc<ActiveConfig>,
+    config: Arc<ProxyConfig>,
     trust: Arc<Bundle>,
 }
 
@@ -149,15 +146,13 @@ impl AuthzInputs {
     /// Returns whether every input that `check` depends on is the same object as in `before`.
     fn unchanged_for(&self, before: &Self, check: &AuthzCheck) -> bool {
         let same_trust = Arc::ptr_eq(&self.trust, &before.trust);
-        let rules =
-            |inputs: &Self, service| inputs.config.snapshot.rules(service).map(ptr::from_ref);
         match check {
             AuthzCheck::Link(_) => same_trust,
             // Health changes without the rules.
             AuthzCheck::Tcp { service, .. } if closes_unhealthy(&self.config, service) => false,
             AuthzCheck::Tcp { service, .. } | AuthzCheck::Http { service, .. } => {
-                let same_options = Arc::ptr_eq(&self.config.options, &before.config.options);
-                same_trust && same_options && rules(self, service) == rules(before, service)
+                same_trust
+                    && self.config.service(service).has_same_rules(before.config.service(service))
             }
             // These are cheap to re-check.
             AuthzCheck::Opening | AuthzCheck::Local(_) => false,
@@ -299,7 +294,7 @@ impl ConnectionTracker {
     ///
     /// A process that `is_replaced` runs no health checks, and goes by what the servers know.
     pub(crate) fn recheck(
-        &self, config: &Arc<ActiveConfig>, trust: &TrustStore, is_replaced: bool,
+        &self, config: &Arc<ProxyConfig>, trust: &TrustStore, is_replaced: bool,
     ) -> usize {
         let inputs = AuthzInputs { config: Arc::clone(config), trust: trust.bundle() };
         let mut last_inputs = self.last_inputs.lock().unpoisoned();
@@ -323,7 +318,7 @@ impl ConnectionTracker {
 
     /// Returns whether `check` is of a request whose external service has just moved into the mesh.
     fn may_finish(
-        &self, check: &AuthzCheck, before: Option<&AuthzInputs>, now: &ActiveConfig,
+        &self, check: &AuthzCheck, before: Option<&AuthzInputs>, now: &ProxyConfig,
     ) -> bool {
         let AuthzCheck::Http { service, .. } = check else { return false };
         let runs_elsewhere = now.snapshot.rules(service).is_none()
@@ -402,7 +397,7 @@ impl ConnectionTracker {
 }
 
 fn reason_to_close(
-    check: &AuthzCheck, config: &ActiveConfig, trust: &TrustStore, is_replaced: bool,
+    check: &AuthzCheck, config: &ProxyConfig, trust: &TrustStore, is_replaced: bool,
 ) -> Option<Cut> {
     match check {
         AuthzCheck::Link(peer) | AuthzCheck::Tcp { peer, .. } | AuthzCheck::Http { peer, .. }
@@ -437,12 +432,12 @@ fn reason_to_close(
     }
 }
 
-fn closes_unhealthy(config: &ActiveConfig, service: &ServiceName) -> bool {
-    config.options.of(service).on_unhealthy == Some(OnUnhealthy::Close)
+fn closes_unhealthy(config: &ProxyConfig, service: &ServiceName) -> bool {
+    config.service(service).on_unhealthy == Some(OnUnhealthy::Close)
 }
 
 fn is_failing(
-    config: &ActiveConfig, service: &ServiceName, id: &InstanceId, is_replaced: bool,
+    config: &ProxyConfig, service: &ServiceName, id: &InstanceId, is_replaced: bool,
 ) -> bool {
     let snapshot = &config.snapshot;
     if !is_replaced {
@@ -457,19 +452,18 @@ fn is_failing(
 /// Returns whether the active access policy still allows the request or connection. The protocol is
 /// re-checked too.
 fn allows(
-    config: &ActiveConfig, service: &ServiceName, caller: &SpiffeId,
+    config: &ProxyConfig, service: &ServiceName, caller: &SpiffeId,
     request: Option<&InboundRequest>, is_member_port: bool,
 ) -> bool {
-    let Some(access) = config.snapshot.rules(service) else { return false };
-    if !is_member_port && access.protocol.unwrap_or_default().is_http() != request.is_some() {
+    let Some(rules) = config.service(service).rules() else { return false };
+    if !is_member_port && rules.protocol.unwrap_or_default().is_http() != request.is_some() {
         return false;
     }
-    let (options, requires_user) =
-        (config.options.of(service), request.is_some_and(|request| request.requires_user));
+    let requires_user = request.is_some_and(|request| request.requires_user);
     let mut context = request.map(InboundRequest::context).unwrap_or_default();
     if let Some(request) = request {
         // A route added since then is no reason to close anything.
-        let inspector = Inspector::new(Some(access), None, options);
+        let inspector = rules.inspector();
         context.client.take_if(|_| !inspector.trusts_proxy(caller));
         let is_as_sent =
             |forward| forward == Forward::Original || request.is_normalized.load(Ordering::Relaxed);
@@ -482,8 +476,8 @@ fn allows(
     let headers = request.map(InboundRequest::headers);
     let http = request.zip(headers.as_deref()).map(|(request, headers)| request.request(headers));
     let request = AccessRequest { caller, http };
-    decide_with_options(access, options, &request, context).allowed
-        && (!requires_user || allows_as_user(access, options, &request, context))
+    rules.decide(&request, context).allowed
+        && (!requires_user || rules.allow_as_user(&request, context))
 }
 
 impl InboundRequest {
@@ -645,13 +639,8 @@ mod tests {
             ("another deny list", &rules, &denies, 1),
             ("nothing new", &rules, &denies, 0),
         ];
-        let options = Arc::default();
         for (case, snapshot, trust, want) in cases {
-            let config = Arc::new(ActiveConfig {
-                snapshot: Arc::clone(snapshot),
-                options: Arc::clone(&options),
-                edges: Arc::default(),
-            });
+            let config = ProxyConfig::for_test(Arc::clone(snapshot), Default::default());
             assert_eq!(connections.recheck(&config, trust, false), want, "{case}");
         }
     }

@@ -105,8 +105,8 @@ impl<'a> RequestOrigin<'a> {
     }
 
     fn check_scheme(self, site: &ServedSite, target: &ValidatedTarget) -> Result<(), LocalReply> {
-        let is_plaintext = site.policy.mode == SiteMode::Plaintext;
-        if self.scheme == Scheme::Https || is_plaintext && !site.keys.require_https {
+        let is_plaintext = site.mode == SiteMode::Plaintext;
+        if self.scheme == Scheme::Https || is_plaintext && !site.require_https {
             return Ok(());
         }
         if is_plaintext && self.claims_https {
@@ -131,12 +131,12 @@ impl<'a> RequestOrigin<'a> {
     /// Browsers reuse a connection for every name in its certificate (RFC 9113 §9.1.1), and a proxy
     /// uses any for all.
     fn may_share_connection(self, (sites, site): (&SiteTable, &ServedSite), host: &str) -> bool {
-        let Some(server_name) = self.server_name else { return site.policy.mode.is_http() };
+        let Some(server_name) = self.server_name else { return site.mode.is_http() };
         if self.is_proxy {
-            return site.policy.mode.is_http();
+            return site.mode.is_http();
         }
-        let is_asked = site.keys.client_certificates.is_none() || self.peer.chain.is_some();
-        server_name == host && matches!(site.policy.mode, SiteMode::Acme(_) | SiteMode::Secret(_))
+        let is_asked = site.client_certificates.is_none() || self.peer.chain.is_some();
+        server_name == host && matches!(site.mode, SiteMode::Acme(_) | SiteMode::Secret(_))
             || sites.by_host(server_name).is_some_and(|first| {
                 first.shares_certificate(site) && (is_asked || std::ptr::eq(first, site))
             })

@@ -41,11 +41,10 @@ impl GatewayClient {
                     let is_valid = |(session, stream_since): &(Arc<Session>, _)| {
                         let at =
                             expiry::check_time(session.expires_at, *stream_since, clock::now());
-                        let (edge, options) = site.gateway_settings();
-                        session.still_valid_with_options((edge, options), at)
+                        site.accepts_session(session, at)
                     };
                     let is_listed = |entry: &Arc<PasswordEntry>| {
-                        site.keys.basic_auth.is_none()
+                        site.basic_auth.is_none()
                             || site.passwords.as_ref().is_some_and(|file| file.contains(entry))
                     };
                     site.allows(address)
@@ -73,7 +72,7 @@ impl GatewayClient {
 
 /// Returns whether the `client_certificates` of `site` admit a client with `chain`.
 pub(super) fn accepts_chain(site: &ServedSite, chain: Option<&ClientChain>) -> bool {
-    let Some(settings) = &site.keys.client_certificates else { return true };
+    let Some(settings) = &site.client_certificates else { return true };
     match chain {
         Some(chain) => {
             site.verifier.as_ref().is_some_and(|verifier| chain.is_accepted_by(verifier))

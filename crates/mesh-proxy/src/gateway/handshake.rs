@@ -119,12 +119,12 @@ impl Handshake {
         let (accepted, consumed) = self.read_client_hello().await?;
         let (server_name, sites) = (self.server_name(&accepted)?, gateway.sites());
         let site = sites.by_host(&server_name);
-        if let Some(site) = site.filter(|site| site.policy.mode == SiteMode::Passthrough) {
+        if let Some(site) = site.filter(|site| site.mode == SiteMode::Passthrough) {
             return self.into_opaque(site, client);
         }
         let is_challenge = accepted.client_hello().alpn().is_some_and(|all| all.eq([ACME_ALPN]));
         let asks_client =
-            !is_challenge && site.is_some_and(|site| site.keys.client_certificates.is_some());
+            !is_challenge && site.is_some_and(|site| site.client_certificates.is_some());
         let verifier = site.and_then(|site| site.verifier.clone()).filter(|_| asks_client);
         let config = if is_challenge {
             let key = gateway.config.challenge_certificate(&server_name);
@@ -133,7 +133,7 @@ impl Handshake {
             // Load balancers connect and check health without a name, or with one of their own.
             let is_nameless = accepted.client_hello().server_name().is_none();
             let takes_any = gateway.trusts(client)
-                || is_nameless && gateway.options.load().health_path.is_some();
+                || is_nameless && gateway.settings.load().health_path.is_some();
             let certificate =
                 site.and_then(|site| sites.certificate(site, &server_name, &gateway.tls));
             certificate.or_else(|| sites.any_certificate().filter(|_| takes_any)).and_then(
@@ -223,8 +223,8 @@ impl Handshake {
         configure_client_socket(&self.stream).map_err(|_| Refusal::Disconnected)?;
         Ok(OpenedConnection::Opaque {
             io: Raw::with_buffered(self.stream, self.input),
-            site: site.policy.name.clone(),
-            to: site.policy.to.clone().ok_or(Refusal::NoSite)?,
+            site: site.name.clone(),
+            to: site.to.clone().ok_or(Refusal::NoSite)?,
         })
     }
 }

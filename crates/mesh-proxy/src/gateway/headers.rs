@@ -1,10 +1,11 @@
 //! The headers that change where a request enters the mesh.
 
-use mesh_core::policy::{ClientRequest, SiteOptions};
+use mesh_core::policy::ClientRequest;
 use mesh_core::resource::is_forwarding_header;
 use mesh_http::message::{Fields, alias_of, hyphenated, name};
 use mesh_telemetry::trace::IdGenerator;
 
+use crate::state::model::Site;
 use crate::telemetry::client::REQUEST_ID;
 
 const REQUEST_ID_BYTES_MAX: usize = 200;
@@ -35,8 +36,8 @@ pub(super) fn from_client(fields: &mut Fields, client: &str, scheme: &str, autho
 }
 
 /// Sets the `client_headers` of a site, in place of any spelling that the client has sent.
-pub(super) fn describe_client(fields: &mut Fields, keys: &SiteOptions, request: ClientRequest<'_>) {
-    for (name, attribute) in &keys.client_headers {
+pub(super) fn describe_client(fields: &mut Fields, site: &Site, request: ClientRequest<'_>) {
+    for (name, attribute) in &site.client_headers {
         fields.retain(|sent, _| *hyphenated(sent) != *name.as_bytes());
         if let Some(value) = attribute.of(request) {
             append(fields, name, value.as_bytes());

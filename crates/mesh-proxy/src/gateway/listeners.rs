@@ -8,8 +8,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Instant;
 
-use mesh_core::hostfile::GatewayListeners;
-use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::name::InstanceId;
 use mesh_net::listeners::{Listeners, Listening};
 use rustix::net::sockopt;
 use tokio::sync::watch;
@@ -20,6 +19,7 @@ use super::connection::{self, GatewayPort};
 use super::handshake::ListenerRole;
 use crate::listener::accept::{ConnectionSpread, accept};
 use crate::listener::explicit::{ListenerState, has_new_failure, rebind_pause};
+use crate::state::model::GatewayInstance;
 use crate::worker::Worker;
 
 /// How long a client may accept no data before the kernel closes its connection, in milliseconds.
@@ -71,17 +71,17 @@ struct ListenerSet {
 impl ListenerSet {
     fn reconcile(&mut self) {
         let config = &self.workers[0].shared.config;
-        let wanted = config.gateways();
+        let wanted = config.gateway_instances();
         // A renamed gateway keeps its connections.
         for (id, of) in config.app_listeners().iter().filter(|(id, _)| wanted.contains_key(*id)) {
             let renamed = of.former_names.iter().find_map(|old| self.gateways.remove(old));
             self.gateways.extend(renamed.map(|gateway| (id.clone(), gateway)));
         }
         self.gateways.retain(|instance, gateway| {
-            wanted.get(instance).is_some_and(|(service, _)| *service == gateway.service)
+            wanted.get(instance).is_some_and(|settings| settings.service == gateway.service)
         });
         self.running.retain(|address, (port, _)| {
-            let mut all = wanted.values().flat_map(|(_, settings)| roles(settings));
+            let mut all = wanted.values().flat_map(roles);
             let is_wanted = all.any(|(wanted, _)| wanted == *address);
             if !is_wanted {
                 drain(port);
@@ -89,16 +89,16 @@ impl ListenerSet {
             is_wanted
         });
         let mut states: Vec<ListenerState> = Vec::new();
-        for (instance, (service, settings)) in wanted.iter() {
+        for (instance, settings) in &wanted {
             for (address, role) in roles(settings) {
                 let result = match states.iter().find(|state| state.address == address) {
                     Some(first) => Err(io::Error::other(format!("{} uses it", first.instance))),
                     None => self
-                        .gateway(instance, service, settings)
+                        .gateway(instance, settings)
                         .and_then(|gateway| self.listen(address, gateway, role)),
                 };
                 let error = result.err().map(|error| describe(&error));
-                let (instance, service) = (instance.clone(), service.clone());
+                let (instance, service) = (instance.clone(), settings.service.clone());
                 states.push(ListenerState { address, instance, service, error });
             }
         }
@@ -119,17 +119,16 @@ impl ListenerSet {
 
     /// Returns the gateway of `instance`, with `settings` applied.
     fn gateway(
-        &mut self, instance: &InstanceId, service: &ServiceName, settings: &GatewayListeners,
+        &mut self, instance: &InstanceId, settings: &GatewayInstance,
     ) -> io::Result<Arc<Gateway>> {
         let gateway = match self.gateways.entry(instance.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let gateway = Gateway::new(service.clone(), &self.workers[0].shared);
+                let gateway = Gateway::new(settings, &self.workers[0].shared);
                 entry.insert(Arc::new(gateway.map_err(io::Error::other)?))
             }
         };
-        let states = gateway.config.gateway_states();
-        gateway.update(settings, states.get(instance).cloned().unwrap_or_default());
+        gateway.update(settings);
         Ok(Arc::clone(gateway))
     }
 
@@ -176,7 +175,7 @@ fn drain(port: &GatewayPort) {
     port.close_idle.cancel();
 }
 
-fn roles(settings: &GatewayListeners) -> impl Iterator<Item = (SocketAddr, ListenerRole)> {
+fn roles(settings: &GatewayInstance) -> impl Iterator<Item = (SocketAddr, ListenerRole)> {
     let https = settings.https.map(|address| (address, ListenerRole::Https));
     let http = settings.http.map(|address| (address, ListenerRole::Http));
     let tcp = settings.tcp.iter().map(|address| (*address, ListenerRole::Tcp(address.port())));

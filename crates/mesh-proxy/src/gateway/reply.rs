@@ -81,7 +81,7 @@ impl LocalReply {
         let status = error.as_ref().map_or(response.status, RequestError::status);
         let path = target.map_or("", |target| target.canonical.path(&target.target));
         let client = ClientSource {
-            site: site.map_or("", |site| site.policy.name.as_str()),
+            site: site.map_or("", |site| site.name.as_str()),
             user: "",
             fields: &request.fields,
         };
@@ -95,19 +95,14 @@ impl LocalReply {
             let mut essential = response.fields.clone();
             essential
                 .retain(|name, _| matches!(name, b"location" | b"set-cookie" | b"cache-control"));
-            apply_site_headers(&site.keys, &mut response);
+            apply_site_headers(site, &mut response);
             if is_login {
-                response = outbound.apply_site_route(
-                    &site.routes,
-                    &site.keys,
-                    (request, target),
-                    response,
-                );
+                response = outbound.apply_site_route(&site.routes, (request, target), response);
             }
             restore(&mut response.fields, &essential);
             if headers::accepts_html(&request.fields) {
                 apply_error_page(
-                    &site.keys,
+                    site,
                     request.fields.get(REQUEST_ID).unwrap_or_default(),
                     &mut response,
                 );

@@ -82,9 +82,9 @@ impl SiteService {
         &'a self, sites: &'a SiteTable, request: &mut Request<RecvBody>,
     ) -> Result<AdmittedRequest<'a>, (Box<Response<ProxyBody>>, Option<&'a ServedSite>)> {
         let (gateway, server_name) = (&self.client.gateway, self.server_name.as_deref());
-        let options = gateway.options.load();
+        let settings = gateway.settings.load();
         // Health checks often have no host.
-        if options
+        if settings
             .health_path
             .as_ref()
             .is_some_and(|path| path == path_of(&request.target.path_and_query))
@@ -98,7 +98,7 @@ impl SiteService {
                     &self.client,
                     server_name,
                     &request.fields,
-                    &options.forwarded_from,
+                    &settings.forwarded_from,
                 )?,
             ))
         });
@@ -130,7 +130,7 @@ impl SiteService {
                 chain.header.as_bytes(),
             );
         }
-        if sites.has_domain_cookies && site.policy.login.is_none() {
+        if sites.has_domain_cookies && !site.has_login {
             mesh_auth::remove_domain_cookies(&mut request.fields);
         }
         Ok(AdmittedRequest { site, origin, target, permit })
@@ -142,16 +142,16 @@ impl SiteService {
     ) -> Result<SiteUser, LocalReply> {
         let AdmittedRequest { site, origin, target, .. } = admitted;
         let mut user = SiteUser::default();
-        if site.policy.login.is_some() {
+        if site.has_login {
             (user.session, user.admission) = self.log_in(site, request, target).await?;
         }
         let fields = &mut request.fields;
-        if let Some(settings) = &site.keys.basic_auth {
+        if let Some(settings) = &site.basic_auth {
             let path = path_of(&target.target);
             user.password =
                 basic_auth::authenticate(site, settings, origin.address, path, fields).await?;
         }
-        if !site.keys.client_headers.is_empty() {
+        if !site.client_headers.is_empty() {
             let address = origin.address.to_string();
             let mut observed = ClientRequest::default();
             observed.address = &address;
@@ -159,7 +159,7 @@ impl SiteService {
             observed.authority = canonical_authority(target);
             observed.target = &target.target;
             observed.user = user.name();
-            headers::describe_client(fields, &site.keys, observed);
+            headers::describe_client(fields, site, observed);
         }
         Ok(user)
     }
@@ -175,9 +175,7 @@ impl SiteService {
             fields: &mut request.fields,
         };
         let (auth, node) = (&self.outbound.worker.shared.auth, self.client.gateway.node.as_str());
-        let step = auth
-            .login_with_options(site.gateway_settings(), (&site.policy, node), login, clock::now())
-            .await;
+        let step = site.log_in(auth, node, login, clock::now()).await;
         let is_preflight = request.method == Method::OPTIONS
             && ["origin", "access-control-request-method"]
                 .iter()
@@ -185,7 +183,7 @@ impl SiteService {
         match step {
             LoginStep::Continue(session) => Ok((session, SiteAdmission::Admitted)),
             LoginStep::Reject(LoginError::Required) if is_preflight => {
-                Ok(match site.keys.pass_preflights {
+                Ok(match site.pass_preflights {
                     true => (None, SiteAdmission::Admitted),
                     false => (None, SiteAdmission::PreflightOnly),
                 })
@@ -207,17 +205,14 @@ impl SiteService {
         let site = admitted.site;
         let worker = &self.outbound.worker;
         if self.close.host_account().is_none() {
-            self.client.gateway.seat(worker, &site.policy.name, &self.close);
+            self.client.gateway.seat(worker, &site.name, &self.close);
         }
         if let Some(turn) = self.close.host_account().and_then(|own| own.turn(worker.links.worker))
         {
             turn.await;
         }
         let mut user = Ok(SiteUser::default());
-        if site.policy.login.is_some()
-            || site.keys.basic_auth.is_some()
-            || !site.keys.client_headers.is_empty()
-        {
+        if site.has_login || site.basic_auth.is_some() || !site.client_headers.is_empty() {
             // Boxed, so that other sites do not carry this future's state.
             user = Box::pin(self.identify(&admitted, &mut request)).await;
         }
@@ -228,36 +223,35 @@ impl SiteService {
                 return self.reply(&request, Some(&target), Some(site), reply).map(Into::into);
             }
         };
-        let accepts_gzip = (site.policy.compress)
+        let accepts_gzip = (site.compress)
             .then(|| request.method != Method::HEAD && accepts_gzip(&request.fields));
         let revalidates_gzip =
             accepts_gzip == Some(true) && compression::has_weak_validator(&request.fields);
-        let page_id = (!site.keys.error_pages.is_empty() && accepts_html(&request.fields))
+        let page_id = (!site.error_pages.is_empty() && accepts_html(&request.fields))
             .then(|| request.fields.get(REQUEST_ID).unwrap_or_default().to_vec());
-        if let Some(headers) = &site.keys.headers
+        if let Some(headers) = &site.headers
             && let Err(error) = apply_header_changes(&mut request.fields, &headers.request)
         {
             let reply = LocalReply::Reject(RequestError::BadRequest(error.to_string()));
             return self.reply(&request, Some(&target), Some(site), reply).map(Into::into);
         }
 
-        let mut routing =
-            SiteRequest::new((&site.policy, &site.keys), &site.routes, origin.scheme, target);
+        let mut routing = SiteRequest::new(site, origin.scheme, target);
         routing.admission = user.admission;
         routing.user = user.name();
         let mut response = self.outbound.serve_site(&mut routing, request, interim).await;
-        apply_site_headers(&site.keys, &mut response);
+        apply_site_headers(site, &mut response);
         let mut response = routing.apply_to_response(response);
         drop(routing);
 
         hide_internals(&mut response);
         if let Some(request_id) = page_id {
-            apply_error_page(&site.keys, &request_id, &mut response);
+            apply_error_page(site, &request_id, &mut response);
         }
         if let Some(session) = &user.session {
             session.add_cookies(&mut response.fields);
         }
-        if site.policy.compress && response.status == StatusCode::NOT_MODIFIED {
+        if site.compress && response.status == StatusCode::NOT_MODIFIED {
             compression::mark_not_modified(&mut response.fields, revalidates_gzip);
         }
         let may_last =
@@ -267,7 +261,7 @@ impl SiteService {
                 || expiry::is_stream(response.status, &response.fields).then(clock::now);
             let session = user.session.map(|session| (session, stream_since()));
             Box::pin(self.client.access_withdrawn(
-                site.policy.name.clone(),
+                site.name.clone(),
                 origin.address,
                 session,
                 user.password,
@@ -318,19 +312,19 @@ impl Service for SiteService {
         };
         if let Some(site) = site {
             let metrics = &self.outbound.worker.recorder.metrics.sites;
-            metrics.count((&site.policy.name, &site.series), response.status, started_at.elapsed());
+            metrics.count((&site.name, &site.series), response.status, started_at.elapsed());
         }
         response
     }
 
     fn max_header_bytes(&self) -> usize {
         let gateway = &self.client.gateway;
-        gateway.config.read_options(|all| all.of(&gateway.service).max_header_bytes())
+        gateway.config.read_service(&gateway.service, |settings| settings.max_header_bytes())
     }
 
     fn max_streams(&self) -> usize {
         let gateway = &self.client.gateway;
-        gateway.config.read_options(|all| all.of(&gateway.service).max_streams())
+        gateway.config.read_service(&gateway.service, |settings| settings.max_streams())
     }
 
     fn preserves_header_case(&self) -> bool {

@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use http::StatusCode;
-use mesh_core::policy::SiteOptions;
 use mesh_http::message::{Body, Part, Response, name};
 
 use super::client_limits::RequestPermit;
@@ -12,6 +11,7 @@ use super::compression::GzipStream;
 use crate::body::ProxyBody;
 use crate::error::{BodyError, ERROR_HEADER, RULE_HEADER};
 use crate::outbound::route_actions::apply_header_changes;
+use crate::state::model::Site;
 
 /// The `WWW-Authenticate` of a request without a credential (RFC 6750 §3).
 pub(super) const CHALLENGE: &[u8] = b"Bearer realm=\"site\"";
@@ -76,8 +76,8 @@ pub(super) fn hide_internals(response: &mut Response<ProxyBody>) {
 }
 
 /// Applies the site's `headers` to a response.
-pub(super) fn apply_site_headers(keys: &SiteOptions, response: &mut Response<ProxyBody>) {
-    if let Some(headers) = &keys.headers
+pub(super) fn apply_site_headers(site: &Site, response: &mut Response<ProxyBody>) {
+    if let Some(headers) = &site.headers
         && let Err(error) = apply_header_changes(&mut response.fields, &headers.response)
     {
         tracing::debug!(%error, "cannot apply the site's header changes to the response");
@@ -86,13 +86,11 @@ pub(super) fn apply_site_headers(keys: &SiteOptions, response: &mut Response<Pro
 
 /// Replaces the body of an error of the mesh with the site's page for it. `request_id` is safe in
 /// HTML.
-pub(super) fn apply_error_page(
-    keys: &SiteOptions, request_id: &[u8], response: &mut Response<ProxyBody>,
-) {
+pub(super) fn apply_error_page(site: &Site, request_id: &[u8], response: &mut Response<ProxyBody>) {
     let status = response.status;
     let page = [status.as_str(), &format!("{}xx", status.as_u16() / 100)]
         .into_iter()
-        .find_map(|key| keys.error_pages.get(key));
+        .find_map(|key| site.error_pages.get(key));
     if let Some(page) = page.filter(|_| response.fields.contains(ERROR_HEADER)) {
         set_page(response, page.replace("{request_id}", &String::from_utf8_lossy(request_id)));
     }

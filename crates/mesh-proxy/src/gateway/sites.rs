@@ -2,29 +2,31 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hashbrown::HashMap;
 use mesh_auth::PasswordFile;
 use mesh_core::intercept::Net;
-use mesh_core::jwt_issuer::JwtIssuer;
 use mesh_core::name::{ServiceName, SiteName};
-use mesh_core::policy::{ProxyOptions, Site, SiteMode, SiteOptions};
-use mesh_core::resource::{ServiceEdge, ServiceRoutes};
+use mesh_core::policy::SiteMode;
+use mesh_core::resource::ServiceEdge;
 use mesh_core::secret::SecretId;
 use mesh_traffic::token_bucket::{BucketConfig, BucketEmpty};
 
 use super::client_certificate::{self, Verifier};
 use super::client_limits::ClientBuckets;
 use super::tls::{SiteCertificate, TlsSettings};
-use crate::state::config_store::{ActiveConfig, Edges, Options};
+use crate::state::config_store::Edges;
+use crate::state::model::{ProxyConfig, ServiceConfig, Site};
 use crate::telemetry::site_metrics::SiteSeries;
 
 /// The sites of one gateway. State kind: *derived*, except for the rate limits' buckets.
 #[derive(Default)]
 pub(super) struct SiteTable {
     edges: Arc<Edges>,
+    gateway: Arc<ServiceConfig>,
     by_name: BTreeMap<SiteName, Arc<ServedSite>>,
     by_host: HostMap<Arc<ServedSite>>,
     by_port: BTreeMap<u16, Arc<ServedSite>>,
@@ -39,77 +41,62 @@ pub(super) struct SiteTable {
 
 /// A site with everything that serving it needs.
 pub(super) struct ServedSite {
-    pub(super) policy: Site,
-    pub(super) keys: SiteOptions,
-    pub(super) routes: Arc<ServiceRoutes>,
-    pub(super) edge: Arc<ServiceEdge>,
-    options: Arc<Options>,
+    site: Arc<Site>,
     pub(super) certificate: Option<Arc<SiteCertificate>>,
     /// `None` without `client_certificates`, and if those cannot be used.
     pub(super) verifier: Option<Verifier>,
     /// `None` without `basic_auth`, and if its secret is missing.
     pub(super) passwords: Option<Arc<PasswordFile>>,
-    /// The issuer of the mesh's JWTs, if this site serves its documents.
-    pub(super) jwt_issuer: Option<Arc<JwtIssuer>>,
     pub(super) series: SiteSeries,
     buckets: Arc<ClientBuckets>,
 }
 
+impl Deref for ServedSite {
+    type Target = Site;
+
+    fn deref(&self) -> &Site {
+        &self.site
+    }
+}
+
 impl SiteTable {
-    pub(super) fn is_built_from(&self, edges: &Arc<Edges>) -> bool {
-        Arc::ptr_eq(&self.edges, edges)
+    pub(super) fn is_built_from(&self, config: &ProxyConfig, service: &ServiceName) -> bool {
+        Arc::ptr_eq(&self.edges, &config.edges)
+            && Arc::ptr_eq(&self.gateway, config.service(service))
     }
 
     /// Builds the table of `service` in `config`. Unchanged certificates and rate limits carry over.
     pub(super) fn updated(
-        &self, ActiveConfig { edges, options, .. }: &ActiveConfig, service: &ServiceName,
-        tls: &TlsSettings,
+        &self, config: &ProxyConfig, service: &ServiceName, tls: &TlsSettings,
     ) -> Self {
-        let mut next = Self { edges: Arc::clone(edges), ..Self::default() };
-        let Some(edge) = edges.of(service) else { return next };
-        for compiled in &edge.sites {
-            let policy = &compiled.site;
-            let certificate = certificate_id(policy).and_then(|id| {
-                let load = |id: &SecretId| self.load_certificate(edge, id, tls);
+        let (edges, gateway) = (Arc::clone(&config.edges), config.service(service));
+        let mut next = Self { edges, gateway: Arc::clone(gateway), ..Self::default() };
+        for site in &gateway.sites {
+            let certificate = certificate_id(site).and_then(|id| {
+                let load = |id: &SecretId| self.load_certificate(&site.edge, id, tls);
                 next.certificates.entry(id).or_insert_with_key(load).clone()
             });
-            let previous = self.by_name(&policy.name);
-            let same_rate = previous.filter(|site| site.policy.client_rate == policy.client_rate);
-            let keys = options.of(service).site(&policy.name);
-            let verifier = keys.client_certificates.as_ref().and_then(|settings| {
-                let same = previous.filter(|site| site.keys.client_certificates.as_ref() == Some(settings));
-                same.and_then(|site| site.verifier.clone()).or_else(|| {
-                    let name = &policy.name;
-                    client_certificate::verifier(settings)
-                        .inspect_err(|error| tracing::error!("site {name} refuses all clients, because its client_certificates are not valid: {error}"))
-                        .ok()
-                })
-            });
-            let site = Arc::new(ServedSite {
-                policy: policy.clone(),
-                keys: keys.clone(),
-                options: Arc::clone(options),
-                verifier,
-                passwords: load_passwords(edge, keys, previous),
-                jwt_issuer: (options.of(service).jwt_issuer.clone())
-                    .filter(|issuer| issuer.site.as_ref() == Some(&policy.name)),
+            let previous = self.by_name(&site.name);
+            let same_rate = previous.filter(|previous| previous.client_rate == site.client_rate);
+            let served = Arc::new(ServedSite {
+                site: Arc::clone(site),
+                verifier: load_verifier(site, previous),
+                passwords: load_passwords(site, previous),
                 series: SiteSeries::default(),
-                routes: Arc::clone(&compiled.routes),
-                edge: Arc::clone(edge),
                 certificate,
                 buckets: same_rate.map_or_else(Arc::default, |site| Arc::clone(&site.buckets)),
             });
-            for host in &policy.hosts {
-                next.by_host.insert(host, Arc::clone(&site));
+            for host in &site.hosts {
+                next.by_host.insert(host, Arc::clone(&served));
             }
-            if let SiteMode::Tcp(port) = policy.mode {
-                next.by_port.insert(port, Arc::clone(&site));
+            if let SiteMode::Tcp(port) = site.mode {
+                next.by_port.insert(port, Arc::clone(&served));
             }
-            if keys.is_default {
-                next.default = Some(Arc::clone(&site));
+            if site.is_default {
+                next.default = Some(Arc::clone(&served));
             }
-            next.has_domain_cookies |= keys.cookie_domain.is_some();
-            next.by_name.insert(policy.name.clone(), site);
+            next.has_domain_cookies |= site.cookie_domain.is_some();
+            next.by_name.insert(site.name.clone(), served);
         }
         next
     }
@@ -137,7 +124,7 @@ impl SiteTable {
         &'a self, site: &'a ServedSite, host: &str, tls: &TlsSettings,
     ) -> Option<&'a SiteCertificate> {
         let (own, now) = (site.certificate.as_deref(), mesh_net::clock::now());
-        if !matches!(site.policy.mode, SiteMode::Acme(_))
+        if !matches!(site.mode, SiteMode::Acme(_))
             || own.is_some_and(|own| own.is_valid_for(host, now))
         {
             return own;
@@ -184,14 +171,26 @@ impl SiteTable {
     }
 }
 
+fn load_verifier(site: &Site, previous: Option<&ServedSite>) -> Option<Verifier> {
+    let (name, settings) = (&site.name, site.client_certificates.as_ref()?);
+    let same = previous.filter(|previous| previous.client_certificates.as_ref() == Some(settings));
+    same.and_then(|previous| previous.verifier.clone()).or_else(|| {
+        let report = |error: &_| {
+            tracing::error!(
+                "site {name} refuses all clients, because its client_certificates are not valid: \
+                 {error}"
+            );
+        };
+        client_certificate::verifier(settings).inspect_err(report).ok()
+    })
+}
+
 /// Keeps an unchanged file, which remembers the passwords that it has verified.
-fn load_passwords(
-    edge: &ServiceEdge, keys: &SiteOptions, previous: Option<&ServedSite>,
-) -> Option<Arc<PasswordFile>> {
-    let id = SecretId::Named(keys.basic_auth.as_ref()?.secret.clone());
-    let secret = edge.secrets.get(&id)?;
-    let is_same = |site: &&ServedSite| {
-        site.keys.basic_auth == keys.basic_auth && site.edge.secrets.get(&id) == Some(secret)
+fn load_passwords(site: &Site, previous: Option<&ServedSite>) -> Option<Arc<PasswordFile>> {
+    let id = SecretId::Named(site.basic_auth.as_ref()?.secret.clone());
+    let secret = site.edge.secrets.get(&id)?;
+    let is_same = |previous: &&ServedSite| {
+        previous.basic_auth == site.basic_auth && previous.edge.secrets.get(&id) == Some(secret)
     };
     previous.filter(is_same).and_then(|site| site.passwords.clone()).or_else(|| {
         let file = PasswordFile::parse(&secret.value.0);
@@ -211,21 +210,16 @@ fn certificate_id(site: &Site) -> Option<SecretId> {
 }
 
 impl ServedSite {
-    /// Returns the configuration of the site's gateway.
-    pub(super) fn gateway_settings(&self) -> (&Arc<ServiceEdge>, &ProxyOptions) {
-        (&self.edge, self.options.of(&self.edge.service))
-    }
-
     /// Returns whether `allow_clients` and `deny_clients` admit `client`.
     pub(super) fn allows(&self, client: IpAddr) -> bool {
-        let Site { allow_clients, deny_clients, .. } = &self.policy;
+        let Site { allow_clients, deny_clients, .. } = &*self.site;
         let is_in = |networks: &[Net]| networks.iter().any(|network| network.contains(client));
         (allow_clients.is_empty() || is_in(allow_clients)) && !is_in(deny_clients)
     }
 
     /// Counts a request or connection against `client_rate`.
     pub(super) fn count(&self, client: IpAddr) -> Result<(), BucketEmpty> {
-        let Some(rate) = self.policy.client_rate else { return Ok(()) };
+        let Some(rate) = self.client_rate else { return Ok(()) };
         let config = BucketConfig { per_second: rate.per_second(), burst: rate.count().into() };
         self.buckets.take(client, config, Instant::now())
     }

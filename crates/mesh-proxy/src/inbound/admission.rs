@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use mesh_core::access::Decision;
-use mesh_core::resource::{Protocol, ProxyOptions, ServiceAccess};
+use mesh_core::resource::Protocol;
 use mesh_http::message::{Fields, Request};
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use crate::error::{RateLimitStatus, RequestError};
 use crate::http::grpc;
 use crate::http::headers::Annotations;
 use crate::http::normalize::protocol_mismatch;
-use crate::state::config_store::ActiveConfig;
+use crate::state::model::{ProxyConfig, ServiceConfig};
 use crate::upstream::binding::authenticates_connection;
 use crate::worker::Worker;
 
@@ -32,32 +32,30 @@ type Admission<'a> = Result<(LocalTarget<'a>, Option<RateLimitStatus>), RequestE
 pub(super) struct AdmissionChecks<'a> {
     worker: &'a Arc<Worker>,
     context: &'a InboundContext<'a>,
-    config: &'a ActiveConfig,
+    config: &'a ProxyConfig,
     policy_view: &'a InboundRequest,
-    /// The rules of the service, if it is hosted here.
-    access: Option<&'a ServiceAccess>,
-    pub(super) options: &'a ProxyOptions,
+    pub(super) settings: &'a ServiceConfig,
 }
 
 impl<'a> AdmissionChecks<'a> {
     pub(super) fn new(
-        worker: &'a Arc<Worker>, context: &'a InboundContext<'a>, config: &'a ActiveConfig,
+        worker: &'a Arc<Worker>, context: &'a InboundContext<'a>, config: &'a ProxyConfig,
         policy_view: &'a InboundRequest,
     ) -> Self {
-        let access = config.snapshot.rules(context.service);
-        let options = config.options.of(context.service);
-        Self { worker, context, config, policy_view, access, options }
+        let settings = config.service(context.service);
+        Self { worker, context, config, policy_view, settings }
     }
 
     /// Evaluates the access rules, and makes `request` agree with what they saw.
     pub(super) fn authorize(
         &self, authentication: Authentication, request: &mut Request<ProxyBody>,
     ) -> Result<Decision, RequestError> {
-        let Self { worker, context, config, policy_view, access, options } = *self;
+        let Self { worker, context, policy_view, settings, .. } = *self;
         let InboundContext { peer, service, .. } = *context;
-        align_with_policy_view(context, (config, options), access, policy_view, request)?;
-        let credential = worker.confirm_user(authentication, config, service, &mut request.fields);
-        worker.authorize((access, options), peer, service, Traffic::Http(policy_view), credential)
+        align_with_policy_view(context, settings, policy_view, request)?;
+        let credential =
+            worker.confirm_user(authentication, settings, service, &mut request.fields);
+        worker.authorize(settings, peer, service, Traffic::Http(policy_view), credential)
     }
 
     /// Finds the destination of an authorized request, and charges its rate limits.
@@ -68,7 +66,7 @@ impl<'a> AdmissionChecks<'a> {
         let InboundContext { peer, service, target, .. } = *self.context;
         let snapshot = &*self.config.snapshot;
         let destination = self.worker.resolve_open_target(
-            snapshot,
+            self.config,
             service,
             target,
             annotations.is_for_member,
@@ -76,7 +74,8 @@ impl<'a> AdmissionChecks<'a> {
         if self.worker.is_member_port(target) {
             return Err(protocol_mismatch(service, Protocol::Tcp, "http"));
         }
-        let limits = (snapshot, self.access);
+        let rules = self.settings.rules();
+        let limits = (snapshot, rules.as_deref());
         Ok((destination, self.worker.charge_rate_limits(limits, peer, Some(self.policy_view))?))
     }
 
@@ -85,7 +84,7 @@ impl<'a> AdmissionChecks<'a> {
     pub(super) fn charge_quotas(
         &self, admission: &mut Admission<'_>, annotations: &Annotations, body: &mut ProxyBody,
     ) -> Option<AdmittedUsage> {
-        let metering = self.options.metering.as_ref();
+        let metering = self.settings.metering.as_ref();
         let subject = UsageSubject {
             metering: metering.filter(|_| admission.is_ok())?,
             snapshot: &self.config.snapshot,
@@ -140,7 +139,7 @@ impl<'a> AdmissionChecks<'a> {
 
     /// Returns the protocol that the service declares.
     pub(super) fn declared_protocol(&self) -> Protocol {
-        self.access.and_then(|access| access.protocol).unwrap_or_default()
+        self.settings.rules().and_then(|rules| rules.protocol).unwrap_or_default()
     }
 
     /// Returns which application connections the request with these `fields` may use.
@@ -152,9 +151,9 @@ impl<'a> AdmissionChecks<'a> {
         let single_use = annotations.connection.is_none() && authenticates_connection(fields);
         let connection_id =
             annotations.connection.or_else(|| single_use.then(|| self.worker.ids.unique()));
-        let (context, options) = (self.context, self.options);
+        let (context, settings) = (self.context, self.settings);
         let usage = usage.map(|usage| &*usage.request);
-        AppSendParams { context, options, connection_id, single_use, usage }
+        AppSendParams { context, settings, connection_id, single_use, usage }
     }
 
     /// Turns `error` into a response. If another endpoint may take the request, refunds what it was
@@ -171,7 +170,8 @@ impl<'a> AdmissionChecks<'a> {
             usage.request.set_sent(false);
         }
         if rate_limit.is_some() {
-            let limits = (&*self.config.snapshot, self.access);
+            let rules = self.settings.rules();
+            let limits = (&*self.config.snapshot, rules.as_deref());
             self.worker.refund_rate_limits(limits, self.context.peer, Some(self.policy_view));
         }
         Err(error)

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::resource::ProxyOptions;
 use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
 use mesh_http::http1::{self, SendError};
 use mesh_net::hash::sha256;
@@ -19,6 +18,7 @@ use crate::attest::Callers;
 use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
 use crate::state::members::{MemberState, is_listening};
+use crate::state::model::ServiceConfig;
 use crate::worker::Worker;
 use crate::{container_sockets, published_port};
 
@@ -136,7 +136,7 @@ impl Worker {
     /// Fails if the instance lacks the port, or cannot be shown the caller's address.
     pub(crate) fn app_dialer(
         &self, DialTarget { instance, mut address, port }: DialTarget<'_>,
-        peer: Option<&VerifiedPeer>, options: &ProxyOptions,
+        peer: Option<&VerifiedPeer>, settings: &ServiceConfig,
     ) -> Result<AppDialer, RequestError> {
         let listeners = self.shared.config.app_listeners();
         let listeners = listeners.get(&instance.id);
@@ -152,7 +152,7 @@ impl Worker {
         }
         let socket = listeners.and_then(|of| of.socket.as_ref());
         let network = listeners.and_then(|of| of.network());
-        if !options.preserves_source_address() {
+        if !settings.preserves_source_address() {
             let route = socket.map(|path| AppRoute::Socket(path.clone()));
             let route = route.or_else(|| network.map(|key| AppRoute::Container(key.into())));
             let route = route.map(Arc::new);

@@ -11,10 +11,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Method;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::{
-    CertificateSource, EgressOptions, HostPattern, find_exact, is_private,
-};
-use mesh_core::resource::{ExternalHost, ExternalService, Protocol};
+use mesh_core::policy::egress::{CertificateSource, HostPattern, find_exact, is_private};
+use mesh_core::resource::{ExternalHost, Protocol};
 use mesh_core::snapshot::{Health, ProxySnapshot};
 use mesh_http::message::Request;
 use mesh_link::{Code, Incoming};
@@ -27,7 +25,7 @@ use crate::connection::peer::{Peer, PeerTransport};
 use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::header_secrets::HeaderSecrets;
-use crate::state::config_store::ActiveConfig;
+use crate::state::model::{External, ProxyConfig};
 use crate::upstream::external::{
     AppConnection, ClientCertificate, GuardedStream, is_local_address,
 };
@@ -90,13 +88,13 @@ impl Worker {
         let instance = incoming.open.target().instance.as_str();
         let named = EgressTarget::decode(instance).service();
         let gateway = gateway.clone();
-        let is_application = |config: &ActiveConfig| {
+        let is_application = |config: &ProxyConfig| {
             config.snapshot.hosted.get(instance).is_some_and(|one| one.service == gateway)
         };
-        let is_relayed = |config: &ActiveConfig, service: &ServiceName, gateway: &ServiceName| {
+        let is_relayed = |config: &ProxyConfig, service: &ServiceName, gateway: &ServiceName| {
             gateway_of(&config.snapshot, service) == Some(gateway)
         };
-        let config = self.shared.config.load_active();
+        let config = self.shared.config.current();
         let service = match named {
             Some(service) if is_relayed(&config, &service, &gateway) => service,
             Some(service) if !is_application(&config) => {
@@ -136,9 +134,8 @@ impl Worker {
     /// Resolves the host that `instance` names, or else one of the service's own. If that has the
     /// address that the client has `dialed`, it is the only one.
     pub(super) async fn resolve_egress_host(
-        &self, (service, external): (&ServiceName, &ExternalService),
-        egress: Option<&EgressOptions>, (instance, dialed): (&str, Option<SocketAddr>),
-        peer: &Peer,
+        &self, (service, external): (&ServiceName, &External),
+        (instance, dialed): (&str, Option<SocketAddr>), peer: &Peer,
     ) -> Result<ResolvedHost, RequestError> {
         let denied = |rule: String| RequestError::Denied {
             rule,
@@ -150,7 +147,7 @@ impl Worker {
             Some(text) => {
                 let is_own = |host: &HostPattern| {
                     find_exact(&external.hosts, host).is_some()
-                        || !host.is_wildcard() && egress.is_some_and(|it| it.has_wildcard_for(host))
+                        || !host.is_wildcard() && external.has_wildcard_for(host)
                 };
                 let host = text.parse().ok().filter(|host| external.tls.is_none() && is_own(host));
                 vec![host.ok_or_else(|| denied("hosts".to_owned()))?]
@@ -168,7 +165,7 @@ impl Worker {
             }
         };
         let mut error = denied("hosts".to_owned());
-        let proxy = egress.and_then(|egress| egress.proxy.as_ref());
+        let proxy = external.proxy.as_ref();
         for host in hosts {
             let all = match names.addresses(proxy.map_or(&host, |proxy| &proxy.host)).await {
                 Ok(all) => all,
@@ -178,7 +175,7 @@ impl Worker {
                 }
             };
             let exact = find_exact(&external.hosts, &host);
-            let is_permitted = |address: &SocketAddr| permits(egress, (&host, exact), *address);
+            let is_permitted = |address: &SocketAddr| permits(external, (&host, exact), *address);
             if proxy.is_some() {
                 // The proxy resolves names, which this host may not be able to.
                 if host.to_string().parse().is_ok_and(|address| !is_permitted(&address)) {
@@ -207,25 +204,24 @@ impl Worker {
 
     /// Looks up the credentials with which `peer` connects to the external `service`.
     pub(super) fn dial_settings<'a>(
-        &self, config: &'a ActiveConfig, service: &'a ServiceName,
-        egress: Option<&'a EgressOptions>, peer: &'a Peer,
+        &self, config: &'a ProxyConfig, service: &'a ServiceName, external: &'a External,
+        peer: &'a Peer,
     ) -> Result<DialSettings<'a>, RequestError> {
-        let Some(egress) = egress else { return Ok(DialSettings::default()) };
         let caller = peer.id().as_service().filter(|_| peer.transport == PeerTransport::Host);
         let caller = caller.map(|(_, name)| name);
-        let owner = egress.via.as_ref().or(caller);
+        let owner = external.via.as_ref().or(caller);
         let secrets = HeaderSecrets {
             caller: owner.map_or(peer.name.as_str(), ServiceName::as_str),
             edge: owner.and_then(|owner| config.edges.of(owner)).map(|edge| &**edge),
             recipient: Some(service),
         };
-        let certificate = egress.certificate.as_ref().map(|source| match source {
+        let certificate = external.certificate.as_ref().map(|source| match source {
             CertificateSource::Secret(name) => secrets.get_file(name).map(ClientCertificate::Pem),
             _ => (caller.and_then(|caller| self.shared.identities.service(caller)))
                 .map(ClientCertificate::Caller)
                 .ok_or_else(|| RequestError::NoIdentity(peer.name.clone())),
         });
-        let proxy = egress.proxy.as_ref();
+        let proxy = external.proxy.as_ref();
         let secret = proxy.and_then(|proxy| proxy.secret.as_ref());
         let password = secret.map(|name| ProxyPassword::of(service, &secrets, name));
         Ok(DialSettings {
@@ -238,9 +234,9 @@ impl Worker {
 
     /// Connects to `to` for the protocol of `external`.
     pub(super) async fn connect_egress(
-        &self, external: &ExternalService, to: &ResolvedHost, settings: &DialSettings<'_>,
+        &self, external: &External, to: &ResolvedHost, settings: &DialSettings<'_>,
     ) -> io::Result<AppConnection> {
-        let protocol = external.access.protocol.unwrap_or_default();
+        let protocol = external.protocol;
         let connecting = async {
             let mut stream = connect_first(&to.addresses).await?;
             stream.set_nodelay(true)?;
@@ -284,9 +280,9 @@ impl Worker {
 
     /// Sets the `headers` of `service` in `request`, with the secrets of its gateway.
     pub(super) fn set_egress_headers(
-        &self, service: &ServiceName, egress: &EgressOptions, request: &mut Request<ProxyBody>,
+        &self, service: &ServiceName, external: &External, request: &mut Request<ProxyBody>,
     ) -> Result<(), RequestError> {
-        let Some(gateway) = egress.via.as_ref().filter(|_| !egress.headers.is_empty()) else {
+        let Some(gateway) = external.via.as_ref().filter(|_| !external.headers.is_empty()) else {
             return Ok(());
         };
         // The response would show the headers to the caller.
@@ -297,10 +293,10 @@ impl Worker {
             );
             return Err(RequestError::BadRequest(reason));
         }
-        let config = self.shared.config.load_active();
+        let config = self.shared.config.current();
         let edge = config.edges.of(gateway).map(|edge| &**edge);
         let secrets = HeaderSecrets { caller: gateway.as_str(), edge, recipient: Some(service) };
-        for field in &egress.headers {
+        for field in &external.headers {
             let secret = field.secret().map(|name| secrets.get(name)).transpose()?;
             let value = [field.value().as_bytes(), secret.unwrap_or_default()].concat();
             request.fields.retain(|name, _| !name.eq_ignore_ascii_case(field.name().as_bytes()));
@@ -314,19 +310,18 @@ impl Worker {
 /// Returns whether `host` may be reached at `address`. `exact` is its entry in `hosts`, unless a
 /// wildcard has matched it. What cannot be decided is refused.
 fn permits(
-    egress: Option<&EgressOptions>, (host, exact): (&HostPattern, Option<&ExternalHost>),
-    address: SocketAddr,
+    external: &External, (host, exact): (&HostPattern, Option<&ExternalHost>), address: SocketAddr,
 ) -> bool {
     let is_local = || is_local_address(address).unwrap_or(true);
-    let has_gateway = egress.is_some_and(|egress| egress.via.is_some());
+    let has_gateway = external.via.is_some();
     match exact {
         // Whoever controls the name must not gain the gateway's view of the network.
         Some(exact) if !has_gateway || host.is_address() && !exact.is_remote_only() => {
             !(exact.is_remote_only() && is_local())
         }
         Some(_) | None => {
-            let is_declared = egress.is_some_and(|egress| egress.has_private_network_for(address));
-            egress.is_some_and(|egress| egress.lists(address.ip()))
+            let is_declared = external.has_private_network_for(address);
+            external.lists(address.ip())
                 || (is_declared || !is_private(address.ip())) && !is_local()
         }
     }

@@ -21,7 +21,8 @@ use crate::connection::expiry;
 use crate::connection::tracker::InboundRequest;
 use crate::error::{AuthFailure, RequestError};
 use crate::http::headers;
-use crate::state::config_store::{ActiveConfig, Edges};
+use crate::state::config_store::Edges;
+use crate::state::model::ServiceConfig;
 use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
 
@@ -46,12 +47,12 @@ impl Worker {
     pub(super) async fn authenticate(
         &self, service: &ServiceName, fields: &mut Fields,
     ) -> Authentication {
-        let Some((edge, keys, options)) = self.shared.config.edge(service) else {
+        let with_edge =
+            |settings: &Arc<ServiceConfig>| Some((settings.edge.clone()?, Arc::clone(settings)));
+        let Some((edge, settings)) = self.shared.config.read_service(service, with_edge) else {
             return Authentication { edge: None, user: None, failure: None };
         };
-        let (auth, options) = (&self.shared.auth, options.of(service));
-        let verified =
-            auth.authenticate_with_options((&edge, options), &keys, fields, clock::now()).await;
+        let verified = settings.authenticate(&self.shared.auth, fields, clock::now()).await;
         let failure = verified.as_ref().err().map(|error| {
             self.recorder.metrics.credential_rejected(service.as_str(), error.reason());
             Box::new(if error.is_unavailable() {
@@ -61,38 +62,33 @@ impl Worker {
             })
         });
         if let Some(hook) = &edge.authorize {
-            super::ext_authz::remove_forged_headers((hook, options), fields);
+            super::ext_authz::remove_forged_headers((hook, &settings), fields);
         }
         let user = verified.ok().flatten();
         // Rules on these headers must see the true values too.
-        claim_headers::set(&options.claim_headers, user.as_ref().map(|it| &it.user), fields);
+        claim_headers::set(&settings.claim_headers, user.as_ref().map(|it| &it.user), fields);
         Authentication { edge: Some(edge), user, failure }
     }
 
-    /// Checks that `authentication` holds under `config`, then removes any API key from `fields`
+    /// Checks that `authentication` holds under `settings`, then removes any API key from `fields`
     /// and names the user for the application.
     pub(super) fn confirm_user(
-        &self, authentication: Authentication, config: &ActiveConfig, service: &ServiceName,
+        &self, authentication: Authentication, settings: &ServiceConfig, service: &ServiceName,
         fields: &mut Fields,
     ) -> Result<(), AuthFailure> {
         let Authentication { edge: used, user, failure } = authentication;
         if let Some(failure) = failure {
             return Err(*failure);
         }
-        let (current, options) = (config.edges.of(service), config.options.of(service));
-        claim_headers::set(&options.claim_headers, user.as_ref().map(|it| &it.user), fields);
+        let current = settings.edge.as_ref();
+        claim_headers::set(&settings.claim_headers, user.as_ref().map(|it| &it.user), fields);
         if let Some(edge) = current {
             mesh_auth::remove_credentials(edge, fields);
         }
         let Some(verified) = user else { return Ok(()) };
         let is_valid = current.zip(used).is_some_and(|(current, used)| {
             Arc::ptr_eq(current, &used)
-                || self.shared.auth.still_valid_with_options(
-                    (current, options),
-                    &config.edges.api_keys(service),
-                    &verified,
-                    clock::now(),
-                )
+                || settings.accepts_user(&self.shared.auth, &verified, clock::now())
         });
         if !is_valid {
             let reason = format!("{service} no longer accepts the credential");
@@ -129,15 +125,13 @@ pub(crate) async fn watch_credentials(workers: Arc<[Arc<Worker>]>) {
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut edges = Arc::<Edges>::default();
     loop {
-        let ActiveConfig { edges: current, options, .. } = shared.config.read_active(Clone::clone);
-        if !Arc::ptr_eq(&current, &edges) {
-            for edge in current.all() {
-                shared.auth.prefetch_with_options(edge, options.of(&edge.service));
-            }
-            edges = current;
+        let config = shared.config.current();
+        if !Arc::ptr_eq(&config.edges, &edges) {
+            config.services().for_each(|(_, service)| service.prefetch_keys(&shared.auth));
+            edges = Arc::clone(&config.edges);
             close_invalid(&workers);
         }
-        drop(options);
+        drop(config);
         let has_users = edges.all().any(|edge| !edge.users.is_empty());
         tokio::select! {
             result = changed.changed() => if result.is_err() { return },
@@ -152,9 +146,9 @@ fn close_invalid(workers: &[Arc<Worker>]) {
     // The edge is loaded for each request, because an older one could lack that request's API key.
     let is_valid = |service: &ServiceName, user: &Verified, stream_since: Option<UnixMillis>| {
         let at = user.expires_at.map_or(now, |end| expiry::check_time(end, stream_since, now));
-        shared.config.edge(service).is_some_and(|(edge, keys, options)| {
-            shared.auth.still_valid_with_options((&edge, options.of(service)), &keys, user, at)
-        })
+        shared
+            .config
+            .read_service(service, |settings| settings.accepts_user(&shared.auth, user, at))
     };
     let closed: usize =
         workers.iter().map(|worker| worker.connections.recheck_users(is_valid)).sum();

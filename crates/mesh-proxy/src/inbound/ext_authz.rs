@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use mesh_core::inspect::{is_under_any, path_of};
 use mesh_core::name::ServiceName;
-use mesh_core::policy::{AuthzProtocol, EndUser, ExternalAuthz, ProxyOptions};
+use mesh_core::policy::{AuthzProtocol, EndUser, ExternalAuthz};
 use mesh_http::RecvBody;
 use mesh_http::message::{Body, FieldError, Fields, Part, Request, Response, alias_of, name};
 use mesh_net::log_throttle::LogThrottle;
@@ -29,6 +29,7 @@ use crate::body::ProxyBody;
 use crate::connection::tracker::InboundRequest;
 use crate::error::{AuthFailure, AuthzDenial, ERROR_HEADER, RequestError, request_log_throttle};
 use crate::http::headers::{self, Annotations};
+use crate::state::model::ServiceConfig;
 use crate::worker::Worker;
 
 /// The largest response body that is read from an authorization service.
@@ -40,7 +41,7 @@ const DEPTH: &str = "mesh-authz-depth";
 const DEPTH_MAX: u64 = 2;
 
 /// `authorize`, and the options that hold its further keys.
-type HookSettings<'a> = (&'a ExternalAuthz, &'a ProxyOptions);
+type HookSettings<'a> = (&'a ExternalAuthz, &'a ServiceConfig);
 
 /// The request that the authorization service is asked about.
 struct CheckInput<'a> {
@@ -75,12 +76,12 @@ impl Worker {
     /// Asks `hook` about `request`, and sets the headers that it provides. Returns the cookies that
     /// it has for the client.
     pub(super) async fn authorize_externally(
-        self: &Arc<Self>, (hook, options): HookSettings<'_>, context: &InboundContext<'_>,
+        self: &Arc<Self>, (hook, settings): HookSettings<'_>, context: &InboundContext<'_>,
         (policy_view, annotations): (&InboundRequest, &Annotations),
         request: &mut Request<ProxyBody>,
     ) -> Result<Option<Box<Fields>>, RequestError> {
-        if is_under_any(&options.unchecked_paths, path_of(&request.target.path_and_query)) {
-            request.fields.retain(|name, _| !is_set_by((hook, options), name));
+        if is_under_any(&settings.unchecked_paths, path_of(&request.target.path_and_query)) {
+            request.fields.retain(|name, _| !is_set_by((hook, settings), name));
             return Ok(None);
         }
         let depth = next_depth(&request.fields)?;
@@ -98,7 +99,7 @@ impl Worker {
             client: headers::client_address(&request.fields),
         };
         let result = match check_request(hook, &input, depth) {
-            Ok(check) => self.send_check((hook, options), context.service, check).await,
+            Ok(check) => self.send_check((hook, settings), context.service, check).await,
             Err(error) => CheckResult::Invalid(format!("cannot describe the request: {error}")),
         };
         let unavailable =
@@ -106,7 +107,7 @@ impl Worker {
         let (label, offered) = match result {
             CheckResult::Allow(offered) => ("allowed", Ok(offered)),
             CheckResult::Deny(mut denial) => {
-                if let Some(sign_in) = &options.sign_in {
+                if let Some(sign_in) = &settings.sign_in {
                     forward::redirect_to_sign_in(&mut denial, sign_in, &input);
                 }
                 ("denied", Err(AuthFailure::AuthzDenied(denial.into())))
@@ -121,14 +122,14 @@ impl Worker {
         };
         self.recorder.metrics.authz_checked(context.service.as_str(), label);
         let mut offered = offered?;
-        set_headers((hook, options), &offered, &mut request.fields)
+        set_headers((hook, settings), &offered, &mut request.fields)
             .map_err(|error| unavailable(format!("cannot set its headers: {error}")))?;
         offered.retain(|name, _| name == b"set-cookie");
         Ok((!offered.is_empty()).then(|| offered.into()))
     }
 
     async fn send_check(
-        self: &Arc<Self>, (hook, options): HookSettings<'_>, callee: &ServiceName,
+        self: &Arc<Self>, (hook, settings): HookSettings<'_>, callee: &ServiceName,
         check: Request<Bytes>,
     ) -> CheckResult {
         let deadline = Instant::now() + Duration::from_millis(hook.timeout_ms);
@@ -138,7 +139,7 @@ impl Worker {
             return CheckResult::Outage(format!("no response within {} ms", hook.timeout_ms));
         };
         let body = timeout_at(deadline, read_body(body)).await.ok().flatten();
-        interpret((hook, options), Response { status, fields, body })
+        interpret((hook, settings), Response { status, fields, body })
     }
 }
 
@@ -155,12 +156,12 @@ pub(super) fn add_cookies(cookies: &Fields, response: &mut InboundResponse) {
 
 /// Removes the client's values of the headers that `hook` sets, before any rule sees them. Those
 /// that the hook itself needs as input stay until it has responded.
-pub(super) fn remove_forged_headers((hook, options): HookSettings<'_>, fields: &mut Fields) {
+pub(super) fn remove_forged_headers((hook, settings): HookSettings<'_>, fields: &mut Fields) {
     let is_input = |name: &[u8]| {
         matches!(name, b"authorization" | b"cookie")
             || hook.send_headers.iter().any(|listed| listed.as_bytes() == name)
     };
-    fields.retain(|name, _| !is_set_by((hook, options), name) || is_input(name));
+    fields.retain(|name, _| !is_set_by((hook, settings), name) || is_input(name));
 }
 
 /// Replaces the headers that `hook` may set with those that it `offered`.
@@ -177,8 +178,8 @@ fn set_headers(
 }
 
 /// Returns the names in `set_headers`.
-fn header_names((hook, options): HookSettings<'_>) -> impl Iterator<Item = &str> {
-    let forwarded = options.forwarded_by_hook.iter().map(String::as_str);
+fn header_names((hook, settings): HookSettings<'_>) -> impl Iterator<Item = &str> {
+    let forwarded = settings.forwarded_by_hook.iter().map(String::as_str);
     hook.set_headers.iter().map(|name| name.as_str()).chain(forwarded)
 }
 
@@ -242,7 +243,7 @@ async fn read_body(mut body: ProxyBody) -> Option<Bytes> {
     Some(bytes.into())
 }
 
-fn interpret((hook, options): HookSettings<'_>, response: CheckResponse) -> CheckResult {
+fn interpret((hook, settings): HookSettings<'_>, response: CheckResponse) -> CheckResult {
     let status = response.status;
     // The message of a mesh error is left out, because the client may be outside the mesh.
     let failure = match response.fields.get(ERROR_HEADER).map(String::from_utf8_lossy) {
@@ -254,7 +255,7 @@ fn interpret((hook, options): HookSettings<'_>, response: CheckResponse) -> Chec
         None => {
             return match hook.by {
                 AuthzProtocol::Forward => forward::interpret(hook, response),
-                AuthzProtocol::Opa => opa::interpret((hook, options), &response),
+                AuthzProtocol::Opa => opa::interpret((hook, settings), &response),
             };
         }
     };

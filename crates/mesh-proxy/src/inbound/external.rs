@@ -22,7 +22,7 @@ use crate::connection::peer::Peer;
 use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::http::headers::CALLER;
-use crate::state::config_store::ActiveConfig;
+use crate::state::model::{External, ProxyConfig};
 use crate::tcp::hints::DialHints;
 use crate::upstream::external::{AppConnection, CacheLookup, is_local_address};
 use crate::worker::Worker;
@@ -58,14 +58,12 @@ impl Worker {
 
     /// Sends an authorized request to an address of an external service.
     pub(crate) async fn forward_to_external(
-        &self, service: &ServiceName, (external, instance): (&ExternalService, &str),
+        &self, service: &ServiceName, (external, instance): (&Arc<External>, &str),
         params: &AppSendParams<'_>, mut request: Request<ProxyBody>,
     ) -> Result<Sent<AppConnection>, RequestError> {
-        let egress = params.options.egress.as_deref();
         let (address, host, resolved) = if lacks_address(&self.load(), service, instance) {
             let peer = params.context.peer;
-            let resolved =
-                self.resolve_egress_host((service, external), egress, ("", None), peer).await?;
+            let resolved = self.resolve_egress_host((service, external), ("", None), peer).await?;
             let mut hosts = external.hosts.iter().enumerate();
             let found = hosts.find(|(_, host)| HostPattern::from(*host) == resolved.host);
             let (number, host) =
@@ -75,21 +73,18 @@ impl Worker {
             let (address, host) = self.external_address(service, instance)?;
             (address, host, None)
         };
-        let config = self.shared.config.load_active();
-        let settings = &self.dial_settings(&config, service, egress, params.context.peer)?;
+        let config = self.shared.config.current();
+        let settings = &self.dial_settings(&config, service, external, params.context.peer)?;
         let credentials = settings.digest().map(|digest| (&params.context.peer.uri, digest));
-        let clients =
-            self.external_clients.clients(service, external, egress, credentials, &self.runtime);
+        let clients = self.external_clients.clients(service, external, credentials, &self.runtime);
         // The external host must not learn who the caller or the user is, and expects its own name
         // as Host.
         request.fields.remove(CALLER);
         request.fields.remove(mesh_auth::ASSERTION_HEADER);
-        if !params.options.preserve_host {
+        if !params.settings.preserve_host {
             set_host(&mut request.fields, external, &host);
         }
-        if let Some(egress) = egress {
-            self.set_egress_headers(service, egress, &mut request)?;
-        }
+        self.set_egress_headers(service, external, &mut request)?;
         let (host, resolved) = (&host, resolved.as_ref());
         let connect = move || async move {
             let connected = match resolved {
@@ -98,7 +93,7 @@ impl Worker {
             };
             connected.map_err(|source| SendError::Connect { address, source })
         };
-        let sent = match external.access.protocol.unwrap_or_default() {
+        let sent = match external.protocol {
             Protocol::Tcp | Protocol::Http => {
                 clients.http1.send_to(params.upstream_for(address), request, connect).await
             }
@@ -123,14 +118,13 @@ impl Worker {
 
     /// Connects to an address of an external service for an authorized caller.
     pub(crate) async fn dial_external(
-        &self, config: &ActiveConfig, service: &ServiceName,
-        (external, instance, hints): (&ExternalService, &str, DialHints), peer: &Peer,
+        &self, config: &ProxyConfig, service: &ServiceName,
+        (external, instance, hints): (&External, &str, DialHints), peer: &Peer,
     ) -> Result<AppConnection, RequestError> {
-        let egress = config.options.of(service).egress.as_deref();
-        let mut settings = self.dial_settings(config, service, egress, peer)?;
+        let mut settings = self.dial_settings(config, service, external, peer)?;
         if lacks_address(&config.snapshot, service, instance) {
             let to = self
-                .resolve_egress_host((service, external), egress, (instance, hints.address), peer)
+                .resolve_egress_host((service, external), (instance, hints.address), peer)
                 .await?;
             settings.is_http = hints.is_http;
             settings.is_by_name = EgressTarget::decode(instance).host.is_some();
@@ -155,10 +149,10 @@ impl Worker {
     }
 
     async fn connect_external(
-        &self, external: &ExternalService, host: &ExternalHost, address: SocketAddr,
+        &self, external: &External, host: &ExternalHost, address: SocketAddr,
         settings: &DialSettings<'_>,
     ) -> io::Result<AppConnection> {
-        let protocol = external.access.protocol.unwrap_or_default();
+        let protocol = external.protocol;
         let connecting = async {
             // The check is on the address that is dialed, so a later DNS response cannot evade it.
             if host.is_remote_only() && is_local_address(address)? {
@@ -192,7 +186,7 @@ impl Worker {
 
 /// Sets Host in `fields` to the TLS server name, or else to `host`. A Host that already matches
 /// keeps its spelling, because a signature may cover it.
-fn set_host(fields: &mut Fields, external: &ExternalService, host: &ExternalHost) {
+fn set_host(fields: &mut Fields, external: &External, host: &ExternalHost) {
     let name = external.tls.as_ref().and_then(|tls| tls.name.as_deref()).unwrap_or(host.name());
     let name = if name.contains(':') { format!("[{name}]") } else { name.to_owned() };
     let default_port = if external.tls.is_some() { 443 } else { 80 };

@@ -228,15 +228,21 @@ impl Service for NativeClient<'_> {
     }
 
     fn max_header_bytes(&self) -> usize {
-        self.worker.shared.config.read_options(|all| all.of(&self.service).max_header_bytes())
+        self.worker
+            .shared
+            .config
+            .read_service(&self.service, |settings| settings.max_header_bytes())
     }
 
     fn max_streams(&self) -> usize {
-        self.worker.shared.config.read_options(|all| all.of(&self.service).max_streams())
+        self.worker.shared.config.read_service(&self.service, |settings| settings.max_streams())
     }
 
     fn preserves_header_case(&self) -> bool {
-        self.worker.shared.config.read_options(|all| all.of(&self.service).preserve_header_case)
+        self.worker
+            .shared
+            .config
+            .read_service(&self.service, |settings| settings.preserve_header_case)
     }
 
     fn refuse(&self, reject: &Reject) -> Response<ProxyBody> {

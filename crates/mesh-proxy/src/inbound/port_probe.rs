@@ -35,18 +35,18 @@ impl Worker {
     ) -> bool {
         let deadline = Instant::now() + PROBE_WAIT;
         loop {
-            let config = self.shared.config.load_active();
-            let options = config.options.of(service);
+            let config = self.shared.config.current();
+            let settings = config.service(service);
             let instance = self.shared.config.instance_named(&config.snapshot, &target.instance);
             let Some(instance) = instance.filter(|one| one.service == *service) else {
                 return false;
             };
             // The slot of a pool starts on demand, and other services' ports are not disclosed.
-            if !options.clustered || self.shared.config.pools().get(&instance.id).is_some() {
+            if !settings.clustered || self.shared.config.pools().get(&instance.id).is_some() {
                 return true;
             }
             let dialed = DialTarget { instance, address: instance.address, port: target.port };
-            let Ok(dialer) = self.app_dialer(dialed, peer, options) else { return false };
+            let Ok(dialer) = self.app_dialer(dialed, peer, settings) else { return false };
             let is_open = dialer.is_open(&self.shared.callers).await;
             if is_open || !waits || Instant::now() >= deadline || self.shared.closing.is_cancelled()
             {

@@ -1,23 +1,23 @@
 //! Records the kind of each request that the access rules decide, for `mesh plan`.
 
 use mesh_core::access::AccessRequest;
-use mesh_core::recording::{DecisionStage, Matchers, ObservedRequest};
-use mesh_core::resource::ServiceAccess;
+use mesh_core::recording::{DecisionStage, ObservedRequest};
 use mesh_telemetry::kind_table::KindSample;
 
 use crate::connection::tracker::InboundRequest;
+use crate::state::model::Rules;
 use crate::worker::Worker;
 
 /// Records `request`, or a connection if it is `None`. `decided` is what the rules saw of it.
 pub(super) fn record(
-    worker: &Worker, access: &ServiceAccess, decided: &AccessRequest<'_>,
+    worker: &Worker, rules: Rules<'_>, decided: &AccessRequest<'_>,
     request: Option<&InboundRequest>, denied: bool,
 ) {
-    let service = &access.service;
+    let service = &rules.service;
     let sample = KindSample {
         service,
         stage: &DecisionStage::Access,
-        revision: access.revision,
+        revision: rules.revision,
         caller: decided.caller,
         method: decided.http.as_ref().map_or("", |http| http.method),
         path: decided.http.as_ref().map_or("", |http| http.path),
@@ -27,11 +27,7 @@ pub(super) fn record(
         }),
         denied,
     };
-    let matchers = || {
-        let config = worker.shared.config.load_active();
-        let routes = config.snapshot.routes.get(service).map(|routes| &**routes);
-        Matchers::for_access(access, routes, config.options.of(service))
-    };
+    let matchers = || rules.matchers();
     if let Some((entry, request)) = worker.recorder.kinds().count(&sample, &matchers).zip(request) {
         let (headers, target) = (request.headers(), &request.target.path_and_query);
         entry.count(&ObservedRequest {

@@ -94,21 +94,15 @@ impl Worker {
         };
         let check = AuthzCheck::Tcp { peer: Arc::clone(peer), service: service.clone(), pick };
         let (registration, config) = self.register_and_load(check);
-        let snapshot = &*config.snapshot;
+        let (snapshot, settings) = (&*config.snapshot, config.service(service));
         let app_stream = async {
             let access = snapshot.rules(service);
-            let decision = self.authorize(
-                (access, config.options.of(service)),
-                peer,
-                service,
-                traffic,
-                Ok(()),
-            )?;
+            let decision = self.authorize(settings, peer, service, traffic, Ok(()))?;
             let account = self.shared.shares.host.account(Role::Callee, service.as_str());
-            self.seat_callee(account, &peer.name, config.options.of(service), &registration)?;
-            let destination = self.resolve_open_target(snapshot, service, target, is_for_member)?;
+            self.seat_callee(account, &peer.name, settings, &registration)?;
+            let destination = self.resolve_open_target(&config, service, target, is_for_member)?;
             let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
-            let usage = config.options.of(service).metering.as_ref().map(|metering| {
+            let usage = settings.metering.as_ref().map(|metering| {
                 UsageSubject {
                     metering,
                     snapshot,
@@ -130,15 +124,12 @@ impl Worker {
                             Box::pin(super::pool_gate::pass(gate, instance, &registration)).await?
                         }
                     };
-                    let (dialed, options) = (
-                        DialTarget { instance, address, port: target.port },
-                        config.options.of(service),
-                    );
+                    let dialed = DialTarget { instance, address, port: target.port };
                     async {
-                        let mut dialer = self.app_dialer(dialed, Some(peer), options)?;
+                        let mut dialer = self.app_dialer(dialed, Some(peer), settings)?;
                         registration.close.set_port(dialer.counted_port);
                         dialer.is_privileged = hints.is_privileged;
-                        let app = connect(dialer, options.proxy_protocol.then_some(peer)).await;
+                        let app = connect(dialer, settings.proxy_protocol.then_some(peer)).await;
                         app.map(AppConnection::Plain)
                             .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
                     }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::ExternalService;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_http::PoolKey;
 use mesh_link::Target;
@@ -13,6 +12,7 @@ use super::dialer::DialTarget;
 use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
 use crate::state::config_store::ConfigStore;
+use crate::state::model::{External, ProxyConfig};
 use crate::worker::Worker;
 
 /// The destination of an authorized inbound request.
@@ -20,18 +20,19 @@ pub(crate) enum LocalTarget<'a> {
     /// An instance on this host.
     Instance(&'a HostedInstance),
     /// An external service, at the address with this name.
-    External(&'a ExternalService, &'a str),
+    External(&'a Arc<External>, &'a str),
 }
 
 /// A request that `is_for_member` of a cluster reaches the requested instance whatever its health.
 fn resolve_target<'a>(
-    store: &ConfigStore, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
+    store: &ConfigStore, config: &'a ProxyConfig, service: &ServiceName, target: &'a Target,
     is_for_member: bool,
 ) -> Result<LocalTarget<'a>, RequestError> {
+    let snapshot = &*config.snapshot;
     // A caller may learn before this host does that an external service has moved into the mesh.
     let names_no_instance =
         || snapshot.hosted.get(target.instance.as_str()).is_none_or(|one| one.service != *service);
-    match snapshot.outside(service).filter(|_| names_no_instance()) {
+    match config.service(service).external.as_ref().filter(|_| names_no_instance()) {
         Some(external) => Ok(LocalTarget::External(external, &target.instance)),
         None => pick_local_instance(store, snapshot, service, target, is_for_member)
             .map(|instance| LocalTarget::Instance(instance)),
@@ -69,11 +70,12 @@ fn pick_local_instance<'a>(
 impl Worker {
     /// Like `resolve_target`, for a new request or connection, which a fenced instance turns away.
     pub(super) fn resolve_open_target<'a>(
-        &self, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &'a Target,
+        &self, config: &'a ProxyConfig, service: &ServiceName, target: &'a Target,
         is_for_member: bool,
     ) -> Result<LocalTarget<'a>, RequestError> {
+        let snapshot = &*config.snapshot;
         let mut resolved =
-            resolve_target(&self.shared.config, snapshot, service, target, is_for_member);
+            resolve_target(&self.shared.config, config, service, target, is_for_member);
         let is_leaving = matches!(
             resolved,
             Err(_) | Ok(LocalTarget::Instance(HostedInstance { health: Health::Draining, .. }))
@@ -120,16 +122,15 @@ impl Worker {
             caller: Some(Arc::clone(caller)),
             owner: Some(connection_id),
         };
-        let config = self.shared.config.load_active();
-        match resolve_target(&self.shared.config, &config.snapshot, service, target, false) {
+        let config = self.shared.config.current();
+        match resolve_target(&self.shared.config, &config, service, target, false) {
             Ok(LocalTarget::Instance(instance)) => {
                 let listeners = self.shared.config.app_listeners();
                 let ports =
                     listeners.get(&instance.id).into_iter().flat_map(|of| &of.attributes.ports);
                 for port in ports.copied().chain([0]) {
                     let dialed = DialTarget { instance, address: instance.address, port };
-                    let Ok(dialer) = self.app_dialer(dialed, peer, config.options.of(service))
-                    else {
+                    let Ok(dialer) = self.app_dialer(dialed, peer, config.service(service)) else {
                         continue;
                     };
                     self.shared.bound_apps.close(&key(dialer.pool_address()));

@@ -138,8 +138,8 @@ async fn open(
 impl Worker {
     /// Returns whether `container` is an instance, and its service has a certificate here.
     fn is_hosting(&self, container: &dyn ContainerCaller) -> bool {
-        let (service, options) = (container.service(), self.shared.config.app_listeners());
-        let is_own = |id| options.get(id).is_some_and(|of| of.network() == Some(container.key()));
+        let (service, listeners) = (container.service(), self.shared.config.app_listeners());
+        let is_own = |id| listeners.get(id).is_some_and(|of| of.network() == Some(container.key()));
         self.shared.identities.service(service).is_some()
             && self.load().instances_of(service).any(|one| is_own(&one.id))
     }

@@ -99,14 +99,14 @@ async fn serve_connection(
     } else {
         PeerTransport::Native
     };
-    let (config, trust) = (worker.shared.config.load_active(), worker.shared.identities.trust());
+    let (config, trust) = (worker.shared.config.current(), worker.shared.identities.trust());
     let peer = peer.and_then(|peer| {
         VerifiedPeer::remote(peer, (&config.snapshot.host, &trust), transport, addresses)
     });
     let is_exported = |mesh: &mesh_core::name::Datacenter| {
         requested
             .as_ref()
-            .is_some_and(|(service, _)| config.options.of(service).exported_to.contains(mesh))
+            .is_some_and(|(service, _)| config.service(service).exported_to.contains(mesh))
     };
     let Some(peer) = peer.filter(|peer| peer.mesh().is_none_or(is_exported)) else {
         let error = "it belongs to another mesh, to which this name is not exported";

@@ -223,7 +223,7 @@ impl TransparentShared {
 
     /// Returns what is at `address`, and records which ports of names are used.
     fn find(&self, worker: &Worker, address: SocketAddr) -> Option<Destination> {
-        let (config, ports) = (worker.shared.config.load_active(), &worker.shared.name_ports);
+        let (config, ports) = (worker.shared.config.current(), &worker.shared.name_ports);
         let found = self.addresses.find(&config, address);
         if !Net::NAMES.contains(address.ip()) {
             return found;

@@ -24,7 +24,7 @@ use listening::Scope;
 use mesh_core::api::NameStatus;
 use mesh_core::intercept::SSH_PORT;
 use mesh_core::name::{InstanceId, ServiceName};
-use mesh_core::resource::{ExternalHost, ProxyOptions, ServiceEndpoints, ServiceRoutes};
+use mesh_core::resource::{ExternalHost, ServiceEndpoints, ServiceRoutes};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::listeners::{Listeners, Listening};
 use rule::rule_probe_address;
@@ -37,7 +37,8 @@ use tokio_util::sync::CancellationToken;
 use super::accept::accept_callers;
 use crate::listener::explicit::REBIND_PAUSE;
 use crate::outbound;
-use crate::state::config_store::{ActiveConfig, AppListeners, Gateways};
+use crate::state::config_store::ActiveConfig;
+use crate::state::model::{AppListeners, GatewayInstances, ProxyConfig, ServiceConfig};
 use crate::worker::Worker;
 
 /// Maximum number of listeners on service virtual IPs. Each takes a file descriptor and a task.
@@ -88,22 +89,30 @@ pub(crate) fn dialed_service(worker: &Worker, stream: &TcpStream) -> Option<(Ser
     if !ip.is_loopback() || ip == Ipv4Addr::LOCALHOST {
         return None;
     }
-    let ActiveConfig { snapshot, options, .. } = &*worker.shared.config.load_active();
+    let config = worker.shared.config.current();
+    let snapshot = &config.snapshot;
     let endpoints = snapshot.endpoints.values().find(|one| one.address == Some(ip))?;
     let routes = snapshot.routes.get(&endpoints.service)?;
     let (service, port) = (&endpoints.service, local.port());
-    let is_open = ports(endpoints, routes, options.of(service)).contains(&port)
+    let is_open = ports(endpoints, routes, config.service(service)).contains(&port)
         || worker.shared.name_ports.served(service).contains(&port);
     is_open.then(|| (service.clone(), port))
 }
 
-/// Returns the ports of the name of `service`, if that has an instance or is external.
+impl ProxyConfig {
+    /// Returns the ports of the name of `service`, if that has an instance or is external.
+    pub fn name_ports(&self, service: &ServiceName) -> Option<Vec<u16>> {
+        let (endpoints, routes) =
+            (self.snapshot.endpoints.get(service)?, self.snapshot.routes.get(service)?);
+        let exists =
+            routes.outside.is_some() || endpoints.endpoints.iter().any(|one| !one.is_idle_pool());
+        exists.then(|| ports(endpoints, routes, self.service(service)))
+    }
+}
+
+/// Like [`ProxyConfig::name_ports`]. It converts the whole of `config`, which is slow.
 pub fn current_ports(config: &ActiveConfig, service: &ServiceName) -> Option<Vec<u16>> {
-    let (endpoints, routes) =
-        (config.snapshot.endpoints.get(service)?, config.snapshot.routes.get(service)?);
-    let exists =
-        routes.outside.is_some() || endpoints.endpoints.iter().any(|one| !one.is_idle_pool());
-    exists.then(|| ports(endpoints, routes, config.options.of(service)))
+    ProxyConfig::new(config.clone(), None).name_ports(service)
 }
 
 /// Keeps the listeners in sync with the snapshot and `settings` until the proxy stops.
@@ -131,7 +140,7 @@ pub(crate) async fn reconcile_virtual_ips(
     retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let services = settings.services.borrow_and_update().clone();
-        let config = worker.shared.config.load_active();
+        let config = worker.shared.config.current();
         let own = own_ports(&config.snapshot, &worker.shared.config.app_listeners());
         let mut wanted = ports.addresses_of(&config, &services);
         for (service, (_, ports)) in &mut wanted {
@@ -139,7 +148,7 @@ pub(crate) async fn reconcile_virtual_ips(
             served.retain(|port| !ports.contains(port));
             ports.append(&mut served);
         }
-        listeners.gateway_ports = wildcard_ports(&worker.shared.config.gateways());
+        listeners.gateway_ports = wildcard_ports(&worker.shared.config.gateway_instances());
         let is_settled = listeners.has_all(&wanted) && !listeners.blocks_local_instance(&own);
         // Always probe for the rule, because it frees ports that other programs may want.
         listeners.redirected = match settings.redirected {
@@ -187,9 +196,10 @@ pub(crate) async fn reconcile_virtual_ips(
 }
 
 /// Returns the ports on which `gateways` listen on all addresses.
-fn wildcard_ports(gateways: &Gateways) -> BTreeSet<u16> {
-    let addresses =
-        gateways.values().flat_map(|(_, of)| of.https.iter().chain(&of.http).chain(&of.tcp));
+fn wildcard_ports(gateways: &GatewayInstances) -> BTreeSet<u16> {
+    let addresses = gateways
+        .values()
+        .flat_map(|gateway| gateway.https.iter().chain(&gateway.http).chain(&gateway.tcp));
     addresses
         .filter(|address| address.ip().is_unspecified())
         .map(|address| address.port())
@@ -273,10 +283,9 @@ struct CachedPorts {
 impl PortCache {
     /// Returns the virtual IP and ports of each of `services` that exists.
     fn addresses_of(
-        &mut self, ActiveConfig { snapshot, options, .. }: &ActiveConfig,
-        services: &BTreeSet<ServiceName>,
+        &mut self, config: &ProxyConfig, services: &BTreeSet<ServiceName>,
     ) -> ServiceAddresses {
-        let mut before = std::mem::take(&mut self.0);
+        let (snapshot, mut before) = (&config.snapshot, std::mem::take(&mut self.0));
         for service in services {
             let (Some(endpoints), Some(routes)) =
                 (snapshot.endpoints.get(service), snapshot.routes.get(service))
@@ -288,7 +297,7 @@ impl PortCache {
             };
             let cached = before.remove(service).filter(is_same).or_else(|| {
                 let address_and_ports =
-                    (endpoints.address?, ports(endpoints, routes, options.of(service)));
+                    (endpoints.address?, ports(endpoints, routes, config.service(service)));
                 let (endpoints, routes) = (Arc::clone(endpoints), Arc::clone(routes));
                 Some(CachedPorts { endpoints, routes, address_and_ports })
             });
@@ -304,22 +313,22 @@ impl PortCache {
 /// Returns a service's ports: 80 if it speaks HTTP, then the ports of its instances or external
 /// hosts in ascending order, then its declared ports and the further ports of its instances.
 pub(crate) fn ports(
-    endpoints: &ServiceEndpoints, routes: &ServiceRoutes, options: &ProxyOptions,
+    endpoints: &ServiceEndpoints, routes: &ServiceRoutes, settings: &ServiceConfig,
 ) -> Vec<u16> {
     let http = routes.protocol.is_some_and(|protocol| protocol.is_http()).then_some(HTTP_PORT);
     let external = routes.outside.iter().flat_map(|external| ExternalHost::expand(&external.hosts));
     let mut declared: BTreeSet<u16> = external.map(|host| host.port()).collect();
     let listens = |one: &&mesh_core::resource::Endpoint| {
-        let attributes = options.attributes(&one.node, &one.instance);
+        let attributes = settings.attributes(&one.node, &one.instance);
         !one.is_idle_pool() && attributes.is_none_or(|of| !of.egress_gateway)
     };
     declared.extend(endpoints.endpoints.iter().filter(listens).map(|one| one.port));
     let others = declared.into_iter().filter(|port| Some(*port) != http);
     let mut all: Vec<u16> = http.into_iter().chain(others).take(NAMED_PORTS_MAX).collect();
-    let further = options
+    let further = settings
         .all_attributes()
         .flat_map(|of| of.further_ports())
-        .chain(options.ports.iter().copied());
+        .chain(settings.ports.iter().copied());
     let further: BTreeSet<u16> = further.filter(|port| !all.contains(port)).collect();
     all.extend(further);
     all

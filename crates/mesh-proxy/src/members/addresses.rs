@@ -10,10 +10,10 @@ use mesh_core::resource::{Endpoint, EndpointState};
 use crate::listener::transparent::addresses::AddressIndex;
 use crate::listener::virtual_ip;
 use crate::outbound::Destination;
-use crate::state::config_store::ActiveConfig;
+use crate::state::model::ProxyConfig;
 
 /// Returns the addresses of all members and of their services, each with a range of ports.
-pub(super) fn held_addresses(config: &ActiveConfig) -> BTreeSet<(IpAddr, u16, u16)> {
+pub(super) fn held_addresses(config: &ProxyConfig) -> BTreeSet<(IpAddr, u16, u16)> {
     let mut held = BTreeSet::new();
     let one_port = |address: SocketAddr| (address.ip(), address.port(), address.port());
     for service in clustered(config) {
@@ -21,7 +21,7 @@ pub(super) fn held_addresses(config: &ActiveConfig) -> BTreeSet<(IpAddr, u16, u1
         let remote = endpoints(config, service).filter(|one| !one.address.ip().is_loopback());
         for Endpoint { node, instance, address, port, .. } in remote.clone() {
             let (ip, attributes) =
-                (address.ip(), config.options.of(service).attributes(node, instance));
+                (address.ip(), config.service(service).attributes(node, instance));
             let ports = attributes.into_iter().flat_map(|of| of.further_ports()).chain([*port]);
             held.extend(ports.map(|port| (ip, port, port)));
             let ranges = attributes.into_iter().flat_map(|of| of.ranges());
@@ -41,17 +41,17 @@ pub(super) fn held_addresses(config: &ActiveConfig) -> BTreeSet<(IpAddr, u16, u1
 
 /// Returns what `address` stands for, if that is a clustered service or one of its members.
 pub(super) fn destination(
-    config: &Arc<ActiveConfig>, index: &AddressIndex, address: SocketAddr,
+    config: &Arc<ProxyConfig>, index: &AddressIndex, address: SocketAddr,
 ) -> Option<Destination> {
     let mut explicit = config.snapshot.hosted.values().flat_map(|instance| &instance.upstreams);
     let explicit = explicit.find(|one| one.listen == address).map(|one| one.service.clone().into());
     explicit
         .or_else(|| index.find(config, address))
-        .filter(|to| config.options.of(&to.service).clustered)
+        .filter(|to| config.service(&to.service).clustered)
 }
 
 /// Returns the members that could take a connection to `destination`, the healthy ones first.
-pub(super) fn candidates(config: &ActiveConfig, destination: &Destination) -> Vec<Endpoint> {
+pub(super) fn candidates(config: &ProxyConfig, destination: &Destination) -> Vec<Endpoint> {
     let is_dialed = |one: &&Endpoint| {
         let dialed = destination.instance.as_ref();
         dialed.is_none_or(|target| (&target.node, &target.instance) == (&one.node, &one.instance))
@@ -64,7 +64,7 @@ pub(super) fn candidates(config: &ActiveConfig, destination: &Destination) -> Ve
 
 /// Returns the addresses at which local callers reach `service`, unless they would
 /// get a response without a member: over HTTP, by a route or from a fallback.
-fn service_addresses(config: &ActiveConfig, service: &ServiceName) -> Vec<SocketAddr> {
+fn service_addresses(config: &ProxyConfig, service: &ServiceName) -> Vec<SocketAddr> {
     let snapshot = &config.snapshot;
     let (Some(endpoints), Some(routes)) =
         (snapshot.endpoints.get(service), snapshot.routes.get(service))
@@ -76,7 +76,7 @@ fn service_addresses(config: &ActiveConfig, service: &ServiceName) -> Vec<Socket
     if routes.protocol.unwrap_or_default().is_http() || !routes.routes.is_empty() || has_fallback {
         return Vec::new();
     }
-    let ports = virtual_ip::ports(endpoints, routes, config.options.of(service)).into_iter();
+    let ports = virtual_ip::ports(endpoints, routes, config.service(service)).into_iter();
     let mut all: Vec<SocketAddr> =
         ports.filter_map(|port| Some((endpoints.address?, port).into())).collect();
     for instance in snapshot.hosted.values() {
@@ -88,12 +88,12 @@ fn service_addresses(config: &ActiveConfig, service: &ServiceName) -> Vec<Socket
     all
 }
 
-fn clustered(config: &ActiveConfig) -> impl Iterator<Item = &ServiceName> {
-    config.options.by_service().filter(|(_, options)| options.clustered).map(|(service, _)| service)
+fn clustered(config: &ProxyConfig) -> impl Iterator<Item = &ServiceName> {
+    config.services().filter(|(_, settings)| settings.clustered).map(|(service, _)| service)
 }
 
 pub(super) fn endpoints<'a>(
-    config: &'a ActiveConfig, service: &ServiceName,
+    config: &'a ProxyConfig, service: &ServiceName,
 ) -> impl Iterator<Item = &'a Endpoint> + Clone + use<'a> {
     let all = config.snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
     all.filter(|one| !one.is_idle_pool())

@@ -40,7 +40,7 @@ pub(super) async fn decide(
 ) -> HelperRequest {
     let deadline = Instant::now() + HOLD_MAX;
     while worker.shared.callers.is_connecting(handshake.client, handshake.server) {
-        let config = worker.shared.config.load_active();
+        let config = worker.shared.config.current();
         let Some(to) = destination(&config, index, handshake.server) else { break };
         let (members, to) = (candidates(&config, &to), &to);
         drop(config);

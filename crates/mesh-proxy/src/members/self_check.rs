@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use mesh_core::intercept::MemberRules;
 use mesh_core::remedy;
-use mesh_core::resource::ProxyOptions;
 use mesh_core::snapshot::HostedInstance;
 use tokio::time::sleep;
 
 use super::addresses::endpoints;
 use crate::inbound::dialer::{DialTarget, OPT_OUT};
-use crate::state::config_store::ActiveConfig;
 use crate::state::members::is_listening;
+use crate::state::model::{ProxyConfig, ServiceConfig};
 use crate::worker::Worker;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,7 +25,7 @@ pub(crate) async fn run(worker: Arc<Worker>) {
     let mut changed = worker.shared.config.changed();
     let checking = async {
         loop {
-            if check(&worker, &worker.shared.config.load_active()).await {
+            if check(&worker, &worker.shared.config.current()).await {
                 sleep(CHECK_INTERVAL).await;
             } else if changed.changed().await.is_err() {
                 return;
@@ -37,11 +36,10 @@ pub(crate) async fn run(worker: Arc<Worker>) {
 }
 
 /// Returns whether there was anything to check.
-async fn check(worker: &Worker, config: &ActiveConfig) -> bool {
+async fn check(worker: &Worker, config: &ProxyConfig) -> bool {
     let (mut needs_firewall, mut has_instances) = (false, false);
-    let served =
-        config.options.by_service().filter(|(_, options)| options.preserves_source_address());
-    for (service, options) in served {
+    let served = config.services().filter(|(_, settings)| settings.preserves_source_address());
+    for (service, settings) in served {
         // An instance is checked once it is registered, because that tells the host's address.
         for endpoint in
             endpoints(config, service).filter(|one| config.snapshot.is_local(service, one))
@@ -49,7 +47,7 @@ async fn check(worker: &Worker, config: &ActiveConfig) -> bool {
             let Some(instance) = config.snapshot.hosted.get(&endpoint.instance) else { continue };
             (has_instances, needs_firewall) =
                 (true, needs_firewall || !endpoint.address.ip().is_loopback());
-            check_instance(worker, instance, options).await;
+            check_instance(worker, instance, settings).await;
         }
     }
     if needs_firewall {
@@ -72,13 +70,13 @@ async fn check_firewall(worker: &Worker) {
     }
 }
 
-async fn check_instance(worker: &Worker, instance: &HostedInstance, options: &ProxyOptions) {
+async fn check_instance(worker: &Worker, instance: &HostedInstance, settings: &ServiceConfig) {
     let (members, HostedInstance { id, service, address, .. }) = (&worker.shared.members, instance);
     let listeners = worker.shared.config.app_listeners().get(id).map(|of| of.attributes.clone());
     for port in listeners.iter().flat_map(|of| of.further_ports()).chain([address.port()]) {
         // This reports its own faults.
         let Ok(dialer) =
-            worker.app_dialer(DialTarget { instance, address: *address, port }, None, options)
+            worker.app_dialer(DialTarget { instance, address: *address, port }, None, settings)
         else {
             return;
         };

@@ -7,7 +7,6 @@ use futures_util::future::join_all;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::{HostIndex, HostPattern, RecordedHost, index_service};
 use mesh_core::recording::{DecisionStage, Matchers};
-use mesh_core::resource::ServiceRoutes;
 use mesh_core::revision::Revision;
 use mesh_http::http1::Raw;
 use mesh_telemetry::kind_table::KindSample;
@@ -17,14 +16,14 @@ use tokio::time::Instant;
 use super::{CallerIdentity, Destination, ServeFuture, local_caller_check, stream};
 use crate::connection::tracker::Registration;
 use crate::error::RequestError;
-use crate::state::config_store::ActiveConfig;
+use crate::state::model::ProxyConfig;
 use crate::worker::Worker;
 
 impl Worker {
     /// Subscribes to the index of hosts, and waits for it until `deadline`.
     pub(crate) async fn host_index(&self, deadline: Instant) -> Option<Arc<HostIndex>> {
         self.shared.config.want(index_service());
-        self.shared.config.wait_for(deadline, ActiveConfig::host_index).await
+        self.shared.config.wait_for(deadline, ProxyConfig::host_index).await
     }
 
     /// Returns the service that `host` stands for, and records that `source` has asked for it.
@@ -38,19 +37,12 @@ impl Worker {
             self.record_host(source, host, may_pass);
             for rule in candidates.iter().filter(|_| candidates.len() > 1) {
                 let Ok((_, routes)) = self.wait_for_routes(&rule.service).await else { break };
-                if self.allows_connection(source, &routes) {
+                if routes.allow_connection(&source.id) {
                     return Some(rule.service.clone());
                 }
             }
         }
         candidates.first().map(|rule| rule.service.clone())
-    }
-
-    /// Returns whether the rules of the external service with `routes` allow `source` a connection.
-    pub(crate) fn allows_connection(
-        &self, source: &CallerIdentity, routes: &ServiceRoutes,
-    ) -> bool {
-        self.shared.config.load_active().allows_connection(&source.id, routes)
     }
 
     /// Returns whether `source` has `service` among its upstreams.
@@ -98,7 +90,7 @@ impl Worker {
             let rules = index.candidates(name, declares, true);
             let Some(rule) = rules.first().filter(|_| is_there == Some(true)) else { continue };
             let is_as_open = self.wait_for_routes(&rule.service).await.is_ok_and(|(_, routes)| {
-                self.allows_connection(source, &routes)
+                routes.allow_connection(&source.id)
                     && routes.gateway().is_none_or(|gateway| own.gateway() == Some(gateway))
             });
             if !is_as_open {

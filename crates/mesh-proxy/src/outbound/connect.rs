@@ -27,6 +27,7 @@ use crate::error::RequestError;
 use crate::exchanges::{ExchangeLabels, TurnTimer};
 use crate::outbound::exchange::FIRST_USES;
 use crate::state::canaries::GateProbe;
+use crate::state::model::RouteTable;
 use crate::tcp::hints::DialHints;
 use crate::tcp::patience::UNANSWERED_AFTER;
 use crate::tcp::tunnel::UpstreamStream;
@@ -62,7 +63,7 @@ pub(super) struct TcpRouteDecision {
     pub(super) met_full_backlog: AtomicBool,
     snapshot: Arc<ProxySnapshot>,
     /// The routes of the requested service.
-    routes: Arc<ServiceRoutes>,
+    routes: Arc<RouteTable>,
     /// The index of the route that matched.
     route: Option<usize>,
     /// The backend service.
@@ -84,12 +85,12 @@ impl TcpRouteDecision {
     /// Returns the decision for an instance or a further port, whatever the routes of its service say.
     pub(super) fn without_route(
         worker: &Worker, destination: &Destination,
-        (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+        (snapshot, routes): (Arc<ProxySnapshot>, Arc<RouteTable>),
     ) -> Self {
         let Destination { service, instance, port, .. } = destination.clone();
         let is_for_member = instance.is_some()
-            && worker.shared.config.read_options(|all| {
-                all.of(&service).clustered || destination.is_member_port(all.of(&service))
+            && worker.shared.config.read_service(&service, |settings| {
+                settings.clustered || destination.is_member_port(settings)
             });
         let least = if is_for_member { MEMBER_CONNECT_TIMEOUT } else { Duration::ZERO };
         let connect_timeout = Duration::from_millis(routes.connect_timeout_ms).max(least);
@@ -142,7 +143,7 @@ impl TcpRouteDecision {
 /// here yet, waits for it and routes again.
 pub(super) async fn route_tcp(
     worker: &Arc<Worker>, target: &ServiceName,
-    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<RouteTable>),
 ) -> Result<TcpRouteDecision, RequestError> {
     let draw = worker.route_state.draw(Draw::Split);
     for _ in 0..FIRST_USES {

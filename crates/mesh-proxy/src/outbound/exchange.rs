@@ -8,10 +8,10 @@ use http::Method;
 use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{Forward, Inspector, path_of};
 use mesh_core::name::{InstanceId, NodeName, ServiceName, SubsetName};
-use mesh_core::policy::{ProxyOptions, Scheme};
+use mesh_core::policy::Scheme;
 use mesh_core::recording::DecisionStage;
 use mesh_core::resource::{HashKey, Protocol, Resilience, ServiceRoutes, is_forwarding_header};
-use mesh_core::route::{RouteRequest, RouteSelection, find};
+use mesh_core::route::{RouteRequest, RouteSelection};
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::http1::{OTHER_SCHEME, offered_protocols};
 use mesh_http::message::{Body, Fields, Request, Response, name};
@@ -45,6 +45,7 @@ use crate::http::normalize::{
 use crate::http::{grpc, headers, normalize};
 use crate::inbound::normalize_upgrade_for_policy;
 use crate::state::canaries::GateProbe;
+use crate::state::model::RouteTable;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::telemetry::response_tracker::RouteRef;
 use crate::upstream::binding::BoundConnection;
@@ -54,8 +55,6 @@ use crate::worker::Worker;
 /// Maximum number of times that routing is repeated because a route leads to a service that is not
 /// subscribed yet.
 pub(crate) const FIRST_USES: usize = 3;
-
-static NO_OPTIONS: ProxyOptions = ProxyOptions::DEFAULT;
 
 /// An outbound request after normalization.
 #[derive(Debug)]
@@ -162,7 +161,7 @@ impl fmt::Display for AttemptedEndpoint {
 pub(super) struct RouteDecision {
     pub(super) snapshot: Arc<ProxySnapshot>,
     /// The routes of the requested service.
-    pub(super) routes: Arc<ServiceRoutes>,
+    pub(super) routes: Arc<RouteTable>,
     /// The index of the route that matched.
     pub(super) route: Option<usize>,
     /// The backend service.
@@ -197,7 +196,7 @@ pub(super) struct RouteDecision {
 impl RouteDecision {
     /// Returns the decision for `subset` of the service of `routes`, whatever its routes say.
     pub(super) fn without_route(
-        (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>), subset: Option<SubsetName>,
+        (snapshot, routes): (Arc<ProxySnapshot>, Arc<RouteTable>), subset: Option<SubsetName>,
     ) -> Self {
         Self {
             snapshot,
@@ -416,7 +415,7 @@ async fn exchange(
     let is_grpc = grpc::is_grpc_content_type(&normalized.head.fields);
     let routed = (&service, &*normalized, is_grpc);
     let mut decision = select_route(local, source, site, routed, bound, &mut info.service).await?;
-    align_with_routes(worker, source, &decision, normalized, &mut body)?;
+    align_with_routes(source, &decision, normalized, &mut body)?;
     let fields = &mut normalized.head.fields;
     info.span = start_span(worker, info.trace, &decision, fields);
     info.route = decision.route.map(|at| RouteRef(service.clone(), at));
@@ -431,7 +430,7 @@ async fn exchange(
     // Apply the route's actions.
     info.actions = decision.actions.take();
     if let Some(actions) = &mut info.actions {
-        if let Some(bytes) = actions.keys.max_body_bytes {
+        if let Some(bytes) = actions.max_body_bytes() {
             limit_body((&normalized.head.fields, &mut body), bytes, &mut info.body_limit)?;
         }
         let request = (&mut *normalized, &mut info.flags);
@@ -532,8 +531,8 @@ fn requested_service(
 fn spell_upgrade(worker: &Worker, service: &ServiceName, normalized: &mut NormalizedRequest) {
     let RequestHead { upgrade, fields, .. } = &mut normalized.head;
     if !upgrade.is_empty() {
-        worker.shared.config.read_options(|options| {
-            normalize_upgrade_for_policy(fields, upgrade, options.of(service))
+        worker.shared.config.read_service(service, |settings| {
+            normalize_upgrade_for_policy(fields, upgrade, settings)
         });
     }
 }
@@ -582,18 +581,13 @@ async fn select_route(
 
 /// Makes the request agree with what its routes or its session affinity saw.
 fn align_with_routes(
-    worker: &Worker, source: &CallerIdentity, decision: &RouteDecision,
-    normalized: &mut NormalizedRequest, body: &mut ProxyBody,
+    source: &CallerIdentity, decision: &RouteDecision, normalized: &mut NormalizedRequest,
+    body: &mut ProxyBody,
 ) -> Result<(), RequestError> {
     if decision.routes.routes.is_empty() && decision.session.is_none() {
         return Ok(());
     }
-    let config = &worker.shared.config;
-    config.read_options(|options| {
-        let inspector =
-            Inspector::new(None, Some(&decision.routes), options.of(&decision.routes.service));
-        normalized.prepare(source, (&decision.routes, inspector), false, body)
-    })
+    normalized.prepare(source, (&decision.routes, decision.routes.inspector()), false, body)
 }
 
 /// Starts this hop's span if the request is sampled, and propagates `trace` in `fields`.
@@ -709,7 +703,7 @@ pub(super) fn service_for_host(worker: &Worker, host: &str) -> Result<ServiceNam
 /// for it and routes again.
 async fn route_request(
     worker: &Arc<Worker>, source: &CallerIdentity, service: &ServiceName,
-    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+    (mut snapshot, mut routes): (Arc<ProxySnapshot>, Arc<RouteTable>),
     normalized: &NormalizedRequest, bound: Option<&BoundConnection>,
 ) -> Result<RouteDecision, RequestError> {
     if routes.protocol.unwrap_or_default().is_http() {
@@ -732,19 +726,7 @@ async fn route_request(
     // Derive a different number from the key than the load balancers do.
     let draw = key.map_or_else(|| worker.route_state.draw(Draw::Split), |key| split_mix(!key));
     for _ in 0..FIRST_USES {
-        let mut decision = match routes.routes.is_empty() {
-            true => decide_route(source, (snapshot, &routes, &NO_OPTIONS), normalized, draw),
-            // The routes and their further keys must be of the same revision.
-            false => worker.shared.config.read_active(|config| {
-                let routes = config.snapshot.routes.get(service).unwrap_or(&routes);
-                decide_route(
-                    source,
-                    (snapshot, routes, config.options.of(service)),
-                    normalized,
-                    draw,
-                )
-            }),
-        }?;
+        let mut decision = decide_route(source, snapshot, &routes, normalized, draw)?;
         if decision.service == *service
             || decision.snapshot.endpoints.contains_key(&decision.service)
         {
@@ -758,8 +740,7 @@ async fn route_request(
 }
 
 fn decide_route(
-    source: &CallerIdentity,
-    (snapshot, routes, options): (Arc<ProxySnapshot>, &Arc<ServiceRoutes>, &ProxyOptions),
+    source: &CallerIdentity, snapshot: Arc<ProxySnapshot>, routes: &Arc<RouteTable>,
     normalized: &NormalizedRequest, draw: u64,
 ) -> Result<RouteDecision, RequestError> {
     let service = &routes.service;
@@ -770,9 +751,8 @@ fn decide_route(
     let selection = if routes.routes.is_empty() {
         RouteSelection::Default
     } else {
-        let headers = normalized
-            .headers(|| Inspector::new(None, Some(routes), options).trusts_proxy(&source.id));
-        find(routes, Some(&normalized.request(source, &headers)))
+        let headers = normalized.headers(|| routes.inspector().trusts_proxy(&source.id));
+        routes.select(&normalized.request(source, &headers))
     };
     let (service, subset) = match selection.backend(draw) {
         Some(backend) => (backend.service.clone(), backend.subset.clone()),
@@ -780,7 +760,7 @@ fn decide_route(
     };
     let timeout = Duration::from_millis(selection.timeout_ms(routes));
     let connect_timeout = Duration::from_millis(routes.connect_timeout_ms);
-    let actions = MatchedRouteActions::for_route((routes, &options.routes), &selection, source);
+    let actions = MatchedRouteActions::for_route(routes, &selection, source);
     let route = match selection {
         RouteSelection::Route(route) => usize::try_from(route.index).ok(),
         RouteSelection::Default => None,

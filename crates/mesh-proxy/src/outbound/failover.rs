@@ -3,7 +3,6 @@
 //! A standby never fails over itself, and a callee delivers only to its own host, so there are no loops.
 
 use mesh_core::name::{ServiceName, SubsetName};
-use mesh_core::resource::ProxyOptions;
 use mesh_http::message::Response;
 use mesh_link::RequestHead;
 use mesh_traffic::balance::{split_mix, unit};
@@ -27,14 +26,15 @@ pub(super) const REASON: &str = "failover";
 pub(super) fn sites(
     worker: &Worker, source: &CallerIdentity, service: &ServiceName, key: Option<u64>,
 ) -> Option<Vec<ServiceName>> {
-    worker.shared.config.read_options(|all| {
-        let options @ ProxyOptions { failover, import, failover_bars, .. } = all.of(service);
-        (failover.is_some() || import.is_some()).then(|| {
+    worker.shared.config.read_service(service, |settings| {
+        (settings.failover.is_some() || settings.import.is_some()).then(|| {
             let draw =
                 key.map_or_else(|| worker.balancer.draw(), |key| split_mix(key.rotate_left(17)));
             let mut sites =
-                worker.shared.config.failover.order(service, options.standbys(), unit(draw));
-            sites.retain(|site| !failover_bars.iter().any(|bar| bar.applies_to(&source.id, site)));
+                worker.shared.config.failover.order(service, settings.standbys(), unit(draw));
+            sites.retain(|site| {
+                !settings.failover_bars.iter().any(|bar| bar.applies_to(&source.id, site))
+            });
             sites
         })
     })
@@ -45,7 +45,9 @@ pub(super) fn sites(
 pub(super) fn subset_in(
     worker: &Worker, site: &ServiceName, routed: Option<&SubsetName>,
 ) -> Option<SubsetName> {
-    routed.filter(|_| worker.shared.config.read_options(|all| all.of(site).is_counterpart)).cloned()
+    routed
+        .filter(|_| worker.shared.config.read_service(site, |settings| settings.is_counterpart))
+        .cloned()
 }
 
 /// Returns whether another site may be tried after `error`, which no application has seen.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{Fallback, ServiceRoutes};
+use mesh_core::resource::Fallback;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::message::Response;
 use mesh_link::RequestHead;
@@ -18,6 +18,7 @@ use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::grpc;
 use crate::http::normalize::check_protocol;
+use crate::state::model::RouteTable;
 
 /// Returns whether a fallback may replace `error`. This requires that the request was never sent,
 /// or that its last attempt never reached the application.
@@ -106,7 +107,7 @@ pub(super) async fn send_to_moved(
 /// Adapts `decision` to the fallback service `fallback_service` and its settings.
 pub(super) fn fallback_decision(
     decision: &RouteDecision, fallback_service: &ServiceName,
-    (snapshot, routes): (Arc<ProxySnapshot>, Arc<ServiceRoutes>),
+    (snapshot, routes): (Arc<ProxySnapshot>, Arc<RouteTable>),
 ) -> RouteDecision {
     let connect = Duration::from_millis(routes.connect_timeout_ms);
     RouteDecision {

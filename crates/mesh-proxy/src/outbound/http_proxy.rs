@@ -48,7 +48,7 @@ pub(super) async fn find(
         .and_then(|(name, port)| HostPattern::host(&name, port.map_or(80, u16::from)).ok())
         .ok_or_else(|| RequestError::BadRequest("the URL has no valid host".to_owned()))?;
     let found = worker.service_of_tunnel(source, &host).await;
-    let index = worker.shared.config.load_active().host_index().unwrap_or_default();
+    let index = worker.shared.config.current().host_index().unwrap_or_default();
     // An exact host wins over a wildcard, which would skip its HTTP rules.
     let binding = index.binding_origin(&host, |service| worker.declares(Some(source), service));
     let Some(service) = binding.or(index.originating(&host).filter(|_| found.is_err())) else {

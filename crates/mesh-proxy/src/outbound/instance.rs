@@ -10,12 +10,13 @@ use std::sync::Arc;
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::HostPattern;
 use mesh_core::policy::name_at;
-use mesh_core::resource::{Endpoint, EndpointState, ProxyOptions, ServiceEndpoints, ServiceRoutes};
+use mesh_core::resource::{Endpoint, EndpointState, ServiceEndpoints, ServiceRoutes};
 use tokio::net::TcpStream;
 
 use super::{CallerIdentity, ServeFuture, serve_target};
 use crate::shares::LocalCaller;
 pub use crate::state::members::InstanceTarget;
+use crate::state::model::ServiceConfig;
 use crate::upstream::endpoints::PickParams;
 use crate::worker::Worker;
 
@@ -55,7 +56,10 @@ impl Destination {
     /// Returns whether its connections carry HTTP requests, each of which is routed.
     pub(super) fn is_http(&self, worker: &Worker, routes: &ServiceRoutes) -> bool {
         routes.protocol.is_some_and(|protocol| protocol.is_http())
-            && !worker.shared.config.read_options(|all| self.is_member_port(all.of(&self.service)))
+            && !worker
+                .shared
+                .config
+                .read(|config| self.is_member_port(config.service(&self.service)))
     }
 
     /// Notes a source port of `client` below 1024, if the application is shown its callers' addresses.
@@ -64,18 +68,18 @@ impl Destination {
     ) {
         let config = &worker.shared.config;
         self.is_privileged = config
-            .read_options(|all| all.of(&self.service).preserves_source_address())
+            .read_service(&self.service, |settings| settings.preserves_source_address())
             && client().is_some_and(|client| client.port() < 1024);
     }
 
     /// Returns whether the port is one of `member_ports`.
-    pub(super) fn is_member_port(&self, options: &ProxyOptions) -> bool {
+    pub(super) fn is_member_port(&self, settings: &ServiceConfig) -> bool {
         self.port != 0
             && match &self.instance {
-                Some(target) => options
+                Some(target) => settings
                     .attributes(&target.node, &target.instance)
                     .is_some_and(|of| of.has_member_port(self.port)),
-                None => options.all_attributes().any(|of| of.has_member_port(self.port)),
+                None => settings.all_attributes().any(|of| of.has_member_port(self.port)),
             }
     }
 }
@@ -98,8 +102,10 @@ impl InstanceTarget {
         let at = all.binary_search_by(|one| (&one.node, &one.instance).cmp(&key));
         at.ok().map(|at| &all[at]).or_else(|| {
             // Consul's API adds the peer to the ID of an instance that has a registration there.
-            let import =
-                worker.shared.config.read_options(|all| all.of(&among.service).import.clone())?;
+            let import = worker
+                .shared
+                .config
+                .read_service(&among.service, |settings| settings.import.clone())?;
             let is_named =
                 |one: &Endpoint| name_at(&one.instance, &import.peer).as_ref() == Some(key.1);
             all.iter().find(|one| one.node == self.node && is_named(one))
@@ -112,9 +118,8 @@ impl InstanceTarget {
     pub(super) fn follow_failover(
         self: &Arc<Self>, worker: &Worker, source: &CallerIdentity,
     ) -> Option<Arc<Self>> {
-        let fails_over = worker.shared.config.read_options(|all| {
-            let options = all.of(&self.service);
-            options.failover.is_some() && !options.clustered
+        let fails_over = worker.shared.config.read_service(&self.service, |settings| {
+            settings.failover.is_some() && !settings.clustered
         });
         if !fails_over {
             return Some(Arc::clone(self));
@@ -142,7 +147,7 @@ impl InstanceTarget {
     }
 
     pub(super) fn is_clustered(&self, worker: &Worker) -> bool {
-        worker.shared.config.read_options(|options| options.of(&self.service).clustered)
+        worker.shared.config.read_service(&self.service, |settings| settings.clustered)
     }
 }
 

@@ -33,8 +33,9 @@ impl OutboundRequest<'_> {
     pub(super) fn tag_if_metered(&self, head: &mut RequestHead) -> Option<Box<MeteredAttempts>> {
         let policy = self.decision.resilience();
         let has_meter = || {
-            self.worker.shared.config.read_options(|all| {
-                all.of(&self.decision.service)
+            self.worker.shared.config.read(|config| {
+                config
+                    .service(&self.decision.service)
                     .metering
                     .as_ref()
                     .is_some_and(|it| !it.meters.is_empty())

@@ -1,26 +1,25 @@
 //! Records the kind of each request that is routed, for `mesh plan`.
 
 use mesh_core::access::RequestContext;
-use mesh_core::inspect::Inspector;
-use mesh_core::recording::{DecisionStage, Matchers, ObservedRequest};
-use mesh_core::resource::ServiceRoutes;
+use mesh_core::recording::{DecisionStage, ObservedRequest};
 use mesh_telemetry::kind_table::KindSample;
 
 use super::CallerIdentity;
 use super::exchange::NormalizedRequest;
+use crate::state::model::RouteTable;
 use crate::worker::Worker;
 
 /// Records a TCP connection.
-pub(super) fn record_connection(worker: &Worker, source: &CallerIdentity, routes: &ServiceRoutes) {
+pub(super) fn record_connection(worker: &Worker, source: &CallerIdentity, routes: &RouteTable) {
     record(worker, source, (routes, &DecisionStage::Route), None);
 }
 
 /// Records `request` before any route has changed it.
 pub(super) fn record(
-    worker: &Worker, source: &CallerIdentity, (routes, stage): (&ServiceRoutes, &DecisionStage),
+    worker: &Worker, source: &CallerIdentity, (routes, stage): (&RouteTable, &DecisionStage),
     request: Option<&NormalizedRequest>,
 ) {
-    let (service, config) = (&routes.service, &worker.shared.config);
+    let service = &routes.service;
     let sample = KindSample {
         service,
         stage,
@@ -33,24 +32,10 @@ pub(super) fn record(
         }),
         denied: false,
     };
-    let matchers = || {
-        config.read_options(|all| {
-            let options = all.of(service);
-            match stage {
-                DecisionStage::Site(name) => {
-                    Matchers::for_site(routes, &options.site(name).routes, options)
-                }
-                _ => Matchers::for_routes(routes, options),
-            }
-        })
-    };
+    let matchers = || routes.matchers();
     if let Some((entry, request)) = worker.recorder.kinds().count(&sample, &matchers).zip(request) {
-        let headers = request.headers(|| {
-            matches!(stage, DecisionStage::Site(_))
-                || config.read_options(|all| {
-                    Inspector::new(None, Some(routes), all.of(service)).trusts_proxy(&source.id)
-                })
-        });
+        let headers =
+            request.headers(|| routes.is_of_site() || routes.inspector().trusts_proxy(&source.id));
         let (http, target) = (request.request(source, &headers).http, request.target());
         entry.count(&ObservedRequest { http, target, context: RequestContext::default() });
     }

@@ -12,7 +12,7 @@ use mesh_link::{Code, LinkError};
 use tokio::time::Instant;
 
 use crate::error::RequestError;
-use crate::state::config_store::ActiveConfig;
+use crate::state::model::ProxyConfig;
 use crate::worker::Worker;
 
 impl Worker {
@@ -32,12 +32,12 @@ impl Worker {
         }
         let endpoints = match routes.gateway() {
             Some(gateway) => {
-                let find = |config: &ActiveConfig| {
-                    let options = config.options.of(gateway);
+                let find = |config: &ProxyConfig| {
+                    let settings = config.service(gateway);
                     let all = config.snapshot.endpoints.get(gateway)?.endpoints.iter();
                     let mut all: Vec<_> = all
                         .filter(|one| {
-                            options
+                            settings
                                 .attributes(&one.node, &one.instance)
                                 .is_some_and(|it| it.egress_gateway)
                         })

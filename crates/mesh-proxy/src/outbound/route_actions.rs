@@ -10,10 +10,9 @@ use mesh_core::access::HttpRequest;
 use mesh_core::inspect::{path_of, visible_path};
 use mesh_core::name::ServiceName;
 use mesh_core::path::{self, Escapes};
-use mesh_core::policy::{Mirror, OptionsByRoute, PathMatch, RouteOptions, Scheme};
+use mesh_core::policy::{Mirror, PathMatch, Scheme};
 use mesh_core::resource::{
-    Bandwidth, CompiledRoute, Cors, DirectResponse, FieldChanges, Respond, Rewrite, RouteActions,
-    ServiceRoutes, preflight,
+    Bandwidth, Cors, DirectResponse, FieldChanges, Respond, Rewrite, preflight,
 };
 use mesh_core::route::RouteSelection;
 use mesh_http::message::{FieldError, Fields, Response, Target, name};
@@ -28,19 +27,16 @@ use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::header_secrets::HeaderSecrets;
 use crate::http::headers::{ORIGINAL_TARGET, USER_REQUIRED};
+use crate::state::model::{Route, RouteTable};
 use crate::telemetry::flags::RequestFlags;
 use crate::worker::Worker;
 
 /// The actions of the matched route, with their per-request state.
 #[derive(Debug)]
 pub(super) struct MatchedRouteActions {
-    routes: Arc<ServiceRoutes>,
-    /// Whether `routes` are those of a site.
-    pub(super) is_of_site: bool,
+    routes: Arc<RouteTable>,
     /// The index of the route, or `None` for the default route.
     route_index: Option<usize>,
-    /// The route's further keys.
-    pub(super) keys: RouteOptions,
     /// Whether the response is that to a CORS preflight request, to which no other action applies.
     pub(super) is_preflight: bool,
     /// The request's `Origin` header, if the route has a CORS policy.
@@ -65,30 +61,22 @@ impl MatchedRouteActions {
     /// Returns the actions of `selection`, one of `routes`, for requests from `source`, or `None` if
     /// the route only forwards.
     pub(super) fn for_route(
-        (routes, keys): (&Arc<ServiceRoutes>, &OptionsByRoute), selection: &RouteSelection<'_>,
-        source: &CallerIdentity,
+        routes: &Arc<RouteTable>, selection: &RouteSelection<'_>, source: &CallerIdentity,
     ) -> Option<Box<Self>> {
-        let (route_index, keys) = match selection {
-            RouteSelection::Route(route) => {
-                (usize::try_from(route.index).ok(), keys.get(&route.index))
-            }
-            RouteSelection::Default => (None, None),
+        let route_index = match selection {
+            RouteSelection::Route(route) => usize::try_from(route.index).ok(),
+            RouteSelection::Default => None,
         };
-        let plain = keys.is_none() && selection.steering().is_none_or(RouteActions::is_empty);
-        if plain && selection.fault(routes, &source.id).is_none() {
-            return None;
-        }
-        let mut actions = Self::new(routes, route_index);
-        actions.keys = keys.cloned().unwrap_or_default();
-        Some(actions)
+        let route = route_index.and_then(|index| routes.route(index));
+        let has_actions = route.is_some_and(|route| route.has_actions)
+            || selection.fault(routes, &source.id).is_some();
+        has_actions.then(|| Self::new(routes, route_index))
     }
 
-    fn new(routes: &Arc<ServiceRoutes>, route_index: Option<usize>) -> Box<Self> {
+    fn new(routes: &Arc<RouteTable>, route_index: Option<usize>) -> Box<Self> {
         Box::new(Self {
             routes: Arc::clone(routes),
-            is_of_site: false,
             route_index,
-            keys: RouteOptions::default(),
             is_preflight: false,
             origin: None,
             authority: None,
@@ -104,12 +92,17 @@ impl MatchedRouteActions {
         }
     }
 
-    fn route(&self) -> Option<&CompiledRoute> {
-        self.route_index.and_then(|route_index| self.routes.routes.get(route_index))
+    fn route(&self) -> Option<&Route> {
+        self.routes.route(self.route_index?)
+    }
+
+    /// Returns the route's limit on the request body.
+    pub(super) fn max_body_bytes(&self) -> Option<u64> {
+        self.route()?.max_body_bytes
     }
 
     fn cors(&self) -> Option<&Cors> {
-        self.route().and_then(|route| route.steering.cors.as_ref())
+        self.route().and_then(|route| route.cors.as_ref())
     }
 
     /// Applies the actions that run before the request is sent according to `decision`.
@@ -124,7 +117,8 @@ impl MatchedRouteActions {
             return Ok(ActionOutcome::Respond(response));
         }
         let requested_service = &self.routes.service;
-        let selection = self.route().map_or(RouteSelection::Default, RouteSelection::Route);
+        let selected = self.route_index.and_then(|index| self.routes.routes.get(index));
+        let selection = selected.map_or(RouteSelection::Default, RouteSelection::Route);
         let mut body = body;
         if let Some(fault) = selection.fault(&self.routes, &source.id) {
             let dst = requested_service.as_str();
@@ -138,8 +132,7 @@ impl MatchedRouteActions {
             }
         }
         let Some(route) = self.route() else { return Ok(ActionOutcome::Forward(body)) };
-        let RouteActions { answer: response, rewrite, headers, mirror, cors: _, fault: _ } =
-            &route.steering;
+        let Route { answer: response, rewrite, headers, mirrors, .. } = route;
         if let Some(response) = response {
             if request.head.fields.contains(USER_REQUIRED) {
                 return Err(RequestError::login_required(
@@ -147,33 +140,30 @@ impl MatchedRouteActions {
                 ));
             }
             flags.add(RequestFlags::ANSWERED);
-            let response =
-                local_response(response, (route, &self.keys), request, decision.site_scheme)?;
+            let response = local_response(response, route, request, decision.site_scheme)?;
             // A site applies its own headers first.
             let response =
-                if self.is_of_site { response } else { self.apply_to_response(response) };
+                if self.routes.is_of_site() { response } else { self.apply_to_response(response) };
             return Ok(ActionOutcome::Respond(response));
         }
-        let authority = self.keys.rewrites_responses.then(|| request.authority().to_owned());
+        let authority = route.rewrites_responses.then(|| request.authority().to_owned());
         if let Some(response) = authority.as_ref().and_then(|_| add_final_slash(route, request)) {
             flags.add(RequestFlags::ANSWERED);
             return Ok(ActionOutcome::Respond(response));
         }
         if let Some(rewrite) = rewrite {
             flags.add(RequestFlags::REWRITTEN);
-            apply_rewrite(rewrite, (route, &self.keys), request)?;
+            apply_rewrite(rewrite, route, request)?;
         }
-        if let Some(prefix) = &self.keys.forwarded_prefix {
+        if let Some(prefix) = &route.forwarded_prefix {
             request.head.fields.set("x-forwarded-prefix", prefix.as_bytes());
         }
         if headers.request.fields().any(|field| field.secret().is_some()) {
             self.check_recipient(worker, source, &decision.service)?;
-            decision.actions.insert(Self::new(&self.routes, self.route_index)).is_of_site =
-                self.is_of_site;
+            decision.actions = Some(Self::new(&self.routes, self.route_index));
         }
         self.change_request_headers(worker, source, &mut request.head.fields, &headers.request)?;
-        let mirrors =
-            mirror.iter().chain(&self.keys.mirrors).filter(|_| request.head.upgrade.is_empty());
+        let mirrors = mirrors.iter().filter(|_| request.head.upgrade.is_empty());
         let draw = || worker.route_state.draw(Draw::Mirror);
         let may_receive = |mirror: &&Mirror| {
             let to = mirror.service.as_ref().unwrap_or(requested_service);
@@ -206,10 +196,10 @@ impl MatchedRouteActions {
     pub(super) fn check_recipient(
         &self, worker: &Worker, source: &CallerIdentity, to: &ServiceName,
     ) -> Result<(), RequestError> {
-        let Some(route) = self.route().filter(|_| !self.is_of_site) else { return Ok(()) };
-        let mut names = route.steering.headers.request.fields().filter_map(|field| field.secret());
+        let Some(route) = self.route().filter(|_| !self.routes.is_of_site()) else { return Ok(()) };
+        let mut names = route.headers.request.fields().filter_map(|field| field.secret());
         names.try_for_each(|name| {
-            let config = worker.shared.config.load_active();
+            let config = worker.shared.config.current();
             let edge = source.id.as_service().and_then(|(_, service)| config.edges.of(service));
             HeaderSecrets {
                 caller: &source.name,
@@ -230,12 +220,12 @@ impl MatchedRouteActions {
             return apply_header_changes(fields, changes)
                 .map_err(|error| route_action_error(&error));
         }
-        let config = worker.shared.config.load_active();
+        let config = worker.shared.config.current();
         let edge = source.id.as_service().and_then(|(_, service)| config.edges.of(service));
         let secrets = HeaderSecrets {
             caller: &source.name,
             edge: edge.map(|edge| &**edge),
-            recipient: (!self.is_of_site).then_some(&self.routes.service),
+            recipient: (!self.routes.is_of_site()).then_some(&self.routes.service),
         };
         fields.retain(|name, _| !changes.drops(name));
         changes.fields().try_for_each(|field| {
@@ -254,13 +244,13 @@ impl MatchedRouteActions {
 
     /// Returns the response to a CORS preflight request, or `None` for any other request.
     fn preflight_response(&self, request: &NormalizedRequest) -> Option<Response<ProxyBody>> {
-        self.cors()?;
+        let route = self.route().filter(|route| route.cors.is_some())?;
         let headers: Vec<_> = request.head.fields.pairs().collect();
         let (method, path) = (request.head.method.as_str(), request.path());
         preflight(&HttpRequest { method, path, headers: &headers })?;
         let mut response = Response::new(StatusCode::NO_CONTENT, ProxyBody::empty());
         self.set_cors_headers(&mut response.fields, true);
-        if self.keys.cors_any_method && response.fields.contains("access-control-allow-origin") {
+        if route.cors_any_method && response.fields.contains("access-control-allow-origin") {
             let method = request.head.fields.get("access-control-request-method")?;
             response.fields.set("access-control-allow-methods", method);
             response.fields.append(b"vary", b"access-control-request-method").ok()?;
@@ -276,15 +266,13 @@ impl MatchedRouteActions {
             response = response.map(|body| body.with_bandwidth_limit(bandwidth));
         }
         if let Some(route) = self.route() {
-            if let Some((authority, rewrite)) =
-                self.authority.as_ref().zip(route.steering.rewrite.as_ref())
+            if let Some((authority, rewrite)) = self.authority.as_ref().zip(route.rewrite.as_ref())
             {
-                let knows_prefix = self.keys.forwarded_prefix.is_some();
-                ReverseRewrite::new(rewrite, &route.matches.path, authority, knows_prefix)
+                let knows_prefix = route.forwarded_prefix.is_some();
+                ReverseRewrite::new(rewrite, &route.path, authority, knows_prefix)
                     .apply(&mut response.fields);
             }
-            if let Err(error) =
-                apply_header_changes(&mut response.fields, &route.steering.headers.response)
+            if let Err(error) = apply_header_changes(&mut response.fields, &route.headers.response)
             {
                 tracing::debug!(%error, "cannot apply the route's header changes to the response");
             }
@@ -316,11 +304,9 @@ fn route_action_error(reason: &dyn std::fmt::Display) -> RequestError {
 
 /// Redirects `/app` to `/app/` if the application would take it for a directory, because its
 /// relative links would leave the prefix.
-fn add_final_slash(
-    route: &CompiledRoute, request: &NormalizedRequest,
-) -> Option<Response<ProxyBody>> {
-    let PathMatch::Prefix(prefix) = &route.matches.path else { return None };
-    let is_directory = route.steering.rewrite.as_ref()?.path_prefix.as_ref()?.ends_with('/');
+fn add_final_slash(route: &Route, request: &NormalizedRequest) -> Option<Response<ProxyBody>> {
+    let PathMatch::Prefix(prefix) = &route.path else { return None };
+    let is_directory = route.rewrite.as_ref()?.path_prefix.as_ref()?.ends_with('/');
     let is_page = request.head.method.is_safe() && request.head.upgrade.is_empty();
     (is_directory && is_page && request.path() == prefix.trim_end_matches('/')).then(|| {
         let mut response = Response::new(StatusCode::TEMPORARY_REDIRECT, ProxyBody::empty());
@@ -331,21 +317,20 @@ fn add_final_slash(
 }
 
 fn apply_rewrite(
-    rewrite: &Rewrite, (route, keys): (&CompiledRoute, &RouteOptions),
-    request: &mut NormalizedRequest,
+    rewrite: &Rewrite, route: &Route, request: &mut NormalizedRequest,
 ) -> Result<(), RequestError> {
-    let query = keys.query_suffix(&route.matches.path, request.path(), request.query_suffix());
-    let path = keys
-        .rewritten_path(rewrite, &route.matches.path, request.path())
+    let query = route.query_suffix(&route.path, request.path(), request.query_suffix());
+    let path = route
+        .rewritten_path(rewrite, &route.path, request.path())
         .map_err(|error| route_action_error(&error))?;
-    let unchanged = || keys.rewrite_query.as_ref().map(|_| path_of(request.target()).to_owned());
+    let unchanged = || route.rewrite_query.as_ref().map(|_| path_of(request.target()).to_owned());
     if let Some(path) = path.or_else(unchanged).filter(|_| request.target() != "*") {
         if !request.head.fields.contains(ORIGINAL_TARGET) {
             let original = request.canonical.target(request.target());
             request.head.fields.set(ORIGINAL_TARGET, &Target::encode_latin1(&original));
         }
         // The unchanged part of the path keeps its spelling, if that does not change the result.
-        let spliced = rewrite.splice(&route.matches.path, path_of(request.target()));
+        let spliced = rewrite.splice(&route.path, path_of(request.target()));
         let target =
             spliced.filter(|spliced| visible_path(spliced) == path).unwrap_or(path) + &query;
         request.canonical.set_target(&target);
@@ -377,8 +362,8 @@ pub fn fuzz_change(fields: &mut Fields, changes: &FieldChanges) -> bool {
 
 /// Builds a route's redirect or direct response.
 fn local_response(
-    action: &DirectResponse, (route, keys): (&CompiledRoute, &RouteOptions),
-    request: &NormalizedRequest, site_scheme: Option<Scheme>,
+    action: &DirectResponse, route: &Route, request: &NormalizedRequest,
+    site_scheme: Option<Scheme>,
 ) -> Result<Response<ProxyBody>, RequestError> {
     match action {
         DirectResponse::Redirect(redirect) => {
@@ -388,12 +373,11 @@ fn local_response(
             path::canonical_with(path_of(request.target()), &Escapes::ALL)
                 .map_err(|error| route_action_error(&error))?;
             let sent = (request.authority(), request.path());
-            let redirect = &keys
-                .expand_redirect(redirect, &route.matches.path, request.path())
+            let redirect = &route
+                .expand_redirect(redirect, &route.path, request.path())
                 .map_err(|error| route_action_error(&error))?;
-            let query =
-                keys.query_suffix(&route.matches.path, request.path(), request.query_suffix());
-            let redirect = keys.resolve_redirect(redirect, &route.matches.path, sent, site_scheme);
+            let query = route.query_suffix(&route.path, request.path(), request.query_suffix());
+            let redirect = route.resolve_redirect(redirect, &route.path, sent, site_scheme);
             let location =
                 redirect.location(request.authority(), &format!("{}{query}", request.path()));
             response

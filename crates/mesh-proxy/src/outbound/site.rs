@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use http::StatusCode;
 use mesh_core::access::HttpRequest;
-use mesh_core::inspect::Inspector;
 use mesh_core::name::{ServiceName, SubsetName};
-use mesh_core::policy::{Scheme, Site, SiteOptions};
+use mesh_core::policy::Scheme;
 use mesh_core::recording::DecisionStage;
-use mesh_core::resource::{CompiledRoute, ServiceRoutes};
-use mesh_core::route::{RouteRequest, RouteSelection, find_in_site};
+use mesh_core::resource::CompiledRoute;
+use mesh_core::route::{RouteRequest, RouteSelection};
 use mesh_http::message::{Request, Response, name};
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::low_discrepancy::Draw;
@@ -24,6 +23,7 @@ use super::{CallerIdentity, LocalConnection};
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::normalize::ValidatedTarget;
+use crate::state::model::{RouteTable, Site};
 use crate::telemetry::flags::RequestFlags;
 use crate::upstream::binding::BoundConnection;
 use crate::worker::Worker;
@@ -43,11 +43,9 @@ pub(crate) enum SiteAdmission {
 /// The routing state of a request that a gateway has admitted to a site.
 pub(crate) struct SiteRequest<'a> {
     site: &'a Site,
-    options: &'a SiteOptions,
     pub(crate) admission: SiteAdmission,
     /// The subject of the session, or empty.
     pub(crate) user: &'a str,
-    routes: &'a Arc<ServiceRoutes>,
     scheme: Scheme,
     /// The request's target, until the exchange takes it.
     pub(super) target: Option<ValidatedTarget>,
@@ -61,16 +59,11 @@ pub(crate) struct SiteRequest<'a> {
 }
 
 impl<'a> SiteRequest<'a> {
-    pub(crate) fn new(
-        (site, options): (&'a Site, &'a SiteOptions), routes: &'a Arc<ServiceRoutes>,
-        scheme: Scheme, target: ValidatedTarget,
-    ) -> Self {
+    pub(crate) fn new(site: &'a Site, scheme: Scheme, target: ValidatedTarget) -> Self {
         Self {
             site,
-            options,
             admission: SiteAdmission::Admitted,
             user: "",
-            routes,
             scheme,
             target: Some(target),
             route: None,
@@ -94,7 +87,7 @@ impl<'a> SiteRequest<'a> {
         &self, worker: &Worker, source: &CallerIdentity, request: &NormalizedRequest,
     ) {
         let stage = DecisionStage::Site(self.site.name.clone());
-        super::recording::record(worker, source, (self.routes, &stage), Some(request));
+        super::recording::record(worker, source, (&self.site.routes, &stage), Some(request));
     }
 
     /// Returns the names of the site and of the user.
@@ -105,16 +98,16 @@ impl<'a> SiteRequest<'a> {
     pub(super) fn max_body_bytes(&self) -> Option<u64> {
         self.actions
             .as_ref()
-            .and_then(|actions| actions.keys.max_body_bytes)
-            .or(self.options.max_body_bytes)
+            .and_then(|actions| actions.max_body_bytes())
+            .or(self.site.max_body_bytes)
     }
 
     pub(super) fn has_routes(&self) -> bool {
-        !self.routes.routes.is_empty()
+        !self.site.routes.routes.is_empty()
     }
 
     pub(super) fn gateway(&self) -> &ServiceName {
-        &self.routes.service
+        &self.site.routes.service
     }
 
     /// Selects the site's route and applies its actions to the request.
@@ -122,19 +115,15 @@ impl<'a> SiteRequest<'a> {
         &mut self, worker: &Arc<Worker>, source: &CallerIdentity, bound: Option<&BoundConnection>,
         (request, flags): (&mut NormalizedRequest, &mut RequestFlags), mut body: ProxyBody,
     ) -> Result<ActionOutcome, RequestError> {
-        let routes = self.routes;
+        let routes = &self.site.routes;
         // The forwarding headers are the gateway's own.
-        let keys = &self.options.routes;
-        let selection =
-            find_in_site(routes, keys, Some(&request.request(source, &request.headers(|| true))));
-        worker.shared.config.read_active(|config| {
-            let mut inspector =
-                Inspector::new(None, Some(routes), config.options.of(&routes.service))
-                    .for_site(keys);
+        let selection = routes.select(&request.request(source, &request.headers(|| true)));
+        worker.shared.config.read(|config| {
             let first = selection.backend(0).map(|backend| &backend.service).or(self.service);
-            if let Some(to) = first.and_then(|service| config.snapshot.routes.get(service)) {
-                inspector = inspector.for_destination(to, config.options.of(&to.service));
-            }
+            let inspector = match first.and_then(|name| config.service(name).routes.as_deref()) {
+                Some(destination) => routes.inspector_for(destination),
+                None => routes.inspector(),
+            };
             request.prepare(source, (routes, inspector), true, &mut body)
         })?;
         let RouteSelection::Route(route) = selection else {
@@ -150,13 +139,8 @@ impl<'a> SiteRequest<'a> {
         if let Some(backend) = selection.backend(draw) {
             (self.service, self.subset) = (Some(&backend.service), backend.subset.as_ref());
         }
-        self.actions =
-            MatchedRouteActions::for_route((routes, &self.options.routes), &selection, source);
+        self.actions = MatchedRouteActions::for_route(routes, &selection, source);
         let Some(actions) = &mut self.actions else { return Ok(ActionOutcome::Forward(body)) };
-        actions.is_of_site = true;
-        for mirror in actions.keys.mirrors.iter_mut().filter(|mirror| mirror.service.is_none()) {
-            mirror.service.clone_from(&self.site.to);
-        }
         let timeout = Duration::from_millis(route.timeout_ms);
         let mut decision = RouteDecision::without_route((worker.load(), Arc::clone(routes)), None);
         (decision.timeout, decision.site_scheme) = (timeout, Some(self.scheme));
@@ -186,7 +170,7 @@ impl<'a> SiteRequest<'a> {
         let Some(route) = self.route else { return };
         let first = route.backends.first();
         let inherited = first.and_then(|backend| decision.snapshot.routes.get(&backend.service));
-        let inherited = inherited.unwrap_or(&decision.routes);
+        let inherited = inherited.map_or(&**decision.routes, Arc::as_ref);
         if route.timeout_ms != inherited.timeout_ms {
             decision.timeout = Duration::from_millis(route.timeout_ms);
         }
@@ -203,8 +187,8 @@ impl<'a> SiteRequest<'a> {
 impl LocalConnection {
     /// Gives the gateway's own `response` the headers of the route that `request` matches in `routes`.
     pub(crate) fn apply_site_route<B>(
-        &self, routes: &Arc<ServiceRoutes>, keys: &SiteOptions,
-        (request, target): (&Request<B>, &ValidatedTarget), response: Response<ProxyBody>,
+        &self, routes: &Arc<RouteTable>, (request, target): (&Request<B>, &ValidatedTarget),
+        response: Response<ProxyBody>,
     ) -> Response<ProxyBody> {
         let Ok(source) = &self.source else { return response };
         let host =
@@ -215,8 +199,8 @@ impl LocalConnection {
         let (http, query) = (HttpRequest { method, path, headers }, target.target.split_once('?'));
         let routed =
             RouteRequest { caller: &source.id, http, query: query.map(|(_, query)| query) };
-        let selection = find_in_site(routes, &keys.routes, Some(&routed));
-        match MatchedRouteActions::for_route((routes, &Default::default()), &selection, source) {
+        let selection = routes.select(&routed);
+        match MatchedRouteActions::for_route(routes, &selection, source) {
             Some(mut actions) => {
                 actions.read_origin(&request.fields);
                 actions.apply_to_response(response)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::{Bandwidth, ServiceRoutes};
+use mesh_core::resource::Bandwidth;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::Transport;
 use mesh_net::tls::{PeerIdentity, Svid};
@@ -20,6 +20,7 @@ use crate::connection::close_signal::CloseSignal;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
 use crate::error::RequestError;
 use crate::exchanges::{Closer, ExchangeLabels, TurnTimer};
+use crate::state::model::RouteTable;
 use crate::tcp;
 use crate::tcp::patience::{CONNECT_MAX, UNANSWERED_AFTER, has_closed};
 use crate::tcp::throttle::ThrottledIo;
@@ -73,7 +74,7 @@ pub(super) async fn relay_upgraded(
 pub(super) async fn serve(
     worker: &Arc<Worker>, mut caller: impl Transport, source: Result<CallerIdentity, RequestError>,
     destination: (Destination, bool),
-    routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>, close: &CloseSignal,
+    routes: Result<(Arc<ProxySnapshot>, Arc<RouteTable>), RequestError>, close: &CloseSignal,
 ) {
     // Unless the relay finishes, the caller gets a reset.
     caller.abort();
@@ -104,7 +105,7 @@ struct StreamSummary {
 pub(super) async fn dial(
     worker: &Arc<Worker>, source: Result<CallerIdentity, RequestError>,
     (mut destination, is_from_gateway): (Destination, bool),
-    routes: Result<(Arc<ProxySnapshot>, Arc<ServiceRoutes>), RequestError>,
+    routes: Result<(Arc<ProxySnapshot>, Arc<RouteTable>), RequestError>,
     (has_left, close): (impl FnMut() -> bool, &CloseSignal),
 ) -> Box<Dialed> {
     let started_at = Instant::now();

@@ -53,7 +53,7 @@ async fn check_and_prune(mut changed: watch::Receiver<u64>, check: impl Fn(), pr
 
 /// Closes the connections that the active snapshot denies, on all workers.
 fn recheck_all_workers(workers: &[Arc<Worker>]) {
-    let config = workers[0].shared.config.load_active();
+    let config = workers[0].shared.config.current();
     let snapshot = &config.snapshot;
     let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
     let addresses = all.map(|endpoint| endpoint.address).collect();

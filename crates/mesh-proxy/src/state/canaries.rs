@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 pub(crate) use attempt::{GateAttempt, GateProbe};
 use mesh_core::name::{ServiceName, SubsetName};
-use mesh_core::policy::RolloutOptions;
-use mesh_core::resource::ProxyOptions;
 use mesh_core::rollout::{
     BRAKE_EVIDENCE, Breach, CanarySplit, Comparison, Counts, GateReport, GateSet, GateVerdict,
     OutcomeReport, RolloutReport, Tally,
 };
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_sys::sync::Unpoisoned;
+
+use crate::state::model::{Rollout, ServiceConfig};
 
 /// The rollouts and gates of the services that this host calls.
 #[derive(Debug, Default)]
@@ -32,10 +32,9 @@ pub struct Canaries {
 
 #[derive(Debug)]
 struct GatedService {
-    split: Option<Box<CanarySplit>>,
+    split: Option<Arc<Rollout>>,
     rollout: Option<Arc<GateCounter>>,
     trial: Option<Arc<GateCounter>>,
-    keys: RolloutOptions,
 }
 
 impl Canaries {
@@ -66,12 +65,12 @@ impl Canaries {
         self.is_used.load(Ordering::Acquire)
     }
 
-    /// Follows new options. A run that continues keeps its counts and its brake.
+    /// Follows new settings. A run that continues keeps its counts and its brake.
     pub(super) fn update<'a>(
-        &self, all: impl Iterator<Item = (&'a ServiceName, &'a ProxyOptions)>,
+        &self, all: impl Iterator<Item = (&'a ServiceName, &'a ServiceConfig)>,
     ) {
         let (before, mut services) = (self.services.load(), BTreeMap::new());
-        for (name, options) in
+        for (name, settings) in
             all.filter(|(_, of)| of.rollout.is_some() || of.trial_gates.is_some())
         {
             let counter = |gates: Option<&GateSet>, old: Option<Arc<GateCounter>>| {
@@ -79,13 +78,12 @@ impl Canaries {
                 let old = old.filter(|old| old.gates == *gates);
                 Some(old.unwrap_or_else(|| Arc::new(GateCounter::new(name, gates))))
             };
-            let (split, old) = (options.rollout.clone(), before.get(name));
+            let (split, old) = (settings.rollout().map(Arc::new), before.get(name));
             let gates = split.as_ref().and_then(|split| split.gates.as_ref());
             let rollout = counter(gates, old.and_then(|old| old.rollout.clone()));
             let trial =
-                counter(options.trial_gates.as_deref(), old.and_then(|old| old.trial.clone()));
-            let keys = options.rollout_keys.unwrap_or_default();
-            services.insert(name.clone(), GatedService { split, rollout, trial, keys });
+                counter(settings.trial_gates.as_deref(), old.and_then(|old| old.trial.clone()));
+            services.insert(name.clone(), GatedService { split, rollout, trial });
         }
         let is_used = !services.is_empty();
         self.services.store(Arc::new(services));
@@ -100,7 +98,7 @@ impl Canaries {
         session: Option<u64>, draw: impl FnOnce() -> u64,
     ) -> Option<Arc<GateProbe>> {
         let services = self.services.load();
-        let GatedService { split, rollout, keys, .. } = services.get(service)?;
+        let GatedService { split, rollout, .. } = services.get(service)?;
         let split = split.as_ref().filter(|split| split.covers(subset.as_ref()))?;
         let endpoints = &snapshot.endpoints.get(service)?.endpoints;
         let has_instance = |subset: &SubsetName| {
@@ -118,14 +116,19 @@ impl Canaries {
             *subset = Some(split.canary.clone());
         }
         let is_canary = *subset.as_ref()? == split.canary;
-        Some(Arc::new(GateProbe { counter: rollout.clone()?, is_canary, session, keys: *keys }))
+        let (counter, rollout) = (rollout.clone()?, Arc::clone(split));
+        Some(Arc::new(GateProbe { counter, is_canary, session, rollout }))
     }
 
     /// Returns the rollouts that are being judged.
     pub(crate) fn judged(&self) -> BTreeMap<ServiceName, CanarySplit> {
         let services = self.services.load();
         let judged = services.iter().filter(|(_, service)| service.rollout.is_some());
-        judged.filter_map(|(name, service)| Some((name.clone(), *service.split.clone()?))).collect()
+        judged
+            .filter_map(|(name, service)| {
+                Some((name.clone(), CanarySplit::clone(service.split.as_ref()?)))
+            })
+            .collect()
     }
 
     /// Counts a request to `service` for the gates of the unconfirmed policy version.

@@ -16,24 +16,22 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use arc_swap::ArcSwap;
 pub use edges::Edges;
 use mesh_core::hostfile::{Bridge, GatewayListeners, GatewayOptions, InstanceOptions};
-use mesh_core::inspect::Inspector;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::policy::egress::index_service;
-use mesh_core::resource::{
-    EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEdge, ServiceEndpoints,
-};
+use mesh_core::resource::{EndpointState, EndpointsDelta, Resource, ResourceKey, ServiceEndpoints};
 use mesh_core::revision::Revision;
-use mesh_core::secret::ApiKeyIndex;
 use mesh_core::snapshot::{Health, HostedInstance, ProxySnapshot};
 use mesh_sys::sync::Unpoisoned;
 pub use options::Options;
 use tokio::sync::watch;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
-use super::pools::PoolGates;
-
 use super::canaries::Canaries;
 use super::drain_fences::DrainFences;
+use super::model::{
+    AppListener, AppListeners, GatewayInstance, GatewayInstances, ProxyConfig, ServiceConfig,
+};
+use super::pools::PoolGates;
 
 /// Maximum number of services subscribed on first use.
 pub(crate) const WANTED_MAX: usize = 1024;
@@ -46,10 +44,6 @@ pub type Gateways = BTreeMap<InstanceId, (ServiceName, GatewayListeners)>;
 
 /// The further keys of each gateway instance, and whether it is drained or in maintenance.
 pub type GatewayStates = BTreeMap<InstanceId, (GatewayOptions, bool)>;
-
-/// The options of the instances on this host that have further ports, a Unix socket, a container or
-/// former names.
-pub(crate) type AppListeners = BTreeMap<InstanceId, InstanceOptions>;
 
 /// The updates that the servers sent for one revision.
 #[derive(Clone, Debug)]
@@ -96,7 +90,7 @@ pub enum BatchRejected {
     },
 }
 
-/// A snapshot with the options and edges of its services, which are replaced atomically.
+/// A snapshot with the options and edges of its services, as they are received and stored.
 #[derive(Clone, Debug)]
 pub struct ActiveConfig {
     pub snapshot: Arc<ProxySnapshot>,
@@ -104,27 +98,10 @@ pub struct ActiveConfig {
     pub edges: Arc<Edges>,
 }
 
-impl ActiveConfig {
-    /// Returns `dialed`, a port of the virtual IP of `service`, if it is a further port of its
-    /// instances, and otherwise 0.
-    pub(crate) fn further_port(&self, service: &ServiceName, dialed: u16) -> u16 {
-        let is_further = self.options.of(service).all_attributes().any(|of| of.has_port(dialed));
-        let mut endpoints =
-            self.snapshot.endpoints.get(service).into_iter().flat_map(|of| &of.endpoints);
-        if is_further && endpoints.all(|one| one.port != dialed) { dialed } else { 0 }
-    }
-
-    /// Returns an inspector for the policy of `service`, as this agent knows it.
-    pub(crate) fn inspector(&self, service: &ServiceName) -> Inspector<'_> {
-        let routes = self.snapshot.routes.get(service).map(|routes| &**routes);
-        Inspector::new(self.snapshot.rules(service), routes, self.options.of(service))
-    }
-}
-
 /// Holds the active config. It is cheap to share.
 #[derive(Debug)]
 pub struct ConfigStore {
-    active: ArcSwap<ActiveConfig>,
+    active: ArcSwap<ProxyConfig>,
     generation: watch::Sender<u64>,
     /// Undeclared services that a local caller has requested.
     wanted: Mutex<BTreeSet<ServiceName>>,
@@ -199,12 +176,10 @@ impl ConfigStore {
 
     /// Creates a store that holds `first`.
     pub fn new(first: ProxySnapshot) -> Arc<Self> {
+        let first =
+            ActiveConfig { snapshot: first.into(), options: Arc::default(), edges: Arc::default() };
         Arc::new(Self {
-            active: ArcSwap::from_pointee(ActiveConfig {
-                snapshot: first.into(),
-                options: Arc::default(),
-                edges: Arc::default(),
-            }),
+            active: ArcSwap::from_pointee(ProxyConfig::new(first, None)),
             generation: watch::Sender::new(0),
             wanted: Mutex::new(BTreeSet::new()),
             wanted_changed: watch::Sender::new(0),
@@ -224,14 +199,19 @@ impl ConfigStore {
         })
     }
 
-    /// Returns the active config. Load it once per request, so that the request sees a single
-    /// revision.
+    /// Returns the snapshot of the active config.
     pub fn load(&self) -> Arc<ProxySnapshot> {
         Arc::clone(&self.active.load().snapshot)
     }
 
-    /// Returns the active snapshot together with the options of the same revision.
+    /// Returns the active config as it was received.
     pub fn load_active(&self) -> Arc<ActiveConfig> {
+        Arc::clone(&self.active.load().received)
+    }
+
+    /// Returns the active config. Load it once per request, so that the request sees a single
+    /// revision.
+    pub fn current(&self) -> Arc<ProxyConfig> {
         self.active.load_full()
     }
 
@@ -240,22 +220,16 @@ impl ConfigStore {
         &self.canaries
     }
 
-    /// Calls `read` with the current options.
-    pub(crate) fn read_options<T>(&self, read: impl FnOnce(&Options) -> T) -> T {
-        read(&self.active.load().options)
-    }
-
     /// Calls `read` with the active config.
-    pub(crate) fn read_active<T>(&self, read: impl FnOnce(&ActiveConfig) -> T) -> T {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&ProxyConfig) -> T) -> T {
         read(&self.active.load())
     }
 
-    /// Returns the current edge of `service`, the API keys that are not in it, and the options.
-    pub(crate) fn edge(
-        &self, service: &ServiceName,
-    ) -> Option<(Arc<ServiceEdge>, ApiKeyIndex, Arc<Options>)> {
-        let ActiveConfig { edges, options, .. } = &**self.active.load();
-        Some((Arc::clone(edges.of(service)?), edges.api_keys(service), Arc::clone(options)))
+    /// Calls `read` with the current settings of the service `name`.
+    pub(crate) fn read_service<T>(
+        &self, name: &ServiceName, read: impl FnOnce(&Arc<ServiceConfig>) -> T,
+    ) -> T {
+        read(self.active.load().service(name))
     }
 
     /// Replaces the options, for example with those cached on disk alongside the snapshot.
@@ -356,10 +330,10 @@ impl ConfigStore {
         let leaving = before
             .iter()
             .filter(|(id, _)| !options.contains_key(*id) && snapshot.hosted.contains_key(*id));
-        let is_plain =
-            |of: &InstanceOptions| of.attributes.is_empty() && of.former_names.is_empty();
-        let all = options.iter().filter(|(_, of)| !is_plain(of)).chain(leaving);
-        let next: AppListeners = all.map(|(id, of)| (id.clone(), of.clone())).collect();
+        let leaving = leaving.map(|(id, listener)| (id.clone(), listener.clone()));
+        let declared =
+            options.iter().filter_map(|(id, keys)| Some((id.clone(), AppListener::new(keys)?)));
+        let next: AppListeners = declared.chain(leaving).collect();
         if *before != next {
             self.app_listeners.store(Arc::new(next));
             self.generation.send_modify(|generation| *generation += 1);
@@ -391,14 +365,15 @@ impl ConfigStore {
 
     /// Publishes the rest of what is known about the gateways. Call it before `publish_gateways`.
     pub fn publish_gateway_states(&self, states: GatewayStates) {
-        if *self.gateway_states() != states {
+        if **self.gateway_states.load() != states {
             self.gateway_states.store(Arc::new(states));
             self.generation.send_modify(|generation| *generation += 1);
         }
     }
 
-    pub(crate) fn gateway_states(&self) -> Arc<GatewayStates> {
-        self.gateway_states.load_full()
+    /// Returns the host's gateway instances with all their settings.
+    pub(crate) fn gateway_instances(&self) -> GatewayInstances {
+        GatewayInstance::all_of(&self.gateways.load(), &self.gateway_states.load())
     }
 
     /// Records whether the servers have this node as drained.
@@ -443,11 +418,15 @@ impl ConfigStore {
 
     fn replace(&self, next: impl Fn(&ActiveConfig) -> ActiveConfig) {
         self.active.rcu(|current| {
-            let mut next = next(current);
+            let (before, mut received) = (&current.received, next(&current.received));
+            let has_new_options = !Arc::ptr_eq(&received.options, &before.options);
+            if has_new_options {
+                received.edges = received.edges.for_new_options(&before.options, &received.options);
+            }
+            let next = ProxyConfig::new(received, Some(current));
             // This comes first, so that no request sees a service's routes without its split.
-            if !Arc::ptr_eq(&next.options, &current.options) {
-                self.canaries.update(next.options.by_service());
-                next.edges = next.edges.for_new_options(&current.options, &next.options);
+            if has_new_options {
+                self.canaries.update(next.services());
             }
             next
         });

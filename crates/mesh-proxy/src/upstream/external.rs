@@ -17,8 +17,8 @@ use std::task::{Context, Poll};
 use hashbrown::HashMap;
 pub(crate) use local_address::is_local_address;
 use mesh_core::name::ServiceName;
-use mesh_core::policy::egress::{EgressOptions, HostPattern};
-use mesh_core::resource::{ExternalHost, ExternalService, ExternalTls};
+use mesh_core::policy::egress::HostPattern;
+use mesh_core::resource::ExternalHost;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::{PoolKey, Transport, http1, http2};
 use mesh_sys::sync::Unpoisoned;
@@ -30,6 +30,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::client::TlsStream;
+
+use crate::state::model::External;
 
 /// A connection to a local application or an external host.
 #[derive(Debug)]
@@ -59,9 +61,7 @@ pub(crate) struct ExternalClients(Mutex<HashMap<ServiceName, Arc<ExternalPools>>
 #[derive(Debug)]
 pub(crate) struct ExternalPools {
     /// The settings that the pools were created with. They are not reused once the settings change.
-    hosts: Vec<ExternalHost>,
-    tls: Option<ExternalTls>,
-    egress: Option<EgressOptions>,
+    definition: Arc<External>,
     /// For each caller, the digest of the secrets with which its connections were opened.
     credentials: Mutex<HashMap<Arc<str>, u64>>,
     pub(crate) http1: Arc<http1::Client<AppConnection>>,
@@ -79,14 +79,13 @@ impl ExternalPools {
 impl ExternalClients {
     /// Returns the pools of `service`. `credentials` is the caller and the digest of its secrets.
     pub(crate) fn clients(
-        &self, service: &ServiceName, external: &ExternalService, egress: Option<&EgressOptions>,
+        &self, service: &ServiceName, external: &Arc<External>,
         credentials: Option<(&Arc<str>, u64)>, runtime: &Handle,
     ) -> Arc<ExternalPools> {
         let mut all = self.0.lock().unpoisoned();
         let same = |existing: &&Arc<ExternalPools>| {
-            is_same_definition(&existing.hosts, &external.hosts)
-                && existing.tls == external.tls
-                && existing.egress.as_ref() == egress
+            is_same_definition(&existing.definition.hosts, &external.hosts)
+                && existing.definition.connects_like(external)
                 && credentials.is_none_or(|credentials| existing.accepts(credentials))
         };
         if let Some(existing) = all.get(service).filter(same) {
@@ -95,9 +94,7 @@ impl ExternalClients {
         let runtime = runtime.clone();
         let http2 = http2::Client::new(move |work| drop(runtime.spawn(work)));
         let clients = Arc::new(ExternalPools {
-            hosts: external.hosts.clone(),
-            tls: external.tls.clone(),
-            egress: egress.cloned(),
+            definition: Arc::clone(external),
             credentials: Mutex::new(
                 credentials
                     .map(|(caller, digest)| (Arc::clone(caller), digest))

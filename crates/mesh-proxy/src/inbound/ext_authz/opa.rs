@@ -52,7 +52,7 @@ pub(super) fn request(hook: &ExternalAuthz, input: &CheckInput<'_>) -> Request<B
 /// Accepts a result that is a boolean, or an object with `allow` and optionally `headers`. The
 /// object may also have the shape of OPA's Envoy plugin: `allowed`, `http_status` and `body`.
 pub(super) fn interpret(
-    (hook, options): HookSettings<'_>, response: &CheckResponse,
+    (hook, settings): HookSettings<'_>, response: &CheckResponse,
 ) -> CheckResult {
     if response.status != StatusCode::OK {
         return CheckResult::Invalid(responded_with(response.status));
@@ -67,7 +67,7 @@ pub(super) fn interpret(
     let result = &document["result"];
     let decision = result.get("allow").or(result.get("allowed"));
     let reason = match if result.is_object() { decision.unwrap_or(&Value::Null) } else { result } {
-        Value::Bool(true) => return offered_headers((hook, options), &result["headers"]),
+        Value::Bool(true) => return offered_headers((hook, settings), &result["headers"]),
         Value::Bool(false) => "the decision is false",
         Value::Null => "the decision is undefined; no rule matched, or `path` names none",
         _ => "the decision is not a boolean",

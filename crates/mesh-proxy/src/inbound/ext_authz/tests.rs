@@ -24,7 +24,7 @@ fn verdict(by: AuthzProtocol, status: u16, code: Option<&str>, body: Option<&str
     let body = body.map(|body| Bytes::from(body.to_owned()));
     let mut response = Response::new(StatusCode::from_u16(status).unwrap(), body);
     response.fields = code.map(|code| (ERROR_HEADER, code)).into_iter().collect();
-    match interpret((&hook(by), &ProxyOptions::DEFAULT), response) {
+    match interpret((&hook(by), &ServiceConfig::default()), response) {
         CheckResult::Allow(_) => "allow",
         CheckResult::Deny(_) => "deny",
         CheckResult::Outage(_) => "outage",
@@ -77,7 +77,7 @@ fn only_server_errors_count_as_an_outage() {
 
 #[test]
 fn client_cannot_supply_the_headers_that_the_hook_sets() {
-    let hook = (&hook(AuthzProtocol::Forward), &ProxyOptions::DEFAULT);
+    let hook = (&hook(AuthzProtocol::Forward), &ServiceConfig::default());
     let sent = [("accept", "*/*"), ("authorization", "a"), ("x-role", "b"), ("x_role", "c")];
     let mut request = fields(&sent);
     remove_forged_headers(hook, &mut request);

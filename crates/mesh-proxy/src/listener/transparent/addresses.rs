@@ -12,8 +12,8 @@ use mesh_core::resource::ExternalHost;
 
 use crate::listener::virtual_ip;
 use crate::outbound::Destination;
-use crate::state::config_store::ActiveConfig;
 use crate::state::members::InstanceTarget;
+use crate::state::model::ProxyConfig;
 
 /// The destinations of one config by address. It is rebuilt when a lookup uses a different config.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(crate) struct AddressIndex(ArcSwapOption<CachedAddresses>);
 #[derive(Debug)]
 struct CachedAddresses {
     /// Held so that no other config can be allocated at the same address.
-    config: Weak<ActiveConfig>,
+    config: Weak<ProxyConfig>,
     destinations: Destinations,
 }
 
@@ -45,7 +45,7 @@ impl Destinations {
 impl AddressIndex {
     /// Returns what is at `address` in `config`.
     pub(crate) fn find(
-        &self, config: &Arc<ActiveConfig>, address: SocketAddr,
+        &self, config: &Arc<ProxyConfig>, address: SocketAddr,
     ) -> Option<Destination> {
         if let Some(cached) = &*self.0.load()
             && cached.config.as_ptr() == Arc::as_ptr(config)
@@ -66,7 +66,7 @@ impl AddressIndex {
 /// services' virtual IPs, the addresses that instances listen on, and external services that policy
 /// specifies by IP address. If two instances share an address, a usable one wins, then the first by
 /// name.
-fn build_index(config: &ActiveConfig) -> Destinations {
+fn build_index(config: &ProxyConfig) -> Destinations {
     let (snapshot, mut found) = (&config.snapshot, HashMap::new());
     let mut add = |ip: IpAddr, port, destination: Destination| {
         found.entry(SocketAddr::new(ip.to_canonical(), port)).or_insert(destination);
@@ -78,7 +78,7 @@ fn build_index(config: &ActiveConfig) -> Destinations {
         let Some((ip, routes)) = endpoints.address.zip(snapshot.routes.get(service)) else {
             continue;
         };
-        for dialed in virtual_ip::ports(endpoints, routes, config.options.of(service)) {
+        for dialed in virtual_ip::ports(endpoints, routes, config.service(service)) {
             let port = config.further_port(service, dialed);
             add(ip.into(), dialed, Destination { port, ..service.clone().into() });
         }
@@ -110,8 +110,9 @@ fn build_index(config: &ActiveConfig) -> Destinations {
         }
     }
     // An address in a peer may be another host's here, so policy must vouch for it, and it comes last.
-    for (service, options) in config.options.by_service() {
-        let is_routed = options.import.is_some() && (options.clustered || options.is_counterpart);
+    for (service, settings) in config.services() {
+        let is_routed =
+            settings.import.is_some() && (settings.clustered || settings.is_counterpart);
         let endpoints = snapshot.endpoints.get(service).filter(|_| is_routed);
         for one in endpoints.into_iter().flat_map(|all| &all.endpoints) {
             let ports = instance_ports(config, (service, &one.node, &one.instance), one.port);
@@ -123,12 +124,12 @@ fn build_index(config: &ActiveConfig) -> Destinations {
 
 /// Returns the ranges of ports. An application announces such a port for one connection, so at its
 /// own address it always means that instance.
-fn port_ranges(config: &ActiveConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16>, Destination)>> {
+fn port_ranges(config: &ProxyConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16>, Destination)>> {
     let mut found = HashMap::<_, Vec<_>>::new();
-    for (service, options) in config.options.by_service() {
+    for (service, settings) in config.services() {
         let Some(all) = config.snapshot.endpoints.get(service) else { continue };
-        for one in all.endpoints.iter().filter(|_| !options.instances.is_empty()) {
-            let Some(attributes) = options.attributes(&one.node, &one.instance) else { continue };
+        for one in all.endpoints.iter().filter(|_| !settings.instances.is_empty()) {
+            let Some(attributes) = settings.attributes(&one.node, &one.instance) else { continue };
             for range in attributes.ranges() {
                 let (node, instance) = (one.node.clone(), one.instance.clone());
                 let target = Arc::new(InstanceTarget { service: service.clone(), node, instance });
@@ -147,18 +148,18 @@ fn port_ranges(config: &ActiveConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16
 /// Returns the TCP ports of an instance, and what each stands for. That is the instance itself in a
 /// clustered service and at one of `member_ports`, and otherwise its service.
 fn instance_ports<'a>(
-    config: &'a ActiveConfig,
+    config: &'a ProxyConfig,
     (service, node, instance): (&'a ServiceName, &'a NodeName, &'a InstanceId), main: u16,
 ) -> impl Iterator<Item = (u16, Destination)> + 'a {
-    let options = config.options.of(service);
-    let attributes = options.attributes(node, instance);
+    let settings = config.service(service);
+    let attributes = settings.attributes(node, instance);
     let on_node = attributes.filter(|of| !of.unix_socket);
     let further = on_node.into_iter().flat_map(|of| of.further_ports()).map(|port| (port, port));
     let main =
         attributes.is_none_or(|of| !of.unix_socket && !of.egress_gateway).then_some((main, 0));
     main.into_iter().chain(further).map(move |(dialed, port)| {
         let is_member =
-            options.clustered || attributes.is_some_and(|of| of.member_ports.contains(&port));
+            settings.clustered || attributes.is_some_and(|of| of.member_ports.contains(&port));
         let target = || InstanceTarget {
             service: service.clone(),
             node: node.clone(),
@@ -183,7 +184,7 @@ mod tests {
     use super::*;
     use crate::testing::empty;
 
-    fn snapshot_with(endpoints: &[(&str, &str, u16, EndpointState)]) -> Arc<ActiveConfig> {
+    fn snapshot_with(endpoints: &[(&str, &str, u16, EndpointState)]) -> Arc<ProxyConfig> {
         let mut snapshot = empty();
         for (service, node, port, state) in endpoints {
             let service: ServiceName = service.parse().unwrap();
@@ -209,12 +210,8 @@ mod tests {
         config(snapshot)
     }
 
-    fn config(snapshot: ProxySnapshot) -> Arc<ActiveConfig> {
-        Arc::new(ActiveConfig {
-            snapshot: Arc::new(snapshot),
-            options: Arc::default(),
-            edges: Arc::default(),
-        })
+    fn config(snapshot: ProxySnapshot) -> Arc<ProxyConfig> {
+        ProxyConfig::for_test(Arc::new(snapshot), Default::default())
     }
 
     #[test]
@@ -226,8 +223,8 @@ mod tests {
         let base = snapshot_with(&[("db", "10.0.0.5", 1, EndpointState::Critical)]);
         for (clustered, pinned) in [(false, [false, false, true]), (true, [true; 3])] {
             options.clustered = clustered;
-            let options = Arc::new([("db".parse().unwrap(), options.clone())].into());
-            let config = Arc::new(ActiveConfig { options, ..(*base).clone() });
+            let options = [("db".parse().unwrap(), options.clone())].into();
+            let config = ProxyConfig::for_test(Arc::clone(&base.snapshot), options);
             let find = |port| AddressIndex::default().find(&config, ([10, 0, 0, 5], port).into());
             assert_eq!([1, 2, 3].map(|port| find(port).unwrap().instance.is_some()), pinned);
             assert_eq!([1, 2, 3].map(|port| find(port).unwrap().port), [0, 2, 3]);
@@ -259,7 +256,7 @@ mod tests {
     #[test]
     fn instance_address_maps_to_its_service() {
         let addresses = AddressIndex::default();
-        let at = |snapshot: &Arc<ActiveConfig>, address: &str| {
+        let at = |snapshot: &Arc<ProxyConfig>, address: &str| {
             let found = addresses.find(snapshot, address.parse().unwrap());
             found.map(|found| found.service.to_string())
         };

@@ -59,7 +59,7 @@ pub(super) async fn until_forbidden(
     let host = name.and_then(|name| HostPattern::host(&name, destination.port()).ok());
     let host = host.filter(|host| !host.is_address());
     while changes.changed().await.is_ok() {
-        let Some(index) = worker.shared.config.load_active().host_index() else { continue };
+        let Some(index) = worker.shared.config.current().host_index() else { continue };
         let check = async {
             let (worker, source, reader) = (Arc::clone(&worker), source.clone(), NameReader::new());
             HostMatcher { worker, index, source, destination, may_pass: true, reader }
@@ -219,7 +219,7 @@ impl HostMatcher {
     /// Returns whether `service` has no gateway, and its rules allow the caller every request.
     async fn may_bypass(&self, service: &ServiceName) -> bool {
         let Ok((_, routes)) = self.worker.wait_for_routes(service).await else { return false };
-        let allows = |source| self.worker.allows_connection(source, &routes);
+        let allows = |source: &CallerIdentity| routes.allow_connection(&source.id);
         routes.gateway().is_none() && self.source.as_ref().is_some_and(allows)
     }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use mesh_core::flow::Latency;
 use mesh_core::name::{InstanceId, NodeName};
-use mesh_core::policy::RolloutOptions;
 use mesh_core::resource::Endpoint;
 use mesh_core::rollout::{
     AttemptOutcome, ClientShares, Comparison, Counts, RunOutcomes, SubsetOutcomes,
 };
 
 use super::GateCounter;
+use crate::state::model::Rollout;
 
 /// After this many milliseconds without a response, an attempt counts as hanging.
 const HANGING_MS: u64 = 10_000;
@@ -30,7 +30,7 @@ pub(crate) struct GateProbe {
     pub(super) counter: Arc<GateCounter>,
     pub(super) is_canary: bool,
     pub(super) session: Option<u64>,
-    pub(super) keys: RolloutOptions,
+    pub(super) rollout: Arc<Rollout>,
 }
 
 /// The outcomes of one run that have not been reported.
@@ -137,7 +137,7 @@ impl GateAttempt {
         let Some(InstanceUse { first_at, exchanges }) = self.instance.as_deref() else { return };
         let age_ms = self.probe.counter.now().saturating_sub(*first_at);
         let is_warming_up =
-            self.probe.keys.is_warming_up(age_ms, exchanges.fetch_add(1, Ordering::Relaxed));
+            self.probe.rollout.is_warming_up(age_ms, exchanges.fetch_add(1, Ordering::Relaxed));
         self.is_warming_up.store(is_warming_up, Ordering::Relaxed);
     }
 

@@ -38,7 +38,7 @@ impl Edges {
     }
 
     /// Returns the API keys of `service` that are not in its edge.
-    pub(crate) fn api_keys(&self, service: &ServiceName) -> ApiKeyIndex {
+    pub(in crate::state) fn api_keys(&self, service: &ServiceName) -> ApiKeyIndex {
         self.api_keys.get(service).cloned().unwrap_or_default()
     }
 

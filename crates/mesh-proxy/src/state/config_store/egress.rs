@@ -3,31 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mesh_core::access::{AccessRequest, RequestContext, decide_with_options};
-use mesh_core::identity::SpiffeId;
 use mesh_core::name::{InstanceId, ServiceName};
-use mesh_core::policy::egress::{HostIndex, HostPattern, index_service};
+use mesh_core::policy::egress::{HostPattern, index_service};
 use mesh_core::resource::ServiceRoutes;
 
-use super::{ActiveConfig, ConfigStore};
-
-impl ActiveConfig {
-    /// Returns the index of external hosts, once a server has responded. An older one has none.
-    pub fn host_index(&self) -> Option<Arc<HostIndex>> {
-        self.snapshot.routes.get(index_service())?;
-        Some(self.options.of(index_service()).host_index.clone().unwrap_or_default())
-    }
-
-    /// Returns whether the rules of the external service with `routes` allow `caller` a connection.
-    pub(crate) fn allows_connection(&self, caller: &SpiffeId, routes: &ServiceRoutes) -> bool {
-        let (request, options) =
-            (AccessRequest { caller, http: None }, self.options.of(&routes.service));
-        routes.outside.as_ref().is_some_and(|external| {
-            decide_with_options(&external.access, options, &request, RequestContext::default())
-                .allowed
-        })
-    }
-}
+use super::ConfigStore;
+use crate::state::model::ProxyConfig;
 
 impl ConfigStore {
     /// Publishes the upstreams that this host's services declare, as pairs of caller and upstream.
@@ -44,11 +25,11 @@ impl ConfigStore {
     pub fn forbidding_service(
         &self, caller: &ServiceName, host: &HostPattern,
     ) -> Option<ServiceName> {
-        let config = self.load_active();
+        let config = self.current();
         let (index, id) = (config.host_index()?, config.snapshot.host.service_id(caller));
         let rules = index.candidates(host, |service| self.declares(caller, service), true);
-        let forbids = |service: &ServiceName| match config.snapshot.routes.get(service) {
-            Some(routes) => routes.gateway().is_some() || !config.allows_connection(&id, routes),
+        let forbids = |service: &ServiceName| match &config.service(service).routes {
+            Some(routes) => routes.gateway().is_some() || !routes.allow_connection(&id),
             None => {
                 self.want(service);
                 false
@@ -60,10 +41,8 @@ impl ConfigStore {
 
     /// Returns this host's egress gateways, each with its service.
     pub(crate) fn egress_gateways(&self) -> Vec<(InstanceId, ServiceName)> {
-        let (gateways, states) = (self.gateways.load(), self.gateway_states.load());
-        let egress =
-            gateways.iter().filter(|(id, _)| states.get(*id).is_some_and(|it| it.0.egress));
-        egress.map(|(id, (service, _))| (id.clone(), service.clone())).collect()
+        let egress = self.gateway_instances().into_iter().filter(|(_, gateway)| gateway.egress);
+        egress.map(|(id, gateway)| (id, gateway.service)).collect()
     }
 
     /// Returns the further services that egress needs: the gateways of the external services that
@@ -71,7 +50,7 @@ impl ConfigStore {
     pub fn egress_dependencies(
         &self, is_subscribed: impl Fn(&ServiceName) -> bool,
     ) -> BTreeSet<ServiceName> {
-        let (config, own) = (self.load_active(), self.egress_gateways());
+        let (config, own) = (self.current(), self.egress_gateways());
         let index = config.host_index().unwrap_or_default();
         let mut needed: BTreeSet<_> =
             own.iter().flat_map(|(_, gateway)| index.relayed_by(gateway)).cloned().collect();
@@ -90,11 +69,11 @@ impl ConfigStore {
 
     /// Waits until `find` returns something, or until `deadline`.
     pub(crate) async fn wait_for<T>(
-        &self, deadline: tokio::time::Instant, find: impl Fn(&ActiveConfig) -> Option<T>,
+        &self, deadline: tokio::time::Instant, find: impl Fn(&ProxyConfig) -> Option<T>,
     ) -> Option<T> {
         let mut changed = self.changed();
         loop {
-            if let Some(found) = self.read_active(&find) {
+            if let Some(found) = self.read(&find) {
                 return Some(found);
             }
             tokio::time::timeout_at(deadline, changed.changed()).await.ok()?.ok()?;

@@ -1,6 +1,7 @@
 //! The proxy options of the services known to this agent.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mesh_core::name::ServiceName;
 use mesh_core::resource::{ProxyOptions, Resource};
@@ -12,22 +13,27 @@ use super::MeshBatch;
 /// The options of each service that sets any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Options(BTreeMap<ServiceName, ProxyOptions>);
+pub struct Options(BTreeMap<ServiceName, Arc<ProxyOptions>>);
 
 impl Options {
     /// Returns the options of `service`, or the defaults if it sets none.
     pub fn of(&self, service: &ServiceName) -> &ProxyOptions {
         static DEFAULT: ProxyOptions = ProxyOptions::DEFAULT;
-        self.0.get(service).unwrap_or(&DEFAULT)
+        self.0.get(service).map_or(&DEFAULT, Arc::as_ref)
     }
 
     /// Returns the options of every service that sets any.
     pub fn all(&self) -> impl Iterator<Item = &ProxyOptions> {
-        self.0.values()
+        self.0.values().map(Arc::as_ref)
     }
 
-    pub(crate) fn by_service(&self) -> impl Iterator<Item = (&ServiceName, &ProxyOptions)> {
-        self.0.iter()
+    /// Returns the options of `service`, which are the same `Arc` for as long as they are unchanged.
+    pub(in crate::state) fn shared(&self, service: &ServiceName) -> Option<&Arc<ProxyOptions>> {
+        self.0.get(service)
+    }
+
+    pub(in crate::state) fn names(&self) -> impl Iterator<Item = &ServiceName> {
+        self.0.keys()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -38,7 +44,9 @@ impl Options {
     /// are added and removed together with its routes, and those of its rules, sites and
     /// providers together with its access rules.
     pub(super) fn with_batch_applied(&self, batch: &MeshBatch, snapshot: &ProxySnapshot) -> Self {
-        let mut next = self.0.clone();
+        let copies =
+            self.0.iter().map(|(name, options)| (name.clone(), ProxyOptions::clone(options)));
+        let mut next = BTreeMap::from_iter(copies);
         for resource in &batch.resources {
             match resource {
                 Resource::Routes(routes) => {
@@ -73,7 +81,11 @@ impl Options {
             }
             *options != ProxyOptions::DEFAULT
         });
-        Self(next)
+        let shared = next.into_iter().map(|(name, options)| {
+            let unchanged = self.0.get(&name).filter(|old| ***old == options).cloned();
+            (name, unchanged.unwrap_or_else(|| Arc::new(options)))
+        });
+        Self(shared.collect())
     }
 }
 
@@ -84,7 +96,7 @@ fn clear_access_part(options: &mut ProxyOptions) {
 #[cfg(test)]
 impl<const N: usize> From<[(ServiceName, ProxyOptions); N]> for Options {
     fn from(all: [(ServiceName, ProxyOptions); N]) -> Self {
-        Self(all.into())
+        Self(all.map(|(name, options)| (name, Arc::new(options))).into())
     }
 }
 

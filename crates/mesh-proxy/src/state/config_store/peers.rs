@@ -6,18 +6,9 @@ use std::sync::Arc;
 use mesh_core::name::ServiceName;
 use mesh_core::peer_trust::trust_service;
 use mesh_core::resource::{EndpointState, ServiceEndpoints};
-use mesh_net::tls::TrustStore;
 
-use super::{ActiveConfig, ConfigStore};
-
-impl ActiveConfig {
-    /// Makes `trust` accept exactly the peers of this config.
-    pub(crate) fn apply_peers(&self, trust: &TrustStore) {
-        trust.set_peers(&Vec::from_iter(
-            self.options.all().filter_map(|one| one.peer_trust.clone()),
-        ));
-    }
-}
+use super::ConfigStore;
+use crate::state::model::ProxyConfig;
 
 impl ConfigStore {
     /// Returns the further names that the subscribed services need: their standbys, their members in
@@ -25,12 +16,12 @@ impl ConfigStore {
     pub fn peer_dependencies(
         &self, is_subscribed: impl Fn(&ServiceName) -> bool,
     ) -> BTreeSet<ServiceName> {
-        let (config, mut needed) = (self.load_active(), BTreeSet::new());
-        for (_, options) in config.options.by_service().filter(|(name, _)| is_subscribed(name)) {
-            let others = options.standbys().iter().chain(&options.remote_members);
-            let all = others.clone().map(|name| config.options.of(name)).chain([options]);
+        let (config, mut needed) = (self.current(), BTreeSet::new());
+        for (_, settings) in config.services().filter(|(name, _)| is_subscribed(name)) {
+            let others = settings.standbys().iter().chain(&settings.remote_members);
+            let all = others.clone().map(|name| &**config.service(name)).chain([settings]);
             let imported = all.filter_map(|one| Some(&one.import.as_ref()?.peer));
-            needed.extend(imported.chain(&options.exported_to).filter_map(trust_service));
+            needed.extend(imported.chain(&settings.exported_to).filter_map(trust_service));
             needed.extend(others.cloned());
         }
         needed
@@ -39,21 +30,20 @@ impl ConfigStore {
     /// Returns `service` and its standbys in the order in which a client without an identity should try
     /// them. Those that this host's probes find down come last.
     pub fn failover_order(&self, service: &ServiceName) -> Vec<ServiceName> {
-        self.read_options(|all| {
-            let options = all.of(service);
-            if options.failover.is_none() {
+        self.read_service(service, |settings| {
+            if settings.failover.is_none() {
                 return vec![service.clone()];
             }
-            let mut order = self.failover.order(service, options.standbys(), 0.0);
-            order.retain(|to| !options.failover_bars.iter().any(|bar| bar.takes_away(to)));
+            let mut order = self.failover.order(service, settings.standbys(), 0.0);
+            order.retain(|to| !settings.failover_bars.iter().any(|bar| bar.takes_away(to)));
             order
         })
     }
 
     /// Returns the active config, in which the endpoints of `services` are healthy if they have recovered
     /// without the servers' knowledge.
-    pub fn load_as_probed(&self, services: &[ServiceName]) -> ActiveConfig {
-        let mut config = ActiveConfig::clone(&self.load_active());
+    pub fn current_as_probed(&self, services: &[ServiceName]) -> ProxyConfig {
+        let mut config = ProxyConfig::clone(&self.current());
         for service in services {
             let Some(known) = config.snapshot.endpoints.get(service).cloned() else { continue };
             let recovered = self.failover.recovered_endpoints(&known);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::name::ServiceName;
-use mesh_core::resource::ProxyOptions;
 use mesh_http::Transport;
 use mesh_link::tls::Session;
 use mesh_link::{Driver, Role};
@@ -18,6 +17,7 @@ use super::WorkerLinks;
 use super::renewal::LinkCredentials;
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
+use crate::state::model::ServiceConfig;
 use crate::state::shares;
 
 /// How long a link that is cut may take to tell its peer why.
@@ -27,7 +27,7 @@ const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRANSMISSION_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// The kernel's own limit on unacknowledged data. It exceeds every `peer_timeout`.
-const KERNEL_TIMEOUT_MS: u32 = ProxyOptions::PEER_TIMEOUT_MS_MAX as u32 + 60_000;
+const KERNEL_TIMEOUT_MS: u32 = ServiceConfig::PEER_TIMEOUT_MS_MAX as u32 + 60_000;
 
 /// One side of a link from the caller `src` to `dst`.
 pub(crate) struct LinkSession {
@@ -93,8 +93,9 @@ impl WorkerLinks {
             tcp_info::limit_retransmission_interval(tcp, RETRANSMISSION_INTERVAL_MAX);
         let config = Arc::clone(&self.config);
         let peer_timeout = move || {
-            let ms = config.read_options(|options| options.of(&service).peer_timeout_ms);
-            Duration::from_millis(ms.unwrap_or(ProxyOptions::PEER_TIMEOUT_MS))
+            Duration::from_millis(
+                config.read_service(&service, |settings| settings.peer_timeout_ms()),
+            )
         };
         driver.survive_outages(
             |session| tcp_info::send_progress(session.get_ref()).ok(),
