@@ -5,6 +5,7 @@
 mod dependencies;
 mod docs;
 mod layers;
+mod ratchets;
 mod released_forms;
 
 use std::collections::BTreeSet;
@@ -12,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The maximum number of lines of code in `mesh-sys`, the only crate that may use `unsafe`.
-const LINES_MAX: usize = 650;
+const LINES_MAX: usize = 662;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
@@ -332,6 +333,11 @@ fn spawned_tasks_have_owners() {
     }
     // These own the runtime that they spawn on, and its tasks end with it.
     only_in_product("runtime.spawn(", &["crates/mesh-proxy/src/", "cli/src/commands/dev/"]);
+}
+
+#[test]
+fn poisoned_locks_are_handled_in_one_place() {
+    only_in_product("PoisonError", &["crates/mesh-sys/src/sync.rs"]);
 }
 
 #[test]

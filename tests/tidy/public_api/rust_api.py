@@ -25,6 +25,7 @@ FORMAT_VERSION = 57
 # Stands for a private type or trait. A fact that mentions one is of no use to callers.
 PRIVATE = "<private>"
 TEST_FEATURE = re.compile(r'Cfg(Trace)?\(.*"(testing|fuzzing)"')
+TEST_FILE = re.compile(r"/src/testing(/|\.rs$)")
 UNSTABLE_TRAITS = {"Freeze", "StructuralPartialEq", "TrivialClone", "UnsafeUnpin"}
 PRELUDE = re.compile(r"^(boxed|clone|cmp|convert|default|marker|option|panic|result|string|vec)::")
 
@@ -35,7 +36,8 @@ def variant_of(value: Json) -> tuple[str, Json]:
 
 
 def is_for_tests(item: Json) -> bool:
-    return bool(TEST_FEATURE.search(" ".join(map(str, item["attrs"]))))
+    file = (item["span"] or {}).get("filename", "")
+    return bool(TEST_FEATURE.search(" ".join(map(str, item["attrs"]))) or TEST_FILE.search(file))
 
 
 def is_private(item: Json) -> bool:
@@ -114,7 +116,8 @@ class Api:
             return PRELUDE.sub("", f"{key[2]}::{key[-1]}")
         if key not in self.items:
             return "::".join(key[1:])
-        if key not in self.paths and is_private(self.items[key][1]):
+        item = self.items[key][1]
+        if key not in self.paths and (is_private(item) or is_for_tests(item)):
             return PRIVATE
         if key not in self.paths:
             # A caller cannot name this item, but can use it through the signature that mentions it.
