@@ -144,7 +144,8 @@ class Processes:
 
     def wait_until(self, description, condition, seconds=START_SECONDS):
         """Polls `condition` until it returns something true, and returns that."""
-        deadline = time.monotonic() + seconds
+        began = time.monotonic()
+        deadline = began + seconds
         while not (result := condition()):
             for name, child in self._children.items():
                 if child.poll() is not None:
@@ -152,5 +153,6 @@ class Processes:
                     raise RuntimeError(f"{name} exited with {child.returncode}:\n{log[-2000:]}")
             if time.monotonic() > deadline:
                 raise TimeoutError(f"waited in vain until {description}; see {self.directory}")
-            time.sleep(0.05)
+            # A poll through the CLI takes 50 ms of CPU time, so a long wait polls less often.
+            time.sleep(min(max(0.05, (time.monotonic() - began) / 8), 0.5))
         return result
