@@ -7,9 +7,11 @@ import socket
 import ssl
 import time
 from contextlib import ExitStack, contextmanager
+from itertools import product
 
 import pytest
 
+from harness.forms import by_form
 from harness.hosts import AGENT, CLIENT, DATABASE, SERVER, Host, host_mesh
 
 POLICY = """
@@ -249,7 +251,9 @@ def frozen_server(mesh, host):
 
 
 def start_consul_lock(host, _):
-    host.start("holder", "sh", "-c", f"consul lock locks/job '{JOB}'; sleep inf", user=CLIENT)
+    """Restarts it as a service manager would. Unlike Vault, it exits if no server responds."""
+    script = f"while :; do consul lock locks/job '{JOB}'; sleep 1; done"
+    host.start("holder", "sh", "-c", script, user=CLIENT)
 
 
 def start_vault(host, secrets):
@@ -274,8 +278,13 @@ def vault_keys():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", [start_consul_lock, start_vault], ids=["lock", "vault"])
-@pytest.mark.parametrize("fault", ["cut", "frozen"])
+@pytest.mark.parametrize(
+    ("start", "fault"),
+    by_form(
+        [(start_vault, "cut"), (start_consul_lock, "frozen")],
+        list(product([start_consul_lock, start_vault], ["cut", "frozen"])),
+    ),
+)
 def test_holders_of_a_lock_never_overlap(mesh, vault_keys, start, fault):
     first, second = mesh.hosts
 
