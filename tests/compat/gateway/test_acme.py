@@ -15,6 +15,7 @@ import pytest
 
 from harness.cluster import instance
 from harness.curl import curl, wait_for_status
+from harness.forms import by_form
 from harness.loopback import ForwardProxy
 from harness.pebble import Cdn, Pebble, Relay
 from harness.processes import LOOPBACK, free_port
@@ -365,16 +366,20 @@ def test_renewal_under_load_fails_no_request(cluster, processes):
     publish(cluster, "busy", pebble.directory)
     serials = {wait_for_certificate(pebble, "busy.test")}
 
+    # Both last 70 seconds, in which the certificate is renewed twice.
+    requests, rate = by_form((1400, 5), (7000, 25))
+
     def load(node):
         target = f"--connect-to={cluster.addresses[node]}:{cluster.https}"
-        return processes.run("h2load", target, "-n7000", "-c4", "--rps=25", "https://busy.test/")
+        flags = (f"-n{requests}", "-c4", f"--rps={rate}")
+        return processes.run("h2load", target, *flags, "https://busy.test/")
 
     with ThreadPoolExecutor() as threads:
         loads = [threads.submit(load, node) for node in GATEWAYS]
         while not all(one.done() for one in loads):
             serials.update(serial(pebble, node, "busy.test") for node in GATEWAYS)
             time.sleep(0.1)
-    assert all("7000 2xx" in one.result().stdout for one in loads)
+    assert all(f"{requests} 2xx" in one.result().stdout for one in loads)
     assert None not in serials
     assert len(serials) >= 3
 

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from harness.cluster import Cluster
+from harness.forms import by_form
 from harness.processes import Processes, is_listening
 
 DATABASE, CLIENT, AGENT = 1, 2, 3
@@ -290,14 +291,18 @@ class HostMesh(Cluster):
         self.mesh("wait")
 
     def disturb(self, first, second, lifetime):
-        """Passes three certificate lifetimes, with three reloads and 20 seconds of packet loss."""
-        for _ in range(3):
+        """Passes three certificate lifetimes, with three reloads and 20 seconds of packet loss.
+
+        The short form has one reload, and passes one lifetime that includes the loss.
+        """
+        loss, recovery = 20, 45
+        for pause in by_form([lifetime - recovery], [lifetime] * 3):
             first.reload()
             second.reload()
-            time.sleep(lifetime)
+            time.sleep(pause)
         with first.losing_packets(to=[second.address]):
-            time.sleep(20)
-        time.sleep(45)
+            time.sleep(loss)
+        time.sleep(recovery)
 
     def _listen_flags(self):
         port, raft = self.next_port(), f"127.0.0.1:{self.next_port()}"
