@@ -9,6 +9,7 @@ import pytest
 from pymemcache.client.hash import HashClient
 
 from harness.hosts import DATABASE
+from harness.processes import is_listening
 
 pytestmark = pytest.mark.slow
 
@@ -109,7 +110,11 @@ def test_rabbitmq_has_no_partition(mesh):
             for key in ("MNESIA_BASE", "LOG_BASE", "ENABLED_PLUGINS_FILE")
         ]
         member.start("epmd", "epmd", port=4369)
-        member.start("mq", *paths, programs / "rabbitmq-server", port=5672)
+        member.start("mq", *paths, programs / "rabbitmq-server")
+    # On a busy machine, a broker takes over a minute to boot.
+    mesh.processes.wait_until(
+        "both brokers listen", lambda: all(is_listening(5672, host.pid) for host in members), 300
+    )
     control = programs / "rabbitmqctl"
     for step in (["await_startup"], ["stop_app"], ["join_cluster", "rabbit@h1"], ["start_app"]):
         second.run(control, *step)
