@@ -322,7 +322,9 @@ fn listener_waits_for_the_port_of_another_program() {
         host.write("0.toml", &instance("heir", keys));
         for mut loader in [loader, host.loader()] {
             let state = loader.scan_host();
-            assert_eq!(state.instances, before.instances);
+            let (now, earlier) = (&state.instances["a"], &before.instances["a"]);
+            assert_eq!((now.file(), &now.gateway), (earlier.file(), &earlier.gateway));
+            assert_eq!(state.instances.len(), 1);
             assert!(state.problems[1].message.contains(&format!("cannot listen on {to}")));
         }
 

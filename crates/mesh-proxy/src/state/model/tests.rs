@@ -12,6 +12,9 @@ use crate::state::config_store::MeshBatch;
 use crate::testing::{empty, endpoints};
 
 const POLICY: &str = r#"
+service.a.protocol = "http"
+service.b.protocol = "http"
+
 [service.web]
 protocol = "http"
 max_header_size = "128KiB"
