@@ -119,7 +119,9 @@ async fn no_request_fails_during_certificate_renewal() {
     let (called, ahead) = (links_opened(&world.n1, "call"), links_opened(&world.n1, "ahead"));
     while Instant::now() < until_then {
         renew(&world, life);
-        for _ in 0..20 {
+        // On a busy machine, a fixed number of connections would outlast the certificates.
+        let next_renewal = Instant::now() + Duration::from_millis(1600);
+        while Instant::now() < next_renewal {
             assert!(echoes(&mut connect_to_db(&world).await).await, "a new connection");
             sleep(Duration::from_millis(80)).await;
         }
