@@ -93,10 +93,11 @@ def rpm_packages(fleet: Fleet) -> None:
 
 
 def shared_packages(folder: pathlib.Path, version: str, kind: str) -> None:
-    """Puts packages into `folder`. All runs share them until the binaries, the units or the packaging change."""
+    """Puts packages into `folder`. All runs share them until the binaries, the units, the manual or the packaging change."""
     stats = [(BINARIES / name).stat() for name in CONTENTS]
     inputs = hashlib.sha256(repr([BINARIES, version, *((stat.st_size, stat.st_mtime_ns) for stat in stats)]).encode())
-    for path in sorted(path for name in ("systemd", "packaging") for path in (ROOT / name).rglob("*") if path.is_file()):
+    sources = [path for name in ("systemd", "packaging", "docs") for path in (ROOT / name).rglob("*") if path.is_file()]
+    for path in sorted([*sources, ROOT / "CHANGELOG.md", ROOT / "LICENSE", ROOT / "Cargo.lock"]):
         inputs.update(f"{path.relative_to(ROOT)} {path.stat().st_mode}".encode() + path.read_bytes())
     shared = TARGET / f"tmp/host-packages/{'first' if version == FIRST else 'next'}-{kind}"
     folder.mkdir(parents=True, exist_ok=True)
