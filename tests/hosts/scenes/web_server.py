@@ -1,6 +1,6 @@
 """A web server on port 80 of all addresses, next to mesh names."""
 
-from fleet import Fleet, eventually, expect
+from fleet import Failed, Fleet, eventually, expect
 
 NGINX_CONF = """
 pid /run/front.pid;
@@ -34,7 +34,10 @@ def port_80(fleet: Fleet) -> None:
 
     def doctor_reports_conflict() -> bool:
         report = run("mesh doctor dns || echo doctor failed")
-        return "port 80 is taken" in report and "doctor failed" in report
+        is_reported = "port 80 is taken" in report and "doctor failed" in report
+        if not is_reported:
+            raise Failed(f"{report}\n{run('nft list tables; mesh agent proxy names', check=False)}")
+        return True
 
     run(f"cat >/run/front.conf <<'END'{NGINX_CONF}END")
     run(f"cat >/etc/mesh/services.d/front.toml <<'END'{SERVICE_FILE}END")
