@@ -16,9 +16,9 @@ use tokio::time::Instant;
 const TTL_FACTOR: u32 = 2;
 /// After a longer pause of this process, clients had no chance to renew.
 const PAUSE_MAX: Duration = Duration::from_secs(6);
-/// The least time from the loss of a node until another session gets its locks, which is Consul's default
-/// lock delay. The holder needs it to notice that it has been cut off.
-const HANDOVER_MIN: Duration = Duration::from_secs(15);
+/// The least time from the loss of a node until another session gets its locks. The loss is known 7
+/// seconds after the node's last packet at the earliest, and a holder needs up to 25 to notice it.
+const HANDOVER_MIN: Duration = Duration::from_secs(20);
 /// The maximum number of sessions that one entry ends.
 const BATCH_MAX: usize = 256;
 
@@ -154,7 +154,7 @@ mod tests {
             }
             !clocks.due(&state, Some(1), start + Duration::from_secs(*second)).is_empty()
         });
-        assert_eq!(ends_at, Some(30));
+        assert_eq!(ends_at, Some(35));
     }
 
     #[test]

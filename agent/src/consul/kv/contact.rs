@@ -1,8 +1,9 @@
 //! Decides when this agent has lost the servers, so that a lock's holder learns of that in time.
 //!
-//! The servers give a lock to another session 22 seconds after its host is cut off, at the earliest. A
-//! client retries a failed read up to five times, two seconds apart, before it gives up its lock. Reads
-//! therefore share one wait for the servers, and fail quickly once that is over.
+//! The servers give a lock to another session 27 seconds after its host is cut off, at the
+//! earliest. If only the host's own packets are lost, a response can still arrive 4 seconds later.
+//! A client retries a failed read up to five times, two seconds apart, before it gives up its lock.
+//! Reads therefore share one wait for the servers, and fail quickly once that is over.
 
 use std::time::Duration;
 
