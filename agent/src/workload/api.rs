@@ -157,6 +157,7 @@ impl WorkloadApi {
     async fn jwt_svid(
         &self, service: &ServiceName, request: JwtSvidRequest,
     ) -> Result<JwtSvidResponse, Status> {
+        self.tokens.await_first(service).await;
         let config = self.config.current();
         let spiffe_id = config.snapshot.host.service_id(service).to_string();
         let audiences = BTreeSet::from_iter(request.audience);

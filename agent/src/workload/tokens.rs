@@ -28,6 +28,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(15);
 /// A failure is reported once it has lasted this long. A new service must first be registered.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
+const AWAIT_FIRST_EVERY: Duration = Duration::from_millis(50);
 
 type Tokens = BTreeMap<ServiceName, IssuedJwts>;
 
@@ -82,6 +83,20 @@ impl TokenStore {
             .get(service)
             .filter(|issued| is_valid(issued, config.service(service), clock::now()))?;
         Some((issued.tokens.get(audience)?.clone(), issued.expires_at))
+    }
+
+    /// Waits a while for the policy and the first tokens of a service that is new on this host.
+    /// Libraries do not repeat a request for a token, and an application asks as it starts.
+    pub(super) async fn await_first(&self, service: &ServiceName) {
+        let is_pending = || {
+            let config = self.config.current();
+            !config.snapshot.routes.contains_key(service)
+                || !config.service(service).jwt.is_empty() && !self.tokens().contains_key(service)
+        };
+        let deadline = Instant::now() + REPORT_AFTER;
+        while is_pending() && Instant::now() < deadline {
+            sleep(AWAIT_FIRST_EVERY).await;
+        }
     }
 
     /// Returns all tokens of `service`.

@@ -26,23 +26,14 @@ user = "cart"
 """
 PYTHON = "env PYTHONPATH=/opt/tools/spiffe /usr/bin/python3"
 CLIENT = f"""
-import sys, time, spiffe, spiffe.errors
+import sys, time, spiffe
 client = spiffe.WorkloadApiClient("unix://{SOCKET}")
 if sys.argv[1] == "follow":
     source = spiffe.X509Source(client)
     while True:
         print(source.svid.leaf.serial_number, flush=True)
         time.sleep(0.2)
-# The agent asks for a service's first token once an instance runs, and until then says UNAVAILABLE.
-deadline = time.monotonic() + 30
-while True:
-    try:
-        print(client.fetch_jwt_svid({{"vault"}}).spiffe_id)
-        break
-    except spiffe.errors.PySpiffeError as error:
-        if "has no valid JWT now" not in str(error) or time.monotonic() > deadline:
-            raise
-        time.sleep(0.2)
+print(client.fetch_jwt_svid({{"vault"}}).spiffe_id)
 """
 
 
