@@ -52,6 +52,12 @@ pub fn run(options: &Options) -> Outcome {
     for until in (1..=10).map(|part| all * part / 10) {
         flood(&world, sent, until);
         sent = until;
+        // The metrics of exchanges are updated every few seconds, and not with each request.
+        let has_exchanges = |name: &String| {
+            world.mesh.agent(name).admin("/metrics").contains("\nmesh_exchanges_total{")
+        };
+        let is_fed = || names.iter().any(has_exchanges).then_some(());
+        assert!(within(Duration::from_secs(60), is_fed).is_some(), "no agent counts exchanges");
         for one in &mut series {
             if let Some(process) = &world.mesh.agent(&one.name).process {
                 one.look(world.elapsed(), process.pid());

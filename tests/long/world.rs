@@ -275,7 +275,9 @@ fn compare_hashes(status: &Value) -> Option<bool> {
 
 /// Returns whether a log line reports an error or a panic.
 pub fn is_wrong(line: &str) -> bool {
-    line.contains("panicked at") || line.split_whitespace().nth(1) == Some("ERROR")
+    // A callee that is stopped on purpose takes no data, and the caller's agent must say so.
+    let is_expected = line.contains("was dropped, because `connect` had succeeded");
+    line.contains("panicked at") || line.split_whitespace().nth(1) == Some("ERROR") && !is_expected
 }
 
 #[cfg(test)]

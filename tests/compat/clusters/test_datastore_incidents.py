@@ -1,6 +1,7 @@
 """Faults of a datastore that only its TCP connections show. Status names the store."""
 
 import os
+import re
 import signal
 import time
 
@@ -73,6 +74,10 @@ def test_database_of_a_worker(mesh, fault, text):
     mesh.wait_for_status(f"service db on h1 {text}", 120)
 
 
+def backlogged(host):
+    return sum(map(int, re.findall(r'outcome="backlogged"} (\d+)', host.metrics())))
+
+
 def test_replies_that_stay_late_to_pipelined_requests_are_counted(mesh):
     host, caller = mesh.add_hosts(2)
     delay = host.write("delay", "0")
@@ -90,6 +95,7 @@ def test_replies_that_stay_late_to_pipelined_requests_are_counted(mesh):
     time.sleep(1)
     os.kill(store, signal.SIGCONT)
     time.sleep(12)
-    assert "backlogged" not in caller.metrics(), "a pause is made up"
+    # A backlog would count all 600 replies since. On a starved machine, a few really are late.
+    assert backlogged(caller) < 60, "a pause is made up"
     delay.write_text("0.3")
-    mesh.processes.wait_until("they are late", lambda: 'outcome="backlogged"' in caller.metrics())
+    mesh.processes.wait_until("they are late", lambda: backlogged(caller) > 200)

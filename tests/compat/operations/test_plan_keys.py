@@ -173,7 +173,7 @@ def test_no_outage_passes_in_a_sample(processes, binaries):
 @pytest.mark.slow
 def test_no_outage_passes_and_nine_in_ten_harmless_changes_do(processes, binaries):
     # Each change of OF_THE_MESH waits for its own flows, so it takes far longer than the others.
-    changes = [*OF_THE_MESH[:: by_form(10, 1)], *[*OF_SERVICES, *OF_SITES][:: by_form(3, 1)]]
+    changes = [*OF_THE_MESH[:: by_form(10, 1)], *OF_SERVICES, *OF_SITES]
     passed, alarms = compare(Lab(processes, binaries, changes))
     assert passed >= 9 * alarms
 

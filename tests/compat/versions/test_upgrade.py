@@ -18,18 +18,21 @@ import pytest
 from harness import company
 from harness.client import connect
 from harness.consul_api import ConsulApi, send, wait_for_api, wait_for_kv
+from harness.forms import by_form
 from harness.processes import LOOPBACK, is_listening
 from harness.releases import FIRST_RELEASE, FIXTURES, released_binaries
 from versions import container, level_4, level_5, level_6
 from versions.deployment import APPLICATION, CANARY, POLICY, REQUESTS, Deployment
 from versions.level_4 import bearer, call, port_of, visit, wait_for
 
-every_release = pytest.mark.parametrize("release", FIXTURES)
-since_level_4 = pytest.mark.parametrize("release", list(FIXTURES)[1:])
-since_level_5 = pytest.mark.parametrize("release", list(FIXTURES)[2:])
-since_level_6 = pytest.mark.parametrize("release", list(FIXTURES)[3:])
+# The short form gives each test only the oldest release that has its features.
+every_release, since_level_4, since_level_5, since_level_6 = (
+    pytest.mark.parametrize("release", list(FIXTURES)[first : by_form(first + 1, None)])
+    for first in range(4)
+)
 
-DISCARDED = re.compile(r" ERROR | WARN .* ignoring ")
+# The checks call services that must not answer, and the agent reports those requests as dropped.
+DISCARDED = re.compile(r" ERROR (?!\S+ data that \S+ sent to )| WARN .* ignoring ")
 
 VOLATILE = {
     "audit": "revision head",
