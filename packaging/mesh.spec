@@ -96,7 +96,7 @@ if [ "$1" -gt 1 ] && [ -d /run/systemd/system ]; then
     systemctl try-reload-or-restart mesh-agent.service ||
         echo "mesh-agent was not replaced: see journalctl -u mesh-agent" >&2
     systemctl try-restart mesh-containers.service || :
-    if systemctl -q is-active mesh-agent.service; then systemctl start mesh-units.socket mesh-firewall.socket || :; fi
+    if systemctl -q is-active mesh-agent.service; then systemctl start mesh-units.socket mesh-firewall.socket mesh-redirects.service || :; fi
     if systemctl -q is-active mesh-net.service mesh-names.service mesh-virtual-ips.service; then systemctl start mesh-net-watch.service || :; fi
     if systemctl -q is-active mesh-net.service; then systemctl start mesh-names.service || :; systemctl reload mesh-net.service || :; fi
 fi
@@ -109,7 +109,7 @@ if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl --no-reload disable --now mesh-group.service || :
     systemctl --no-reload disable --now mesh-net.service mesh-names.service mesh-virtual-ips.service || :
     systemctl --no-reload disable --now mesh-agent.service || :
-    systemctl stop mesh-units.socket mesh-firewall.socket || :
+    systemctl stop mesh-units.socket mesh-firewall.socket mesh-redirects.service || :
     /usr/lib/mesh/remove-rules || :
 fi
 

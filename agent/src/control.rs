@@ -7,6 +7,7 @@
 //! - `advertise` determines the address that other agents dial.
 //! - `queries` handles remote queries.
 
+mod addresses;
 pub(crate) mod advertise;
 pub mod cache;
 pub(crate) mod conditions;

@@ -5,7 +5,10 @@
 //! `error MESSAGE`, and that to a `HelperRequest` is a `HelperEvent`. An agent that runs as root
 //! serves itself.
 
+mod host_rules;
+mod programs;
 mod queue;
+mod redirects;
 mod serve;
 
 use std::io;

@@ -15,6 +15,7 @@ pub mod config;
 mod consul;
 pub mod containers;
 mod host_addresses;
+mod leave_signal;
 mod pools;
 mod reconcile;
 mod usage;
@@ -40,6 +41,7 @@ pub mod identity;
 
 pub mod control;
 
+mod destinations;
 mod dns;
 mod drains;
 

@@ -33,7 +33,6 @@ use crate::config::{AgentSettings, Config, ExtendedConfig, InterceptOthers};
 use crate::containers::{ContainerFollower, Containers};
 use crate::control::ApiClients;
 use crate::control::cache::Cache;
-use crate::control::stream::LeaveSignal;
 use crate::dns::NameTracker;
 use crate::drains::DrainTracker;
 use crate::error::RunError;
@@ -41,6 +40,7 @@ use crate::flows::{Outbox, PlaintextFlows};
 use crate::health::Report;
 use crate::hot_restart::{Handover, OldProcesses, Predecessor};
 use crate::identity::{Enrolled, IdentityStore, Join, load_or_enrol};
+use crate::leave_signal::LeaveSignal;
 use crate::pools::Pools;
 use crate::reconcile::LocalPublisher;
 use crate::registry::AllowedServices;
@@ -194,6 +194,7 @@ impl AgentParts {
         let config_store = ConfigStore::kept(snapshot);
         config_store.set_options(cache.options());
         config_store.set_edges(cache.edges());
+        crate::destinations::restore(&config.data_dir, &config_store);
         let clients = Arc::new(clients);
         Ok(Self {
             jwts: Arc::new(TokenStore::open(
@@ -216,7 +217,9 @@ impl AgentParts {
                 status_registry.status().generation,
                 clock(),
             ),
-            plaintext_flows: Arc::default(),
+            plaintext_flows: Arc::new(PlaintextFlows::new(
+                config.services_dir.with_file_name("intercept.toml"),
+            )),
             old_processes: Arc::default(),
             cache: Mutex::new(Some((cache, config_store.load()))),
             config_store,

@@ -84,8 +84,14 @@ pub(crate) enum AgentRequest {
     CheckLeave,
     /// Lists the local instances that see callers from other hosts as coming from loopback.
     LoopbackCallers,
+    /// Lists the declared upstreams whose policy does not say whether they are transparent.
+    UndecidedUpstreams,
+    /// Steers callers away from this host, which is shutting down.
+    AnnounceShutdown,
     /// Returns the service that a redirected connection to `address` goes to, if there is one.
     ServiceAt { address: std::net::SocketAddr },
+    /// Returns whether `address` is redirected for a transparent service.
+    IsRedirected { address: std::net::SocketAddr },
     /// Tests the links to the agents that this host calls, and returns the errors by node.
     TestLinks,
 }

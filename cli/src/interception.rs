@@ -11,6 +11,8 @@ pub(crate) mod count;
 pub(crate) mod names;
 pub(crate) mod nft;
 pub(crate) mod probe;
+mod strict;
+pub(crate) mod transparency;
 pub(crate) mod trial;
 pub(crate) mod units;
 
@@ -24,6 +26,7 @@ use mesh_core::hostfile::{self, InstanceDefinition};
 use mesh_core::intercept::{self, AGENT_USER, Ports, ServicePort, Settings, Table};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::ServiceName;
+use strict::StrictAddresses;
 
 use crate::error::CliError;
 use crate::util::subprocess;
@@ -37,6 +40,7 @@ pub(crate) struct DesiredRules {
     pub(crate) agent: AgentSettings,
     /// Addresses that map to a service although no instance listens there.
     pub(crate) upstream_addresses: BTreeMap<SocketAddr, ServiceName>,
+    pub(crate) strict_addresses: StrictAddresses,
 }
 
 /// The interception settings found in the host files.
@@ -46,6 +50,7 @@ struct HostFiles {
     /// stricter mode applies.
     service_ports: BTreeMap<u16, ServicePort>,
     upstream_addresses: BTreeMap<SocketAddr, ServiceName>,
+    strict_addresses: StrictAddresses,
 }
 
 impl DesiredRules {
@@ -60,9 +65,10 @@ impl DesiredRules {
         let settings =
             intercept::parse(&path.display().to_string(), &text).map_err(CliError::Files)?;
         let agent = AgentSettings::read(&paths.etc)?;
-        let HostFiles { service_ports, upstream_addresses } = HostFiles::read(&agent.services_dir)?;
+        let HostFiles { service_ports, upstream_addresses, strict_addresses } =
+            HostFiles::read(&agent.services_dir)?;
         let table = table(settings, &agent, service_ports).await?;
-        Ok(Self { table, agent, upstream_addresses })
+        Ok(Self { table, agent, upstream_addresses, strict_addresses })
     }
 
     /// Returns whether any connections are redirected.
@@ -166,6 +172,9 @@ impl HostFiles {
         let Some(mode) = instance.plaintext else { return };
         let service_port = ServicePort { service: instance.service, mode };
         for port in options.attributes.all_ports().chain([instance.port]) {
+            if mode == intercept::Plaintext::Strict {
+                self.strict_addresses.insert(SocketAddr::new(instance.address, port));
+            }
             let existing = self.service_ports.entry(port).or_insert_with(|| service_port.clone());
             if existing.mode < service_port.mode {
                 existing.clone_from(&service_port);

@@ -36,10 +36,11 @@ use crate::accounts;
 use crate::api_clients::ApiClients;
 use crate::drains::DrainTracker;
 use crate::flows::PlaintextFlows;
-use crate::flows::plaintext::{PlainReport, rejected_host};
+use crate::flows::plaintext::{PlainReport, rejected_member};
 use crate::health::HealthUpdate;
 use crate::hot_restart::{Handover, HandoverError, InFlightCounts};
 use crate::identity::IdentityExporter;
+use crate::leave_signal::LeaveSignal;
 use crate::registry::Host;
 use crate::registry::{HostCommand, HostProblem, OutOfServiceChange};
 use crate::status::StatusRegistry;
@@ -139,7 +140,7 @@ pub enum Request {
     CheckLeave,
 }
 
-/// The requests that are not in [`Request`], which cannot gain variants. They only read.
+/// The requests that are not in [`Request`], which cannot gain variants.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case", deny_unknown_fields)]
 enum AddedRequest {
@@ -147,8 +148,15 @@ enum AddedRequest {
     LoopbackCallers,
     /// Returns the service that a redirected connection to `address` goes to, if there is one.
     ServiceAt { address: std::net::SocketAddr },
+    /// Returns whether `address` is redirected for a transparent service.
+    IsRedirected { address: std::net::SocketAddr },
     /// Tests the links to the agents that this host calls, and returns the errors by node.
     TestLinks,
+    /// Lists the services of the mesh that this host's instances declare as upstreams, and whose
+    /// policy does not say whether they are transparent.
+    UndecidedUpstreams,
+    /// Steers callers away from this host, which is shutting down. Only root may request it.
+    AnnounceShutdown,
     /// Returns the JWTs of a local service. Only root and the agent's user may request them.
     Jwt { service: ServiceName },
 }
@@ -263,6 +271,7 @@ pub(crate) struct SocketService {
     /// Tests links, if there is a proxy.
     pub(crate) links: Option<mesh_proxy::Viewer>,
     pub(crate) handover: Handover,
+    pub(crate) leaving: LeaveSignal,
     /// Counts in-flight requests to this host's services.
     pub(crate) in_flight: InFlightCounts,
     /// Counts connections that bypassed the agent.
@@ -387,6 +396,9 @@ fn authorize_added_request(request: &AddedRequest, uid: u32, agent_uid: u32) -> 
     if matches!(request, AddedRequest::Jwt { .. }) && uid != 0 && uid != agent_uid {
         return Err("only root may read a service's JWTs".to_owned());
     }
+    if matches!(request, AddedRequest::AnnounceShutdown) && uid != 0 {
+        return Err("only root may announce a shutdown".to_owned());
+    }
     Ok(())
 }
 
@@ -418,6 +430,9 @@ impl SocketService {
     ) -> Result<serde_json::Value, String> {
         match request {
             AddedRequest::LoopbackCallers => self.loopback_callers(),
+            AddedRequest::IsRedirected { address } => {
+                instance_ops::json(&mesh_proxy::is_redirected(&self.config_store, address))
+            }
             AddedRequest::ServiceAt { address } => {
                 instance_ops::json(&mesh_proxy::service_at(&self.config_store, address))
             }
@@ -425,6 +440,11 @@ impl SocketService {
                 Some(viewer) => instance_ops::json(&viewer.test_links().await),
                 None => Err("the proxy is not running".to_owned()),
             },
+            AddedRequest::UndecidedUpstreams => instance_ops::json(&self.undecided_upstreams()),
+            AddedRequest::AnnounceShutdown => {
+                self.leaving.announce_shutdown(false).await;
+                Ok(serde_json::Value::Null)
+            }
             AddedRequest::Jwt { service } => instance_ops::json(&self.jwts.export(&service)?),
         }
     }
@@ -465,8 +485,9 @@ impl SocketService {
             Request::PlainCalls(report) => {
                 let host = self.host.borrow().clone();
                 self.plaintext_flows.add(&host, &report);
-                let warning = rejected_host(&host, &self.config_store.load(), &report);
-                self.status_registry.report("plaintext", warning);
+                let mut found = self.plaintext_flows.refusals(&host, &report.watched);
+                found.extend(rejected_member(&host, &self.config_store.current(), &report));
+                self.status_registry.report_all("plaintext", found);
                 Ok(serde_json::Value::Null)
             }
             Request::Exec { service, program, sudo_user } => {

@@ -17,9 +17,10 @@ use super::definition::{CheckDefinition, ServiceDefinition};
 use super::local::{self, LocalInstance};
 use super::registration::{self, shown};
 use super::request::{ConsulError, invalid};
-use super::rights::{Rights, is_own};
+use super::rights::Rights;
 use super::{ConsulDeps, share};
 use crate::health::{CheckUpdate, NODE_CHECKS_MAX, ProbeResult};
+use crate::host_addresses::is_own;
 use crate::registry::registered::{check_id, labeled_checks, registered_id, set_checks};
 use crate::registry::{HostCommand, OutOfServiceChange};
 

@@ -3,7 +3,7 @@
 //! The agent connects to whatever is registered. A registration may therefore point only to this host
 //! or to a network that policy grants, and not to a port of the agent or of another service.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use mesh_core::api::RegistrarScope;
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::ConsulDeps;
 use super::local::LocalInstance;
 use super::request::{ConsulError, invalid};
+use crate::host_addresses::is_own;
 use crate::registry::Instance;
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -163,17 +164,4 @@ fn is_application_port(instance: &Instance, port: u16) -> bool {
     let checks = instance.checks.iter().filter(|_| !is_node_check).filter_map(|check| check.port);
     ports.chain(checks).any(|own| own == port)
         && (instance.registration.is_none() || is_own(instance.address))
-}
-
-/// Asks the routing table, because `ip_nonlocal_bind` lets any bind succeed. No packet is sent.
-pub(super) fn is_own(ip: IpAddr) -> bool {
-    let source = match ip {
-        // Services get their addresses from 127.64.0.0 upwards, and instances from 127.128.0.0/10.
-        IpAddr::V4(ip) if ip.is_loopback() => return !matches!(ip.octets()[1], 64..72 | 128..),
-        IpAddr::V4(_) => ip,
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    UdpSocket::bind((source, 0))
-        .and_then(|socket| socket.connect((ip, 1)).and_then(|()| socket.local_addr()))
-        .is_ok_and(|local| local.ip() == ip)
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mesh_core::api::{AddressRequest, AttributeSyncRequest, SyncRequest};
 use mesh_core::api_routes::route;
-use mesh_core::catalog::{Health, InstanceAttributes, InstanceSpec};
+use mesh_core::catalog::{Health, HostAddresses, InstanceAttributes, InstanceSpec};
 use mesh_core::command::HealthChange;
 use mesh_core::consul::labels;
 use mesh_core::limits::INSTANCE_WEIGHT_MAX;
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::ApiClients;
+use super::addresses::AddressWatch;
 use super::advertise::AdvertiseAddress;
 use crate::backoff;
 use crate::health::{Report, follow_renames};
@@ -159,6 +160,9 @@ struct SyncProgress {
     acked: Option<Specs>,
     /// The attributes that the servers have for them.
     acked_attributes: Attributes,
+    /// The addresses that the servers have, or `None` if they store none.
+    acked_addresses: Option<HostAddresses>,
+    address_watch: AddressWatch,
     /// The attributes that the host declares.
     attributes: Attributes,
     /// When the instances were last fetched.
@@ -220,7 +224,7 @@ impl SyncProgress {
 
 /// Keeps the registered instances in sync with the host's declarations until `shutdown`.
 pub(crate) async fn run(mut registrar: Registrar, shutdown: CancellationToken) {
-    let mut progress = SyncProgress::default();
+    let mut progress = SyncProgress { address_watch: AddressWatch::open(), ..Default::default() };
     registrar.config_store.set_unregistered(true);
     let work = async {
         loop {
@@ -261,6 +265,7 @@ impl Registrar {
                     progress.start_over();
                     return Ok(());
                 }
+                () = progress.address_watch.changed() => return Ok(()),
                 changed = self.host.changed() => return changed,
                 changed = self.connected.changed() => {
                     progress.start_over();
@@ -298,7 +303,7 @@ impl Registrar {
             std::future::pending().await
         };
         let result = tokio::select! {
-            result = self.reconcile(progress, desired) => result,
+            result = self.reconcile(progress, &host, desired) => result,
             never = note_delay => never,
         };
         if let Err(error) = &result {
@@ -320,12 +325,14 @@ impl Registrar {
     }
 
     async fn reconcile(
-        &self, progress: &mut SyncProgress, mut desired: Specs,
+        &self, progress: &mut SyncProgress, host: &Host, mut desired: Specs,
     ) -> Result<(), ClientError> {
         let mut acked = match progress.acked.take() {
             Some(acked) => acked,
             None => self.fetch_registered(progress, &desired).await?,
         };
+        // First, so that callers never take an instance to have addresses that it lacks.
+        self.report_addresses(progress, host).await?;
         let now = Instant::now();
         let is_backing_off = |rejection: &RejectedInstance| rejection.retry_at > now;
         // A rejected instance stays as the servers have it, which may be an older version.
@@ -350,6 +357,22 @@ impl Registrar {
         sent
     }
 
+    async fn report_addresses(
+        &self, progress: &mut SyncProgress, host: &Host,
+    ) -> Result<(), ClientError> {
+        let advertised = *self.advertise.address().borrow();
+        let (Some(acked), Some(advertised)) = (&mut progress.acked_addresses, advertised) else {
+            return Ok(());
+        };
+        let claims = progress.address_watch.claims(host, advertised).await;
+        if claims != *acked {
+            let client = self.clients.current();
+            client.route::<route::ReportAddresses>().idempotent().send(&claims).await?;
+            *acked = claims;
+        }
+        Ok(())
+    }
+
     /// Fetches the registered instances. Also resends the advertise address if it may have been
     /// lost, and triggers a health report if the servers' health is stale.
     async fn fetch_registered(
@@ -363,6 +386,8 @@ impl Registrar {
             Ok(response) => {
                 allowed = response.value.services.map_or(allowed, AllowedServices::Only);
                 self.config_store.set_node_drained(response.value.drained);
+                self.config_store.set_node_callees(&response.value.callees);
+                progress.acked_addresses = response.value.addresses;
                 response.value.attributes.into_iter().map(|(id, of)| (id, of.into())).collect()
             }
             // Older servers store none.
@@ -467,7 +492,9 @@ fn record_rejection(progress: &mut SyncProgress, part: &SyncRequest, reason: &Cl
     };
     let by_policy = reason.has_code("node_policy");
     let reason = match reason.has_code("no_route") {
-        true => "ports, member_ports, socket and egress need newer control servers: upgrade them, or remove these keys".to_owned(),
+        true => "ports, member_ports, socket, transparent and egress need newer control servers: \
+            upgrade them, or remove these keys"
+            .to_owned(),
         false => Chain(reason).to_string(),
     };
     if progress.rejected.get(&spec.id).is_none_or(|known| known.reason != reason) {

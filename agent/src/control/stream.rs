@@ -5,7 +5,7 @@ mod report;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::flow::EndpointReport1;
@@ -31,6 +31,7 @@ use super::{ApiClients, subscriptions};
 use crate::api_clients::is_node_removed;
 use crate::drains::DrainTracker;
 use crate::flows::Outbox;
+use crate::leave_signal::LeaveSignal;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 use crate::registry::Host;
 use crate::status::{NODE_REMOVED, StatusRegistry};
@@ -44,8 +45,6 @@ const STREAM_OPEN: Duration = Duration::from_secs(15);
 const STREAM_GREETING: Duration = Duration::from_secs(10);
 const STREAM_SEND: Duration = Duration::from_secs(10);
 
-/// How long a stopping agent waits for its callers to be notified.
-const LEAVE_MAX: Duration = Duration::from_secs(2);
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
@@ -77,39 +76,6 @@ pub(crate) struct ControlStream {
     pub(crate) needs_full_sync: bool,
     /// The state from which remote queries are served.
     pub(crate) query_context: Arc<QueryContext>,
-}
-
-/// Lets a stopping agent withdraw its instances from load balancing. Clones share the state.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct LeaveSignal {
-    /// Cancelled when the shutdown should be announced.
-    requested: CancellationToken,
-    /// Whether another agent process is expected to start.
-    is_restart: Arc<AtomicBool>,
-    /// Cancelled when the announcement is confirmed or cannot be sent.
-    done: CancellationToken,
-    /// Cancelled when another process reports for the host. This one then only receives config.
-    replaced: CancellationToken,
-}
-
-impl LeaveSignal {
-    /// Stops reporting this host's health, because another process has taken over.
-    pub(crate) fn hand_over(&self) {
-        self.replaced.cancel();
-    }
-
-    /// Asks the servers to steer callers away, and returns once the callers know or after
-    /// `LEAVE_MAX`. If the agent `is_restart` immediately, this only applies to services that have
-    /// other endpoints.
-    pub(crate) async fn announce_shutdown(&self, is_restart: bool) {
-        self.is_restart.store(is_restart, Ordering::Relaxed);
-        self.requested.cancel();
-        if timeout(LEAVE_MAX, self.done.cancelled()).await.is_err() {
-            tracing::warn!(
-                "shutdown was not confirmed in time; callers may still send requests to this host"
-            );
-        }
-    }
 }
 
 /// Why a stream ended.
@@ -355,6 +321,7 @@ impl ControlStream {
             (self.host.borrow().to_state().wanted(), self.config_store.current());
         declared.extend(subscriptions::destinations(&active.edges));
         let mut first_use = self.config_store.wanted();
+        first_use.extend(self.config_store.callees());
         let keys = subscriptions::wanted(&declared, &first_use, &active.snapshot);
         let is_subscribed =
             |service: &_| keys.contains(&ResourceKey::Routes(Clone::clone(service)));

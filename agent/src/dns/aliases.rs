@@ -15,6 +15,8 @@ use mesh_sys::sync::Unpoisoned;
 const BRIDGES: [&str; 8] = ["docker", "br-", "podman", "cni", "nomad", "lxcbr", "lxdbr", "incusbr"];
 /// Podman has a bridge only while a container runs.
 const PODMAN_DIR: &str = "/run/libpod";
+/// No service has this virtual IP, so it has no route of its own.
+const UNASSIGNED: Ipv4Addr = Ipv4Addr::new(127, 127, 255, 254);
 const REMEMBERED: Duration = Duration::from_millis(500);
 
 /// Whether the host had containers, and when. State kind: *derived*.
@@ -49,9 +51,7 @@ fn find_containers() -> bool {
 /// Returns whether `mesh-virtual-ips.service` has added its route. No packet is sent.
 fn are_routed() -> bool {
     let source = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| {
-        socket
-            .connect((alias_of(Ipv4Addr::new(127, 64, 0, 1)), 1))
-            .and_then(|()| socket.local_addr())
+        socket.connect((alias_of(UNASSIGNED), 1)).and_then(|()| socket.local_addr())
     });
     source.is_ok_and(|source| source.ip().is_loopback())
 }

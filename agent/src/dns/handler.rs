@@ -16,7 +16,7 @@ use super::aliases::Aliases;
 use super::consul;
 use super::forward::Forwarder;
 use super::mesh::{self, ServiceLookup};
-use super::message::{Query, RECURSION_AVAILABLE, Reply, ResponseCode, Transport, read};
+use super::message::{Query, RECURSION_AVAILABLE, Reply, ResponseCode, Transport, kind, read};
 use super::names::NameTracker;
 use crate::metrics::{ControlMetrics, OutcomeLabels};
 
@@ -141,6 +141,10 @@ impl QueryHandler {
             }
         };
         let serial = self.config_store.load().revision.index as u32;
+        if query.kind == kind::AAAA && !in_container && crate::host_addresses::lacks_ipv4() {
+            let query = Query { kind: kind::A, ..query.clone() };
+            return mesh::mapped(mesh::reply(&query, &name, found, (labels, serial)));
+        }
         mesh::reply(query, &name, found, (labels, serial))
     }
 

@@ -1,7 +1,7 @@
 //! The mesh zone, in which `orders.mesh` resolves to the address where the agent accepts requests
 //! for `orders`. Pure.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_core::name::{NodeName, ServiceName};
 
@@ -115,6 +115,17 @@ pub(super) fn reply(
         // AAAA, TXT and other types: the name exists but has no such records.
         _ => no_data(),
     }
+}
+
+/// Answers an AAAA query with the IPv4-mapped addresses of `reply_for_a`. With `AI_ADDRCONFIG`,
+/// glibc asks for nothing else on a host without IPv4.
+pub(super) fn mapped(mut reply_for_a: Reply) -> Reply {
+    for record in &mut reply_for_a.answers {
+        if let RecordData::Address(IpAddr::V4(address)) = record.data {
+            record.data = RecordData::Address(address.to_ipv6_mapped().into());
+        }
+    }
+    reply_for_a
 }
 
 /// The SOA record of `zone`.

@@ -8,7 +8,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
 
@@ -19,10 +19,13 @@ use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
 use mesh_sys::sync::Unpoisoned;
 
+use super::host_rules::conflicts;
+use super::programs::{ProgramError, run};
 use super::queue::HandshakeQueue;
+use super::redirects::RedirectState;
 
-/// Room for both parts of a request with the most entries, in IPv6.
-const REQUEST_BYTES_MAX: u64 = 2 << 20;
+/// Room for a request with the most entries, in IPv6.
+const REQUEST_BYTES_MAX: u64 = 8 << 20;
 const MESSAGE_CHARS_MAX: usize = 400;
 
 /// Runs `mesh-agent firewall`: serves the requests on standard input, which is a Unix socket.
@@ -50,8 +53,10 @@ pub(super) fn serve_agent(stream: &UnixStream, agent: u32) -> io::Result<()> {
     let is_for_members = serde_json::from_slice::<HelperRequest>(&line).is_err();
     let input = line.as_slice().chain(input);
     match is_for_members {
-        true => serve(input, stream, |rules| run_nft(&rules.script(agent))),
-        false => serve_events(input, stream),
+        true => serve(input, stream, |rules| {
+            run_nft(&rules.script(agent)).map_err(|error| error.to_string())
+        }),
+        false => serve_events(input, stream, agent),
     }
 }
 
@@ -66,14 +71,14 @@ fn send(mut output: impl Write, event: &HelperEvent) -> io::Result<()> {
 }
 
 /// Serves `HelperRequest`s until the input ends or one is malformed. No verdict waits for `nft`.
-fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> {
+fn serve_events(mut input: impl BufRead, output: &UnixStream, agent: u32) -> io::Result<()> {
     let output = Mutex::new(output);
     let send = |event| send(*output.lock().unpoisoned(), &event);
     let (queue, (changes, queued)) = (&HandshakeQueue::open()?, sync_channel(1));
     std::thread::scope(|scope| {
         let send = &send;
         scope.spawn(move || {
-            let (mut bound, mut can_queue) = (None, true);
+            let (mut bound, mut can_queue, mut redirects) = (None, true, RedirectState::default());
             for request in queued {
                 let result = match request {
                     HelperRequest::Hold(addresses) => match bound {
@@ -83,12 +88,22 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> 
                             scope.spawn(|| queue.run(|held| send(HelperEvent::Held(held))));
                         }),
                     }
-                    .map_err(|error| format!("cannot use a netfilter queue: {error}"))
+                    .map_err(ProgramError::Queue)
                     .and_then(|number| hold(&addresses, number, &mut can_queue)),
                     HelperRequest::Stamp(users) => run_nft(&stamp_script(&users)),
-                    _ => Err("the firewall helper does not understand the request".to_owned()),
+                    HelperRequest::Redirect(wanted) => {
+                        redirects.apply(&wanted, agent).map(|count| {
+                            let _gone = (count > 0).then(|| send(HelperEvent::Untracked(count)));
+                        })
+                    }
+                    HelperRequest::CheckFirewall(calls) => conflicts(&calls).map(|all| {
+                        for (call, rule) in all {
+                            let _gone = send(HelperEvent::Conflict(call, rule));
+                        }
+                    }),
+                    _ => Err(ProgramError::Unknown),
                 };
-                let _gone = send(HelperEvent::Done(result));
+                let _gone = send(HelperEvent::Done(result.map_err(|error| error.to_string())));
             }
         });
         while let Some(request) =
@@ -109,7 +124,7 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream) -> io::Result<()> 
 /// Queues the handshakes with `addresses`. If nftables cannot, iptables queues what that marks.
 fn hold(
     addresses: &BTreeSet<(IpAddr, u16, u16)>, queue: u16, can_queue: &mut bool,
-) -> Result<(), String> {
+) -> Result<(), ProgramError> {
     if *can_queue && run_nft(&hold_script(addresses, Some(queue))).is_ok() {
         return Ok(());
     }
@@ -159,31 +174,8 @@ fn serve(
     }
 }
 
-fn run_nft(script: &str) -> Result<(), String> {
+fn run_nft(script: &str) -> Result<(), ProgramError> {
     run("nft", "-f -", script).map(drop)
-}
-
-/// Runs `program`, and returns its output, or the first line of its errors if it fails.
-fn run(program: &str, arguments: &str, input: &str) -> Result<String, String> {
-    let run = || {
-        let mut child = Command::new(program)
-            .args(arguments.split(' '))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()?;
-        // If it exits before it has read everything, its status tells why.
-        let _written = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
-        child.wait_with_output()
-    };
-    let package = if program == "nft" { "nftables" } else { "iptables" };
-    let output =
-        run().map_err(|error| format!("cannot run {program}: {error}; install {package}"))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let errors = String::from_utf8_lossy(&output.stderr);
-    Err(format!("{program} failed: {}", errors.lines().next().unwrap_or_default()))
 }
 
 #[cfg(test)]

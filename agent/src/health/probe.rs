@@ -20,6 +20,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::state::ProbeResult;
+use crate::host_addresses::is_own;
 use crate::registry::{Check, Instance};
 use crate::registry::{EXEC_REFUSED, Exec};
 
@@ -73,7 +74,12 @@ pub(super) async fn probe(check: &Check, target: &ProbeTarget) -> ProbeResult {
     let instance = &target.declared;
     let ip = check.address.unwrap_or(instance.address);
     let address = SocketAddr::new(ip, check.port.unwrap_or(instance.port));
+    // The probe would reach the present holder of a floating address, and report its health.
+    let is_elsewhere = instance.attributes.transparent
+        && check.network.is_none()
+        && !(instance.address.is_loopback() || is_own(instance.address));
     let result = match &check.kind {
+        _ if is_elsewhere => Err(format!("this host does not have {} now", instance.address)),
         CheckKind::Http(path) => with_timeout(limit, http::get(address, path, check)).await,
         CheckKind::Tcp => with_timeout(limit, accepts(address, check)).await,
         CheckKind::Grpc(service) => with_timeout(limit, grpc::check(address, service, check)).await,

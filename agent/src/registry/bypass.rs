@@ -76,6 +76,10 @@ impl BypassWatch {
                 Ok(mut table) => {
                     table.keep_lasting(&mut seen);
                     let mut found = table.conditions(&host);
+                    let config = self.config.current();
+                    let keeps_address =
+                        |service: &_| config.service(service).preserves_source_address();
+                    found.extend(table.unreachable_listeners(&host, keeps_address));
                     found.extend(self.past_egress_rules(&table, &relayed, &mut lookups).await);
                     report(found);
                 }
@@ -178,7 +182,8 @@ fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
     Some(ends.next()?.ok()?..=ends.next()?.ok()?)
 }
 
-fn except_from(file: &Path) -> Vec<Net> {
+/// Returns `except_from` of the `intercept.toml` at `file`.
+pub(crate) fn except_from(file: &Path) -> Vec<Net> {
     let bytes = read_bounded(file, POLICY_FILE_BYTES_MAX as u64).unwrap_or_default();
     let settings = intercept::parse("intercept.toml", &String::from_utf8_lossy(&bytes));
     settings.map(|settings| settings.except_from).unwrap_or_default()

@@ -631,6 +631,7 @@ fn start(host: &Host) -> Running {
         links: None,
         in_flight: carried,
         handover,
+        leaving: Default::default(),
         plaintext_flows: plain,
         identity,
         jwts: Arc::new(crate::workload::TokenStore::open(

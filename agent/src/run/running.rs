@@ -229,6 +229,11 @@ impl RunningAgent {
         }
         self.proxy.resume_callers();
         self.proxy.hold_handshakes(firewall::connector(firewall::socket_path()));
+        self.proxy.redirect(
+            firewall::connector(firewall::socket_path()),
+            self.parts.config.intercept.map(|address| address.port()),
+            crate::destinations::exceptions(&self.parts.config),
+        );
         handover.settle().await;
         if predecessor.is_some() {
             self.parts.take_names().await;

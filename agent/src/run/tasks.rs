@@ -305,6 +305,8 @@ impl AgentParts {
         group.spawn("cache", |stop| {
             cache::run_reporting(cache, self.config_store.clone(), persisted, report, stop)
         });
+        let (data_dir, config_store) = (self.config.data_dir.clone(), self.config_store.clone());
+        group.spawn("destinations", |stop| crate::destinations::save(data_dir, config_store, stop));
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn_until_stopped("jwts", self.jwts.clone().run());
         group.spawn("register", |stop| register::run(registrar, stop));
@@ -510,6 +512,7 @@ impl AgentParts {
                 in_flight,
                 plaintext_flows: self.plaintext_flows.clone(),
                 handover: handover.clone(),
+                leaving: channels.leaving.clone(),
                 callers: self.callers.clone(),
                 config_store: self.config_store.clone(),
                 clients: self.clients.clone(),

@@ -17,7 +17,9 @@ use crate::commands::kek::{self, KekArgs};
 use crate::commands::kv::{self, KvArgs};
 use crate::commands::login::sso::SsoArgs;
 use crate::commands::net::args::WatchArgs;
+use crate::commands::net::outlast::{OutlastArgs, outlast};
 use crate::commands::net::watch;
+use crate::commands::node::release;
 use crate::commands::output_file::ForceArgs;
 use crate::commands::peer::{self, PeerArgs};
 use crate::commands::plan::FindingArgs;
@@ -169,6 +171,16 @@ pub(crate) const ADDITIONS: &[Addition] = &[
         path: &["kv"],
         args: KvArgs::augment_args,
         run: Some(|context| Box::pin(kv::run(context))),
+    },
+    Addition {
+        path: &["node", "release"],
+        args: release::ReleaseArgs::augment_args,
+        run: Some(|context| Box::pin(release::run(context))),
+    },
+    Addition {
+        path: &["net", "outlast"],
+        args: OutlastArgs::augment_args,
+        run: Some(|context| Box::pin(outlast(context))),
     },
     Addition {
         path: &["net", "watch"],

@@ -26,6 +26,7 @@ use crate::util::time::parse_duration;
 /// The data directory of the packaged agent.
 pub(super) const DATA_DIR: &str = "/var/lib/mesh-agent";
 const UNITS_DIR: &str = "/etc/systemd/system";
+const REASON: &str = "leaving the mesh";
 const POLL: Duration = Duration::from_millis(100);
 /// Longer than the stop timeout of the agent's unit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(620);
@@ -132,12 +133,12 @@ async fn drain_and_remove(
     socket: &Path, host: &HostServices, in_service: &[&str], limit: Duration,
 ) -> Result<(), CliError> {
     let started_at = Instant::now();
-    set_drain(socket, in_service, Some("leaving the mesh")).await?;
+    set_drain(socket, in_service, Some(REASON)).await?;
     let mut grace = DrainGrace::default();
     for name in host.services.iter().map(|instance| &instance.instance) {
         note(&format!("draining {name}"));
-        let request = AgentRequest::ServiceDrained { name: name.clone() };
-        while let Some(status) = query_instance::<DrainStatus>(socket, name, &request).await? {
+        let was_drained = in_service.contains(&name.as_str());
+        while let Some(status) = drain_status(socket, name, was_drained).await? {
             if grace.wait_if_due(&status).await {
                 continue;
             }
@@ -152,6 +153,21 @@ async fn drain_and_remove(
         }
     }
     query_agent::<Value>(socket, &AgentRequest::Leave).await.map(drop)
+}
+
+/// Returns the progress of the drain of `name`. If it `was_drained` here, a slot of its pool
+/// that has started since is drained too.
+async fn drain_status(
+    socket: &Path, name: &str, was_drained: bool,
+) -> Result<Option<DrainStatus>, CliError> {
+    let request = AgentRequest::ServiceDrained { name: name.to_owned() };
+    match query_instance(socket, name, &request).await {
+        Err(_) if was_drained => {
+            set_drain(socket, &[name], Some(REASON)).await?;
+            query_instance(socket, name, &request).await
+        }
+        status => status,
+    }
 }
 
 /// Drains `instances`, or returns them to service if there is no `reason`.
@@ -186,6 +202,9 @@ async fn remove_agent() -> Result<(), CliError> {
         systemctl(&["disable", "--now", "mesh-group"]).await?;
     }
     systemctl(&["disable", "--now", "mesh-agent"]).await?;
+    // Calls to transparent services would otherwise wait for the agent. A pattern is no error
+    // where the unit is not installed.
+    systemctl(&["stop", "mesh-redirects*"]).await?;
     let dir = Path::new(DATA_DIR);
     empty_dir(dir, &[]).map_err(|error| CliError::file("empty", dir, error))
 }

@@ -1,13 +1,17 @@
 //! `mesh policy lint`.
 
 use std::path::PathBuf;
+use std::slice;
 
+use mesh_core::intercept;
+use mesh_core::policy::PolicyObject;
 use serde::Serialize;
 
 use crate::context::Context;
 use crate::error::{CliError, count};
+use crate::interception::transparency::{FIX, RISKS};
 use crate::output::sanitize;
-use crate::util::files::{CheckedFiles, check_any, collect_with_warnings};
+use crate::util::files::{CheckedFiles, InputFile, check_any, collect_with_warnings};
 use crate::util::github;
 
 /// The output of `mesh policy lint -o json`.
@@ -25,7 +29,10 @@ struct LintReport<'a> {
 /// Checks files without a server.
 pub(crate) fn run(context: &Context, paths: &[PathBuf], for_github: bool) -> Result<(), CliError> {
     let (files, skipped) = collect_with_warnings(paths)?;
+    let (of_interception, files): (Vec<_>, Vec<_>) =
+        files.into_iter().partition(is_of_interception);
     let mut checked = check_any(&files);
+    of_interception.iter().for_each(|file| check_interception(file, &mut checked));
     checked.warnings.extend(skipped);
     let report = LintReport {
         ok: checked.errors.is_empty(),
@@ -45,6 +52,30 @@ pub(crate) fn run(context: &Context, paths: &[PathBuf], for_github: bool) -> Res
         }
     })?;
     if ok { Ok(()) } else { Err(CliError::No) }
+}
+
+/// The name is not reserved, so a policy file or a service file may have it too.
+fn is_of_interception(file: &InputFile) -> bool {
+    file.path.ends_with("intercept.toml") && !check_any(slice::from_ref(file)).errors.is_empty()
+}
+
+/// Checks an `intercept.toml`, and warns if it has callers while no policy file sets `transparent`.
+fn check_interception(file: &InputFile, checked: &mut CheckedFiles) {
+    let name = file.path.display().to_string();
+    let settings = match intercept::parse(&name, &String::from_utf8_lossy(&file.bytes)) {
+        Ok(settings) => settings,
+        Err(errors) => return checked.errors.extend(errors),
+    };
+    checked.host_files += 1;
+    let decides = |object: &PolicyObject| match object {
+        PolicyObject::Options(keys) => keys.options.transparent.is_some(),
+        _ => false,
+    };
+    let is_decided = checked.policy.iter().flat_map(|file| &file.objects).any(decides);
+    let has_callers = !(settings.users.is_empty() && settings.units.is_empty());
+    if has_callers && !is_decided {
+        checked.warnings.push(format!("{name}: no service is transparent, so {RISKS}: {FIX}"));
+    }
 }
 
 fn annotations(CheckedFiles { errors, warnings, .. }: &CheckedFiles) -> String {

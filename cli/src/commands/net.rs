@@ -1,6 +1,7 @@
 //! `mesh agent net`.
 
 pub(crate) mod args;
+pub(crate) mod outlast;
 mod run;
 mod standby;
 mod watch;

@@ -3,6 +3,7 @@
 pub(crate) mod args;
 mod capacity;
 mod drain_wait;
+pub(crate) mod release;
 pub(super) mod render;
 pub(crate) mod run;
 

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use mesh_core::intercept::Ports;
 use tokio::time::sleep;
 
 use super::nft;
@@ -73,8 +74,9 @@ fn connections_since(before: &Counts, current: &Counts) -> Vec<PlaintextConnecti
 /// Extracts the ports whose connections are counted from the nftables listing of the mesh's table.
 fn watched_ports(listing: &str) -> Vec<u16> {
     let rule = listing.lines().find_map(|line| line.split_once(" update @callers4"));
-    let words = rule.map_or("", |(ports, _)| ports).split(|c: char| !c.is_ascii_digit());
-    words.filter_map(|word| word.parse().ok()).collect()
+    let words = rule.map_or("", |(ports, _)| ports).split([' ', ',']);
+    let ranges = words.filter_map(|word| word.parse::<Ports>().ok());
+    ranges.flat_map(|ports| ports.iter()).collect()
 }
 
 /// Returns whether another release has been installed since this process started.

@@ -48,7 +48,7 @@ pub(crate) fn lost_targets(before: &[ProbeResult], after: &[ProbeResult]) -> Vec
 pub(crate) async fn probe_all(
     desired: &DesiredRules, extra_probes: &[SocketAddr],
 ) -> Vec<ProbeResult> {
-    let DesiredRules { table, agent, upstream_addresses: _ } = desired;
+    let DesiredRules { table, agent, .. } = desired;
     let servers = agent.servers.iter().map(|server| async move {
         ProbeResult {
             target: format!("control server {server}"),

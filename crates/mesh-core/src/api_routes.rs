@@ -13,7 +13,7 @@ use declare::{all_routes, body, json_route, published_name, released_routes, rou
 pub use spec::{ApiRouteSpec, Body, ExtendedRoute, JsonRoute, RouteSpec};
 
 use crate::api::*;
-use crate::catalog::{Instance, Node, NodePolicy};
+use crate::catalog::{HostAddresses, Instance, Node, NodePolicy};
 use crate::evidence::ExchangeReport;
 use crate::group::GroupSettings;
 use crate::kv::KvReply;
@@ -150,6 +150,8 @@ routes! {
     added {
         SyncAttributes "PUT" "/v1/node/attributes" Node false Json(AttributeSyncRequest), Json(WriteResponse), "Add, update or remove instances of the calling node, with their further ports";
         OwnAttributes "GET" "/v1/node/attributes" Node true Empty, Json(NodeAttributes), "Get the further ports of the calling node's instances";
+        ReportAddresses "PUT" "/v1/node/addresses" Node false Json(HostAddresses), Json(WriteResponse), "Replace the addresses that the calling node claims";
+        ReleaseNode "DELETE" "/v1/removed-nodes/{node}" Admin false Empty, Json(WriteResponse), "Let callers connect to the addresses of a removed node again";
         ReportConditions "PUT" "/v1/node/conditions" Node false Json(ConditionReport), Json(WriteResponse), "Replace the conditions that the calling node reports";
         RotateLoginKeys "POST" "/v1/sites/{site}/rotate-keys" WritePolicy false Empty, Json(WriteResponse), "Replace the login keys of a site, which ends all of its sessions";
         Kek "GET" "/v1/kek" Read false Empty, Json(KekStatus), "List the key-encryption keys that the servers hold, and what each one encrypts";

@@ -3,6 +3,7 @@
 //! State kind: *replicated*. Heartbeats are *ephemeral*: only changes of `Liveness` are written to
 //! the log.
 
+mod addresses;
 mod attributes;
 mod consul;
 mod maintenance;
@@ -13,6 +14,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+pub use addresses::{HostAddresses, RemovedHost};
 pub use attributes::{ContainerPlatform, InstanceAttributes};
 pub use consul::ConsulService;
 pub use maintenance::{DRAINED, MAINTENANCE, OutOfServiceReason};

@@ -15,7 +15,9 @@ mod usage;
 
 use std::collections::BTreeMap;
 
-pub use entry::{InstanceSync, LogEntry, Reseal, TableChange, TableCommand, TableReply};
+pub use entry::{
+    AddressChange, InstanceSync, LogEntry, Reseal, TableChange, TableCommand, TableReply,
+};
 pub use groups::GroupChange1;
 pub use outcome::{Outcome, Rejected};
 pub use scale::ScaleChange1;

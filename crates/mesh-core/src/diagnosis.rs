@@ -23,6 +23,7 @@ mod secrets;
 mod sites;
 mod sources;
 mod standbys;
+mod uncarried;
 mod usage;
 mod warning;
 
@@ -42,6 +43,7 @@ pub use secrets::secret_users;
 pub use sites::describe_sites;
 pub use sources::source_state;
 pub use standbys::PeerEvidence;
+pub use uncarried::{NOT_REDIRECTED, PLAINTEXT_REFUSED, check_carried};
 pub use warning::AgentWarning;
 
 use crate::api::{AgentStatus, Severity, TrafficProblem};

@@ -150,6 +150,8 @@ features! {
     AgentlessNodes = (6, Ignores, "catalog/register of Consul's API"),
     WorkloadJwts = (6, Ignores, "JWTs of services"),
     KvGetOrEmpty = (6, Ignores, "the verb get-or-empty"),
+
+    Transparency = (7, Ignores, "transparent services and the addresses of hosts"),
     #[cfg(test)]
     SampleRestriction = (7, Denies, "a restriction that only tests have"),
     #[cfg(test)]

@@ -4,11 +4,14 @@
 //! `Settings` is the parsed `intercept.toml`. `Table` has all names resolved, and provides both the
 //! nftables script (`Table::script`) and the verdict for a single connection (`Table::taken`).
 
+mod bound_sockets;
 mod cidr;
 mod forwarding;
 mod helper;
+mod host_firewall;
 mod members;
 mod nftables;
+mod redirects;
 mod rules;
 mod stale_entries;
 mod text;
@@ -23,10 +26,12 @@ pub use helper::{
     HOLD_QUEUES, HOLD_SECONDS, HOLD_TTL, Handshake, HelperEvent, HelperRequest, hold_script,
     stamp_script, stamped_user,
 };
+pub use host_firewall::{CarriedCall, HostFirewall, RuleConflict, RuleEffect};
 pub use members::{MEMBER_TABLE, MemberRules};
 pub use nftables::{
     TABLE, bridge_port, register_unit_script, unit_set, units_of, virtual_ip_script,
 };
+pub use redirects::{REDIRECT_FILE, REDIRECT_TABLE, Redirects};
 pub use rules::{Caller, Verdict};
 pub use stale_entries::with_stale_entry_rules;
 pub use text::parse;

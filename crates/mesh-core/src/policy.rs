@@ -182,7 +182,10 @@ impl PolicyObject {
 
     /// Returns what the object applies to.
     pub fn scope(&self) -> TableScope<'_> {
-        self.table().map_or_else(|| TableScope::Service(self.service()), PolicyTable::scope)
+        match self {
+            Self::Options(keys) if keys.is_of_defaults() => TableScope::Mesh,
+            _ => self.table().map_or(TableScope::Service(self.service()), PolicyTable::scope),
+        }
     }
 
     /// Returns the table, if the object is an [`Extension`] or an [`AddedTable`].

@@ -83,6 +83,44 @@ remedies! {
     read_errors(unit) "`journalctl -u {unit} -p err -n 50` there has the details";
     start_helper() "install nftables there, and iptables if the kernel lacks nft_queue; then run `systemctl start mesh-firewall.socket`";
     name_users() "a unit that a service file there names came and went while the agent was stalled; identify that service by a `user` of its own, in place of `unit`";
+    make_transparent(service)
+        "set transparent = true in [service.{service}], so that `connect` fails instead";
+    resend_data(service) "repair {service}, and have its callers send the data again";
+    except_address(address)
+        "add {address} to `except` in intercept.toml there, and run `mesh agent intercept apply`, \
+         so that `connect` fails instead";
+    allow_caller(caller, service)
+        "if the call is wanted, add \"{caller}\" to `from` in [[allow.{service}]]";
+    allow_host(node, service)
+        "add the calling service on {node}, or \"node:{node}\", to `from` in [[allow.{service}]]";
+    redirect_service(service, node)
+        "set transparent = true in [service.{service}], and allow the caller on {node}";
+    pin_addresses(service)
+        "set transparent = true in [service.{service}] (or clustered = true), or transparent = \
+         false to accept this";
+    release_node(node)
+        "point the caller to another host; if that address is to be reached without the mesh, run \
+         `mesh node release {node}`";
+    open_agent_port(node, port)
+        "check that the agent of {node} runs, and that firewalls admit TCP port {port} there";
+    track_connections()
+        "let the client bind an address instead of an interface, remove the firewall's notrack \
+         rule, or list the ports in except_ports in intercept.toml there";
+    match_firewall(service)
+        "if the call is unwanted, remove its caller from [[allow.{service}]] or add a deny rule; \
+         otherwise admit the caller in that firewall too";
+    drop_translation(service)
+        "remove that rule, or declare the port that it leads to instead of that of {service}";
+    accept_loopback()
+        "unless that is intended, let the firewall first accept everything on the interface lo";
+    declare_related_ports(service)
+        "give {service} a fixed range of ports for its further connections, such as those of \
+         passive FTP, and list the range in `ports` in its service file";
+    apply_rules() "run `mesh agent intercept apply` there";
+    narrow_rules()
+        "name the callers in the allow rules of transparent services, instead of \"*\"";
+    enable_intercept()
+        "remove intercept = \"\" from agent.toml there, and run `systemctl reload mesh-agent`";
     intercept_caller(node) "list the caller's unit or user in intercept.toml on {node}, and run `mesh agent intercept apply` there";
     redirect_names() "run `systemctl enable mesh-virtual-ips && systemctl restart mesh-virtual-ips` there, give any other NAT rule for that port a priority above -110, or list the port in dns_left_ports in agent.toml if no caller uses it";
     start_names() "run `systemctl enable --now mesh-names` there, or `systemctl reload mesh-agent` if that is intended";

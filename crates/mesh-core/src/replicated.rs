@@ -6,7 +6,7 @@
 pub(crate) mod policy_index;
 mod scale;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -15,13 +15,13 @@ pub use scale::ScaleOverride;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::{AuditLog, AuditScope};
-use crate::catalog::{Instance, InstanceAttributes, KeyHash, Node};
+use crate::catalog::{HostAddresses, Instance, InstanceAttributes, KeyHash, Node, RemovedHost};
 use crate::feature::Feature;
 use crate::identity::TrustDomain;
 #[cfg(doc)]
 use crate::limits::ADDRESSES_MAX;
 use crate::name::{Datacenter, InstanceId, NodeName, ServerName, ServiceName, TokenId};
-use crate::policy::{AccessMode, External, Limit, PolicyFile, Rule, ServicePolicy};
+use crate::policy::{AccessMode, External, Limit, PolicyFile, Rule, ServicePolicy, Source};
 use crate::revision::Revision;
 use crate::rotation::CaHistory;
 use crate::secret::SecretStore;
@@ -78,6 +78,13 @@ pub struct StateExtensions {
     /// By key ID.
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) jwt_keys: OrdMap<String, Arc<crate::jwt_issuer::JwtKey>>,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) host_addresses: OrdMap<NodeName, Arc<HostAddresses>>,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) removed_hosts: OrdMap<ServiceName, Arc<BTreeMap<NodeName, RemovedHost>>>,
+    /// Each transparent service, with the callers that its rules allow.
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) transparent_callers: OrdMap<ServiceName, Arc<BTreeSet<Source>>>,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }
@@ -107,7 +114,11 @@ impl StateExtensions {
             [withdrawals, large, releases, shares, kv, chains, sso, peers, usage, agentless, jwt]
                 .into_iter()
                 .flatten();
-        Feature::newest(features.chain(others)).unwrap_or(Feature::StateExtensions)
+        let has_addresses = !(self.host_addresses.is_empty() && self.removed_hosts.is_empty());
+        let transparency = (has_addresses || !self.transparent_callers.is_empty())
+            .then_some(Feature::Transparency);
+        Feature::newest(features.chain(others).chain(transparency))
+            .unwrap_or(Feature::StateExtensions)
     }
 }
 

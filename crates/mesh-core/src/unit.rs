@@ -130,6 +130,9 @@ fn parse_name(text: &str) -> Result<String, InvalidUnit> {
     if let Some(stem) = text.strip_suffix(".slice") {
         return slice_path(stem).ok_or_else(invalid_kind);
     }
+    if text.strip_suffix(".mount").is_some_and(|stem| !stem.is_empty()) {
+        return Ok(format!("/system.slice/{}", cgroup_name(text)));
+    }
     let stem = text.strip_suffix(".service").or_else(|| text.strip_suffix(".scope"));
     let stem = stem.filter(|stem| !stem.is_empty()).ok_or_else(invalid_kind)?;
     match stem.split_once('@') {

@@ -22,7 +22,7 @@ pub use explain::{
     ExplainUser, explain, explain_indexed,
 };
 use normalize::NormalizedRequest;
-pub use origins::{ORIGIN_NOTE_PREFIX, parse_origin_note};
+pub use origins::{NOT_CARRIED_PREFIX, ORIGIN_NOTE_PREFIX, parse_origin_note};
 pub use peers::{PEER_NOTE_PREFIX, PEER_PLACEHOLDER_DOMAIN};
 use route_actions::HeaderValues;
 use serde::{Deserialize, Serialize};

@@ -8,6 +8,7 @@ use mesh_http::message::{Body, Fields, Part};
 use tokio::time::Instant;
 
 use crate::connection::Chunk;
+use crate::connection::SendState;
 use crate::error::{Code, LinkError};
 use crate::half::{RecvHalf, SendHalf};
 
@@ -213,6 +214,10 @@ impl BodySink {
 
     pub(crate) fn poll_stalled(&self, cx: &Context<'_>) -> bool {
         self.half.shared.poll_stalled(self.half.id, cx)
+    }
+
+    pub(crate) fn send_state(&self) -> SendState {
+        self.half.shared.with(|connection| connection.send_state(self.half.id))
     }
 
     pub(crate) fn batch_max(&self) -> usize {

@@ -45,6 +45,13 @@ pub enum Chunk {
     Trailers(Fields),
 }
 
+/// How far the sending half of a stream has come.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SendState {
+    pub(crate) has_sent_end: bool,
+    pub(crate) has_failed: bool,
+}
+
 /// A link's load, for choosing among several links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Load {
@@ -251,6 +258,14 @@ impl Connection {
     /// Wakes the tasks of all byte streams.
     pub(crate) fn wake_raw_streams(&mut self) {
         self.streams.values_mut().filter(|stream| stream.raw).for_each(|stream| stream.wake());
+    }
+
+    pub(crate) fn send_state(&self, id: u32) -> SendState {
+        let stream = self.streams.get(&id);
+        SendState {
+            has_sent_end: stream.is_some_and(|stream| stream.send.tail == SendTail::Sent),
+            has_failed: stream.is_none_or(|stream| stream.error.is_some()),
+        }
     }
 
     /// Returns the bytes that have arrived and have not been read.

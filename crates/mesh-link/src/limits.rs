@@ -26,6 +26,10 @@ pub(crate) const EARLY_CREDIT_SHARED: u32 = 32 << 20;
 /// growing.
 pub(crate) const UNREAD_PRESSURE_BYTES: u32 = 8 << 20;
 
+/// The windows of a link's streams together may exceed `unread_max` by this factor, because most
+/// readers keep up.
+pub(crate) const OVERCOMMIT: u32 = 4;
+
 /// Maximum size of a block from minor version 1 on. It covers the largest `max_header_size`, the
 /// spelling of the names, and what agents add. This is part of the wire format.
 pub(crate) const BLOCK_MAX: usize = 640 << 10;

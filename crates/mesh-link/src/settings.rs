@@ -16,8 +16,8 @@ pub struct Limits {
     pub stream_window_max: u32,
     /// The connection's receive window, shared by all streams.
     pub connection_window: u32,
-    /// Maximum unread bytes across all streams, including those that may be in transit. Reaching it
-    /// stalls the whole link, as a last resort to limit memory.
+    /// The budget for unread bytes that the windows of all streams share. Each stream keeps its
+    /// initial window beyond it, so that paused readers never stall the others.
     pub unread_max: u32,
     /// Maximum payload of a DATA frame. With its header, the default fills one TLS record.
     pub data_max: u32,
@@ -52,7 +52,6 @@ impl Default for Limits {
             stream_window: Settings::FLOOR.stream_window,
             stream_window_max: 2 << 20,
             connection_window: 4 << 20,
-            // Enough for more than 1,000 paused streams of one client.
             unread_max: 64 << 20,
             data_max: Settings::FLOOR.data_max,
             head_max: Settings::FLOOR.head_max,

@@ -93,6 +93,16 @@ impl LinkStream {
         self.sink.poll_stalled(cx)
     }
 
+    /// Returns whether the stream has been reset, or its link has failed.
+    pub fn has_failed(&self) -> bool {
+        self.sink.send_state().has_failed
+    }
+
+    /// Returns whether all data and the end of the stream have been sent, after a shutdown.
+    pub fn has_sent_end(&self) -> bool {
+        self.sink.send_state().has_sent_end
+    }
+
     /// Returns the number of bytes that the stream would accept at once if its queue were empty.
     pub fn appetite(&self) -> usize {
         self.sink.queue_max()

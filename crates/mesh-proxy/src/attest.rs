@@ -156,6 +156,13 @@ impl Callers {
         found.is_some_and(|found| found.state == TcpState::LISTEN)
     }
 
+    /// Returns whether `port` has listeners, all of which are on loopback.
+    pub(crate) fn listens_only_on_loopback(&self, port: u16) -> bool {
+        let listeners = self.sock_diag.listeners();
+        let mut on_port = listeners.iter().filter(|address| address.port() == port).peekable();
+        on_port.peek().is_some() && on_port.all(|address| address.ip().to_canonical().is_loopback())
+    }
+
     /// Records that a request or connection was refused because of who made it.
     pub(crate) fn record_refusal(&self, uid: Option<u32>, reason: String) {
         self.refusals.record(uid, reason, Instant::now());

@@ -218,6 +218,7 @@ async fn probe(
         caller.into_iter().chain(identities.services()).find_map(|name| identities.service(&name));
     let svid = own.unwrap_or_else(|| identities.node());
     let key = LinkKey {
+        local: None,
         source: svid.current().id.clone(),
         destination: snapshot.link_identity(&service),
         address: endpoint.address,

@@ -45,9 +45,12 @@ use admission::AdmissionChecks;
 use dialer::DialTarget;
 pub(crate) use exchange::validate_link_request;
 use mesh_auth::Verified;
+use mesh_core::access::Reason;
 use mesh_core::access::{AccessRequest, Decision};
+use mesh_core::api::Condition;
 use mesh_core::inspect::Forward;
 use mesh_core::name::{InstanceId, ServiceName};
+use mesh_core::remedy;
 use mesh_core::resource::Protocol;
 use mesh_http::http1::Sent;
 use mesh_http::message::{Body, Request, Response, name};
@@ -412,20 +415,41 @@ impl Worker {
         if decision.allowed {
             return Ok(decision);
         }
+        if settings.is_transparent() && decision.reason == Reason::NoRule {
+            self.report_missing_rule(peer, service);
+        }
         denied(&decision.reason.id())
     }
 
     /// Returns whether `target` is one of the `member_ports` of its instance.
-    fn is_member_port(&self, target: &Target) -> bool {
+    fn is_member_port(&self, service: &ServiceName, target: &Target) -> bool {
         let is_listed = |of: &AppListener| of.attributes.has_member_port(target.port);
         target.port != 0 && {
+            let (store, snapshot) = (&self.shared.config, self.load());
+            let dialed = target::dialed_instance(store, &snapshot, service, target);
             // Without an instance, any may be picked.
-            let is_requested =
-                |id: &InstanceId| target.instance.is_empty() || id.as_str() == target.instance;
-            self.shared.config.app_listeners().iter().any(|(id, of)| {
-                is_listed(of) && (is_requested(id) || of.was_called(&target.instance))
-            })
+            let is_requested = |id: &InstanceId| {
+                target.instance.is_empty() || dialed.is_some_and(|instance| instance.id == *id)
+            };
+            store
+                .app_listeners()
+                .iter()
+                .any(|(id, listener)| is_listed(listener) && is_requested(id))
         }
+    }
+
+    /// Tells `mesh status` that no rule lets `peer` call the transparent `service`. Such a caller
+    /// may not know that it is in a mesh, and only sees its connection refused.
+    #[cold]
+    fn report_missing_rule(&self, peer: &Peer, service: &ServiceName) {
+        const SHOWN_FOR: Duration = Duration::from_secs(900);
+        let (caller, subject) = (&peer.name, format!("denied {} {service}", peer.name));
+        let from = peer.address.map(|address| format!(" at {}", address.ip())).unwrap_or_default();
+        let message =
+            format!("{caller}{from} was denied a call to {service}, because no rule allows it");
+        let fix = remedy::allow_caller(caller, service).into();
+        let condition = Condition::warning("call_denied", Some(service.clone()), message, fix);
+        self.shared.members.report(&subject, SHOWN_FOR, condition.about(caller));
     }
 }
 

@@ -11,8 +11,10 @@ use mesh_core::flow::{EndpointCounts1, Flows, Traffic};
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
 use mesh_core::name::{Datacenter, NodeName};
+use mesh_core::policy::AccessMode;
 use mesh_core::query::{SlowCall, SlowFilter, slowest};
 use mesh_core::recording::PolicyWatch;
+use mesh_core::remedy;
 use mesh_core::resource::{Balance, Endpoint, ServiceRoutes};
 use mesh_core::rollout::{OutcomeReport, SliceRow};
 use mesh_telemetry::kind_table::KindTable;
@@ -26,6 +28,7 @@ use crate::listener::transparent::addresses::AddressIndex;
 use crate::listener::virtual_ip::VirtualIpStates;
 use crate::runtime::ProxyHandle;
 use crate::state::config_store::ConfigStore;
+use crate::state::model::ProxyConfig;
 use crate::telemetry::tap::Taps;
 use crate::upstream::endpoints::{EndpointKey, balance_of};
 use crate::upstream::pool::UnreachableAgent;
@@ -45,6 +48,25 @@ impl ProxyHandle {
 /// Returns the service that a redirected connection to `address` goes to.
 pub fn service_at(config: &ConfigStore, address: std::net::SocketAddr) -> Option<ServiceName> {
     AddressIndex::default().find(&config.current(), address).map(|found| found.service)
+}
+
+/// Returns whether `config` has the remedy of `condition`, which reports something that has
+/// happened.
+fn is_remedied(config: &ProxyConfig, condition: &Condition) -> bool {
+    let Some(name) = &condition.service else { return false };
+    let (service, caller) = (config.service(name), condition.subject.as_deref());
+    match condition.kind.as_str() {
+        "not_transparent" => service.transparent.is_some() || service.clustered,
+        "data_dropped" => {
+            service.pins_addresses() && condition.fix == remedy::make_transparent(name).to_string()
+        }
+        "removed_host" => caller.is_some_and(|node| !service.removed_hosts.contains_key(node)),
+        "call_denied" => caller.zip(service.rules()).is_some_and(|(caller, rules)| {
+            let mut sources = rules.rules.iter().flat_map(|rule| &rule.from);
+            rules.mode == AccessMode::Audit || sources.any(|source| source.to_string() == caller)
+        }),
+        _ => false,
+    }
 }
 
 impl Viewer {
@@ -73,6 +95,7 @@ impl Viewer {
     pub fn conditions(&self) -> Vec<Condition> {
         let (worker, config) = (&self.0[0], self.0[0].shared.config.current());
         let ports = worker.shared.name_ports.conditions(|service| config.name_ports(service));
+        worker.shared.members.withdraw(|condition| is_remedied(&config, condition));
         let store = &worker.shared.config;
         let sites = crate::gateway::unserved_sites(&store.gateway_instances(), &config);
         let issuers = worker.shared.auth.conditions(mesh_net::clock::now());
@@ -234,10 +257,14 @@ impl Viewer {
 
     /// Returns the number of requests in flight to the local instance of `service` on `port`.
     pub fn serving(&self, service: &ServiceName, port: u16) -> u64 {
-        let (config, count) = (&self.0[0].shared.config, |service, port| -> u64 {
-            self.0.iter().map(|worker| worker.connections.in_flight_to(service, port) as u64).sum()
-        });
-        let index = config.current().host_index().unwrap_or_default();
+        let config = self.0[0].shared.config.current();
+        let count = |service, port| -> u64 {
+            let settings = config.service(service);
+            let with_dialed = settings.clustered || !settings.is_transparent();
+            let trackers = self.0.iter().map(|worker| &worker.connections);
+            trackers.map(|tracker| tracker.in_flight_to(service, port, with_dialed) as u64).sum()
+        };
+        let index = config.host_index().unwrap_or_default();
         count(service, port)
             + index.relayed_by(service).map(|external| count(external, 0)).sum::<u64>()
     }

@@ -14,26 +14,33 @@ use crate::connection::tracker::Registration;
 /// The connections of callers that are no service, by user ID if that is known.
 #[derive(Debug)]
 pub(crate) struct NonServiceLimit {
-    pool: FairPool<Option<u32>>,
+    /// Those that only ever receive an error.
+    refused: FairPool<Option<u32>>,
+    /// Those that carry traffic as the node.
+    carried: FairPool<Option<u32>>,
     local_callers: LocalCallers,
 }
 
 impl NonServiceLimit {
     /// Creates the limit for listeners that each take `connections_max` connections.
     pub(crate) fn new(local_callers: LocalCallers, connections_max: usize) -> Self {
-        let max = match local_callers {
-            // These connections only ever receive an error.
-            LocalCallers::Deny => connections_max / 8,
-            LocalCallers::Node => connections_max / 4 * 3,
-        };
-        let pool = FairPool::new("connections from local users that are no service", max);
-        Self { pool, local_callers }
+        let pool = |max| FairPool::new("connections from local users that are no service", max);
+        let (refused, carried) = (pool(connections_max / 8), pool(connections_max / 4 * 3));
+        Self { refused, carried, local_callers }
     }
 
     /// Counts the connection of `registration`, unless `caller` is a service. At the limit, the
     /// user with the most connections loses its oldest one. Where connections carry traffic, that
     /// user's own burst is refused instead, because the oldest ones are its long-lived streams.
     pub(crate) fn count(&self, caller: &Caller, registration: &Registration) {
+        self.count_as(self.local_callers, caller, registration);
+    }
+
+    /// Like `count`, for a connection to which `local_callers` applies in place of the host's
+    /// setting.
+    pub(crate) fn count_as(
+        &self, local_callers: LocalCallers, caller: &Caller, registration: &Registration,
+    ) {
         let user = match caller {
             Caller::Service(_) => return,
             Caller::Other { uid } => Some(*uid),
@@ -41,9 +48,9 @@ impl NonServiceLimit {
         };
         let close = registration.close.clone();
         let on_evict = move || close.close(Cut::Evicted);
-        let slot = match self.local_callers {
-            LocalCallers::Deny => Some(self.pool.admit_with(user, on_evict)),
-            LocalCallers::Node => self.pool.try_admit_with(user, on_evict),
+        let slot = match local_callers {
+            LocalCallers::Deny => Some(self.refused.admit_with(user, on_evict)),
+            LocalCallers::Node => self.carried.try_admit_with(user, on_evict),
         };
         match slot {
             Some(slot) => registration.hold(slot),
@@ -75,7 +82,7 @@ mod tests {
         assert!(others.iter().all(|one| !one.close.is_closed()));
         assert_eq!(flood.iter().filter(|one| !one.close.is_closed()).count(), 3);
         drop(flood);
-        assert_eq!(limit.pool.held_by(&Some(2)), 0);
+        assert_eq!(limit.refused.held_by(&Some(2)), 0);
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod mirror;
 mod not_http;
 mod recorder;
 mod recording;
+pub(crate) mod refusals;
 mod relays;
 mod release;
 mod request_info;
@@ -65,6 +66,7 @@ use crate::connection::peer::short_name;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::error::RequestError;
 use crate::shares::LocalCaller;
+use crate::state::members::HostPath;
 use crate::state::model::{HttpLimits, ProxyConfig, RouteTable};
 use crate::state::shares::Account;
 use crate::tcp;
@@ -101,6 +103,27 @@ pub(crate) enum TargetMode {
     ByHost,
 }
 
+/// What the client of a local HTTP connection has dialed.
+#[derive(Clone, Debug)]
+pub(crate) struct HttpTarget {
+    mode: TargetMode,
+    port: u16,
+    path: Option<Box<HostPath>>,
+}
+
+impl HttpTarget {
+    pub(crate) fn by_host() -> Self {
+        Self { mode: TargetMode::ByHost, port: 0, path: None }
+    }
+}
+
+impl From<Destination> for HttpTarget {
+    fn from(Destination { service, instance, path, port, .. }: Destination) -> Self {
+        let path = path.map(Box::new);
+        Self { mode: instance.map_or(TargetMode::Fixed(service), TargetMode::Instance), port, path }
+    }
+}
+
 /// The future that serves a connection once it has been set up.
 pub(crate) struct ServeFuture(pub(crate) Pin<Box<dyn Future<Output = ()> + Send>>);
 
@@ -119,7 +142,7 @@ pub(crate) fn serve_by_host(
             worker,
             stream,
             source,
-            (TargetMode::ByHost, 0),
+            HttpTarget::by_host(),
             caller.registration,
         )))
     }))
@@ -130,6 +153,7 @@ pub(crate) fn serve_explicit(
     worker: Arc<Worker>, stream: TcpStream, upstream: Arc<ExplicitUpstream>, caller: LocalCaller,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
+        caller.registration.close.set_destination(&upstream.target);
         let source = worker.identify(&stream, Some(&upstream), &caller);
         // Nothing else would notice that the container of an idle connection has gone.
         if upstream.bridge.is_some()
@@ -148,6 +172,7 @@ pub(crate) fn serve_virtual_ip(
     caller: LocalCaller,
 ) -> impl Future<Output = ()> + Send {
     set_up_and_serve(Box::pin(async move {
+        caller.registration.close.set_destination(&service);
         let source = worker.identify(&stream, None, &caller);
         let config = worker.shared.config.current();
         let port = config.further_port(&service, dialed);
@@ -173,13 +198,11 @@ pub(crate) async fn serve_target(
 ) -> ServeFuture {
     let mut routes = worker.wait_for_routes(&destination.service).await;
     if routes.as_ref().is_ok_and(|(_, routes)| destination.is_http(&worker, routes)) {
-        let Destination { service, instance, port, .. } = destination;
-        let target_mode = instance.map_or(TargetMode::Fixed(service), TargetMode::Instance);
         return ServeFuture(Box::pin(serve_http(
             worker,
             stream,
             source,
-            (target_mode, port),
+            destination.into(),
             registration,
         )));
     }
@@ -197,11 +220,13 @@ pub(crate) async fn serve_target(
         }
     }
     destination.keep_privilege(&worker, || stream.peer_addr().ok());
-    let is_clustered =
-        worker.shared.config.read_service(&destination.service, |settings| settings.clustered);
+    let is_held = worker
+        .shared
+        .config
+        .read_service(&destination.service, |settings| settings.pins_addresses());
     ServeFuture(Box::pin(async move {
         let close = &registration.close;
-        let stream = match source.as_ref().ok().filter(|_| is_clustered) {
+        let stream = match source.as_ref().ok().filter(|_| is_held) {
             Some(source) => {
                 Box::pin(held::hand_over(&worker, stream, (source, &destination), close)).await
             }
@@ -223,7 +248,7 @@ fn local_caller_check(source: &Result<CallerIdentity, RequestError>) -> AuthzChe
 /// arguments twice.
 pub(crate) fn serve_http(
     worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
-    (target_mode, port): (TargetMode, u16), registration: Registration,
+    HttpTarget { mode: target_mode, port, path }: HttpTarget, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     registration.set_check(local_caller_check(&source));
     if let Err(error) = stream.set_nodelay(true) {
@@ -237,6 +262,7 @@ pub(crate) fn serve_http(
         source,
         target_mode,
         port,
+        path,
         binding,
         account,
         last_stream: Default::default(),
@@ -327,6 +353,7 @@ pub(crate) struct LocalConnection {
     target_mode: TargetMode,
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
+    path: Option<Box<HostPath>>,
     binding: Binding,
     /// The share of a local caller.
     account: Option<Arc<Account>>,
@@ -346,6 +373,7 @@ impl LocalConnection {
             source,
             target_mode,
             port: 0,
+            path: None,
             binding: Binding::default(),
             account: None,
             last_stream: Default::default(),
@@ -552,6 +580,33 @@ impl Worker {
         self.shared.callers.record_refusal(uid, error.to_string());
     }
 
+    /// Returns whether a process that is no service calls `destination` as the node. It does so at
+    /// the address of a transparent service, which it could dial before there was a mesh, and which
+    /// it cannot help being redirected from. The callee's rules then decide.
+    pub(crate) fn lends_node_identity(&self, destination: &Destination) -> bool {
+        destination.path.is_some()
+            && self
+                .shared
+                .config
+                .read_service(&destination.service, |settings| settings.is_transparent())
+    }
+
+    /// Returns the identity with which `caller` is redirected to `destination`.
+    pub(crate) fn identity_towards(
+        &self, caller: Caller, destination: &Destination,
+    ) -> Result<CallerIdentity, RequestError> {
+        match caller {
+            Caller::Other { .. } if self.lends_node_identity(destination) => {
+                Ok(self.node_identity())
+            }
+            caller => self.identity_of_caller(caller, None),
+        }
+    }
+
+    fn node_identity(&self) -> CallerIdentity {
+        CallerIdentity::new(self.load().host.node_id(), self.shared.identities.node())
+    }
+
     /// Returns the identity that `caller` acts as. `owner` is the service that owns the port, if
     /// any.
     pub(crate) fn identity_of_caller(
@@ -573,10 +628,7 @@ impl Worker {
                 Err(RequestError::PortOfOtherService(owner.to_string(), None))
             }
             (Some(service), _) => self.identity_of_service(&service),
-            (None, _) => {
-                let host = &self.load().host;
-                Ok(CallerIdentity::new(host.node_id(), self.shared.identities.node()))
-            }
+            (None, _) => Ok(self.node_identity()),
         }
     }
 

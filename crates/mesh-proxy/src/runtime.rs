@@ -44,7 +44,7 @@ use crate::worker::route_state::RouteState;
 use crate::worker::task_pool::StreamTaskPool;
 use crate::worker::thread::{self, WorkerThread};
 use crate::worker::{Shared, Worker};
-use crate::{gateway, members};
+use crate::{gateway, members, redirects};
 
 /// The dependencies and settings of the proxy.
 #[derive(Debug)]
@@ -223,6 +223,22 @@ impl ProxyHandle {
         let (first, holding) =
             (&self.workers[0], members::hold_handshakes(Arc::clone(&self.workers), helper));
         let stopped = first.shared.closing.clone().run_until_cancelled_owned(holding);
+        first.spawn(async move { _ = stopped.await });
+    }
+
+    /// Starts redirecting the addresses of transparent services to the ports from `first_port` on,
+    /// in place of any earlier process. `exceptions` returns what must never be redirected.
+    pub fn redirect(
+        &self, helper: HelperConnector, first_port: Option<u16>,
+        exceptions: impl FnMut() -> mesh_core::intercept::Destinations + Send + 'static,
+    ) {
+        let first = &self.workers[0];
+        let tasks = futures_util::future::join3(
+            redirects::confirm_addresses(Arc::clone(first)),
+            redirects::report_firewall_conflicts(Arc::clone(first), Arc::clone(&helper)),
+            redirects::keep_redirects(Arc::clone(first), helper, first_port, exceptions),
+        );
+        let stopped = first.shared.closing.clone().run_until_cancelled_owned(tasks);
         first.spawn(async move { _ = stopped.await });
     }
 

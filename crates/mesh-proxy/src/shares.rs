@@ -1,8 +1,8 @@
 //! Keeps the services that share the agent from starving each other.
 //!
-//! Each connection of a caller or a site, and each request or connection to a callee, takes a seat of
-//! the host. The first two also take one of their listener or gateway. `mesh_traffic::fair_share`
-//! decides who gets none when the seats run out.
+//! Each connection of a caller or a site, and each request or connection to a callee, takes a seat
+//! of the host. The first two also take one of their listener or gateway.
+//! `mesh_traffic::fair_share` decides who gets none when the seats run out.
 
 mod monitor;
 
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
+use crate::connection::peer::Peer;
 use crate::connection::tracker::Registration;
 use crate::error::RequestError;
 use crate::state::model::ServiceConfig;
@@ -28,8 +29,8 @@ use crate::worker::Worker;
 /// The owner of the connections of local processes that are no service.
 const NO_SERVICE: &str = "(no service)";
 
-/// How long a count of a callee's seats by caller is used.
-const CALLERS_COUNTED_FOR: Duration = Duration::from_secs(1);
+/// How long a count of a service's seats by their other end is used.
+const ENDS_COUNTED_FOR: Duration = Duration::from_secs(1);
 
 // What was exceeded, as status names it.
 const LISTENER_SHARE: &str = "its share of limits.connections";
@@ -71,7 +72,7 @@ impl Worker {
         // The callee's share is divided among its callers in turn.
         if (lacks_memory || host.is_full() && matches!(host.decide(&account).0, Decision::Refuse))
             && settings.host_connection_limit.is_none_or(|limit| held < limit as usize)
-            && self.read_callers(&account, |seats| !is_large(seats, caller))
+            && self.read_other_ends(&account, |seats| !is_large(seats, caller))
         {
             self.evict(
                 &account,
@@ -127,6 +128,10 @@ impl Worker {
                 (Decision::Refuse, _) if account.role == Role::Site => {
                     self.evict(&account, (account.held() / 64).max(1), limit);
                 }
+                // One destination that hangs must not cut a caller off from its others.
+                (Decision::Refuse, _) if self.is_for_small_destination(&account, close) => {
+                    self.evict(&account, (account.held() / 256).max(1), limit);
+                }
                 _ => return self.refuse(&account, limit),
             }
         }
@@ -135,7 +140,14 @@ impl Worker {
     }
 
     #[cold]
-    fn refuse(&self, account: &Account, limit: &'static str) -> Result<(), RequestError> {
+    fn is_for_small_destination(&self, account: &Arc<Account>, close: &CloseSignal) -> bool {
+        let destination = close.destination().map_or(NO_SERVICE, ServiceName::as_str);
+        account.role == Role::Caller
+            && self.read_other_ends(account, |seats| !is_large(seats, destination))
+    }
+
+    #[cold]
+    fn refuse(&self, account: &Arc<Account>, limit: &'static str) -> Result<(), RequestError> {
         self.record_excess(account, 1, limit);
         Err(RequestError::Shed)
     }
@@ -146,10 +158,11 @@ impl Worker {
     fn evict(&self, account: &Arc<Account>, count: usize, limit: &'static str) {
         let mut by_worker =
             Vec::from_iter(self.shared.trackers.iter().map(|one| one.seated(account)));
-        self.read_callers(account, |seats| {
+        self.read_other_ends(account, |seats| {
             for seated in &mut by_worker {
-                seated.retain(|(_, caller)| {
-                    caller.as_ref().is_none_or(|caller| is_large(seats, &caller.name))
+                seated.retain(|(close, caller)| {
+                    other_end(account, close, caller.as_ref())
+                        .is_none_or(|other| is_large(seats, other))
                 });
             }
         });
@@ -169,29 +182,48 @@ impl Worker {
     }
 
     #[cold]
-    fn read_callers<T>(
+    fn read_other_ends<T>(
         &self, account: &Arc<Account>, read: impl FnOnce(&BTreeMap<String, usize>) -> T,
     ) -> T {
-        let mut counted = account.callers.lock().unpoisoned();
-        counted.take_if(|(at, _)| at.elapsed() > CALLERS_COUNTED_FOR);
+        let mut counted = account.other_ends.lock().unpoisoned();
+        counted.take_if(|(at, _)| at.elapsed() > ENDS_COUNTED_FOR);
         let (_, seats) = counted.get_or_insert_with(|| {
             let mut seats = BTreeMap::new();
             let seated = self.shared.trackers.iter().flat_map(|tracker| tracker.seated(account));
-            seated
-                .filter_map(|(_, caller)| caller)
-                .for_each(|caller| *seats.entry(caller.name.clone()).or_default() += 1);
+            for (close, caller) in seated {
+                if let Some(name) = other_end(account, &close, caller.as_ref()) {
+                    *seats.entry(name.to_owned()).or_default() += 1;
+                }
+            }
             (Instant::now(), seats)
         });
         read(seats)
     }
 
-    fn record_excess(&self, account: &Account, count: usize, limit: &'static str) {
-        self.shared.shares.record_excess(account, count, limit);
+    fn record_excess(&self, account: &Arc<Account>, count: usize, limit: &'static str) {
+        let largest = |seats: &BTreeMap<String, usize>| {
+            let (name, held) = seats.iter().max_by_key(|(_, held)| **held)?;
+            (name != NO_SERVICE).then(|| (name.clone(), *held))
+        };
+        let is_caller = account.role == Role::Caller;
+        let destination = is_caller.then(|| self.read_other_ends(account, largest)).flatten();
+        self.shared.shares.record_excess(account, count, limit, destination);
         self.recorder.metrics.over_share(&account.name, account.role.as_str(), count);
     }
 }
 
-/// Returns whether `caller` has at least half as many `seats` as the largest.
-fn is_large(seats: &BTreeMap<String, usize>, caller: &str) -> bool {
-    2 * seats.get(caller).unwrap_or(&0) >= *seats.values().max().unwrap_or(&0)
+/// Returns the name at the other end of a connection of `account`: a callee's caller, or a caller's
+/// destination.
+fn other_end<'a>(
+    account: &Account, close: &'a CloseSignal, caller: Option<&'a Peer>,
+) -> Option<&'a str> {
+    match account.role {
+        Role::Caller => Some(close.destination().map_or(NO_SERVICE, ServiceName::as_str)),
+        Role::Callee | Role::Site => caller.map(|caller| caller.name.as_str()),
+    }
+}
+
+/// Returns whether `name` has at least half as many `seats` as the largest.
+fn is_large(seats: &BTreeMap<String, usize>, name: &str) -> bool {
+    2 * seats.get(name).unwrap_or(&0) >= *seats.values().max().unwrap_or(&0)
 }

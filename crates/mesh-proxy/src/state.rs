@@ -3,6 +3,7 @@
 pub(crate) mod caller_listeners;
 pub mod canaries;
 pub mod config_store;
+pub(crate) mod destinations;
 pub mod drain_fences;
 pub(crate) mod failover;
 pub(crate) mod firewall;

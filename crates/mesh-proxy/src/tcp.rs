@@ -1,6 +1,7 @@
 //! Relays bytes in both directions until both sides have finished, a timeout expires, or the
 //! connection must close.
 
+mod abandoned;
 mod half;
 pub(crate) mod hints;
 mod outside;
@@ -17,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use abandoned::AbandonWatch;
 pub(crate) use half::RelayEnd;
 use half::RelayHalf;
 use mesh_core::resource::Resilience;
@@ -161,7 +163,7 @@ where
     let (sent, received) = (ByteCount::default(), ByteCount::default());
     let (mut forward, mut backward) = (RelayHalf::new(), RelayHalf::new());
     let (mut forward_first, mut is_silent, mut reported) = (false, false, (0, 0));
-    let mut urgent = urgent::UrgentWatch::default();
+    let (mut urgent, mut abandon) = (urgent::UrgentWatch::default(), AbandonWatch::default());
     let mut outside = timeouts.is_outside.then(OutsideWatch::new);
     async move {
         let is_half_closed = AtomicBool::new(false);
@@ -201,7 +203,7 @@ where
                     caller.silence(is_silent);
                     callee.silence(is_silent);
                 }
-                if done {
+                if done || forward.is_done() && abandon.poll(cx, &caller, &callee) {
                     return Poll::Ready(Ok(()));
                 }
                 urgent.poll(

@@ -30,9 +30,9 @@ pub(super) async fn dispatch(
         ApiRoute::Agents => read::agents(&request).await,
         ApiRoute::WhyHost => read::why_host(&request),
         ApiRoute::SuggestEgress => super::recording::suggest_egress(&request).await,
-        ApiRoute::Why => read::why(&request),
+        ApiRoute::Why => read::why(&request).await,
         ApiRoute::PolicyAuthors => authors::list(&request),
-        ApiRoute::NodeWhy => node_commands::why(&request),
+        ApiRoute::NodeWhy => node_commands::why(&request).await,
         ApiRoute::LeaveNode => node_commands::leave(&request).await,
         ApiRoute::CheckLeave => node_commands::check_leave(&request).await,
         ApiRoute::Bundle
@@ -74,6 +74,8 @@ pub(super) async fn dispatch(
         ApiRoute::Conditions => problems::conditions(&request).await,
         ApiRoute::SetAddress => nodes::set_address(&request).await,
         ApiRoute::SetNodePolicy => nodes::set_policy(&request).await,
+        ApiRoute::ReportAddresses => nodes::report_addresses(&request).await,
+        ApiRoute::ReleaseNode => nodes::release(&request).await,
         ApiRoute::RemoveNode => nodes::remove(&request).await,
         ApiRoute::DrainNode => node_lifecycle::drain(&request).await,
         ApiRoute::AcceptLoss => node_lifecycle::accept_loss(&request).await,
@@ -186,7 +188,7 @@ pub(super) async fn dispatch(
         ApiRoute::JoinGroup => group_join::join(&request).await,
         ApiRoute::UnblockHost => groups::unblock(&request).await,
         ApiRoute::DrainGroupHost => groups::drain(&request).await,
-        ApiRoute::Explain => read::explain(&request),
+        ApiRoute::Explain => read::explain(&request).await,
         _ => Err(Failure::new(FailureKind::NotFound, "no_route", "the route has no handler")),
     }
 }

@@ -14,7 +14,7 @@ use super::request::ApiRequest;
 use crate::liveness;
 
 /// Explains a request from or to the calling node.
-pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+pub(super) async fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let node = calling_node(request)?;
     let (query, state) = (request.json::<WhyQuery>()?, request.server.node.cluster_state());
     if !involves_node(&state, &query, &node) {
@@ -31,6 +31,7 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
             WhyError::Path(_) => Failure::field("http.path", error.to_string()),
         })?;
     super::read::annotate(&state, &mut response);
+    super::read::check_carried(request, &state, &query.to, &mut response).await;
     HandlerResponse::json(&response, state.revision)
 }
 

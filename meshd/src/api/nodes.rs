@@ -8,7 +8,10 @@ use mesh_core::api::{
 };
 use mesh_core::catalog::{Instance, InstanceAttributes};
 use mesh_core::catalog::{InstanceSpec, NodePolicy};
-use mesh_core::command::{CommandKind, InstanceSync, SetNodeAddress1, SyncInstances1, TableChange};
+use mesh_core::command::{
+    AddressChange, CommandKind, InstanceSync, SetNodeAddress1, SyncInstances1, TableChange,
+};
+use mesh_core::feature::Feature;
 use mesh_core::limits::INSTANCES_PER_NODE_MAX;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::state::ClusterState;
@@ -67,6 +70,9 @@ pub(super) fn attributes_on(state: &ClusterState, node: &NodeName) -> NodeAttrib
     let mut all = NodeAttributes::default();
     all.drained = state.nodes.get(node).is_some_and(|node| node.drained.is_some());
     all.services = state.nodes.get(node).map(|node| node.policy.services.clone());
+    let addresses = || state.host_addresses(node).cloned().unwrap_or_default();
+    all.addresses = state.supports(Feature::Transparency).then(addresses);
+    all.callees = state.callees_of_node(node);
     let entry = |instance: &Instance| {
         Some((instance.spec.id.clone(), state.attributes(instance)?.clone().into()))
     };
@@ -230,6 +236,15 @@ pub(super) async fn set_policy(request: &ApiRequest) -> Result<HandlerResponse, 
 
 pub(super) async fn remove(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     write(request, CommandKind::RemoveNode1(request.name()?)).await
+}
+
+pub(super) async fn report_addresses(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    let change = AddressChange::Report(calling_node(request)?, request.json()?);
+    write_table(request, TableChange::Addresses(change)).await
+}
+
+pub(super) async fn release(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+    write_table(request, TableChange::Addresses(AddressChange::Release(request.name()?))).await
 }
 
 pub(super) async fn revoke(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

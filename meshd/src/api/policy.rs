@@ -144,6 +144,7 @@ async fn apply_change(
         let mut change = change(&task_state)?;
         let diff = validate_change(&task_state, &mut change, &principal)?;
         check_service_names(&live, &change.files)?;
+        warn_of_redirects(&live, &task_state, &mut change, &principal)?;
         rollouts::check_history(
             &live,
             &task_state,
@@ -164,6 +165,15 @@ fn check_service_names(state: &ClusterState, files: &[PolicyFile]) -> Result<(),
         let refuse = |why| Failure::field("files", format!("{}: {why}", object.origin()));
         state.check_service_name(object.service()).map_err(refuse)?;
     }
+    Ok(())
+}
+
+/// Adds a warning for each service that more hosts would redirect.
+fn warn_of_redirects(
+    live: &ClusterState, state: &MeshState, change: &mut PolicyChange, by: &Principal,
+) -> Result<(), Failure> {
+    let next = preview_change(state, change, by)?;
+    change.warnings.extend(live.redirect_warnings(next).into_iter().take(DIFF_WARNINGS_MAX));
     Ok(())
 }
 

@@ -325,7 +325,7 @@ pub(super) async fn agents(request: &ApiRequest) -> Result<HandlerResponse, Fail
     HandlerResponse::json(&agents, request.server.node.state().revision)
 }
 
-pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+pub(super) async fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (query, state) = (request.json::<WhyQuery>()?, request.server.node.cluster_state());
     let weighted = state.with_rollout_weights([&query.to]);
     let mut response = why::why_indexed(&state.with_core(weighted), &query, true).map_err(
@@ -335,10 +335,11 @@ pub(super) fn why(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
         },
     )?;
     annotate(&state, &mut response);
+    check_carried(request, &state, &query.to, &mut response).await;
     HandlerResponse::json(&response, state.revision)
 }
 
-pub(super) fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
+pub(super) async fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (query, state) = (request.json::<ExplainQuery>()?, request.server.node.cluster_state());
     let weighted = state.with_all_rollout_weights();
     let mut response =
@@ -350,7 +351,23 @@ pub(super) fn explain(request: &ApiRequest) -> Result<HandlerResponse, Failure> 
                 }
             })?;
     response.call.iter_mut().for_each(|call| annotate(&state, call));
+    if let (why::ExplainTarget::Call(call), Some(inner)) = (&query.target, &mut response.call) {
+        check_carried(request, &state, &call.to, inner).await;
+        response.allowed &= inner.allowed;
+    }
     HandlerResponse::json(&response, state.revision)
+}
+
+/// Corrects the verdict on a call to `service` by what the hosts report.
+pub(super) async fn check_carried(
+    request: &ApiRequest, state: &ClusterState, service: &ServiceName,
+    response: &mut why::WhyResponse,
+) {
+    let conditions = match response.allowed {
+        true => request.server.liveness.all_conditions().await,
+        false => Vec::new(),
+    };
+    mesh_core::diagnosis::check_carried(state, &conditions, service, response);
 }
 
 pub(super) fn why_host(request: &ApiRequest) -> Result<HandlerResponse, Failure> {

@@ -29,11 +29,20 @@ from harness.upstreams import Caller
 from harness.usage import avoid_midnight, metered, total
 
 ROOT = Path(__file__).parents[3]
-SOURCE = (ROOT / "crates/mesh-core/src/remedy.rs").read_text()
+SOURCE = re.sub(r"\\\n *", "", (ROOT / "crates/mesh-core/src/remedy.rs").read_text())
 REMEDIES = dict(re.findall(r'^ +(\w+)\([\w, ]*\)\s+"(.*)";$', SOURCE, re.MULTILINE))
 # Whatever else is in backticks is a command.
-KEYS = {"address", "ca_bundle", "egress", "gateway", "inbound", "outbound_proxy", "protocol"}
-KEYS |= {"socket", "unit", "user"}
+KEYS = {
+    "ports",
+    "address",
+    "ca_bundle",
+    "egress",
+    "gateway",
+    "inbound",
+    "outbound_proxy",
+    "protocol",
+}
+KEYS |= {"connect", "except", "from", "socket", "unit", "user"}
 DEADLINE_SECONDS = 120
 
 # By file in tests/, and a test or an incident in it.
@@ -57,6 +66,11 @@ RUN_BY = {
         "partition": "open_path",
         "resolver down": "repair_resolver",
     },
+    "compat/clusters/test_transparent.py": {
+        "test_removed_host_is_refused_until_it_is_released": "release_node",
+        "test_data_that_an_outside_address_loses_is_reported": "except_address",
+        "test_port_that_stays_closed_after_its_service_is_reported": "apply_rules",
+    },
     "compat/gateway/test_workload_identity.py": {
         "test_status_follows_keys_that_are_published_by_hand": "publish_jwt_keys"
     },
@@ -69,7 +83,8 @@ RUN_BY = {
 }
 NOT_RUN = {
     "needs systemd, and no scenario of tests/hosts runs it": "fetch_keys start_agent read_errors "
-    "synchronize_clock start_helper redirect_names restart_resolver route_aliases",
+    "synchronize_clock start_helper redirect_names restart_resolver route_aliases "
+    "enable_intercept",
     "needs systemd and a container engine": "start_container_helper start_engine list_containers",
     "needs Kubernetes": "chain_plugin watch_pods",
     "needs a server that streams to an agent but fails its requests": "run_doctor",

@@ -3,12 +3,14 @@
 MESH_TESTS_SEED is the first seed. docs/reference/traffic-changes.md lists the differences.
 """
 
+import errno
 import os
+import random
 import socket
 import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 
 import pytest
@@ -20,9 +22,12 @@ from harness.socket_scripts import Path, generate, play
 
 FIRST_SEED = int(os.environ.get("MESH_TESTS_SEED", "0"))
 SERVICES = {"explicit": 7101, "named": 7102, "intercepted": 7103, "member": 7104}
+SERVICES |= {"clear": 7110, "clear-name": 7111}
 WEST = """
 service.far = {{ import = "far@east", protocol = "tcp" }}
 service.member = {{ protocol = "tcp", clustered = true }}
+service.clear = {{ protocol = "tcp", transparent = true }}
+service.clear-name = {{ protocol = "tcp", transparent = true }}
 external.outside.hosts = ["{outside}:7106"]
 external.by-name.hosts = ["h9:7107"]
 external.relayed = {{ hosts = ["h9:7108"], via = "egress", allow_networks = ["{outside}"] }}
@@ -33,7 +38,10 @@ service.far.protocol = "tcp"
 allow.far = [{ name = "callers", from = ["web@west"] }]
 """
 EXPLICIT_PORTS = {"explicit": 9001, "local": 9002, "relayed": 9003, "far": 9004}
-# The agent has accepted before it dials, unless the service is clustered.
+# The further addresses of the transparent caller and of the callee, in pairs.
+FURTHER = [("10.99.0.3/24", "10.99.0.2/24"), ("fd77::3/64", "fd77::2/64"), (None, "10.99.0.7/24")]
+HELD = {"clustered", "transparent", "transparent name"}
+# On other paths, the agent has accepted before it dials.
 RESET_AFTER_CONNECT = [("knock", "client", (0, 0, "reset"))]
 
 
@@ -42,10 +50,20 @@ def listen(host, port):
         return socket.create_server(("", port), backlog=100)
 
 
+def addresses_of(callee):
+    return [callee.address, *(network.partition("/")[0] for _, network in FURTHER)]
+
+
 @pytest.fixture(scope="module")
 def paths(binaries):
     with site("west", binaries) as west:
-        caller, callee = west.add_hosts(2)
+        caller, callee, newcomer = west.add_hosts(3)
+        for of_caller, of_callee in FURTHER:
+            callee.add_address(of_callee)
+            if of_caller:
+                newcomer.add_address(of_caller)
+        callee.drop_plaintext(SERVICES["clear"])
+        newcomer.declare("web", f"user = {CLIENT}", intercept=False)
         outside = Host(west, 9)
         with site("east", binaries) as east:
             [far] = east.add_hosts(1)
@@ -61,12 +79,15 @@ def paths(binaries):
             rules = "".join(f'allow.{name} = [{{ from = ["web"] }}]\n' for name in allowed)
             west.apply("tcp", WEST.format(outside=outside.address) + rules)
             upstreams = [f'"{name}"' for name in allowed if name not in EXPLICIT_PORTS]
+            upstreams = [name for name in upstreams if "clear" not in name]
             for name, port in EXPLICIT_PORTS.items():
                 upstreams.append(f'{{ service = "{name}", listen = "127.0.0.1:{port}" }}')
             caller.declare("web", f"user = {CLIENT}\nupstreams = [{', '.join(upstreams)}]")
 
-            def path(host, port, dialed=None, user=CLIENT):
-                connect = partial(caller.connect, *(dialed or (host.address, port)), user)
+            newcomer.wait_for_redirects(*((ip, 7110) for ip in addresses_of(callee)))
+
+            def path(host, port, dialed=None, user=CLIENT, source=caller):
+                connect = partial(source.connect, *(dialed or (host.address, port)), user)
                 return Path(partial(listen, host, port), connect)
 
             found = {
@@ -75,6 +96,8 @@ def paths(binaries):
                 "name": path(callee, 7102, ("named.mesh", 7102)),
                 "interception": path(callee, 7103),
                 "clustered": path(callee, 7104),
+                "transparent": path(callee, 7110, source=newcomer),
+                "transparent name": path(callee, 7111, ("clear-name.mesh", 7111), source=newcomer),
                 "same host": path(caller, 7105, ("127.0.0.1", 9002)),
                 "external service": path(outside, 7106),
                 "external name": path(outside, 7107),
@@ -105,7 +128,7 @@ def test_scripts_observe_the_same_on_every_path(paths, count):
     def differences(name):
         # There the agent waits a second for a silent client to name its host.
         for seed in list(scripts)[:: 8 if name == "external name" else 1]:
-            is_knock = scripts[seed][0][0] == "knock" and name != "clustered"
+            is_knock = scripts[seed][0][0] == "knock" and name not in HELD
             expected = RESET_AFTER_CONNECT if is_knock else direct[seed]
             if (seen := play(paths[name], scripts[seed])) != expected:
                 return f"{name}, seed {seed}:\n  expected {expected}\n  observed {seen}\n"
@@ -114,6 +137,47 @@ def test_scripts_observe_the_same_on_every_path(paths, count):
     with ThreadPoolExecutor(len(paths)) as pool:
         found = "".join(pool.map(differences, paths.keys() - {"direct"}))
     assert not found, found
+
+
+def call(caller, listener, address):
+    """Returns the error of `connect`, or the addresses that both ends learn."""
+    try:
+        client = caller.connect(*address)
+    except OSError as error:
+        return errno.errorcode[error.errno]
+    with client:
+        client.sendall(b"call")
+        assert listener, f"connect to {address} succeeded while nothing listens"
+        with listener.accept()[0] as server:
+            assert server.recv(4) == b"call"
+            ends = (client.getsockname(), client.getpeername(), server.getpeername())
+            own = server.getsockname()
+            return [end[0] for end in (*ends, own)], ends[1][1] == own[1] == address[1]
+
+
+def restart_and_call(paths, port, seed):
+    """Starts and stops a server on random addresses, and calls it without a pause."""
+    caller, callee = paths["transparent"].connect.func.__self__, paths["direct"].listen.args[0]
+    draw, addresses, seen = random.Random(seed), addresses_of(callee), []
+    for _ in range(6):
+        bound = draw.choice([None, "0.0.0.0", "::", "both", *addresses])
+        with ExitStack() as stack, network_of(callee.pid):
+            listener = None
+            if bound:
+                ip = "::" if bound == "both" else bound
+                family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+                options = {"family": family, "dualstack_ipv6": bound == "both"}
+                listener = stack.enter_context(socket.create_server((ip, port), **options))
+                listener.settimeout(30)
+            for ip in draw.choices(addresses, k=3):
+                seen.append((bound, ip, call(caller, listener, (ip, port))))
+    return seen
+
+
+def test_both_ends_of_a_transparent_call_learn_the_same_addresses_and_errors(paths):
+    for seed in range(FIRST_SEED, FIRST_SEED + 40):
+        direct = restart_and_call(paths, 7100, seed)
+        assert restart_and_call(paths, SERVICES["clear"], seed) == direct, f"seed {seed}"
 
 
 def test_agent_may_dial_from_the_port_of_a_connection_that_was_reset(paths):
@@ -188,5 +252,5 @@ def test_server_with_a_full_backlog_gets_every_message(paths, seconds):
                     missing -= set(server.recv(1))
 
     with ThreadPoolExecutor(len(paths)) as pool:
-        # On the other two, `connect` waits for room in the backlog.
-        list(pool.map(deliver, paths.keys() - {"direct", "clustered"}))
+        # On the others, `connect` waits for room in the backlog.
+        list(pool.map(deliver, paths.keys() - {"direct", *HELD}))

@@ -6,6 +6,7 @@ It needs root, and the private network and mount namespaces that tests/compat/ru
 import ctypes
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -182,19 +183,43 @@ class Host:
         socket_path = self.home / "run/agent.sock"
         return self.mesh.mesh("agent", "reload", "--socket", socket_path, check=check)
 
-    def declare(self, service, keys):
+    def declare(self, service, keys, intercept=True):
         """Declares an instance, and intercepts the connections of datastores and clients."""
         text = f'[instance.{service}]\nservice = "{service}"\n{keys}\n'
         self.processes.write(f"{self.name}/services.d/{service}.toml", text)
-        rules = (
-            f'users = [{DATABASE}, {CLIENT}]\nto = ["{self.mesh.intercepted}"]\nagent = {AGENT}\n'
-        )
-        (self.home / "intercept.toml").write_text(rules)
-        paths = ("--etc", self.home, "--state", self.home / "net")
-        self.run(self.mesh.cli, "intercept", *paths, "apply", user=0)
+        if intercept:
+            self.intercept(f'users = [{DATABASE}, {CLIENT}]\nto = ["{self.mesh.intercepted}"]')
         self.processes.wait_until(
             f"{self.name} has a certificate for {service}",
             lambda: any(name.endswith(f"/svc/{service}") for name in self.status()["leaves"]),
+        )
+
+    def intercept(self, settings):
+        (self.home / "intercept.toml").write_text(f"{settings}\nagent = {AGENT}\n")
+        paths = ("--etc", self.home, "--state", self.home / "net")
+        self.run(self.mesh.cli, "intercept", *paths, "apply", user=0)
+
+    def add_address(self, network):
+        self.run("ip", "address", "add", network, "dev", "eth0", "nodad", user=0)
+
+    def drop_plaintext(self, port):
+        """Lets only the agent reach a port, so that a call which arrives has used the mesh."""
+        rule = f"type filter hook input priority 0; iif eth0 tcp dport {port} drop;"
+        self.run("nft", f"table inet wall {{ chain port{port} {{ {rule} }}; }}", user=0)
+
+    def redirected(self):
+        """Returns the addresses of transparent services whose connections reach the agent."""
+        table = self.output("nft", "list", "table", "inet", "mesh_redirects", user=0)
+        ranges = re.findall(r"([\da-f.:]+) \. (\d+)(?:-(\d+))?\b", table)
+        return {
+            (ip, port)
+            for ip, first, last in ranges
+            for port in range(int(first), int(last or first) + 1)
+        }
+
+    def wait_for_redirects(self, *addresses):
+        self.processes.wait_until(
+            f"{self.name} redirects {addresses}", lambda: self.redirected() >= set(addresses)
         )
 
     def declare_member(self, service, keys):

@@ -119,6 +119,7 @@ SERVICE = [
     'balance = { by = "ring_hash", key.header = "x-user" }',
     'concurrency = "adaptive"',
     "clustered = false",
+    "transparent = false",
     "preserve_source_address = false",
     'protocol = "tcp"\nproxy_protocol = true',
     "host_connection_limit = 1",
@@ -276,6 +277,7 @@ OF_THE_MESH = [
     'consul.register = [{ by = "web", services = ["a-*"], networks = ["10.9.0.0/16"] }]',
     'consul.register = [{ by = "web", node = true }]',
     *(f"[defaults]\n{keys}" for keys in (*RESILIENCE, *GUARDS) if "fallback" not in keys),
+    "defaults.transparent = false",
 ]
 # The schema has these keys, but they are rejected in that place.
 REJECTED = {

@@ -9,8 +9,8 @@ from scenes.failing import (
 )
 from scenes.healing import healed, real_addresses, rules_at_boot
 from scenes.making import (
-    adopted, again, bootstrap, calls, deb_packages, next_packages, no_other_mesh, packages, playbooks, proposed,
-    repackaged, rpm_packages, set_up, told_apart,
+    adopted, again, bootstrap, calls, deb_packages, next_packages, no_other_mesh, not_adopted, packages,
+    playbooks, proposed, repackaged, rpm_packages, set_up, told_apart,
 )
 from scenes.newcomer import newcomer
 from scenes.orchestrators import kubernetes, nomad
@@ -18,13 +18,14 @@ from scenes.released import rebooted, released, released_rules, upgraded
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
 from scenes.single_host import single_host
 from scenes.sparing import intercepted, intercepting, locked_out
+from scenes.transparent import first_and_last
 from scenes.typed import typed
 from scenes.web_server import port_80
 from scenes.workload_identity import workload_identity
 
 CONTAINERS = [podman, kubernetes, nomad, container_features, container_failures, bridge_recipe, workload_identity]
 SCENES = [
-    packages, repackaged, typed, newcomer, single_host, docker, *CONTAINERS, playbooks, bootstrap, adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
+    packages, repackaged, typed, newcomer, single_host, first_and_last, docker, *CONTAINERS, playbooks, bootstrap, adopted, not_adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
     rules_at_boot, without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     pools, host_group,
@@ -35,7 +36,7 @@ LONG = [repackaged, typed, playbooks, *CONTAINERS, *SCENES[SCENES.index(again) :
 # The scenes of --released.
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 # Scenes on hosts of their own, which go on beside the others.
-BESIDE = [typed, newcomer, single_host, docker, *CONTAINERS]
+BESIDE = [typed, newcomer, single_host, first_and_last, docker, *CONTAINERS]
 PACKAGES = [packages, repackaged, deb_packages, next_packages, rpm_packages]
 # Scenes that do not use the five hosts, which therefore need no repair after a failure.
 WITHOUT_FLEET = [*PACKAGES, playbooks, *BESIDE, pools, host_group, lintian]

@@ -284,6 +284,20 @@ def adopted(fleet: Fleet) -> None:
     fleet.well()
 
 
+def not_adopted(fleet: Fleet) -> None:
+    """A unit whose port the firewall redirects is refused."""
+    redirect = "PREROUTING -t nat -p tcp --dport 8099 -j REDIRECT --to-ports 8081"
+    refused = fleet.sh("app-2", f"""
+        iptables-nft -A {redirect}
+        systemd-run --quiet --unit=files python3 -m http.server 8099
+        timeout 60 sh -c 'until ss -Hltn sport 8099 | grep -q .; do sleep 0.1; done'
+        mesh service adopt files 2>&1 || true
+        systemctl stop files
+        iptables-nft -D {redirect}
+    """)
+    expect("sends connections elsewhere" in refused, refused)
+
+
 def written(fleet: Fleet, host: str) -> str:
     """What there is in the folders that belong to the operator."""
     return fleet.sh(host, "find /etc/systemd /etc/mesh -type f -exec sha256sum {} + | sort; find /etc/systemd /etc/mesh -type d | sort")

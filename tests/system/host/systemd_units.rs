@@ -39,6 +39,7 @@ fn units_are_valid_and_least_privileged() {
                     | "mesh-names.service"
                     | "mesh-virtual-ips.service"
                     | "mesh-net-watch.service"
+                    | "mesh-redirects.service"
             );
             let most = match name {
                 "mesh-containers.service" => CONTAINERS_EXPOSURE_MAX,
@@ -62,6 +63,7 @@ fn units_are_valid_and_least_privileged() {
                 | "mesh-names.service"
                 | "mesh-net-watch.service"
                 | "mesh-net-count.service"
+                | "mesh-redirects.service"
                 | "mesh-firewall@.service"
                 | "mesh-virtual-ips.service" => "CAP_NET_ADMIN",
                 _ => "",

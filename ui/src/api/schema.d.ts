@@ -893,6 +893,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/node/addresses": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /** Replace the addresses that the calling node claims */
+        put: operations["ReportAddresses"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/node/attributes": {
         parameters: {
             query?: never;
@@ -1829,6 +1846,23 @@ export interface paths {
         put?: never;
         post?: never;
         delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/removed-nodes/{node}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /** Let callers connect to the addresses of a removed node again */
+        delete: operations["ReleaseNode"];
         options?: never;
         head?: never;
         patch?: never;
@@ -4200,6 +4234,23 @@ export interface components {
              */
             share: number | null;
         };
+        /**
+         * @description The addresses that a host claims. A caller uses one only after the agent at that address has
+         *     presented the service's certificate, so a false claim captures nothing.
+         */
+        HostAddresses: {
+            /** @description Those that the host has just lost, and claims only until another host does. */
+            former?: string[];
+            /**
+             * @description The advertised address, and those of all interfaces.
+             * @default []
+             */
+            host?: string[];
+            /** @description The instances that have only some of these addresses. */
+            instances?: {
+                [key: string]: string[];
+            };
+        };
         /** @description The TCP sockets of a host, from which service dependencies can be inferred. */
         HostSockets: {
             /** @description Established connections, with the ephemeral port omitted. */
@@ -4312,6 +4363,8 @@ export interface components {
             ][];
             /** @description Further ports that speak the service's protocol, for every caller that its rules allow. */
             ports?: number[];
+            /** @description Whether the instance makes its service transparent, unless policy sets that key. */
+            transparent?: boolean;
             /**
              * @description Whether the application listens on a Unix socket, so that its port exists only on the
              *     service's name.
@@ -5097,10 +5150,14 @@ export interface components {
         };
         /** @description `GET /v1/node/attributes`. */
         NodeAttributes: {
+            /** @description The addresses that the node has reported. It is absent while the servers cannot store any. */
+            addresses?: components["schemas"]["HostAddresses"] | null;
             /** @description The attributes of the node's instances that have any, by instance. */
             attributes: {
                 [key: string]: components["schemas"]["RegisteredAttributes"];
             };
+            /** @description The transparent services that have a rule for `node:NAME`. */
+            callees?: components["schemas"]["Name"][];
             /**
              * @description Whether the node is drained.
              * @default false
@@ -5808,6 +5865,8 @@ export interface components {
              * @default []
              */
             ports?: number[];
+            /** @description Whether the instance makes its service transparent. */
+            transparent?: boolean;
             /**
              * @description Whether the application listens on a Unix socket.
              * @default false
@@ -10172,6 +10231,39 @@ export interface operations {
             };
         };
     };
+    ReportAddresses: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["HostAddresses"];
+            };
+        };
+        responses: {
+            /** @description Replace the addresses that the calling node claims */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
     OwnAttributes: {
         parameters: {
             query?: {
@@ -12163,6 +12255,37 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ReleaseInfo"][];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ReleaseNode: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                node: components["schemas"]["Name"];
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Let callers connect to the addresses of a removed node again */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
                 };
             };
             /** @description What was wrong */

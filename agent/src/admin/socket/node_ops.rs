@@ -1,5 +1,6 @@
 //! Socket requests that let the CLI work on a node without an API token.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,6 +90,20 @@ impl SocketService {
         Ok(unaware.map(entry).collect())
     }
 
+    pub(super) fn undecided_upstreams(&self) -> BTreeSet<ServiceName> {
+        let (config, host) = (self.config_store.current(), self.host.borrow().clone());
+        let upstreams = host.instances.values().flat_map(|instance| &instance.upstreams);
+        let by_address = upstreams.filter(|upstream| upstream.listen.is_none());
+        let is_undecided = |service: &&ServiceName| {
+            let (settings, routes) =
+                (config.service(service), config.snapshot.routes.get(*service));
+            let is_in_mesh =
+                routes.is_some_and(|routes| routes.outside.is_none()) && settings.import.is_none();
+            is_in_mesh && settings.transparent.is_none() && !settings.clustered
+        };
+        by_address.map(|upstream| &upstream.service).filter(is_undecided).cloned().collect()
+    }
+
     /// Relays `query` to a server, because a calling host does not have the callee's rules.
     pub(super) async fn why(&self, query: &WhyQuery) -> Result<serde_json::Value, String> {
         if !self.config_store.load().routes.contains_key(&query.to) {
@@ -105,7 +120,9 @@ impl SocketService {
     pub(super) async fn leave(&self) -> Result<serde_json::Value, String> {
         let node = self.status_registry.status().node;
         self.usage.prepare_to_leave().await;
-        let response = self.client().leave_node(&node).await.map_err(|error| describe(&error))?;
+        let client = self.client();
+        let response = self.config_store.suspend_redirects(client.leave_node(&node)).await;
+        let response = response.map_err(|error| describe(&error))?;
         tracing::warn!("this node has left the mesh, because root ran mesh node leave");
         json(&response)
     }

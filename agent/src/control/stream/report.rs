@@ -8,9 +8,9 @@ use mesh_core::stream::{ExposedPort, HealthReport1, Heartbeat1};
 use mesh_proxy::state::identities::Identities;
 use tokio::sync::watch;
 
-use super::LeaveSignal;
 use crate::control::monitor::HostFaults;
 use crate::health::Report;
+use crate::leave_signal::LeaveSignal;
 use crate::registry::Host;
 use crate::status::Status;
 

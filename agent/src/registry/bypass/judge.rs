@@ -113,6 +113,34 @@ impl SocketTable {
         found
     }
 
+    /// Returns an outage for each instance that the agent dials on loopback, although it listens
+    /// only elsewhere. A service that `keeps_address` is dialed where its caller has connected.
+    pub(super) fn unreachable_listeners(
+        &self, host: &Host, keeps_address: impl Fn(&ServiceName) -> bool,
+    ) -> Vec<Condition> {
+        let outage = |instance: &Instance| {
+            let on_port =
+                self.listening.iter().filter(|socket| socket.local.port() == instance.port);
+            let bound = Vec::from_iter(on_port.map(|socket| socket.local.ip()));
+            let is_elsewhere = bound.iter().all(|ip| !ip.is_loopback() && !ip.is_unspecified());
+            let (Instance { id, service, port, .. }, ip) = (instance, bound.first()?);
+            let message = format!(
+                "calls to {service} fail, because {id} listens on {}, but its service file lacks \
+                 address = \"{ip}\"",
+                SocketAddr::new(*ip, *port)
+            );
+            let fix = format!("add that line to [instance.{id}] in {}", instance.source.display());
+            (is_elsewhere && !keeps_address(service))
+                .then(|| Condition::outage("wrong_address", Some(service.clone()), message, fix))
+        };
+        let is_on_host =
+            |instance: &Instance| instance.network().is_none() && instance.socket.is_none();
+        let dialed = host.instances.values().filter(|instance| {
+            instance.address.is_loopback() && is_on_host(instance) && instance.gateway.is_none()
+        });
+        dialed.filter_map(|instance| outage(instance)).collect()
+    }
+
     fn is_ephemeral(&self, port: u16) -> bool {
         self.ephemeral.as_ref().is_some_and(|all| all.contains(&port))
     }

@@ -80,8 +80,12 @@ fn member(
     let twins = others.iter().filter(|(_, view)| !view.ports_of(unit).is_empty());
     let views = Vec::from_iter(twins.clone().map(|(_, view)| view).chain([observed]));
     let by_host = Vec::from_iter(views.iter().map(|view| view.ports_of(unit)));
+    let has_callers =
+        |port: &u16| views.iter().flat_map(|view| &view.callers).any(|caller| caller.0 == *port);
     let is_fixed = |port: &u16| {
-        *port < EPHEMERAL_START || by_host.len() > 1 && by_host.iter().all(|one| one.contains(port))
+        *port < EPHEMERAL_START
+            || has_callers(port)
+            || by_host.len() > 1 && by_host.iter().all(|ports| ports.contains(port))
     };
     let mut listening = BTreeSet::from_iter(by_host.iter().flatten().copied().filter(is_fixed));
     let is_kind =

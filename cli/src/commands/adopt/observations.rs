@@ -1,6 +1,6 @@
 //! What `mesh service discover` has seen of a host's sockets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_core::api::OwnedSocket;
@@ -20,6 +20,8 @@ pub(crate) struct Observations {
     pub(super) used_ports: BTreeSet<u16>,
     /// Units and the ports they listen on.
     pub(super) listeners: BTreeSet<(String, u16)>,
+    /// The addresses on which each of those ports listens.
+    pub(super) bound: BTreeMap<u16, BTreeSet<IpAddr>>,
     /// Units and the addresses they connect to.
     pub(super) outbound: BTreeSet<(String, SocketAddr)>,
     /// Local ports and the remote addresses that connect to them.
@@ -52,6 +54,8 @@ impl Observations {
                 && !EXCLUDED_PORTS.contains(&socket.local.port())
             {
                 self.listeners.insert((unit.to_owned(), socket.local.port()));
+                let address = socket.local.ip().to_canonical();
+                self.bound.entry(socket.local.port()).or_default().insert(address);
             }
         }
         for socket in connected {
@@ -80,7 +84,7 @@ impl Observations {
 fn is_application(unit: &str) -> bool {
     let name = unit.rsplit('/').next().unwrap_or_default();
     let excluded = ["ssh.service", "sshd.service", "meshd.service", "mesh-agent.service"];
-    name.ends_with(".service")
+    (name.ends_with(".service") || name.ends_with(".mount"))
         && !name.starts_with("systemd-")
         && !name.starts_with("user@")
         && !excluded.contains(&name)

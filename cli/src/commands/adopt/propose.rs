@@ -7,6 +7,7 @@ use mesh_core::intercept::Net;
 
 use super::clusters::{self, Member, OtherHosts};
 use super::observations::{Observations, service_name};
+use crate::commands::service::adopt::templates::address_line;
 
 /// The contents of the proposed host file and policy file.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,6 +69,7 @@ pub(super) fn propose(
     let local_services = instances.iter().filter(|(address, _)| own_ips.contains(&address.ip()));
     let local_services: BTreeSet<&String> = local_services.map(|(_, service)| service).collect();
     let mut external: BTreeMap<String, SocketAddr> = BTreeMap::new();
+    let mut undeclared = BTreeSet::new();
     for (unit, to) in &observed.outbound {
         let existing = to.ip().is_loopback() || own_ips.contains(&to.ip());
         let is_to_peer = !members.contains_key(unit.as_str())
@@ -81,6 +83,11 @@ pub(super) fn propose(
             (true, Some(name), _) | (false, _, Some(name)) => name.clone(),
             // The port does not belong to an application. It may be the agent's, for example.
             (true, None, _) => continue,
+            // Its host has joined, so the port belongs into a service file there.
+            (false, _, None) if known.keys().any(|instance| instance.ip() == to.ip()) => {
+                undeclared.insert(format!("#   {} to {to}\n", service_name(unit)));
+                continue;
+            }
             (false, _, None) => {
                 let name = format!("at-{}-{}", to.ip(), to.port()).replace(['.', ':'], "-");
                 external.insert(name.clone(), *to);
@@ -96,16 +103,17 @@ pub(super) fn propose(
         caller.or_insert(new).callees.insert(callee);
     }
     Proposal {
-        host: render_host_file(&services, &observed.used_ports),
-        policy: render_policy_file(&services, &external, observed, &by_port),
+        host: render_host_file(&services, observed),
+        policy: render_policy_file(&services, &external, observed, &by_port)
+            + &render_undeclared(undeclared),
         has_services: !services.is_empty(),
     }
 }
 
 fn render_host_file(
-    services: &BTreeMap<String, LocalService<'_>>, used_ports: &BTreeSet<u16>,
+    services: &BTreeMap<String, LocalService<'_>>, observed: &Observations,
 ) -> String {
-    let mut free = (FIRST_PORT..=u16::MAX).filter(|port| !used_ports.contains(port));
+    let mut free = (FIRST_PORT..=u16::MAX).filter(|port| !observed.used_ports.contains(port));
     let mut out =
         "# /etc/mesh/services.d/host.toml: the services observed on this host.\n".to_owned();
     for (name, LocalService { unit, in_mesh, port, member, callees }) in services {
@@ -124,7 +132,10 @@ fn render_host_file(
         }
         out += &format!("\n[instance.{name}]\nservice = \"{name}\"\n");
         match port {
-            Some(port) => out += &format!("port = {port}\n"),
+            Some(port) => {
+                let address = observed.bound.get(port).map(address_line).unwrap_or_default();
+                out += &format!("port = {port}\n{address}transparent = true\n");
+            }
             None => out += "# No port: only outbound connections were observed.\n",
         }
         out.extend(member.map(Member::port_keys));
@@ -157,7 +168,8 @@ fn render_policy_file(
         let peers = Vec::from_iter(member.peers.iter().map(IpAddr::to_string)).join(", ");
         let peers = if peers.is_empty() { "other hosts" } else { &peers };
         out += &format!(
-            "\n# {name} talks to its own ports on {peers}. Members dial each other's addresses, so add\n# its unit to `units` in /etc/mesh/intercept.toml, and run `mesh agent intercept apply`.\n[service.{name}]\nprotocol = \"tcp\"\nclustered = true\n"
+            "\n# {name} talks to its own ports on {peers}.\n\
+             [service.{name}]\nprotocol = \"tcp\"\nclustered = true\n"
         );
     }
     let mut callers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -188,6 +200,13 @@ fn render_policy_file(
         );
     }
     out
+}
+
+fn render_undeclared(calls: BTreeSet<String>) -> String {
+    let heading = "\n# These calls go to ports that hosts of the mesh do not declare: add them to \
+        `ports` there.\n";
+    let heading = (!calls.is_empty()).then(|| heading.to_owned());
+    heading.into_iter().chain(calls).collect()
 }
 
 /// The first local port proposed for upstream listeners.
@@ -261,6 +280,7 @@ upstreams = [
 [instance.nginx]
 service = \"nginx\"
 port = 80
+transparent = true
 unit = \"/system.slice/nginx.service\"
 upstreams = [
     { service = \"orders\", listen = \"127.0.0.1:9003\" },
@@ -269,12 +289,14 @@ upstreams = [
 [instance.nginx-443]
 service = \"nginx-443\"
 port = 443
+transparent = true
 unit = \"/system.slice/nginx.service\"
 calls_as = \"nginx\"
 
 [instance.orders]
 service = \"orders\"
 port = 8081
+transparent = true
 unit = \"/system.slice/orders.service\"
 upstreams = [
     { service = \"sql\", listen = \"127.0.0.1:9004\" },
@@ -321,7 +343,8 @@ from = [\"orders\"]
             socket_of("pool.service", "10.0.0.7:0", "10.0.0.3:5432"),
         ];
         let Proposal { host, policy, .. } = checked_proposal(&listening, &connected);
-        let want = "port = 5672\nmember_ports = [4369, 15672, 25672]\nunit = \"/system.slice/mq.service\"\nupstreams = [\n    \"mq\",\n]\n";
+        let want = "port = 5672\ntransparent = true\nmember_ports = [4369, 15672, 25672]\n\
+                    unit = \"/system.slice/mq.service\"\nupstreams = [\n    \"mq\",\n]\n";
         assert!(host.contains(want) && host.matches("[instance.").count() == 3, "{host}");
         assert!(
             policy.contains("[service.mq]\nprotocol = \"tcp\"\nclustered = true\n"),
@@ -355,6 +378,7 @@ from = [\"orders\"]
         let want = "[instance.new]
 service = \"new\"
 port = 90
+transparent = true
 unit = \"/system.slice/new.service\"
 upstreams = [
     { service = \"pages\", listen = \"127.0.0.1:9001\" },

@@ -5,14 +5,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_core::api::{EndpointStatus, NameStatus, ProxyView};
-use mesh_core::intercept::{Caller, Table, Verdict};
+use mesh_core::intercept::{Caller, SSH_PORT, Table, Verdict};
 
 use super::args::{ExplainArgs, InterceptArgs, InterceptCommand};
 use super::render::{self, AddressExplanation};
 use crate::agent_socket::{AgentRequest, query_agent};
+use crate::commands::service::adopt::agent_socket_path;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interception::args::Places;
+use crate::interception::transparency;
 use crate::interception::trial::{self, RulesStore};
 use crate::interception::{DesiredRules, nft, probe, uid_of};
 use crate::output::note;
@@ -105,6 +107,7 @@ async fn apply(
         let text = format!("nothing was changed: no agent listens on 127.0.0.1:{port}");
         return Err(CliError::Refused(format!("{text}\n  hint: {hint}")));
     }
+    desired.strict_addresses.check_other_listeners()?;
     let script = desired.table.script();
     let change = RulesChange::preview(&script).await?;
     let before = probe::probe_all(&desired, extra_probes).await;
@@ -124,6 +127,11 @@ async fn apply(
     }
     change.show(context, "changed")?;
     desired.egress_gaps().iter().for_each(|gap| note(gap));
+    if !desired.table.users.is_empty() || !desired.table.units.is_empty() {
+        let risk = transparency::risk(&agent_socket_path()).await;
+        risk.iter()
+            .for_each(|risk| note(&format!("warning: {}\n  hint: {}", risk, transparency::FIX)));
+    }
     if confirm.is_some() {
         note(&format!(
             "the rules will be rolled back in {limit:?} unless you run: mesh agent intercept confirm"
@@ -156,8 +164,18 @@ async fn explain(context: &Context, paths: &Places, args: ExplainArgs) -> Result
     let DesiredRules { table, upstream_addresses: dials, .. } = DesiredRules::read(paths).await?;
     let cgroup = unit.as_ref().map_or("/", |unit| unit.as_str());
     let mut verdicts: Vec<(String, Verdict)> = Vec::new();
+    // Older agents lack this request.
+    let is_listed = query_agent(&socket.socket, &AgentRequest::IsRedirected { address }).await;
+    let is_transparent = is_listed.unwrap_or(false)
+        && address.port() != SSH_PORT
+        && !table.reach.except.iter().any(|net| net.contains(address.ip()))
+        && !table.reach.except_ports.iter().any(|ports| ports.contains(address.port()));
     let mut add = |who: String, uid: u32, cgroup: &str| {
-        verdicts.push((who, table.taken(Caller { uid, cgroup }, address)));
+        let verdict = match is_transparent {
+            true => Verdict { taken: true, why: "a transparent service".to_owned() },
+            false => table.taken(Caller { uid, cgroup }, address),
+        };
+        verdicts.push((who, verdict));
     };
     match &user {
         Some(name) => add(format!("user {name}"), uid_of(name).await?, cgroup),

@@ -15,7 +15,8 @@ const TRANSLATION: &str = "chain translate { type nat hook output priority 0; };
 chain track { type filter hook output priority 0; ct state untracked accept; };";
 
 /// These keep state in sets of their table, so only the originals have them.
-const STALE_ENTRY_CHAINS: [&str; 4] = ["end_stale", "missed", "ended", "after_nat"];
+const STATEFUL_CHAINS: [&str; 7] =
+    ["end_stale", "missed", "ended", "after_nat", "bound", "misrouted", "routed"];
 
 /// Returns one line that creates the table, which must work even if nftables rejects the copies.
 pub(super) fn creation(copies: &str) -> String {
@@ -31,10 +32,12 @@ pub(super) fn copies(listings: &[&str], registrations: &str) -> String {
         let mut is_copied = false;
         for line in listing.lines() {
             if let Some(name) = line.strip_prefix("\tchain ") {
-                is_copied = !STALE_ENTRY_CHAINS.contains(&name.trim_end_matches(" {"));
+                is_copied = !STATEFUL_CHAINS.contains(&name.trim_end_matches(" {"));
                 body.extend(is_copied.then(|| format!("\tchain copy_{index}_{name}\n")));
                 continue;
             }
+            // The sets of redirected addresses are declared in one line.
+            body.extend(line.starts_with("\tset to").then(|| format!("{line}\n")));
             is_copied |= line.starts_with("\tset unit_");
             // The originals count and log.
             if is_copied && !line.contains(" update @") && !line.contains(" log prefix ") {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use mesh_core::intercept::TABLE;
+use mesh_core::intercept::{REDIRECT_FILE, REDIRECT_TABLE, TABLE};
 use mesh_net::files::write_atomic;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -39,7 +39,9 @@ pub(crate) async fn watch(context: &Context) -> Result<(), CliError> {
     let mut monitor = Monitor::start(Standby::default(), &state).await?;
     let (mut rules, mut virtual_ips, mut last_errors) = (None::<String>, None, Vec::new());
     while !is_replaced() {
+        let redirects = saved_redirects().await;
         let results = [
+            heal_redirects(&redirects).await,
             heal(TABLE, "mesh-net.service", &mut rules, async || reload_rules(&state).await).await,
             heal(VIRTUAL_IP_TABLE, "mesh-virtual-ips.service", &mut virtual_ips, async || {
                 reload_virtual_ips(&etc).await
@@ -52,7 +54,7 @@ pub(crate) async fn watch(context: &Context) -> Result<(), CliError> {
         errors.iter().filter(|error| !last_errors.contains(*error)).for_each(|error| note(error));
         last_errors = errors;
         if let (Some(rules), Some(virtual_ips)) = (&rules, &virtual_ips)
-            && let standby = Standby::of(rules, virtual_ips)
+            && let standby = Standby::of(rules, virtual_ips, &redirects)
             && standby != monitor.standby
         {
             // Only one process can own the table. A flush in between is found by the next check.
@@ -89,6 +91,26 @@ async fn heal(
     Ok(())
 }
 
+/// Returns the script that the firewall helper has saved, or nothing.
+async fn saved_redirects() -> String {
+    tokio::fs::read_to_string(REDIRECT_FILE).await.unwrap_or_default()
+}
+
+/// Loads `script` if its table has no rules. The agent corrects any other difference.
+async fn heal_redirects(script: &str) -> Result<(), CliError> {
+    let list = format!("list chain {REDIRECT_TABLE} outbound");
+    if script.is_empty()
+        || subprocess::run("nft", &[&list], None).await?.stdout.contains("redirect to")
+        || !is_active("mesh-redirects.service").await?
+    {
+        return Ok(());
+    }
+    note(&format!(
+        "restoring the nftables table {REDIRECT_TABLE}, which another program had flushed"
+    ));
+    nft::load(script).await
+}
+
 async fn reload_rules(state: &Path) -> Result<String, CliError> {
     RulesStore::open(state).await?.reload().await
 }
@@ -118,10 +140,14 @@ struct Standby {
 }
 
 impl Standby {
-    fn of(rules: &str, virtual_ips: &str) -> Self {
-        let (running, registrations): (Vec<_>, String) = units::running(rules).into_iter().unzip();
+    fn of(rules: &str, virtual_ips: &str, redirects: &str) -> Self {
+        let (running, mut registrations): (Vec<_>, String) =
+            units::running(rules).into_iter().unzip();
         let cgroups = running.iter().filter_map(units::cgroup_id).collect();
-        Self { copies: standby::copies(&[rules, virtual_ips], &registrations), cgroups }
+        let elements =
+            redirects.split_inclusive('\n').filter(|line| line.starts_with("add element "));
+        registrations.extend(elements.map(|line| line.replace(REDIRECT_TABLE, TABLE)));
+        Self { copies: standby::copies(&[rules, virtual_ips, redirects], &registrations), cgroups }
     }
 }
 
@@ -170,7 +196,7 @@ impl Monitor {
         while let Ok(Some(event)) = self.events.next_line().await {
             let mut words = event.split(' ');
             if words.next() == Some("delete")
-                && matches!(words.nth(2), Some("mesh" | "mesh_virtual_ips"))
+                && matches!(words.nth(2), Some("mesh" | "mesh_virtual_ips" | "mesh_redirects"))
             {
                 let rest = async { while let Ok(Some(_)) = self.events.next_line().await {} };
                 tokio::select! {

@@ -2,10 +2,13 @@
 
 pub(crate) mod templates;
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use mesh_core::hostfile::{self, InstanceFile};
+use mesh_core::intercept::{HostFirewall, RuleEffect};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::unit::{InvalidUnit, UnitPath};
@@ -36,6 +39,13 @@ struct FileChange {
 
 /// Adopts a unit, or undoes its adoption.
 pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(), CliError> {
+    if let Some(name) = args.unit.strip_suffix(".socket") {
+        return Err(CliError::Refused(format!(
+            "{name}.socket has no process of its own\n  hint: start {name}.service and adopt it \
+             with --port; if the socket has Accept=yes, write a service file with its port and \
+             transparent = true"
+        )));
+    }
     let unit = match args.unit.ends_with(".service") {
         true => args.unit.clone(),
         false => format!("{}.service", args.unit),
@@ -50,6 +60,9 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         true => ((generated_files(&unit, &args)?, Vec::new()), None),
         false => (plan(context, &unit, &args, &meta).await?, legacy_drop_in(&unit, &args)?),
     };
+    if args.undo {
+        note("connections that are open through the mesh are reset; new ones go directly");
+    }
     let socket = agent_socket_path();
     let check = match args.undo || args.dry_run {
         true => None,
@@ -129,14 +142,18 @@ async fn plan(
             Some(mut member) => {
                 member.set_port(args.port.unwrap_or(member.port));
                 note(&format!(
-                    "{unit} is a member of a cluster: set clustered = true in [service.{service}], allow {service} to call itself, and add the unit to intercept.toml"
+                    "{unit} is a member of a cluster: set clustered = true in \
+                     [service.{service}], and allow {service} to call itself"
                 ));
                 (member.port, format!("{}upstreams = [\"{service}\"]\n", member.port_keys()))
             }
             None => (port(unit, &cgroup, args)?, String::new()),
         };
+        let bound = bound_addresses(unit, &cgroup, port)?;
+        check_firewall(unit, port, &bound).await?;
+        let keys = keys + &templates::address_line(&bound) + transparent_line(unit, &bound);
         let path = args.services_dir.join(format!("{id}.toml"));
-        let text = host_file(&adopted, &id, &service, (port, &keys), meta);
+        let text = host_file(&adopted, &id, &service, (port, &keys, &bound), meta);
         changes.push(FileChange { path, text });
         instances.push(id);
     }
@@ -319,6 +336,68 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
     }
 }
 
+/// Returns the addresses on which the unit listens at `port`.
+fn bound_addresses(unit: &str, cgroup: &str, port: u16) -> Result<BTreeSet<IpAddr>, CliError> {
+    if port == mesh_core::intercept::SSH_PORT {
+        return Err(CliError::Refused(format!(
+            "{unit} listens on port 22, which the mesh never carries, so that a host stays \
+             reachable\n  hint: leave SSH outside the mesh"
+        )));
+    }
+    let listening = SocketLister::open().and_then(|mut all| all.look(TcpState::LISTEN));
+    let of_unit = listening
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|socket| socket.unit.as_deref() == Some(cgroup) && socket.local.port() == port);
+    Ok(of_unit.map(|socket| socket.local.ip().to_canonical()).collect())
+}
+
+/// Fails if a rule of the host's firewall would break calls to `port` once the mesh carries them.
+async fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Result<(), CliError> {
+    let listing = subprocess::query("nft", &["--terse", "--stateless", "list", "ruleset"]).await;
+    let listing = listing.map(|output| output.stdout).unwrap_or_default();
+    let firewall = HostFirewall::parse(&listing);
+    // A listener on all IPv6 addresses usually has those of IPv4 too.
+    let any = bound.iter().any(IpAddr::is_unspecified).then_some(IpAddr::from([0; 4]));
+    let mut addresses = bound.iter().copied().chain(any).filter(|ip| !ip.is_loopback());
+    let Some(rule) = addresses.find_map(|ip| firewall.obstacle((ip, port).into())) else {
+        return Ok(());
+    };
+    let (cause, hint) = match rule.effect {
+        RuleEffect::StopsAgent => (
+            "would stop calls through the mesh, which arrive on loopback with the caller's address",
+            "let it first accept everything on the interface lo",
+        ),
+        RuleEffect::Tracks => (
+            "admits related connections by a conntrack helper, which cannot follow calls through \
+             the mesh",
+            "give the application a fixed range of ports, and write a service file with `ports`",
+        ),
+        _ => (
+            "sends connections elsewhere, which calls through the mesh would skip",
+            "adopt the unit that gets those connections, or remove the rule",
+        ),
+    };
+    Err(CliError::Refused(format!(
+        "at port {port} of {unit}, the firewall {cause}: {}\n  hint: {hint}",
+        rule.text
+    )))
+}
+
+/// Returns the line `transparent`, unless the unit listens only on loopback. Such a unit has no
+/// callers on other hosts yet, and the key would refuse those that dial its host's address.
+fn transparent_line(unit: &str, bound: &BTreeSet<IpAddr>) -> &'static str {
+    if bound.is_empty() || !bound.iter().all(IpAddr::is_loopback) {
+        return "transparent = true\n";
+    }
+    note(&format!(
+        "warning: {unit} listens only on loopback, so it sees allowed callers on other hosts as \
+         127.0.0.1; if it trusts loopback, let it listen on this host's address, and set \
+         transparent = true"
+    ));
+    ""
+}
+
 /// Returns the files that were generated for `unit`, with their current contents.
 fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, CliError> {
     let mut found = host_files(&args.services_dir)?;
@@ -334,8 +413,12 @@ fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange
             FileOrigin::Generated => changes.push(FileChange { path, text }),
             FileOrigin::Modified => {
                 let path = path.display();
+                let reopen = match text.lines().any(|line| line.starts_with("plaintext")) {
+                    true => "remove its plaintext key and run `mesh agent intercept apply`, ",
+                    false => "",
+                };
                 return Err(CliError::Refused(format!(
-                    "{path} was changed since it was written for {unit}; nothing was removed\n  hint: save anything you need from it, then rm {path} and run this again"
+                    "{path} was changed since it was written for {unit}; nothing was removed\n  hint: {reopen}save anything you need from it, then rm {path} and run this again"
                 )));
             }
         }
@@ -438,7 +521,7 @@ mod tests {
         let (id, service) = names("web.service", &args).unwrap();
         let host = FileChange {
             path: args.services_dir.join("web.toml"),
-            text: host_file(&adopted, &id, &service, (80, ""), &[]),
+            text: host_file(&adopted, &id, &service, (80, "", &BTreeSet::new()), &[]),
         };
         let drop_in = FileChange {
             path: args.units_dir.join("web.service.d").join(DROP_IN),
@@ -495,6 +578,15 @@ mod tests {
         assert!(umbrella.unwrap_err().to_string().ends_with("consists of: db@15.service"));
         let stopped = cgroup("ActiveState=inactive\nControlGroup=\n");
         assert!(stopped.unwrap_err().to_string().ends_with("systemctl start db.service"));
+    }
+
+    #[test]
+    fn only_a_unit_that_listens_on_loopback_alone_is_not_transparent() {
+        let line = |bound: &[&str]| {
+            transparent_line("a.service", &bound.iter().map(|ip| ip.parse().unwrap()).collect())
+        };
+        assert_eq!(line(&["127.0.0.1", "::1"]), "");
+        assert_eq!([line(&[]), line(&["127.0.0.1", "10.0.0.1"])], ["transparent = true\n"; 2]);
     }
 
     #[test]

@@ -221,8 +221,8 @@ fn exposed(agent: &AgentStatus, ports: &[ExposedPort], instances: &[Instance]) -
         "{}: {}{service} is reachable at {addresses} without the agent, so no rule protects it there",
         agent.node, port.instance
     );
-    let fix = "make it listen on 127.0.0.1, or close the port with plaintext = \"strict\" in its service file and `mesh agent intercept apply`; if it is meant to be reachable, set public = true there; for a container, remove the label mesh.plaintext, or list the port in mesh.direct_ports";
-    let advice = "; make it listen on 127.0.0.1, or set plaintext = \"strict\" and run `mesh agent intercept apply` there, or declare it with public = true";
+    let fix = "close the port with plaintext = \"strict\" in its service file and `mesh agent intercept apply`, or make it listen on 127.0.0.1 if no caller dials its address; if it is meant to be reachable, set public = true there; for a container, remove the label mesh.plaintext, or list the port in mesh.direct_ports";
+    let advice = "; set plaintext = \"strict\" and run `mesh agent intercept apply` there, declare it with public = true, or make it listen on 127.0.0.1 if no caller dials its address";
     Some(Problem::new(text, fix).with_advice(advice))
 }
 
@@ -366,7 +366,7 @@ mod tests {
         ),
         (
             |s| s.agents[0].report.exposed = samples::agents().remove(0).report.exposed,
-            "without the agent, so no rule protects it there; make it listen on 127.0.0.1",
+            "without the agent, so no rule protects it there; set plaintext",
             "plaintext = \"strict\"",
         ),
         (

@@ -14,7 +14,7 @@ use crate::output::{sanitize, table};
 
 /// Formats the `response` to `query`. The first word is the verdict: `ALLOWED`, `DENIED`,
 /// `DEPENDS` if rules allow only some requests and none is given, or `UNREACHABLE` if the rules
-/// allow the request but no endpoint is usable.
+/// allow the request but no endpoint is usable, or the mesh does not carry it.
 pub(super) fn why(query: &WhyQuery, response: &WhyResponse) -> String {
     format!(
         "{}  {}  {}{}",
@@ -74,7 +74,7 @@ fn details(response: &WhyResponse) -> String {
     for text in resilience(response) {
         line(format!("applies   {}", sanitize(&text)));
     }
-    for note in &response.notes {
+    for note in response.notes.iter().skip(not_carried(response).iter().count()) {
         line(match mesh_core::why::parse_origin_note(note) {
             Some(origin) => format!("origin    {}", sanitize(origin)),
             None => format!("note      {}", sanitize(note)),
@@ -96,6 +96,11 @@ fn resilience(response: &WhyResponse) -> Vec<String> {
     };
     lines.extend(resilience_lines(policy));
     lines
+}
+
+/// Returns why the mesh does not carry a call that the rules allow.
+fn not_carried(response: &WhyResponse) -> Option<&str> {
+    response.notes.first()?.strip_prefix(mesh_core::why::NOT_CARRIED_PREFIX)
 }
 
 fn verdict(response: &WhyResponse) -> &'static str {
@@ -128,6 +133,9 @@ fn denying_backend(response: &WhyResponse) -> Option<&WhyBackend> {
 
 /// Returns the reason for the verdict as one phrase.
 fn reason(response: &WhyResponse) -> String {
+    if let Some(cause) = not_carried(response) {
+        return format!("the rules allow it, but {}", sanitize(cause));
+    }
     if response.depends_on_request() {
         return "allowed for some requests: add a method and a path to check one".to_owned();
     }

@@ -56,6 +56,12 @@ pub struct NodeAttributes {
     /// The services that the node may host. Servers before 0.1.3 do not say.
     #[serde(default)]
     pub services: Option<Vec<crate::catalog::ServiceGlob>>,
+    /// The addresses that the node has reported. It is absent while the servers cannot store any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<crate::catalog::HostAddresses>,
+    /// The transparent services that have a rule for `node:NAME`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub callees: BTreeSet<crate::name::ServiceName>,
 }
 
 /// The attributes of an instance in a response, which may have fields of a later release.
@@ -83,6 +89,9 @@ pub struct RegisteredAttributes {
     /// The platform of the container whose network the instance is in.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container: Option<crate::catalog::ContainerPlatform>,
+    /// Whether the instance makes its service transparent.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub transparent: bool,
 }
 
 impl From<InstanceAttributes> for RegisteredAttributes {
@@ -96,6 +105,7 @@ impl From<InstanceAttributes> for RegisteredAttributes {
             consul,
             egress_gateway,
             container,
+            transparent,
         }: InstanceAttributes,
     ) -> Self {
         Self {
@@ -107,6 +117,7 @@ impl From<InstanceAttributes> for RegisteredAttributes {
             consul,
             egress_gateway,
             container,
+            transparent,
         }
     }
 }
@@ -122,6 +133,7 @@ impl From<RegisteredAttributes> for InstanceAttributes {
             consul,
             egress_gateway,
             container,
+            transparent,
         }: RegisteredAttributes,
     ) -> Self {
         Self {
@@ -133,6 +145,7 @@ impl From<RegisteredAttributes> for InstanceAttributes {
             consul,
             egress_gateway,
             container,
+            transparent,
         }
     }
 }

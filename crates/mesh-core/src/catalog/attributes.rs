@@ -43,6 +43,9 @@ pub struct InstanceAttributes {
     /// then exist only on the service's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerPlatform>,
+    /// Whether the instance makes its service transparent, unless policy sets that key.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub transparent: bool,
 }
 
 /// What runs a container.
@@ -132,6 +135,9 @@ impl InstanceAttributes {
 
     /// Returns the newest feature among the fields that are set.
     pub(crate) fn feature(&self) -> Feature {
+        if self.transparent {
+            return Feature::Transparency;
+        }
         if self.container.is_some() {
             return Feature::Containers;
         }

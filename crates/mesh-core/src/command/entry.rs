@@ -7,10 +7,10 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Command, CommandKind, SyncInstances1};
-use crate::catalog::InstanceAttributes;
+use crate::catalog::{HostAddresses, InstanceAttributes};
 use crate::feature::Feature;
 use crate::kv::{KvChange, KvVerb};
-use crate::name::{InstanceId, RequestId, SiteName};
+use crate::name::{InstanceId, NodeName, RequestId, SiteName};
 use crate::sso::SsoChange;
 use crate::time::UnixMillis;
 use crate::trust::{Permission, Principal, SealedKey, permits};
@@ -122,6 +122,19 @@ pub enum TableChange {
     Agentless(Box<crate::consul::agentless::AgentlessChange>),
     /// Changes the keys that sign JWT-SVIDs.
     JwtKeys(crate::jwt_issuer::JwtKeyChange),
+    /// Changes the addresses of a host.
+    Addresses(AddressChange),
+}
+
+/// See [`TableChange::Addresses`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub enum AddressChange {
+    /// Replaces the addresses that the proposing node claims.
+    Report(NodeName, HostAddresses),
+    /// Lets callers connect to the addresses of a removed node again.
+    Release(NodeName),
 }
 
 /// What a table tells the proposer of a change besides the outcome.
@@ -157,6 +170,7 @@ impl TableChange {
             },
             Self::JwtKeys(_) => Feature::WorkloadJwts,
             Self::Agentless(_) => Feature::AgentlessNodes,
+            Self::Addresses(_) => Feature::Transparency,
             Self::SetUpstreamChain(_) => Feature::UpstreamCa,
             Self::Sso(change) => change.feature(),
             Self::LogOut(_) => Feature::ReportedLogouts,
@@ -187,6 +201,10 @@ impl TableChange {
             Self::Kv(_) => {
                 matches!(by, Principal::Node(_) | Principal::Server(_))
                     || permits(by, Permission::WritePolicy)
+            }
+            Self::Addresses(AddressChange::Release(_)) => permits(by, Permission::Admin),
+            Self::Addresses(AddressChange::Report(node, _)) => {
+                matches!(by, Principal::Node(own) if own == node)
             }
             Self::SyncInstances(sync) => {
                 matches!(by, Principal::Node(node) if *node == sync.instances.node)

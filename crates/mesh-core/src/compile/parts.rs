@@ -23,6 +23,7 @@ mod sample;
 mod service_options;
 #[cfg(test)]
 mod tests;
+mod transparency;
 
 use std::collections::BTreeSet;
 
@@ -53,6 +54,7 @@ pub(super) const PARTS: &[&dyn AgentPart] = &[
     &failover_bars::FailoverBarsPart,
     &agentless::AgentlessPart,
     &jwt_issuer::JwtIssuerPart,
+    &transparency::TransparencyPart,
     #[cfg(test)]
     &sample::SamplePart,
 ];

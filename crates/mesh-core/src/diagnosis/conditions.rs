@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::ProblemKind;
-use super::old_agents::{lost_standbys, too_old};
+use super::old_agents::{lacks_redirects, lost_standbys, too_old};
 use crate::api::{AgentStatus, Condition, NodeCondition, Severity, TrafficProblem};
 use crate::catalog::Liveness;
 use crate::feature::{Feature, level_of_release};
@@ -77,7 +77,12 @@ pub fn diagnose_hosts(
         .iter()
         .filter(|agent| is_old(agent) || lacks_bars(agent))
         .flat_map(|agent| too_old(state, agent));
-    faults.chain(old).chain(lost).collect()
+    let unaware = agents.iter().filter(|agent| {
+        agent.connected && !is_old(agent) && !Feature::Transparency.is_in_release(&agent.version)
+    });
+    let unaware = unaware.filter_map(|agent| lacks_redirects(state, agent));
+    let refused = super::uncarried::refused_hosts(state, conditions);
+    faults.chain(old).chain(lost).chain(unaware).chain(refused).collect()
 }
 
 /// Returns the problems that gateways report with the login of the site `name`.

@@ -12,8 +12,8 @@ use crate::policy::keys::KeyTable;
 use crate::remedy;
 use crate::state::ClusterState;
 
-/// What agents of release 0.1.1 are sure to get whole: a service's secrets and keys in bytes, and its
-/// number of sites.
+/// What agents of release 0.1.1 are sure to get whole: a service's secrets and keys in bytes, and
+/// its number of sites.
 const ONE_MESSAGE_MAX: (usize, usize) = (2560 << 10, 1024);
 
 pub(super) fn too_old(state: &ClusterState, agent: &AgentStatus) -> Vec<TrafficProblem> {
@@ -67,6 +67,21 @@ pub(super) fn lost_standbys(state: &ClusterState, agent: &AgentStatus) -> Vec<Tr
     called.collect::<BTreeSet<_>>().into_iter().filter_map(problem).collect()
 }
 
+/// Finds a transparent service that `agent` hosts or may call, and treats as a clustered one.
+pub(super) fn lacks_redirects(state: &ClusterState, agent: &AgentStatus) -> Option<TrafficProblem> {
+    let AgentStatus { node, version, .. } = agent;
+    let specs = state.has_transparent_services().then(|| state.instances_on(node))?;
+    let (service, effect) = specs.map(|instance| &instance.spec).find_map(|spec| {
+        let served = (!spec.is_client_only() && state.is_transparent(&spec.service))
+            .then(|| (spec.service.clone(), "needs a listener on the host's address for"));
+        let called = || state.callees_of(&spec.service).pop_first();
+        served.or_else(|| Some((called()?, "does not redirect the addresses of")))
+    })?;
+    let message = format!("{node}: its agent is of release {version}, and {effect} {service}");
+    let problem = ProblemKind::HostWarning.problem(message, remedy::upgrade_agent(node));
+    Some(TrafficProblem { service: Some(service), node: Some(node.clone()), ..problem })
+}
+
 fn exceeds_one_message(state: &ClusterState, service: &ServiceName) -> bool {
     let (bytes_max, sites_max) = ONE_MESSAGE_MAX;
     state.secrets().of(service).is_some_and(|entry| entry.credential_bytes() > bytes_max)
@@ -88,7 +103,10 @@ fn effect_of_old_agent(
         Some((ProblemKind::HostWarning, "ignores the key failover"))
     } else if state.egress(service).is_some() {
         Some((ProblemKind::HostWarning, "ignores the wildcards"))
-    } else if is_served && (options.clustered || options.preserves_source_address()) {
+    } else if is_served
+        && (options.clustered
+            || options.preserve_source_address.unwrap_or(state.is_transparent(service)))
+    {
         Some((
             ProblemKind::ClusterUnsupported,
             "cannot show real source addresses, so it denies all callers",
@@ -176,7 +194,8 @@ fn denied_route(
 fn denial(
     level: u32, mut features: impl Iterator<Item = Feature>, kind: ProblemKind, effect: &str,
 ) -> Option<(ProblemKind, String)> {
-    // Releases 0.1.0 and 0.1.1 report one version, so only what neither has is certain to be missing.
+    // Releases 0.1.0 and 0.1.1 report one version, so only what neither has is certain to be
+    // missing.
     let feature = features.find(|feature| feature.denies_at(level.max(Feature::Sites.level())))?;
     Some((kind, format!("does not support {feature}, so it {effect}")))
 }

@@ -136,6 +136,7 @@ pub(super) fn judge(
     let gateways: BTreeSet<&str> = state.sites().map(|site| site.gateway.as_str()).collect();
     let counts = |key: &FlowKey| {
         is_visible([&key.src, &key.dst])
+            && key.wire != crate::flow::Wire::Plain
             && !is_blocked(key)
             && !rejects_end_user(state, &gateways, key)
     };

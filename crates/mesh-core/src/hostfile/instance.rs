@@ -45,12 +45,22 @@ const INSTANCE: Keys = Keys {
         "consul",
         "consul_tokens",
         "container",
+        "transparent",
     ],
     reserved: &["drain", "protocol"],
 };
 /// The keys that have no effect on an instance without a port.
-const PORT_KEYS: [&str; 8] =
-    ["address", "weight", "check", "plaintext", "public", "calls_as", "ports", "member_ports"];
+const PORT_KEYS: [&str; 9] = [
+    "transparent",
+    "address",
+    "weight",
+    "check",
+    "plaintext",
+    "public",
+    "calls_as",
+    "ports",
+    "member_ports",
+];
 const METRICS: Keys = Keys { known: &["port", "path"], reserved: &[] };
 pub(super) const METRICS_PATH: &str = "/metrics";
 const UPSTREAM: Keys =
@@ -93,7 +103,7 @@ fn instance(
     let service: Option<ServiceName> = reader
         .required(table_name, table, "service", "\"web\"")
         .and_then(|v| reader.parsed("service", v, "a service's name such as \"web\""));
-    let default_port = table.get("socket").map_or(0, |_| listening::SOCKET_PORT);
+    let default_port = listening::default_port(table);
     let port = table.get("port").map_or(Some(default_port), |v| port(reader, v));
     let consul = super::consul::read_service(reader, table);
     let weight_max = consul.as_ref().map_or(INSTANCE_WEIGHT_MAX, |_| ConsulService::WEIGHT_MAX);
@@ -135,6 +145,7 @@ fn instance(
         ..InstanceOptions::default()
     };
     options.attributes.consul = consul;
+    options.attributes.transparent = listening::transparent(reader, table);
     options.attributes.egress_gateway = options.gateway_options.egress;
     listening::read(reader, table, (port.unwrap_or(0), &checks), &mut options);
     if let Some(value) =
@@ -307,7 +318,8 @@ fn is_unicast(ip: IpAddr) -> bool {
 /// Returns whether `text` is a unit name, or a path in which every part is a unit. Any other value
 /// would never match a caller.
 pub(super) fn is_unit(text: &str) -> bool {
-    let is_kind = |part: &str| [".service", ".scope", ".slice"].iter().any(|k| part.ends_with(k));
+    const KINDS: [&str; 4] = [".service", ".scope", ".slice", ".mount"];
+    let is_kind = |part: &str| KINDS.iter().any(|kind| part.ends_with(kind));
     text.parse::<UnitPath>().is_ok() && text.trim_start_matches('/').split('/').all(is_kind)
 }
 

@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use toml::de::DeValue;
+
 use super::{CheckFile, CheckKind, InstanceOptions};
 use crate::catalog::InstanceAttributes;
 use crate::intercept::{Ports, read_ports};
 use crate::tomltext::{Table, TomlReader, list, string};
 
 /// The port of an instance that has a `socket` and names none.
-pub(super) const SOCKET_PORT: u16 = 80;
+const SOCKET_PORT: u16 = 80;
 
 /// The size of `sun_path`, without its terminator.
 const SOCKET_BYTES_MAX: usize = 107;
@@ -18,14 +20,33 @@ const SOCKET_BYTES_MAX: usize = 107;
 /// The keys that need a TCP listener.
 const TCP_KEYS: [&str; 6] = ["address", "plaintext", "public", "ports", "member_ports", "gateway"];
 
+/// Returns the port of an instance without the key `port`: the first in `ports`, if it has those.
+pub(super) fn default_port(table: &Table<'_, '_>) -> u16 {
+    let first = || match table.get("ports")?.get_ref().as_array()?.first()?.get_ref() {
+        DeValue::String(range) => Some(range.parse::<Ports>().ok()?.first()),
+        DeValue::Integer(port) => u16::from_str_radix(port.as_str(), port.radix()).ok(),
+        _ => None,
+    };
+    table.get("socket").map_or_else(|| first().unwrap_or(0), |_| SOCKET_PORT)
+}
+
 /// Reads the keys of the instance on `port` with `checks` into `options`.
 pub(super) fn read(
     reader: &mut TomlReader<'_>, table: &Table<'_, '_>, (port, checks): (u16, &[CheckFile]),
     options: &mut InstanceOptions,
 ) {
-    let mut used = BTreeSet::from([port]);
+    let is_first_of_ports = table.get("port").is_none();
+    let mut used = BTreeSet::from_iter((!is_first_of_ports).then_some(port));
     let attributes = &mut options.attributes;
     (attributes.ports, attributes.port_ranges) = ports(reader, table, "ports", &mut used);
+    attributes.ports.remove(&port);
+    let own = attributes.port_ranges.extract_if(.., |range| range.0 == port).next();
+    if let Some((_, last)) = own {
+        match port + 1 == last {
+            true => attributes.ports.insert(last),
+            false => attributes.port_ranges.insert((port + 1, last)),
+        };
+    }
     (attributes.member_ports, attributes.member_port_ranges) =
         ports(reader, table, "member_ports", &mut used);
     // A port may take TCP through the mesh, and UDP directly.
@@ -48,6 +69,18 @@ pub(super) fn read(
             check.socket = options.socket.clone().filter(|_| check.port.is_none());
         }
     }
+}
+
+/// Reads `transparent`. Only policy can turn it off, because any instance turns it on for all.
+pub(super) fn transparent(reader: &mut TomlReader<'_>, table: &Table<'_, '_>) -> bool {
+    let Some(value) = table.get("transparent") else { return false };
+    let flag = reader.boolean("transparent", value);
+    if flag == Some(false) {
+        let message = "an instance can only turn transparent on: remove the key, or set \
+                       transparent = false in the service's policy";
+        reader.error(value.span(), message.to_owned());
+    }
+    flag == Some(true)
 }
 
 /// Returns the single ports and the ranges under `key`, and adds all their ports to `used`.
@@ -91,6 +124,7 @@ pub(super) fn print(options: &InstanceOptions) -> impl Iterator<Item = String> {
         consul: _,
         egress_gateway: _,
         container: _,
+        transparent: _,
     } = &options.attributes;
     let all = |ports: &BTreeSet<u16>, ranges: &BTreeSet<(u16, u16)>| {
         let ranges = ranges.iter().filter_map(|(first, last)| Ports::range(*first, *last));

@@ -83,6 +83,9 @@ fn print_options(lines: &mut Vec<String>, options: &InstanceOptions) {
     if let Some(listeners) = &options.gateway {
         lines.push(format!("gateway = {}", gateway::print(listeners, &options.gateway_options)));
     }
+    if options.attributes.transparent {
+        lines.push("transparent = true".to_owned());
+    }
     if options.export_key {
         lines.push("export_key = true".to_owned());
     }

@@ -1,20 +1,21 @@
 //! The firewall helper's further requests, and the nftables tables that they change.
 //!
 //! **Held handshakes.** The agent's listener answers a caller's SYN at once. For the address of a
-//! cluster's member, that SYN-ACK is queued until the agent has asked the member's host. It is then
-//! delivered, or turned into a reset. At the input hook it has the address that the caller dialed.
+//! cluster's member or of a transparent service, that SYN-ACK is queued until the agent has asked
+//! the member's host. It is then delivered, or turned into a reset. At the input hook it has the
+//! address that the caller dialed.
 //!
-//! **Stamped users.** Older kernels forget the user of a socket once it is closed. A SYN on loopback
-//! therefore carries that user in two fields which a SYN does not use.
+//! **Stamped users.** Older kernels forget the user of a socket once it is closed. A SYN on
+//! loopback therefore carries that user in two fields which a SYN does not use.
 //!
-//! The rules touch only packets on loopback, so the helper need not trust the agent.
+//! These rules touch only packets on loopback, so the helper need not trust the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{MemberRules, Ports};
+use super::{CarriedCall, MemberRules, Ports, Redirects, RuleConflict};
 
 /// The netfilter queues of held handshakes. A new process takes one that no earlier one still has.
 pub const HOLD_QUEUES: std::ops::Range<u16> = 28_000..28_010;
@@ -51,6 +52,10 @@ pub enum HelperRequest {
     Refuse(Handshake),
     /// Stamps the SYNs of these users.
     Stamp(BTreeSet<u32>),
+    /// Replaces the redirects of transparent services, unless they are in place.
+    Redirect(Redirects),
+    /// Looks for rules of the host's own firewall that conflict with these calls.
+    CheckFirewall(BTreeSet<CarriedCall>),
 }
 
 /// What the helper sends on a connection whose requests are [`HelperRequest`]s.
@@ -62,6 +67,11 @@ pub enum HelperEvent {
     Done(Result<(), String>),
     /// A handshake waits for the agent's decision.
     Held(Handshake),
+    /// The number of SYNs that went directly, because conntrack does not track them or their
+    /// sockets are bound to an interface.
+    Untracked(u64),
+    /// A call conflicts with a rule of the host's own firewall.
+    Conflict(CarriedCall, RuleConflict),
 }
 
 /// Returns the script for [`HelperRequest::Hold`]. Without a `queue`, it only marks the
@@ -71,7 +81,7 @@ pub fn hold_script(addresses: &BTreeSet<(IpAddr, u16, u16)>, queue: Option<u16>)
         Some(number) => format!("queue num {number} bypass"),
         None => format!("{field} set {HOLD_TTL}"),
     });
-    let mut script = format!(
+    let script = format!(
         "table {HOLD_TABLE} {{
 \tset held4 {{ type ipv4_addr . inet_service; flags interval, timeout; }}
 \tset held6 {{ type ipv6_addr . inet_service; flags interval, timeout; }}
@@ -89,18 +99,28 @@ table {HOLD_TABLE} {{
 }}
 "
     );
+    script + &elements(addresses, HOLD_TABLE, "held", &format!(" timeout {HOLD_SECONDS}s"))
+}
+
+/// Returns the commands that add `addresses` to the sets `NAME4` and `NAME6` of `table`, each
+/// followed by `suffix`. Ranges are merged, because nftables rejects those that overlap.
+pub(super) fn elements<'a>(
+    addresses: impl IntoIterator<Item = &'a (IpAddr, u16, u16)>, table: &str, name: &str,
+    suffix: &str,
+) -> String {
     let mut by_ip = BTreeMap::<IpAddr, Vec<Ports>>::new();
-    for (ip, first, last) in addresses.iter().take(MemberRules::ENTRIES_MAX) {
+    for (ip, first, last) in addresses.into_iter().take(Redirects::ADDRESSES_MAX) {
         by_ip.entry(*ip).or_default().extend(Ports::range(*first, *last));
     }
+    let mut by_version = BTreeMap::<u8, Vec<String>>::new();
     for (ip, ports) in by_ip {
-        let version = if ip.is_ipv4() { 4 } else { 6 };
-        for ports in Ports::merged(&ports) {
-            let element = format!("{ip} . {ports} timeout {HOLD_SECONDS}s");
-            script += &format!("add element {HOLD_TABLE} held{version} {{ {element} }}\n");
-        }
+        let all = Ports::merged(&ports).into_iter().map(|ports| format!("{ip} . {ports}{suffix}"));
+        by_version.entry(if ip.is_ipv4() { 4 } else { 6 }).or_default().extend(all);
     }
-    script
+    let command = |(version, all): (u8, Vec<String>)| {
+        format!("add element {table} {name}{version} {{ {} }}\n", all.join(", "))
+    };
+    by_version.into_iter().filter(|(_, all)| !all.is_empty()).map(command).collect()
 }
 
 /// Returns the script for [`HelperRequest::Stamp`]. nftables copies a user ID only from a map.

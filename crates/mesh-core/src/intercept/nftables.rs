@@ -48,7 +48,7 @@ const LOCAL_ACCEPT_RULES: [&str; 4] = [
 /// The kernel log prefix for a connection whose caller cannot be identified.
 const SNAT_LOG_PREFIX: &str = "mesh: refused, as its source was changed: ";
 
-const NOT_SYN: &str = "tcp flags & (fin | syn | rst | ack) != syn";
+pub(super) const NOT_SYN: &str = "tcp flags & (fin | syn | rst | ack) != syn";
 
 impl Table {
     /// Returns a script that replaces the table atomically and touches no other table. For an empty
@@ -88,7 +88,9 @@ impl Table {
             let service_ports = self
                 .doors()
                 .filter(|(_, service_port)| mode.is_none_or(|mode| mode == service_port.mode));
-            set(service_ports.map(|(port, _)| port))
+            set(Ports::merged(&Vec::from_iter(
+                service_ports.filter_map(|(port, _)| Ports::one(port)),
+            )))
         };
         let mut lines = vec![
             "type filter hook input priority 0; policy accept;".to_owned(),
@@ -162,7 +164,7 @@ pub fn bridge_port(first: u16) -> Option<u16> {
 /// Returns the chain that protects the agent's ports. The agent identifies a caller by its source
 /// port. If the kernel rewrote that port, another process could own it and be mistaken for the
 /// caller, so such connections are rejected.
-fn agent_input_chain(agent_ports: Ports) -> Vec<String> {
+pub(super) fn agent_input_chain(agent_ports: Ports) -> Vec<String> {
     let snat_match = format!("tcp dport {agent_ports} ct status snat");
     vec![
         "type filter hook input priority 0; policy accept;".to_owned(),
@@ -194,7 +196,7 @@ fn unit_set_definition(unit: &UnitPath) -> String {
     format!("\tset {} {{\n\t\ttype cgroupsv2\n\t\tcomment \"{unit}\"\n\t}}\n", unit_set(unit))
 }
 
-fn chain(name: &str, lines: &[String]) -> String {
+pub(super) fn chain(name: &str, lines: &[String]) -> String {
     let lines: String = lines.iter().map(|line| format!("\t\t{line}\n")).collect();
     format!("\tchain {name} {{\n{lines}\t}}\n")
 }
@@ -233,7 +235,7 @@ fn truncate_comment(text: &str) -> &str {
 
 /// Groups networks by address family, as pairs of the nftables family name and a set. Empty
 /// families are skipped.
-fn by_family(nets: &[Net]) -> impl Iterator<Item = (&'static str, String)> {
+pub(super) fn by_family(nets: &[Net]) -> impl Iterator<Item = (&'static str, String)> {
     let all = Net::merged(nets);
     [("ip", true), ("ip6", false)].into_iter().filter_map(move |(family, is_ipv4)| {
         Some((family, set(all.iter().filter(|net| net.is_ipv4() == is_ipv4))?))
@@ -241,7 +243,7 @@ fn by_family(nets: &[Net]) -> impl Iterator<Item = (&'static str, String)> {
 }
 
 /// Formats items as `{ a, b }`, or returns `None` if there are none.
-fn set<T: Display>(items: impl IntoIterator<Item = T>) -> Option<String> {
+pub(super) fn set<T: Display>(items: impl IntoIterator<Item = T>) -> Option<String> {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     (!items.is_empty()).then(|| format!("{{ {} }}", items.join(", ")))
 }

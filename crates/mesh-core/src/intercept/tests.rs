@@ -173,8 +173,8 @@ table inet mesh {
 		iif lo ip saddr != 127.0.0.0/8 accept
 		iif lo ip6 daddr ::1 accept
 		iif lo ip6 saddr != ::1 accept
-		tcp dport { 8080, 8081, 8082 } update @callers4 { ip saddr . tcp dport counter }
-		tcp dport { 8080, 8081, 8082 } update @callers6 { ip6 saddr . tcp dport counter }
+		tcp dport { 8080-8082 } update @callers4 { ip saddr . tcp dport counter }
+		tcp dport { 8080-8082 } update @callers6 { ip6 saddr . tcp dport counter }
 		ip saddr { 10.0.9.9 } accept comment "except_from"
 		tcp dport 8081 limit rate 10/minute log prefix "mesh: cache called in plain: "
 		tcp dport { 8080 } reject with tcp reset
@@ -199,8 +199,8 @@ table inet mesh {
 		iif lo ip saddr != 127.0.0.0/8 accept
 		iif lo ip6 daddr ::1 accept
 		iif lo ip6 saddr != ::1 accept
-		tcp dport { 8080, 8081, 8082 } update @dialed4 { ip saddr . tcp dport counter }
-		tcp dport { 8080, 8081, 8082 } update @dialed6 { ip6 saddr . tcp dport counter }
+		tcp dport { 8080-8082 } update @dialed4 { ip saddr . tcp dport counter }
+		tcp dport { 8080-8082 } update @dialed6 { ip6 saddr . tcp dport counter }
 		ip saddr { 10.0.9.9 } accept comment "except_from"
 		tcp dport { 8080 } reject with tcp reset
 	}

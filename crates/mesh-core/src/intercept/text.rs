@@ -54,7 +54,7 @@ fn read(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Settings {
         agent,
     };
     let no_callers = settings.users.is_empty() && settings.units.is_empty();
-    for key in ["to", "ports", "except", "except_ports"] {
+    for key in ["to", "ports"] {
         if let Some(value) = root.get(key).filter(|_| no_callers) {
             let message = format!("{key} has no effect without users or units");
             reader.error(value.span(), message);
@@ -87,7 +87,7 @@ fn user(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<Str
 fn unit(reader: &mut TomlReader<'_>, key: &str, value: &Value<'_>) -> Option<UnitPath> {
     let unit: UnitPath = reader.parsed(key, value, UNIT_TEXT)?;
     // Only service units register their cgroup with the rules when they start.
-    if unit.as_str().ends_with(".slice") || unit.as_str().ends_with(".scope") {
+    if [".slice", ".scope", ".mount"].iter().any(|kind| unit.as_str().ends_with(kind)) {
         return reader.mismatch(key, value, "the unit of a service, such as \"web.service\"");
     }
     let plain = |b: u8| b.is_ascii_alphanumeric() || b":-_.\\@/".contains(&b);

@@ -13,7 +13,7 @@ use crate::policy::{ObjectChange, Origin, Site};
 use crate::recording::{DecisionStage, History, PolicyWatch, RecordTarget};
 use crate::resource::{ServiceAccess, ServiceRoutes};
 use crate::revision::Revision;
-use crate::state::{ClusterState, MeshState};
+use crate::state::{ClusterState, MeshState, StateExtensions};
 use crate::time::UnixMillis;
 
 /// The difference between two compiled policies.
@@ -47,6 +47,14 @@ impl PolicyComparison {
 
     /// Like `new`, for a mesh that has `peers`.
     pub fn with_peers(before: MeshState, after: MeshState, peers: &PeerStore) -> Self {
+        let extensions = StateExtensions { peers: peers.clone(), ..StateExtensions::default() };
+        Self::with_extensions(before, after, &extensions)
+    }
+
+    /// Like `new`, for a mesh that has the peers and the keys of instances in `extensions`.
+    pub fn with_extensions(
+        before: MeshState, after: MeshState, extensions: &StateExtensions,
+    ) -> Self {
         let touched = match compile::touched(&before, &after) {
             Touched::Services(services) => services,
             Touched::All => {
@@ -57,7 +65,8 @@ impl PolicyComparison {
         let (decisions, services, not_replayed, reviewed) = Default::default();
         let [before, after] = [before, after].map(|core| {
             let mut state = ClusterState::from(core);
-            state.extensions.peers = peers.clone();
+            state.extensions.peers = extensions.peers.clone();
+            state.extensions.instance_attributes = extensions.instance_attributes.clone();
             state.extensions.peers.own_name = state.own_member_name().cloned();
             state
         });

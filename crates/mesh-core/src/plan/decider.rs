@@ -306,6 +306,7 @@ pub(super) fn options(state: &ClusterState, service: &ServiceName) -> ProxyOptio
     let mut all = state.view().options_or_default(service).clone();
     state.view().access_options(service).move_access_part(&mut all);
     all.trusted_proxies = state.trusted_proxies(service);
+    all.transparent = state.transparency(service);
     all.egress = state.egress(service).cloned().map(Box::new);
     all
 }

@@ -38,6 +38,7 @@ pub(super) fn of_service(
         (old_routes.outside.is_some() != new_routes.outside.is_some(), "[external]"),
         (old.proxy_protocol != new.proxy_protocol, "proxy_protocol"),
         (old.clustered != new.clustered, "clustered"),
+        (old.is_transparent() != new.is_transparent(), "transparent"),
         (!keeps(&old.ports, &new.ports), "ports"),
         (
             old.preserves_source_address() != new.preserves_source_address(),

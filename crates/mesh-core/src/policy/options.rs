@@ -12,7 +12,7 @@ use super::{
     AcmeOptions, ExternalAuthz, Failover, IssuerOptions, Mirror, OptionsByRoute, Origin,
     PeerService, RouteOptions, RuleId, RuleOptions, SiteOptions, Source, UserSource,
 };
-use crate::catalog::{InstanceAttributes, KeyHash};
+use crate::catalog::{HostAddresses, InstanceAttributes, KeyHash, RemovedHost};
 use crate::feature::Feature;
 use crate::name::secret_id::SecretId;
 use crate::name::{Datacenter, InstanceId, NodeName, ServiceName, SiteName, UserSourceName};
@@ -59,7 +59,22 @@ pub struct ProxyOptions {
     /// that is down refuses connections.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub clustered: bool,
-    /// Whether the application sees its callers' real addresses. `None` follows `clustered`.
+    /// Whether applications cannot tell the service from one outside the mesh: callers' hosts
+    /// redirect its addresses, and those behave as they do with `clustered`. Agents get the
+    /// effective value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transparent: Option<bool>,
+    /// The addresses of the hosts that have several, if each means one host. Servers add them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub addresses: BTreeMap<NodeName, HostAddresses>,
+    /// The removed hosts that ran the service. Servers add them.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_hosts: BTreeMap<NodeName, RemovedHost>,
+    /// The transparent services whose rules allow this one. Servers add them for its hosts.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub callees: BTreeSet<ServiceName>,
+    /// Whether the application sees its callers' real addresses. `None` follows `clustered` and
+    /// `transparent`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preserve_source_address: Option<bool>,
     /// What happens to the balanced connections of an instance whose checks fail.
@@ -106,7 +121,8 @@ pub struct ProxyOptions {
     /// The further keys of the service's rollout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout_keys: Option<super::RolloutOptions>,
-    /// By lowercase header name, the claim that the application gets in it. Only its hosts get them.
+    /// By lowercase header name, the claim that the application gets in it. Only its hosts get
+    /// them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claim_headers: BTreeMap<String, String>,
     /// `authorize.sign_in`: where a browser goes if the check responds with 401.
@@ -136,8 +152,8 @@ pub struct ProxyOptions {
     /// The callers that may not use a standby. Servers add them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failover_bars: Vec<super::FailoverBar>,
-    /// Whether this import is the same service in another member of `[sameness_group]`, and so has the
-    /// same subsets. Servers add it.
+    /// Whether this import is the same service in another member of `[sameness_group]`, and so has
+    /// the same subsets. Servers add it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_counterpart: bool,
     /// The imports that have further members of this cluster. Servers add them.
@@ -193,6 +209,7 @@ impl KeyTable for ProxyOptions {
         key!("authorize.skip_paths", unchecked_paths, AuthorizeSettings, authorize::skip_paths, strings),
         key!("preserve_host", preserve_host, ExternalSites, text::flag, text::show),
         key!("clustered", clustered, SourceAddresses, text::flag, text::show),
+        key!("transparent", transparent, Transparency, text::flag, text::show, optional),
         key!("preserve_source_address", preserve_source_address, SourceAddresses, text::flag, text::show, optional),
         key!("on_unhealthy", on_unhealthy, ConnectionOptions, text::on_unhealthy, text::print_on_unhealthy, optional),
         key!("peer_timeout", peer_timeout_ms, ConnectionOptions, text::peer_timeout, text::print_duration, optional),
@@ -241,6 +258,10 @@ impl ProxyOptions {
         users: BTreeMap::new(),
         authorize: None,
         clustered: false,
+        transparent: None,
+        addresses: BTreeMap::new(),
+        removed_hosts: BTreeMap::new(),
+        callees: BTreeSet::new(),
         preserve_source_address: None,
         on_unhealthy: None,
         peer_timeout_ms: None,
@@ -283,6 +304,7 @@ impl ProxyOptions {
         other.acme.append(&mut self.acme);
         other.claim_headers.append(&mut self.claim_headers);
         other.exported_to.append(&mut self.exported_to);
+        other.callees.append(&mut self.callees);
         other.jwt_issuer = self.jwt_issuer.take().or(other.jwt_issuer.take());
     }
 
@@ -329,7 +351,18 @@ impl ProxyOptions {
 
     /// Returns whether the application sees its callers' real addresses.
     pub fn preserves_source_address(&self) -> bool {
-        self.preserve_source_address.unwrap_or(self.clustered)
+        self.preserve_source_address.unwrap_or(self.pins_addresses())
+    }
+
+    /// Returns whether the key `transparent` is true.
+    pub fn is_transparent(&self) -> bool {
+        self.transparent == Some(true)
+    }
+
+    /// Returns whether a host's address means the instance on that host, and `connect` fails while
+    /// that does not listen.
+    pub fn pins_addresses(&self) -> bool {
+        self.clustered || self.is_transparent()
     }
 
     /// Returns the attributes of `instance` on `node`, if it has any.
@@ -394,7 +427,8 @@ fn is_whole_mesh(service: &ServiceName) -> bool {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct EdgeChange {
-    /// The revision of the access rules whose edge this changes. With `None` the parts are complete.
+    /// The revision of the access rules whose edge this changes. With `None` the parts are
+    /// complete.
     pub base: Option<Revision>,
     /// The sites to remove before the parts are added.
     pub removed_sites: Vec<SiteName>,
@@ -415,16 +449,25 @@ impl ServiceOptions {
         let ProxyOptions { rules, sites, issuers, acme, egress, rollout_keys, .. } = &self.options;
         let is_other = !(rules.is_empty() && sites.is_empty()) || self.added.is_some();
         !is_other
+            && !self.is_of_defaults()
             && issuers.is_empty()
             && acme.is_empty()
             && egress.is_none()
             && rollout_keys.is_none()
     }
 
+    /// Returns whether this object of policy holds the further keys of `[defaults]`.
+    pub(crate) fn is_of_defaults(&self) -> bool {
+        self.added.is_none() && is_whole_mesh(&self.service)
+    }
+
     /// Returns the ID of the table that this object of policy belongs to.
     pub fn table_id(&self) -> String {
         if let Some(added) = &self.added {
             return added.table().id();
+        }
+        if self.is_of_defaults() {
+            return "defaults".to_owned();
         }
         let (ProxyOptions { rules, sites, issuers, acme, .. }, name) =
             (&self.options, &self.service);

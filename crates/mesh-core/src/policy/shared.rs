@@ -136,6 +136,7 @@ impl PolicyObject {
     /// Returns whether the object is `[defaults]`, `[sameness_group]`, `[spiffe]` or a rule for a pattern.
     pub fn is_shared(&self) -> bool {
         matches!(self, Self::Extension(Extension::Defaults(_) | Extension::PatternRule(_)))
+            || matches!(self, Self::Options(keys) if keys.is_of_defaults())
             || matches!(
                 self.added_table(),
                 Some(super::AddedTable::Sameness(_) | super::AddedTable::Spiffe(_))

@@ -99,7 +99,7 @@ fn objects(reader: &mut TomlReader<'_>, root: &Table<'_, '_>) -> Vec<PolicyObjec
         match key {
             "service" => service::services(reader, value, &mut parsed),
             "allow" | "deny" => rule::rules(reader, key, value, &mut parsed),
-            "defaults" => parsed.extend(shared::read_defaults(reader, value)),
+            "defaults" => parsed.extend(shared::read_defaults(reader, value).unwrap_or_default()),
             "test" => assertion::read(reader, value, &mut parsed),
             "external" => external::externals(reader, value, &mut parsed),
             "limit" => rate_limit::limits(reader, value, &mut parsed),

@@ -70,9 +70,7 @@ impl ClusterState {
             self.extensions.agentless_modified = Some(self.revision);
             let services = old.iter().chain(&new).flat_map(|node| node.services.values());
             for service in services.filter_map(AgentlessService::mesh_name) {
-                let core = self.core_mut();
-                Arc::make_mut(core.policy.services.entry(service).or_default()).modified =
-                    core.revision;
+                self.touch_policy(&service);
             }
         }
     }

@@ -45,6 +45,7 @@ impl ClusterState {
                 consul,
                 egress_gateway,
                 container,
+                transparent: _,
             } = self.attributes(instance)?;
             Some(InstanceAttributes {
                 ports: ports.clone(),
@@ -54,6 +55,8 @@ impl ClusterState {
                 // To a caller of any release, both mean that the node does not have the port.
                 unix_socket: *unix_socket || container.is_some(),
                 container: None,
+                // Agents get the result for the whole service.
+                transparent: false,
                 consul: consul.as_ref().and_then(|consul| self.for_dns(instance, consul)),
                 egress_gateway: *egress_gateway,
             })
@@ -96,9 +99,7 @@ impl ClusterState {
         let changed = self.services_changed_since(before);
         let changed = changed.filter(|name| self.attributes_of(name) != before.attributes_of(name));
         for service in changed.cloned().collect::<Vec<_>>() {
-            let core = self.core_mut();
-            let entry = core.policy.services.entry(service).or_default();
-            Arc::make_mut(entry).modified = core.revision;
+            self.touch_policy(&service);
         }
     }
 
@@ -156,7 +157,7 @@ impl Table for Attributes {
     }
 
     fn after_command(state: &mut ClusterState, command: &Finished<'_>) {
-        let Some(before) = command.before_with_attributes else { return };
+        let Some(before) = command.before else { return };
         if let Some(CommandKind::SyncInstances1(sync)) = command.accepted {
             state.put_attributes(sync, None);
         }

@@ -52,7 +52,9 @@ impl ClusterState {
     /// Like [`MeshState::apply`], but also handles the commands for the extensions.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let (before, (kind, request)) = (self.clean_up_trigger(), command.kind.asked());
-        let earlier = (!self.extensions.instance_attributes.is_empty()).then(|| self.clone());
+        let needs_earlier = !self.extensions.instance_attributes.is_empty()
+            || matches!(kind, CommandKind::RemoveNode1(_));
+        let (earlier, revision) = (needs_earlier.then(|| self.clone()), self.revision);
         let author = (command.at, &command.by, request);
         let outcome = match self.check_admissible(command) {
             Ok(()) => self
@@ -66,7 +68,8 @@ impl ClusterState {
             accepted_change: None,
             by: &command.by,
             has_changed_policy: self.policy.version != before.0,
-            before_with_attributes: earlier.as_ref(),
+            has_advanced: self.revision != revision,
+            before: earlier.as_ref(),
         };
         self.finish(before, &finished, command.at);
         outcome
@@ -101,6 +104,7 @@ impl ClusterState {
 
     fn apply_table_command(&mut self, index: u64, command: &TableCommand) -> Response {
         let (before, TableCommand { at, by, request, change }) = (self.clean_up_trigger(), command);
+        let revision = self.revision;
         let forbidden = || Rejected::Forbidden { by: by.to_string() };
         let permitted = if change.is_permitted(by) { Ok(()) } else { Err(forbidden()) };
         let response = match permitted.and_then(|()| self.check_level(change.feature().level())) {
@@ -114,7 +118,8 @@ impl ClusterState {
             accepted_change: Some(change).filter(|_| !matches!(response.0, Outcome::Rejected(_))),
             by,
             has_changed_policy: self.policy.version != before.0,
-            before_with_attributes: None,
+            has_advanced: self.revision != revision,
+            before: None,
         };
         self.finish(before, &finished, *at);
         response

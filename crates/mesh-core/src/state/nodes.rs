@@ -218,7 +218,7 @@ impl MeshState {
         // the removal. After eviction, `services_forgotten` serves that purpose.
     }
 
-    fn touch_node(&mut self, name: &NodeName) {
+    pub(super) fn touch_node(&mut self, name: &NodeName) {
         let revision = self.revision;
         if let Some(node) = self.nodes.get_mut(name) {
             Arc::make_mut(node).modified = revision;

@@ -41,6 +41,7 @@ const ACTIONS: &[(&str, &str)] = &[
     ("step_ca", "advanced a rotation of the CA"),
     ("request_anchor", "requested a root certificate"),
     ("set_upstream_chain", "stored a chain to the upstream CA"),
+    ("release_node", "released the addresses of a removed node"),
     ("rotate_kek", "rotated the key-encryption key"),
     ("restore", "restored a backup"),
     ("recover", "recovered the mesh"),

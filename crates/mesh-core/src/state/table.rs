@@ -83,9 +83,12 @@ pub(super) struct Finished<'a> {
     pub(super) accepted_change: Option<&'a TableChange>,
     pub(super) by: &'a Principal,
     pub(super) has_changed_policy: bool,
-    /// The state before a command of `CommandKind`, if an instance had attributes. Otherwise it is
-    /// not kept, because that makes the command copy what it changes.
-    pub(super) before_with_attributes: Option<&'a ClusterState>,
+    /// Whether the command has raised the revision.
+    pub(super) has_advanced: bool,
+    /// The state before a command of `CommandKind`, if an instance had attributes or the command
+    /// removes a node. Otherwise it is not kept, because that makes the command copy what it
+    /// changes.
+    pub(super) before: Option<&'a ClusterState>,
 }
 
 /// Registers each table with its field of `StateExtensions`, and with the commands that change it.
@@ -169,6 +172,9 @@ tables! {
     super::agentless::AgentlessNodes { agentless, agentless_modified }
         for Table: TableChange::Agentless(change) => change;
     super::jwt_keys::JwtKeys { jwt_keys } for Table: TableChange::JwtKeys(change) => change;
+    super::host_addresses::ClaimedAddresses { host_addresses, removed_hosts }
+        for Table: TableChange::Addresses(change) => change;
+    super::transparency::TransparentCallers { transparent_callers };
 }
 
 impl ClusterState {

@@ -98,6 +98,9 @@ pub fn random_log(
                     }
                     9 if state.supports(Feature::AgentlessNodes) => tables::any_agentless(rng),
                     10 if state.supports(Feature::WorkloadJwts) => tables::any_jwt_key(rng),
+                    11 if state.supports(Feature::Transparency) => {
+                        tables::any_addresses(rng, &state)
+                    }
                     7 | 8 if state.supports(Feature::Peers) => peers::any_entry(rng, &state),
                     _ => LogEntry::Command(any_command(rng, &state, backup.as_ref()?)),
                 }

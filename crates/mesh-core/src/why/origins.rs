@@ -12,6 +12,10 @@ use crate::state::ClusterState;
 /// The start of each note in a `WhyResponse` that tells where values come from.
 pub const ORIGIN_NOTE_PREFIX: &str = "origin: ";
 
+/// The start of the first note in a `WhyResponse` about a call that rules allow, but that the mesh
+/// does not carry.
+pub const NOT_CARRIED_PREFIX: &str = "not carried: ";
+
 /// If `note` of a `WhyResponse` tells where values come from, returns it without its prefix.
 pub fn parse_origin_note(note: &str) -> Option<&str> {
     note.strip_prefix(ORIGIN_NOTE_PREFIX)

@@ -14,8 +14,8 @@ use crate::frame::{DATA, Frame, GOAWAY, HEAD, OPEN, PONG, RESET, SETTINGS, TRAIL
 use crate::head::{Open, ResponseHead};
 use crate::limits::{
     BULK_SPAN, EARLY_CREDIT_SHARED, EARLY_WINDOW_MAX, HEADS_MAX, INTERIM_HEADS_MAX,
-    INTERIM_QUEUED_BYTES_MAX, INTERIM_QUEUED_MAX, UNREAD_PRESSURE_BYTES, WINDOW_FOR_ALL,
-    WINDOW_MAX,
+    INTERIM_QUEUED_BYTES_MAX, INTERIM_QUEUED_MAX, OVERCOMMIT, UNREAD_PRESSURE_BYTES,
+    WINDOW_FOR_ALL, WINDOW_MAX,
 };
 use crate::settings::Settings;
 use crate::stream::Stream;
@@ -179,7 +179,7 @@ impl Connection {
             stream.recv.data.push(data);
         }
         stream.recv.wake();
-        self.unread += buffered;
+        self.unread = self.unread.saturating_add(buffered);
         self.bulk = self.bulk.saturating_add_signed(bulk_delta);
         self.flood_guard.earn(1);
         self.credit_connection();
@@ -355,9 +355,6 @@ impl Connection {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         debug_assert!(bytes <= self.unread, "released more bytes than were counted");
         self.unread = self.unread.saturating_sub(bytes);
-        if bytes > 0 {
-            self.credit_connection();
-        }
     }
 
     /// Replenishes a stream's window.
@@ -369,13 +366,15 @@ impl Connection {
     fn credit_stream(&mut self, id: u32) {
         let pressure_threshold = self.pressure_threshold();
         let under_pressure = self.unread >= pressure_threshold;
+        let streams = u32::try_from(self.streams.len()).unwrap_or(u32::MAX);
+        let even_share = self.limits.unread_max.saturating_mul(OVERCOMMIT) / streams.max(1);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let recv = &mut stream.recv;
         if stream.error.is_some() || recv.credit_due(recv.target_window).is_none() {
             return;
         }
         let initial = self.local_settings.stream_window;
-        let share = pressure_threshold / self.bulk.max(1);
+        let share = even_share.min(pressure_threshold / self.bulk.max(1));
         let max_window = self.limits.stream_window_max.min(share).clamp(initial, WINDOW_MAX);
         let keeps_up = std::mem::take(&mut recv.reader_starved);
         if !under_pressure && (keeps_up || recv.target_window < WINDOW_FOR_ALL) {
@@ -412,7 +411,7 @@ impl Connection {
     }
 
     /// Replenishes the connection window as bytes arrive, so that stalled readers block only
-    /// themselves until their unread data reaches the memory limit.
+    /// themselves. The windows of their streams limit the memory.
     fn credit_connection(&mut self) {
         let due = self.connection_credit_due();
         let starved =
@@ -432,8 +431,7 @@ impl Connection {
     }
 
     fn connection_credit_due(&self) -> u32 {
-        let spare = self.limits.unread_max.saturating_sub(self.unread);
-        self.local_settings.connection_window.min(spare).saturating_sub(self.recv_window)
+        self.local_settings.connection_window.saturating_sub(self.recv_window)
     }
 
     /// Returns the stream that a frame is for, or `None` if it was closed locally while the frame

@@ -158,7 +158,7 @@ fn stalled_reader_blocks_only_its_own_stream() {
 }
 
 #[test]
-fn unread_bytes_stay_within_limit_and_link_recovers() {
+fn paused_readers_beyond_the_budget_stall_only_themselves() {
     let limits = Limits { connection_window: 256 << 10, unread_max: 1 << 20, ..Limits::default() };
     let mut pair = Pair::new(limits);
     let ids: Vec<u32> = (0..60).map(|_| pair.stream()).collect();
@@ -166,16 +166,16 @@ fn unread_bytes_stay_within_limit_and_link_recovers() {
         pair.server.send_data(*id, vec![1; 100_000].into(), true).unwrap();
     }
     pair.settle();
-    assert!(pair.client.unread <= limits.unread_max, "{}", pair.client.unread);
-    let mut got = vec![0; ids.len()];
-    for _ in 0..100 {
-        for (at, id) in ids.iter().enumerate() {
-            got[at] += read(&mut pair.client, *id).0.len();
+    assert_eq!(pair.client.unread, 60 * Settings::FLOOR.stream_window);
+    // Each finishes while all later ones are still paused.
+    for id in ids {
+        let mut got = 0;
+        for _ in 0..100 {
+            got += read(&mut pair.client, id).0.len();
+            pair.settle();
         }
-        pair.settle();
-        assert!(pair.client.unread <= limits.unread_max, "{}", pair.client.unread);
+        assert_eq!(got, 100_000);
     }
-    assert_eq!(got, vec![100_000; ids.len()]);
 }
 
 #[test]

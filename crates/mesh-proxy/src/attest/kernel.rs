@@ -56,6 +56,12 @@ impl SockDiagPool {
         self.query(|diag| diag.lookup(local, remote).map(Ok)).ok()?
     }
 
+    /// Returns the addresses of all listeners, or none if the kernel does not tell.
+    pub(super) fn listeners(&self) -> Vec<SocketAddr> {
+        let all = self.query(|diag| diag.list(TcpState::LISTEN).map(Ok)).unwrap_or_default();
+        all.into_iter().map(|socket| socket.local).collect()
+    }
+
     fn look_up_owner(
         &self, accepted: BorrowedFd<'_>, original_dst: Option<SocketAddr>,
     ) -> Result<SocketInfo, UnknownReason> {

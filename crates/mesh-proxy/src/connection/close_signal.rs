@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+use mesh_core::name::ServiceName;
 use mesh_link::LinkControl;
 
 use super::cut::Cut;
@@ -36,6 +37,8 @@ struct CloseState {
     pool_permit: OnceLock<PoolPermit>,
     /// Its seat of the host, and that of its listener or gateway.
     seats: [OnceLock<Seat>; 2],
+    /// The service that a local caller has dialed.
+    destination: OnceLock<ServiceName>,
     /// If it is a link: the local service that reads from it.
     link: OnceLock<Box<(Role, Box<str>, LinkControl)>>,
 }
@@ -76,6 +79,15 @@ impl CloseSignal {
     pub(crate) fn keep_seat(&self, seat: Seat) {
         let [first, second] = &self.0.seats;
         drop(first.set(seat).or_else(|seat| second.set(seat)));
+    }
+
+    /// Records the service that a local caller has dialed. Call it before the caller gets its seat.
+    pub(crate) fn set_destination(&self, service: &ServiceName) {
+        self.0.destination.get_or_init(|| service.clone());
+    }
+
+    pub(crate) fn destination(&self) -> Option<&ServiceName> {
+        self.0.destination.get()
     }
 
     pub(crate) fn host_account(&self) -> Option<&Arc<Account>> {

@@ -20,7 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::close_signal::CloseSignal;
-use crate::state::members::InstanceTarget;
+use crate::state::members::{HostPath, InstanceTarget};
 
 /// How long an upstream connection waits for its caller. One that comes later gets a new one.
 const CLAIM_WITHIN: Duration = Duration::from_secs(10);
@@ -35,6 +35,7 @@ pub(crate) struct Call {
     pub(crate) source: SpiffeId,
     pub(crate) service: ServiceName,
     pub(crate) instance: Option<Arc<InstanceTarget>>,
+    pub(crate) path: Option<HostPath>,
     pub(crate) port: u16,
 }
 

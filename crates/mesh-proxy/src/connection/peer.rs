@@ -7,11 +7,17 @@ use arc_swap::ArcSwapOption;
 use mesh_core::flow::Wire;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::Datacenter;
+use mesh_core::revision::Revision;
 use mesh_core::snapshot::HostIdentity;
 use mesh_net::tls::{PeerIdentity, TrustStore};
 
+use crate::state::members::SourceRoute;
+
 /// Maximum number of renewed certificates that are remembered for a link.
 const RENEWALS_MAX: usize = 8;
+
+/// Maximum number of ports of applications whose routes are remembered for a caller.
+const SOURCE_ROUTES_MAX: usize = 16;
 
 /// How a caller reaches this agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +58,8 @@ pub(crate) struct VerifiedPeer {
     pub(crate) dialed: Option<IpAddr>,
     /// The latest certificates that it has proven since, oldest first.
     renewals: ArcSwapOption<Vec<PeerIdentity>>,
+    /// The routes that the peer recently used to applications that see its address.
+    source_routes: ArcSwapOption<Vec<Arc<SourceRoute>>>,
 }
 
 /// A verified caller, shared by all requests of a connection.
@@ -93,12 +101,24 @@ impl VerifiedPeer {
             address,
             dialed,
             renewals,
+            source_routes: ArcSwapOption::empty(),
         })
     }
 
     /// Returns the name of the other mesh that it belongs to.
     pub(crate) fn mesh(&self) -> Option<&Datacenter> {
         self.local_id.as_ref()?.datacenter()
+    }
+
+    /// Returns the route that was computed from `key`.
+    pub(crate) fn source_route(&self, key: (SocketAddr, Revision)) -> Option<Arc<SourceRoute>> {
+        self.source_routes.load().as_ref()?.iter().find(|route| route.key == key).cloned()
+    }
+
+    pub(crate) fn keep_source_route(&self, route: &Arc<SourceRoute>) {
+        let known = self.source_routes.load_full().unwrap_or_default();
+        let kept = [route].into_iter().chain(known.iter()).take(SOURCE_ROUTES_MAX).cloned();
+        self.source_routes.store(Some(Arc::new(kept.collect())));
     }
 
     /// Remembers a certificate that the peer has proven on its link.

@@ -211,13 +211,17 @@ impl ConnectionTracker {
     }
 
     /// Returns the number of requests and connections that are using the local instance of
-    /// `service` on `port`, or could still be sent there.
-    pub(crate) fn in_flight_to(&self, service: &ServiceName, port: u16) -> usize {
+    /// `service` on `port`, or could still be sent there. A drain cannot move a connection to an
+    /// address, so those count only `with_dialed`.
+    pub(crate) fn in_flight_to(
+        &self, service: &ServiceName, port: u16, with_dialed: bool,
+    ) -> usize {
+        // The connections among the members of a cluster end only when one of them stops.
+        let is_member = |peer: &Peer| peer.id().as_service().is_some_and(|(_, id)| id == service);
         let targets_instance = |entry: &&TrackedConnection| match &entry.check {
-            // The connections among the members of a cluster end only when one of them stops.
             AuthzCheck::Tcp {
                 peer, pick: InstancePick::Dialed | InstancePick::MemberPort, ..
-            } if peer.id().as_service().is_some_and(|(_, caller)| caller == service) => false,
+            } if !with_dialed || is_member(peer) => false,
             AuthzCheck::Tcp { service: destination, .. }
             | AuthzCheck::Http { service: destination, .. } => {
                 destination == service && [0, port].contains(&entry.close.port())

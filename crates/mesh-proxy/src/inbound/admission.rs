@@ -71,7 +71,7 @@ impl<'a> AdmissionChecks<'a> {
             target,
             annotations.is_for_member,
         )?;
-        if self.worker.is_member_port(target) {
+        if self.worker.is_member_port(service, target) {
             return Err(protocol_mismatch(service, Protocol::Tcp, "http"));
         }
         let rules = self.settings.rules();

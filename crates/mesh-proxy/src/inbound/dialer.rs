@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::intercept::CarriedCall;
 use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
 use mesh_http::http1::{self, SendError};
 use mesh_net::hash::sha256;
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use crate::attest::Callers;
 use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
-use crate::state::members::{MemberState, is_listening};
+use crate::state::members::{SourceRoute, is_listening};
 use crate::state::model::ServiceConfig;
 use crate::worker::Worker;
 use crate::{container_sockets, published_port};
@@ -40,10 +41,14 @@ pub(crate) const OPT_OUT: &str = "or set preserve_source_address = false in the 
 pub(crate) struct AppDialer {
     /// Where the application listens.
     pub(crate) address: SocketAddr,
-    /// `None` for a plain TCP connection.
+    /// `None` for a TCP connection in the host's network.
     route: Option<Arc<AppRoute>>,
+    /// Set if the application sees the caller's address.
+    source: Option<Arc<SourceRoute>>,
     /// Whether a connection from the caller's address gets a source port below 1024.
     pub(super) is_privileged: bool,
+    /// Whether the caller has dialed an address of this host, which does not reach loopback.
+    pub(super) is_by_address: bool,
     /// The port under which a drain counts its requests.
     pub(super) counted_port: u16,
 }
@@ -53,31 +58,50 @@ enum AppRoute {
     Socket(PathBuf),
     /// The key of a container's network.
     Container(Box<str>),
-    From(SourceAddress, Arc<MemberState>),
 }
 
 /// The address that the application sees, and whether it is local to this host.
 type SourceAddress = (IpAddr, bool);
 
 impl AppDialer {
-    /// Returns the address under which connections are pooled. Those with another socket or source
-    /// address get another one, in the discard prefix of RFC 6666.
-    pub(crate) fn pool_address(&self) -> SocketAddr {
-        let Some(route) = &self.route else { return self.address };
-        let text = match &**route {
-            AppRoute::Socket(path) => format!("{path:?}"),
-            AppRoute::Container(key) => format!("{key} {}", self.address),
-            AppRoute::From((source, _), _) => format!("{source} {}", self.address),
-        };
-        let (hash, mut bytes) =
-            (sha256(text.as_bytes()), Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0).octets());
-        bytes[8..].copy_from_slice(&hash[..8]);
-        SocketAddr::new(Ipv6Addr::from(bytes).into(), u16::from_be_bytes([hash[8], hash[9]]))
+    fn plain(address: SocketAddr, route: Option<AppRoute>, counted_port: u16) -> Self {
+        let route = route.map(Arc::new);
+        Self {
+            address,
+            route,
+            source: None,
+            is_privileged: false,
+            is_by_address: false,
+            counted_port,
+        }
     }
 
-    pub(crate) async fn connect(self) -> Result<TcpStream, SendError> {
-        let Self { address, route, is_privileged, .. } = self;
-        let Some(route) = route else {
+    /// Returns the address under which connections are pooled. Those with another socket or source
+    /// address get another one.
+    pub(crate) fn pool_address(&self) -> SocketAddr {
+        match (self.route.as_deref(), &self.source) {
+            (Some(AppRoute::Socket(path)), _) => pool_address(&format!("{path:?}")),
+            (Some(AppRoute::Container(key)), _) => pool_address(&format!("{key} {}", self.address)),
+            (None, source) => source.as_ref().map_or(self.address, |source| source.pool_address),
+        }
+    }
+
+    /// Returns whether an application that listens only on loopback is reached too.
+    pub(crate) fn may_use_loopback(&self) -> bool {
+        !self.is_by_address && self.source.as_ref().is_some_and(|source| source.may_use_loopback)
+    }
+
+    pub(crate) async fn connect(mut self) -> Result<TcpStream, SendError> {
+        // Such an application has only ever had callers on loopback. Any other must never take a
+        // caller from another host for a local one.
+        if let Some(source) = self.source.as_ref().filter(|_| self.may_use_loopback())
+            && !source.callers.has_listener(self.address)
+            && source.callers.listens_only_on_loopback(self.address.port())
+        {
+            (self.address, self.source) = (source.key.0, None);
+        }
+        let Self { address, route, source, is_privileged, .. } = self;
+        if route.is_none() && source.is_none() {
             let stream = http1::connect(address).await?;
             if published_port::has_forwarder_accepted(address) {
                 let confirmed =
@@ -85,15 +109,27 @@ impl AppDialer {
                 confirmed.map_err(|source| SendError::Connect { address, source })?;
             }
             return Ok(stream);
-        };
+        }
         let connecting = async {
-            match &*route {
-                AppRoute::Socket(path) => connect_unix(path).await,
-                AppRoute::Container(key) => container_sockets::connect(key, address.port()).await,
-                AppRoute::From(source, members) => {
-                    let stream = members.connect_from(*source, address, is_privileged).await?;
+            match (route.as_deref(), &source) {
+                (Some(AppRoute::Socket(path)), _) => connect_unix(path).await,
+                (Some(AppRoute::Container(key)), _) => {
+                    container_sockets::connect(key, address.port()).await
+                }
+                (None, Some(route)) => {
+                    let call = CarriedCall::inbound(route.source, address);
+                    let note = |is_connected| {
+                        if let Some(service) = &route.transparent {
+                            route.members.note_carried(call, service, is_connected);
+                        }
+                    };
+                    note(false);
+                    let from = (route.source, route.is_local);
+                    let stream = route.members.connect_from(from, address, is_privileged).await?;
+                    note(true);
                     stream.set_nodelay(true).map(|()| stream)
                 }
+                (None, None) => TcpStream::connect(address).await,
             }
         };
         // Boxed, so that plain connections do not carry this future's state.
@@ -111,11 +147,17 @@ impl AppDialer {
                 matches!(timeout(CONNECT_TIMEOUT, probe).await, Ok(Ok(())))
             }
             // A published port has no listener on this host.
-            Some(AppRoute::From(..)) | None => {
-                callers.has_listener(self.address) || is_listening(self.address).await
-            }
+            None => callers.has_listener(self.address) || is_listening(self.address).await,
         }
     }
+}
+
+/// Returns an address in the discard prefix of RFC 6666 that stands for `route`.
+fn pool_address(route: &str) -> SocketAddr {
+    let (hash, mut bytes) =
+        (sha256(route.as_bytes()), Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0).octets());
+    bytes[8..].copy_from_slice(&hash[..8]);
+    SocketAddr::new(Ipv6Addr::from(bytes).into(), u16::from_be_bytes([hash[8], hash[9]]))
 }
 
 /// The instance that a caller has reached.
@@ -152,22 +194,58 @@ impl Worker {
         }
         let socket = listeners.and_then(|of| of.socket.as_ref());
         let network = listeners.and_then(|of| of.network());
-        if !settings.preserves_source_address() {
-            let route = socket.map(|path| AppRoute::Socket(path.clone()));
-            let route = route.or_else(|| network.map(|key| AppRoute::Container(key.into())));
-            let route = route.map(Arc::new);
-            return Ok(AppDialer { address, route, is_privileged: false, counted_port });
-        }
-        let found = match (socket, network) {
-            (Some(_), _) => Err(("listens on a Unix socket".to_owned(), "give it a TCP port")),
-            (None, Some(_)) => {
-                Err(("is in a container's network".to_owned(), "run it on the host's network"))
+        let is_required = requires_source(settings);
+        let route = match (socket, network) {
+            (Some(_), _) if is_required => {
+                let fault = ("listens on a Unix socket".to_owned(), "give it a TCP port");
+                return Err(self.refuse_source(instance, fault));
             }
-            (None, None) => source_route(&self.load(), instance, address, peer),
+            (None, Some(_)) if is_required => {
+                let cause = "is in a container's network".to_owned();
+                return Err(self.refuse_source(instance, (cause, "run it on the host's network")));
+            }
+            (Some(path), _) => Some(AppRoute::Socket(path.clone())),
+            (None, network) => network.map(|key| AppRoute::Container(key.into())),
         };
-        let (source, address) = found.map_err(|fault| self.refuse_source(instance, fault))?;
-        let route = AppRoute::From(source, Arc::clone(&self.shared.members));
-        Ok(AppDialer { address, route: Some(Arc::new(route)), is_privileged: false, counted_port })
+        let mut dialer = AppDialer::plain(address, route, counted_port);
+        if dialer.route.is_none() && settings.preserves_source_address() {
+            dialer.source = self.source_route(instance, address, peer, settings)?;
+            dialer.address = dialer.source.as_ref().map_or(address, |source| source.address);
+        }
+        Ok(dialer)
+    }
+
+    /// Returns how `peer` reaches `instance` at `declared`. It is kept for the peer's next
+    /// requests.
+    fn source_route(
+        &self, instance: &HostedInstance, declared: SocketAddr, peer: Option<&VerifiedPeer>,
+        settings: &ServiceConfig,
+    ) -> Result<Option<Arc<SourceRoute>>, RequestError> {
+        let is_required = requires_source(settings);
+        let key = (declared, self.shared.config.read(|config| config.snapshot.revision));
+        if let Some(known) = peer.and_then(|peer| peer.source_route(key)) {
+            return Ok(Some(known));
+        }
+        let found = find_source(&self.load(), instance, declared, peer);
+        let ((source, is_local), address) = match found {
+            Ok(found) => found,
+            // It is in another network, where this host's address means nothing special.
+            Err(_) if !is_required && !is_own(declared.ip()) => return Ok(None),
+            Err(fault) => return Err(self.refuse_source(instance, fault)),
+        };
+        let route = Arc::new(SourceRoute {
+            key,
+            source,
+            is_local,
+            address,
+            pool_address: pool_address(&format!("{source} {address}")),
+            may_use_loopback: !is_required && declared.ip().is_loopback() && address != declared,
+            transparent: (settings.is_transparent() && !is_local).then(|| instance.service.clone()),
+            members: Arc::clone(&self.shared.members),
+            callers: Arc::clone(&self.shared.callers),
+        });
+        peer.into_iter().for_each(|peer| peer.keep_source_route(&route));
+        Ok(Some(route))
     }
 
     #[cold]
@@ -184,9 +262,14 @@ impl Worker {
     }
 }
 
+/// `transparent` alone shows a caller's address only where the application could have seen it.
+fn requires_source(settings: &ServiceConfig) -> bool {
+    settings.preserve_source_address.unwrap_or(settings.clustered)
+}
+
 /// Returns the source address of `peer` and whether it is local, and the address of the application
 /// that it can reach. An error has the cause and the fix.
-fn source_route(
+fn find_source(
     snapshot: &ProxySnapshot, instance: &HostedInstance, mut address: SocketAddr,
     peer: Option<&VerifiedPeer>,
 ) -> Result<(SourceAddress, SocketAddr), (String, &'static str)> {
@@ -203,7 +286,7 @@ fn source_route(
         address.set_ip(host);
     } else if !address.ip().is_loopback()
         && remote.is_none_or(|_| address.ip() != host)
-        && UdpSocket::bind((address.ip(), 0)).is_err()
+        && !is_own(address.ip())
     {
         let cause = format!("listens on {}, which is not an address of this host", address.ip());
         return Err((cause, "run it in the host's network namespace"));
@@ -219,6 +302,10 @@ fn source_route(
         ));
     }
     Ok(((source, source.is_loopback() || source == host), address))
+}
+
+fn is_own(address: IpAddr) -> bool {
+    UdpSocket::bind((address, 0)).is_ok()
 }
 
 /// Returns the address by which other hosts know this one, or the local address behind that.

@@ -1,4 +1,4 @@
-//! Tells a caller's agent whether an instance is healthy, or a member of a cluster listens on a port.
+//! Tells a caller's agent whether an instance is healthy, or listens on a port.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use mesh_link::Target;
 use tokio::time::{Instant, sleep};
 
 use super::dialer::DialTarget;
+use super::target::dialed_instance;
 use crate::connection::peer::VerifiedPeer;
 use crate::worker::Worker;
 
@@ -37,12 +38,13 @@ impl Worker {
         loop {
             let config = self.shared.config.current();
             let settings = config.service(service);
-            let instance = self.shared.config.instance_named(&config.snapshot, &target.instance);
-            let Some(instance) = instance.filter(|one| one.service == *service) else {
+            let store = &self.shared.config;
+            let Some(instance) = dialed_instance(store, &config.snapshot, service, target) else {
                 return false;
             };
             // The slot of a pool starts on demand, and other services' ports are not disclosed.
-            if !settings.clustered || self.shared.config.pools().get(&instance.id).is_some() {
+            if !settings.pins_addresses() || self.shared.config.pools().get(&instance.id).is_some()
+            {
                 return true;
             }
             let dialed = DialTarget { instance, address: instance.address, port: target.port };

@@ -88,7 +88,9 @@ impl Worker {
     ) -> Result<AppStream, RequestError> {
         let (started_at, is_for_member) = (Instant::now(), hints.is_for_member);
         let (traffic, pick) = match target.instance.parse() {
-            _ if self.is_member_port(target) => (Traffic::MemberPort, InstancePick::MemberPort),
+            _ if self.is_member_port(service, target) => {
+                (Traffic::MemberPort, InstancePick::MemberPort)
+            }
             Ok(instance) if !is_for_member => (Traffic::Tcp, InstancePick::Balanced(instance)),
             Ok(_) | Err(_) => (Traffic::Tcp, InstancePick::Dialed),
         };
@@ -128,7 +130,8 @@ impl Worker {
                     async {
                         let mut dialer = self.app_dialer(dialed, Some(peer), settings)?;
                         registration.close.set_port(dialer.counted_port);
-                        dialer.is_privileged = hints.is_privileged;
+                        (dialer.is_privileged, dialer.is_by_address) =
+                            (hints.is_privileged, is_for_member);
                         let app = connect(dialer, settings.proxy_protocol.then_some(peer)).await;
                         app.map(AppConnection::Plain)
                             .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))

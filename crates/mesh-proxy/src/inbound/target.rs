@@ -51,7 +51,10 @@ fn pick_local_instance<'a>(
         find(Health::Passing).or_else(|| find(Health::Draining))
     } else {
         // Look it up by id instead of scanning, because a host may have a thousand instances.
-        let requested = store.instance_named(snapshot, &target.instance);
+        let requested = match is_for_member {
+            true => dialed_instance(store, snapshot, service, target),
+            false => store.instance_named(snapshot, &target.instance),
+        };
         let is_usable = |one: &HostedInstance| {
             matches!(one.health, Health::Passing | Health::Draining)
                 || (is_for_member && one.address.port() != 0)
@@ -64,6 +67,23 @@ fn pick_local_instance<'a>(
     Err(match snapshot.instances_of(service).next() {
         Some(_) => RequestError::NoEndpoint(format!("{service} on this host")),
         None => RequestError::NotHosted(service.to_string()),
+    })
+}
+
+/// Returns the instance of `service` at the address that a caller has dialed. If the address has
+/// moved to this host, the caller names an instance of the previous one, and only the port tells.
+pub(super) fn dialed_instance<'a>(
+    store: &ConfigStore, snapshot: &'a ProxySnapshot, service: &ServiceName, target: &Target,
+) -> Option<&'a Arc<HostedInstance>> {
+    let named = store.instance_named(snapshot, &target.instance);
+    named.filter(|instance| instance.service == *service).or_else(|| {
+        let listeners = store.app_listeners();
+        snapshot.instances_of(service).filter(|_| target.port != 0).find(|instance| {
+            instance.address.port() == target.port
+                || listeners
+                    .get(&instance.id)
+                    .is_some_and(|listener| listener.attributes.has_port(target.port))
+        })
     })
 }
 

@@ -17,7 +17,7 @@ use super::instance_address::InstanceTarget;
 use super::transparent::{TransparentShared, original_destination};
 use crate::attest::Caller;
 use crate::outbound::{
-    Destination, ServeFuture, TargetMode, serve_http, serve_target, set_up_and_serve,
+    Destination, HttpTarget, ServeFuture, serve_http, serve_target, set_up_and_serve,
 };
 use crate::shares::LocalCaller;
 use crate::worker::Worker;
@@ -107,6 +107,11 @@ async fn open(
         let network = Some(container.key().into());
         return redirected.serve_caller(worker, stream, local, destination, caller, network).await;
     };
+    match &address {
+        LocalAddress::Upstream(to) => local.registration.close.set_destination(to),
+        LocalAddress::Instance(to) => local.registration.close.set_destination(&to.service),
+        _ => {}
+    }
     let seated = worker.seat_caller(&local, Some(service));
     let source =
         worker.count_if_rejected(seated.and_then(|()| worker.identity_of_caller(caller, None)));
@@ -116,7 +121,7 @@ async fn open(
             Destination { instance: Some(target.clone()), ..target.service.clone().into() }
         }
         LocalAddress::ByHost => {
-            let by_host = (TargetMode::ByHost, 0);
+            let by_host = HttpTarget::by_host();
             return ServeFuture(Box::pin(serve_http(
                 worker,
                 stream,

@@ -16,8 +16,10 @@ use std::time::Duration;
 use addresses::AddressIndex;
 use bytes::BytesMut;
 use external_host::{HostMatch, HostMatcher, until_forbidden};
+use mesh_core::api::Condition;
 use mesh_core::intercept::{self, Net, Ports};
 use mesh_core::name::ServiceName;
+use mesh_core::remedy;
 use mesh_http::Transport;
 use mesh_http::http1::Raw;
 use mesh_net::fair_pool::{FairPool, Slot};
@@ -32,15 +34,17 @@ use tokio::time::{Instant, timeout};
 use super::accept::accept_callers;
 use super::virtual_ip;
 use crate::attest::{Caller, release_fin};
-use crate::config::TransparentSettings;
+use crate::config::{LocalCallers, TransparentSettings};
 use crate::connection::cut::Cut;
 use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::container_sockets::dial_outside;
 use crate::error::{ProxyError, RequestError};
 use crate::outbound::Destination;
+use crate::outbound::refusals::unread_bytes;
 use crate::outbound::{ServeFuture, bridge, by_name, serve_target, set_up_and_serve};
 use crate::shares::LocalCaller;
 use crate::tcp;
+use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
 
@@ -291,15 +295,29 @@ impl TransparentShared {
         &self, worker: Arc<Worker>, stream: TcpStream, local: LocalCaller, destination: SocketAddr,
         caller: Caller, network: Option<Arc<str>>,
     ) -> ServeFuture {
-        let service = service_of(&caller);
+        let (service, target) = (service_of(&caller), self.find(&worker, destination));
+        target.iter().for_each(|target| local.registration.close.set_destination(&target.service));
         if worker.seat_caller(&local, service.as_ref()).is_err() {
             return refuse(&worker, &stream, Some(destination), RejectReason::OverShare);
         }
         let registration = local.registration;
-        if let Some(target) = self.find(&worker, destination) {
-            worker.shared.non_service_limit.count(&caller, &registration);
-            let source = worker.count_if_rejected(worker.identity_of_caller(caller, None));
+        if let Some(mut target) = target {
+            target.keep_source(|| stream.peer_addr().ok().filter(|_| network.is_none()));
+            if target.instance.is_none() && !destination.ip().is_loopback() {
+                worker.report_unpinned(name_of(&caller), &target.service, destination);
+            }
+            let limit = &worker.shared.non_service_limit;
+            match worker.lends_node_identity(&target) {
+                true => limit.count_as(LocalCallers::Node, &caller, &registration),
+                false => limit.count(&caller, &registration),
+            }
+            let source = worker.count_if_rejected(worker.identity_towards(caller, &target));
             return serve_target(worker, stream, source, target, registration).await;
+        }
+        if let Some(host) = self.addresses.removed(&worker.shared.config.current(), destination) {
+            worker.report_removed_host(name_of(&caller), destination, &host);
+            stream.abort();
+            return ServeFuture(Box::pin(std::future::ready(())));
         }
         // Passing it through would only redirect it back here.
         if destination.ip().is_loopback() {
@@ -357,11 +375,13 @@ impl TransparentShared {
         };
         let slot = match admitted {
             Ok(slot) => slot,
-            Err(reason) => return refuse(&worker, &stream, Some(destination), reason),
+            Err(reason) => {
+                report_refusal(&worker, name_of(&caller), destination, reason);
+                return refuse(&worker, &stream, Some(destination), reason);
+            }
         };
-        let service = service_of(&caller);
-        let src = service.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string);
-        registration.set_check(AuthzCheck::Local(service));
+        let src = name_of(&caller).to_owned();
+        registration.set_check(AuthzCheck::Local(service_of(&caller)));
         let ends = PassthroughEnds { caller: stream, sent, outside, callee };
         let (source, close) =
             (worker.identity_of_caller(caller, None).ok(), registration.close.clone());
@@ -407,6 +427,14 @@ fn service_of(caller: &Caller) -> Option<ServiceName> {
     }
 }
 
+/// Returns the name of `caller` in logs and flows.
+pub(crate) fn name_of(caller: &Caller) -> &str {
+    match caller {
+        Caller::Service(service) => service.as_str(),
+        Caller::Other { .. } | Caller::Unknown { .. } => "unknown",
+    }
+}
+
 /// The caller that a passthrough connection counts against.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum PassthroughOwner {
@@ -441,6 +469,26 @@ fn dialed_address(stream: &TcpStream) -> Option<SocketAddr> {
     let destination = original_dst(stream).ok().flatten()?;
     let destination = SocketAddr::new(destination.ip().to_canonical(), destination.port());
     (destination != local).then_some(destination)
+}
+
+/// Tells `mesh status` and `mesh traffic denied` that `caller` may not reach `to` outside the mesh.
+#[cold]
+fn report_refusal(worker: &Worker, caller: &str, to: SocketAddr, reason: RejectReason) {
+    const SHOWN_FOR: Duration = Duration::from_secs(300);
+    let (rule, ends) = (reason.as_str().to_owned(), (caller, OUTSIDE));
+    let error = RequestError::Denied { rule, caller: caller.into(), service: OUTSIDE.into() };
+    let flow = Flow::outbound(ends, None, None, Some(&error));
+    worker.recorder.cache.count_flow(&flow, Duration::ZERO);
+    let message = format!("{caller} was refused a connection to {to}: {}", reason.hint());
+    let condition = match reason {
+        RejectReason::PassthroughFull | RejectReason::Undecided => {
+            let fix = remedy::except_address(to.ip()).into();
+            Condition::warning("connection_refused", caller.parse().ok(), message, fix)
+        }
+        // An operator has asked for these refusals.
+        _ => Condition::notice("connection_refused", None, message),
+    };
+    worker.shared.members.report(&format!("{} {caller}", reason.as_str()), SHOWN_FOR, condition);
 }
 
 fn refuse(
@@ -506,7 +554,7 @@ async fn pass_through(
         None => slot.run(connect(&caller, &outside)).await,
     };
     let connected = connected.unwrap_or_else(|| Err(io::ErrorKind::ConnectionAborted.into()));
-    let mut caller = Raw::with_buffered(caller, sent);
+    let (sent_bytes, mut caller) = (sent.len() as u64, Raw::with_buffered(caller, sent));
     let (code, bytes, cut, error) = match connected {
         Ok(mut callee) => {
             let _open = worker.recorder.count_open_stream(Side::Outbound, &src, OUTSIDE);
@@ -528,6 +576,8 @@ async fn pass_through(
         }
         Err(io_error) => {
             caller.abort();
+            let dropped = sent_bytes + unread_bytes(caller.plain_socket());
+            worker.report_dropped_outside(&src, destination, dropped);
             (
                 "refused",
                 None,

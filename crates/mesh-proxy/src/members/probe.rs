@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use mesh_core::intercept::{Handshake, HelperRequest};
+use mesh_core::intercept::{CarriedCall, Handshake, HelperRequest};
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_http::message::Fields;
 use mesh_link::{Code, LinkError, Target, TcpOpen};
@@ -14,17 +14,14 @@ use tokio::time::{Instant, sleep, timeout};
 use super::addresses::{candidates, destination};
 use crate::http::headers;
 use crate::listener::transparent::addresses::AddressIndex;
+use crate::listener::transparent::name_of;
 use crate::outbound::Destination;
-use crate::outbound::held::dial_held;
+use crate::outbound::held::{AGENT_WAIT, SILENT_AFTER, dial_held};
 use crate::upstream::pool::{LinkKey, remaining};
 use crate::worker::Worker;
 
 /// The head start of each member over the next, for a connection that any may take.
 const HEAD_START: Duration = Duration::from_millis(100);
-
-/// A host that has not answered within this time is silent. The kernel finds out in 3 s that a
-/// neighbor is unreachable.
-const SILENT_AFTER: Duration = Duration::from_secs(4);
 
 /// The pause before a silent host is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -34,38 +31,52 @@ const HOLD_MAX: Duration = Duration::from_secs(120);
 
 /// Returns the verdict on `handshake`. A silent host makes the caller wait, as it would without the
 /// mesh, until the caller gives up or the servers declare that host gone. The connection is made by
-/// `dialer`, and only once a member listens, so that one that is down costs no attempts.
+/// `dialer`.
 pub(super) async fn decide(
     worker: &Worker, dialer: &Arc<Worker>, index: &AddressIndex, handshake: Handshake,
 ) -> HelperRequest {
-    let deadline = Instant::now() + HOLD_MAX;
-    while worker.shared.callers.is_connecting(handshake.client, handshake.server) {
+    let (started_at, Handshake { client, server, .. }) = (Instant::now(), handshake);
+    while worker.shared.callers.is_connecting(client, server) {
         let config = worker.shared.config.current();
-        let Some(to) = destination(&config, index, handshake.server) else { break };
-        let (members, to) = (candidates(&config, &to), &to);
-        drop(config);
-        let ask = async |(member, position): (&Endpoint, u32)| {
-            if position > 0 {
-                sleep(HEAD_START * position.min(10)).await;
-            }
-            let answer = timeout(SILENT_AFTER, is_open(worker, to, member)).await.ok().flatten();
-            answer.or((member.state == EndpointState::Gone).then_some(false))
-        };
-        let mut answers = FuturesUnordered::new();
-        for (member, position) in members.iter().zip(0..) {
-            answers.push(ask((member, position)));
-        }
-        let mut verdict = Some(false);
-        while let Some(answer) = answers.next().await {
-            if answer == Some(true) {
-                verdict = dial_held(dialer, handshake, to.clone()).await;
+        let Some(mut to) = destination(&config, index, server) else {
+            let removed = index.removed(&config, server);
+            let Some(host) = removed.filter(|_| index.find(&config, server).is_none()) else {
                 break;
-            }
-            verdict = verdict.and(answer);
+            };
+            let caller = worker.shared.callers.connecting_caller(client, server);
+            worker.report_removed_host(caller.as_ref().map_or("unknown", name_of), server, &host);
+            return HelperRequest::Refuse(handshake);
+        };
+        to.keep_source(|| Some(client));
+        let (members, settings) = (candidates(&config, &to), config.service(&to.service));
+        let is_http = settings.routes.as_ref().is_some_and(|routes| to.is_http(worker, routes));
+        // The members of a cluster are asked first, so that one that is down costs no attempts.
+        let asks_first = settings.clustered || is_http;
+        let waits_for_agent = settings.is_transparent() && started_at.elapsed() < AGENT_WAIT;
+        let transparent = settings.is_transparent().then(|| to.service.clone());
+        let by_address = transparent.filter(|_| to.path.is_some());
+        drop(config);
+        let mut verdict = Some(true);
+        if asks_first {
+            verdict = is_any_open(worker, &to, &members, waits_for_agent).await;
         }
         if verdict == Some(true) {
+            verdict = dial_held(dialer, handshake, to).await;
+        }
+        let is_gone =
+            !asks_first && members.iter().all(|member| member.state == EndpointState::Gone);
+        if verdict == Some(true) {
+            if let Some(service) = &by_address {
+                let call = CarriedCall::outbound(client.ip(), server);
+                worker.shared.members.note_carried(call, service, true);
+            }
             return HelperRequest::Accept(handshake);
-        } else if verdict.is_some() || Instant::now() >= deadline {
+        } else if by_address.is_some()
+            && destination(&worker.shared.config.current(), index, server).is_none()
+        {
+            // The instance has left the mesh meanwhile, and its application may still listen.
+            continue;
+        } else if verdict.is_some() || is_gone || started_at.elapsed() >= HOLD_MAX {
             return HelperRequest::Refuse(handshake);
         }
         sleep(RETRY_PAUSE).await;
@@ -73,11 +84,39 @@ pub(super) async fn decide(
     HelperRequest::Accept(handshake)
 }
 
+/// Returns whether one of `members` listens, or `None` if only silent ones might.
+async fn is_any_open(
+    worker: &Worker, to: &Destination, members: &[Endpoint], waits_for_agent: bool,
+) -> Option<bool> {
+    let ask = async |(member, position): (&Endpoint, u32)| {
+        if position > 0 {
+            sleep(HEAD_START * position.min(10)).await;
+        }
+        let asking = is_open(worker, to, member, waits_for_agent);
+        let answer = timeout(SILENT_AFTER, asking).await.ok().flatten();
+        answer.or((member.state == EndpointState::Gone).then_some(false))
+    };
+    let mut answers = FuturesUnordered::new();
+    for (member, position) in members.iter().zip(0..) {
+        answers.push(ask((member, position)));
+    }
+    let mut verdict = Some(false);
+    while let Some(answer) = answers.next().await {
+        if answer == Some(true) {
+            return answer;
+        }
+        verdict = verdict.and(answer);
+    }
+    verdict
+}
+
 /// Returns whether `member` listens on the port of `to`, or `None` if its agent has not told.
-async fn is_open(worker: &Worker, to: &Destination, member: &Endpoint) -> Option<bool> {
+async fn is_open(
+    worker: &Worker, to: &Destination, member: &Endpoint, waits_for_agent: bool,
+) -> Option<bool> {
     let (service, snapshot) = (&to.service, worker.load());
     let target = Target { instance: member.instance.to_string(), port: to.port };
-    if snapshot.is_local(service, member) {
+    if snapshot.is_local(service, member) && to.path.is_none() {
         return Some(worker.is_member_listening(None, (service, &target), false).await);
     }
     // A peer accepts only services, and tells any of them whether an exported port is open.
@@ -87,11 +126,11 @@ async fn is_open(worker: &Worker, to: &Destination, member: &Endpoint) -> Option
     let svid = snapshot.is_import(service).then(of_service).flatten();
     let svid = svid.unwrap_or_else(|| identities.node());
     let (source, destination) = (svid.current().id.clone(), snapshot.link_identity(service));
-    let key = LinkKey { source, destination, address: member.address };
+    let key = LinkKey::new(source, destination, member.address, to.path);
     drop(snapshot);
     let Ok((link, _)) = worker.links.get_link(&key, &svid, 2 * SILENT_AFTER).await else {
         // Without a valid certificate of its own, this host learns nothing about the other.
-        return Some(remaining(svid.current().not_after).is_zero());
+        return Some(remaining(svid.current().not_after).is_zero()).filter(|_| !waits_for_agent);
     };
     link.wait_for_peer_settings().await;
     if !link.accepts_probes() {

@@ -9,7 +9,6 @@ use mesh_core::remedy;
 use mesh_core::snapshot::HostedInstance;
 use tokio::time::sleep;
 
-use super::addresses::endpoints;
 use crate::inbound::dialer::{DialTarget, OPT_OUT};
 use crate::state::members::is_listening;
 use crate::state::model::{ProxyConfig, ServiceConfig};
@@ -41,8 +40,9 @@ async fn check(worker: &Worker, config: &ProxyConfig) -> bool {
     let served = config.services().filter(|(_, settings)| settings.preserves_source_address());
     for (service, settings) in served {
         // An instance is checked once it is registered, because that tells the host's address.
-        for endpoint in
-            endpoints(config, service).filter(|one| config.snapshot.is_local(service, one))
+        for endpoint in config
+            .endpoints_of(service)
+            .filter(|endpoint| config.snapshot.is_local(service, endpoint))
         {
             let Some(instance) = config.snapshot.hosted.get(&endpoint.instance) else { continue };
             (has_instances, needs_firewall) =
@@ -80,6 +80,9 @@ async fn check_instance(worker: &Worker, instance: &HostedInstance, settings: &S
         else {
             return;
         };
+        if dialer.may_use_loopback() {
+            return;
+        }
         let (declared, needed) = (SocketAddr::new(address.ip(), port), dialer.address);
         let is_open = async |address| {
             worker.shared.callers.has_listener(address) || is_listening(address).await

@@ -27,6 +27,7 @@ use crate::error::RequestError;
 use crate::exchanges::{ExchangeLabels, TurnTimer};
 use crate::outbound::exchange::FIRST_USES;
 use crate::state::canaries::GateProbe;
+use crate::state::members::HostPath;
 use crate::state::model::RouteTable;
 use crate::tcp::hints::DialHints;
 use crate::tcp::patience::UNANSWERED_AFTER;
@@ -38,7 +39,7 @@ use crate::upstream::resilience::Permit;
 use crate::worker::Worker;
 
 /// The least `connect_timeout` for a member of a cluster, because no other could take its place.
-const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An established upstream connection.
 pub(super) struct EstablishedStream {
@@ -61,6 +62,8 @@ pub(super) struct TcpRouteDecision {
     gate_probe: Option<Arc<GateProbe>>,
     /// Set when an instance's agent has responded, but its application has not accepted in time.
     pub(super) met_full_backlog: AtomicBool,
+    /// Set when an instance's agent has refused the connection, as opposed to being unreachable.
+    pub(super) met_refusal: AtomicBool,
     snapshot: Arc<ProxySnapshot>,
     /// The routes of the requested service.
     routes: Arc<RouteTable>,
@@ -73,6 +76,8 @@ pub(super) struct TcpRouteDecision {
     routed_subset: Option<SubsetName>,
     /// The instance whose address the client dialed.
     instance: Option<Arc<InstanceTarget>>,
+    /// The path that the link to that instance must take.
+    path: Option<HostPath>,
     pub(super) hints: DialHints,
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
@@ -87,10 +92,10 @@ impl TcpRouteDecision {
         worker: &Worker, destination: &Destination,
         (snapshot, routes): (Arc<ProxySnapshot>, Arc<RouteTable>),
     ) -> Self {
-        let Destination { service, instance, port, .. } = destination.clone();
+        let Destination { service, instance, path, port, .. } = destination.clone();
         let is_for_member = instance.is_some()
             && worker.shared.config.read_service(&service, |settings| {
-                settings.clustered || destination.is_member_port(settings)
+                path.is_some() || settings.clustered || destination.is_member_port(settings)
             });
         let least = if is_for_member { MEMBER_CONNECT_TIMEOUT } else { Duration::ZERO };
         let connect_timeout = Duration::from_millis(routes.connect_timeout_ms).max(least);
@@ -104,9 +109,11 @@ impl TcpRouteDecision {
             subset: None,
             routed_subset: None,
             instance,
+            path,
             connect_timeout,
             gate_probe: None,
             met_full_backlog: AtomicBool::new(false),
+            met_refusal: AtomicBool::new(false),
             host: None,
         }
     }
@@ -166,6 +173,7 @@ pub(super) async fn route_tcp(
             return Ok(TcpRouteDecision {
                 gate_probe,
                 met_full_backlog: AtomicBool::new(false),
+                met_refusal: AtomicBool::new(false),
                 snapshot,
                 routes,
                 route,
@@ -173,6 +181,7 @@ pub(super) async fn route_tcp(
                 subset,
                 routed_subset,
                 instance: None,
+                path: None,
                 hints: DialHints::default(),
                 port: 0,
                 host: None,
@@ -263,6 +272,7 @@ async fn connect_to_other(
     let other = TcpRouteDecision {
         gate_probe,
         met_full_backlog: AtomicBool::new(false),
+        met_refusal: AtomicBool::new(false),
         snapshot,
         routes,
         route: None,
@@ -270,6 +280,7 @@ async fn connect_to_other(
         subset,
         routed_subset: None,
         instance: None,
+        path: None,
         hints: DialHints::default(),
         port: 0,
         host: None,
@@ -483,8 +494,9 @@ async fn connect_to(
         let waited = (deadline - decision.connect_timeout).elapsed();
         let is_busy = waited >= UNANSWERED_AFTER && snapshot.outside(callee).is_none();
         decision.met_full_backlog.fetch_or(is_busy, Ordering::Relaxed);
+        decision.met_refusal.store(true, Ordering::Relaxed);
     };
-    if snapshot.is_local(callee, endpoint) {
+    if snapshot.is_local(callee, endpoint) && decision.path.is_none() {
         let peer = worker
             .check_local_certificates(source, callee, snapshot)
             .map_err(|cause| (cause, Some(Outcome::Unseen)))?;
@@ -497,11 +509,8 @@ async fn connect_to(
         return Ok(UpstreamStream::Local(Box::new(app_stream)));
     }
     worker.check_caller_certificate(source).map_err(|error| (error, None))?;
-    let key = LinkKey {
-        source: source.id.clone(),
-        destination: link_identity(snapshot, decision.backend_routes(), callee),
-        address: endpoint.address,
-    };
+    let destination = link_identity(snapshot, decision.backend_routes(), callee);
+    let key = LinkKey::new(source.id.clone(), destination, endpoint.address, decision.path);
     let open = TcpOpen { target, fields: decision.hints.fields() };
     let mut retried_stale_link = false;
     loop {

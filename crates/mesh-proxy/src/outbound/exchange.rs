@@ -45,6 +45,7 @@ use crate::http::normalize::{
 use crate::http::{grpc, headers, normalize};
 use crate::inbound::normalize_upgrade_for_policy;
 use crate::state::canaries::GateProbe;
+use crate::state::members::HostPath;
 use crate::state::model::RouteTable;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::telemetry::response_tracker::RouteRef;
@@ -173,6 +174,8 @@ pub(super) struct RouteDecision {
     pub(super) routed_subset: Option<SubsetName>,
     /// The instance whose address the client dialed.
     pub(super) instance: Option<Arc<InstanceTarget>>,
+    /// The path that the link to that instance must take.
+    pub(super) path: Option<HostPath>,
     pub(super) timeout: Duration,
     /// Whether the caller's deadline or an injected fault shortened the timeout. A timeout then
     /// does not count against the endpoint.
@@ -216,7 +219,15 @@ impl RouteDecision {
             gate_probe: None,
             routed_subset: None,
             instance: None,
+            path: None,
         }
+    }
+
+    /// No other instance could take the place of one that was dialed along `path`, so it gets
+    /// longer.
+    fn for_instance(self, instance: Option<Arc<InstanceTarget>>, path: Option<HostPath>) -> Self {
+        let least = path.map_or(Duration::ZERO, |_| super::connect::MEMBER_CONNECT_TIMEOUT);
+        Self { instance, path, connect_timeout: self.connect_timeout.max(least), ..self }
     }
 
     /// Returns a decision with the same timeouts for another backend.
@@ -241,6 +252,7 @@ impl RouteDecision {
             gate_probe: None,
             routed_subset: None,
             instance: None,
+            path: None,
         }
     }
 
@@ -493,7 +505,9 @@ fn parse<'a, 'l>(
         .map_err(RequestError::Rejected)?;
     headers::from_caller(fields);
     headers::pass_expectation(fields, version, upgrade, interim);
-    if matches!(target_mode, TargetMode::Instance(target) if target.is_clustered(worker)) {
+    if let TargetMode::Instance(target) = target_mode
+        && target.is_pinned(worker, local.path.as_deref().copied())
+    {
         fields.set(headers::MEMBER, b"1");
     }
     let bound = binding.mark(fields, &worker.ids);
@@ -546,6 +560,7 @@ async fn select_route(
     let LocalConnection { worker, target_mode, .. } = local;
     let mut snapshot_and_routes = worker.wait_for_routes(service).await?;
     let instance = match target_mode {
+        TargetMode::Instance(target) if local.path.is_some() => Some(Arc::clone(target)),
         TargetMode::Instance(target) => target.follow_failover(worker, source),
         TargetMode::Fixed(_) | TargetMode::ByHost => None,
     };
@@ -560,9 +575,8 @@ async fn select_route(
         (Some(subset), _) => {
             RouteDecision::without_route(snapshot_and_routes, Some(subset.clone()))
         }
-        (None, instance @ Some(_)) => {
-            RouteDecision { instance, ..RouteDecision::without_route(snapshot_and_routes, None) }
-        }
+        (None, instance @ Some(_)) => RouteDecision::without_route(snapshot_and_routes, None)
+            .for_instance(instance, local.path.as_deref().copied()),
         // Routes describe the main port.
         (None, None) if local.port != 0 => RouteDecision::without_route(snapshot_and_routes, None),
         (None, None) => {
@@ -783,6 +797,7 @@ fn decide_route(
         gate_probe: None,
         routed_subset: None,
         instance: None,
+        path: None,
     })
 }
 

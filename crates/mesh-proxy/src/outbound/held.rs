@@ -1,5 +1,5 @@
-//! Connects to a member of a cluster while the caller's handshake is held, so that `connect` succeeds
-//! only if the member has accepted this very connection.
+//! Connects to a clustered or transparent service while the caller's handshake is held, so that
+//! `connect` succeeds only if an instance has accepted this very connection.
 //!
 //! The accepted socket is identified again, and gets the upstream connection only if it is the same
 //! service's, for the same destination.
@@ -14,7 +14,8 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::{CallerIdentity, Destination, stream};
+use super::stream::{self, Dialed};
+use super::{CallerIdentity, Destination};
 use crate::attest::Caller;
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::handoff::{Accepted, Call};
@@ -26,68 +27,107 @@ use crate::worker::Worker;
 /// How often an attempt checks that its caller is still there.
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A `connect` that is given up after this time counts as failed.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+/// How long the caller of a transparent service waits for an agent that does not listen. The
+/// application behind that agent may well be up, while the agent restarts.
+pub(crate) const AGENT_WAIT: Duration = Duration::from_secs(5);
+const AGENT_RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// A host that has not answered within this time is silent. The kernel finds out in 3 s that a
+/// neighbor is unreachable.
+pub(crate) const SILENT_AFTER: Duration = Duration::from_secs(4);
+
 /// Returns whether `handshake` is to complete, or `None` if that is still open. The connection is
 /// served by `worker`. It completes without an attempt if requests, not connections, are routed.
 pub(crate) async fn dial_held(
     worker: &Arc<Worker>, handshake: Handshake, destination: Destination,
 ) -> Option<bool> {
-    let Some(source) = identify(worker, handshake) else { return Some(true) };
+    let config = &worker.shared.config;
+    let is_transparent =
+        config.read_service(&destination.service, |settings| settings.is_transparent());
+    let Some((source, user)) = identify(worker, handshake, &destination) else { return Some(true) };
+    match &source {
+        Ok(_) => {}
+        // Its certificate is on the way.
+        Err(RequestError::NoIdentity(_)) if is_transparent => return None,
+        // The accepted socket may still be identified.
+        Err(RequestError::CallerUnknown(_)) => return Some(true),
+        Err(_) if is_transparent => {}
+        Err(_) => return Some(true),
+    }
     let (verdict, decided) = oneshot::channel();
-    worker.spawn(dial_and_serve(Arc::clone(worker), handshake, source, destination, verdict));
+    let call = HeldCall { handshake, source, user, destination, is_transparent };
+    worker.spawn(dial_and_serve(Arc::clone(worker), call, verdict));
     decided.await.ok()
 }
 
-/// Returns the identity that the caller will have once it is accepted.
+/// A connection whose handshake is held.
+struct HeldCall {
+    handshake: Handshake,
+    source: Result<CallerIdentity, RequestError>,
+    /// The user of a caller that is no service.
+    user: Option<u32>,
+    destination: Destination,
+    is_transparent: bool,
+}
+
+/// Returns the identity that the caller will have once it is accepted, and its user if it is no
+/// service.
 fn identify(
-    worker: &Worker, Handshake { client, server, .. }: Handshake,
-) -> Option<CallerIdentity> {
+    worker: &Worker, Handshake { client, server, .. }: Handshake, destination: &Destination,
+) -> Option<(Result<CallerIdentity, RequestError>, Option<u32>)> {
     let snapshot = worker.load();
     let mut hosted = snapshot.hosted.values();
     let owner = hosted.find(|instance| instance.upstreams.iter().any(|port| port.listen == server));
     if let Some(owner) = owner.filter(|owner| !owner.exclusive) {
-        return worker.identity_of_service(&owner.service).ok();
+        return Some((worker.identity_of_service(&owner.service), None));
     }
-    match worker.shared.callers.connecting_caller(client, server)? {
-        Caller::Other { uid } if uid == rustix::process::geteuid().as_raw() => None,
-        caller => worker.identity_of_caller(caller, owner.map(|owner| &owner.service)).ok(),
-    }
+    let caller = worker.shared.callers.connecting_caller(client, server)?;
+    let user = if let Caller::Other { uid } = caller { Some(uid) } else { None };
+    let source = match owner {
+        Some(owner) => worker.identity_of_caller(caller, Some(&owner.service)),
+        None => worker.identity_towards(caller, destination),
+    };
+    (user != Some(rustix::process::geteuid().as_raw())).then_some((source, user))
 }
 
-async fn dial_and_serve(
-    worker: Arc<Worker>, Handshake { client, server, .. }: Handshake, source: CallerIdentity,
-    mut destination: Destination, verdict: oneshot::Sender<bool>,
-) {
-    let routes = worker.wait_for_routes(&destination.service).await;
-    if routes.as_ref().ok().is_none_or(|(_, routes)| destination.is_http(&worker, routes)) {
+async fn dial_and_serve(worker: Arc<Worker>, mut held: HeldCall, verdict: oneshot::Sender<bool>) {
+    let Handshake { client, server, .. } = held.handshake;
+    let routes = worker.wait_for_routes(&held.destination.service).await;
+    if routes.ok().is_none_or(|(_, routes)| held.destination.is_http(&worker, &routes)) {
         let _abandoned = verdict.send(true);
         return;
     }
     let Some(attempt) = worker.shared.handoffs.begin_attempt() else { return };
-    destination.keep_privilege(&worker, || Some(client));
-    let (call, started_at) = (call_of(&source, &destination), Instant::now());
+    held.destination.keep_privilege(&worker, || Some(client));
     let is_waiting = || worker.shared.callers.is_connecting(client, server);
     let gives_up = async {
-        while is_waiting() && !verdict.is_closed() {
+        loop {
             sleep(CALLER_CHECK_INTERVAL).await;
+            if !is_waiting() || verdict.is_closed() {
+                return;
+            }
         }
     };
-    let opening = worker.connections.register(AuthzCheck::Opening);
-    let patience = (|| false, &opening.close);
-    let dialed = tokio::select! {
-        dialed = Box::pin(stream::dial(&worker, Ok(source), (destination, false), routes, patience)) => dialed,
-        () = gives_up => return,
-    };
-    drop(opening);
-    if let Err(RequestError::Connect(_) | RequestError::NoEndpoint(_)) = dialed.connected {
-        dialed.record_refusal(&worker);
-        if started_at.elapsed() < UNANSWERED_AFTER {
-            let _abandoned = verdict.send(false);
+    let started_at = Instant::now();
+    let (dialed, waited) = tokio::select! {
+        dialed = Box::pin(dial(&worker, &held)) => dialed,
+        () = gives_up => {
+            // A caller that leaves sooner may only have been probing.
+            if started_at.elapsed() >= PATIENCE_MIN {
+                let service = &held.destination.service;
+                stream::record_abandoned(&worker, &held.source, service, started_at);
+            }
+            return;
         }
+    };
+    if let Some(is_refused) = held.refusal(&worker, &dialed, waited) {
+        let _abandoned = is_refused.then(|| verdict.send(false));
         return;
     }
-    if !is_waiting() {
-        return;
-    }
+    let (Ok(source), true) = (&held.source, is_waiting()) else { return };
     // A socket that is reset before it is accepted cannot be identified, and claims nothing.
     let is_reset = async {
         sleep(CALLER_CHECK_INTERVAL).await;
@@ -95,15 +135,52 @@ async fn dial_and_serve(
             sleep(CALLER_CHECK_INTERVAL).await;
         }
     };
-    let release = || _ = verdict.send(true);
+    let (call, release) = (call_of(source, &held.destination), || _ = verdict.send(true));
     let accepted = worker.shared.handoffs.receive(client, call, release, is_reset).await;
-    drop(attempt);
+    drop((attempt, held));
     let Some(Accepted { stream, close, open: _open }) = accepted else { return };
     match TcpStream::from_std(stream) {
         Ok(caller) => Box::pin(stream::serve_dialed(&worker, caller, dialed, &close)).await,
         Err(error) => {
             tracing::warn!(%error, "cannot register a connection moved from another worker")
         }
+    }
+}
+
+/// Connects for `held`, and returns the result with the time that its last attempt took.
+async fn dial(worker: &Arc<Worker>, held: &HeldCall) -> (Box<Dialed>, Duration) {
+    let (opening, started_at) = (worker.connections.register(AuthzCheck::Opening), Instant::now());
+    loop {
+        let routes = worker.wait_for_routes(&held.destination.service).await;
+        let (destination, patience) =
+            ((held.destination.clone(), false), (|| false, &opening.close));
+        let attempted_at = Instant::now();
+        let dialed = stream::dial(worker, held.source.clone(), destination, routes, patience).await;
+        if !(held.is_transparent && dialed.is_unanswered()) || started_at.elapsed() >= AGENT_WAIT {
+            return (dialed, attempted_at.elapsed());
+        }
+        sleep(AGENT_RETRY_PAUSE).await;
+    }
+}
+
+impl HeldCall {
+    /// Returns `None` if the handshake is to complete. Otherwise records the failure, and returns
+    /// whether the caller is refused, instead of waiting for a silent host.
+    fn refusal(&self, worker: &Worker, dialed: &Dialed, waited: Duration) -> Option<bool> {
+        let error = dialed.connected.as_ref().err()?;
+        let is_unreachable =
+            matches!(error, RequestError::Connect(_) | RequestError::NoEndpoint(_));
+        if !self.is_transparent && !is_unreachable {
+            return None;
+        }
+        dialed.record_refusal(worker);
+        if let (RequestError::Denied { .. }, Some(_)) = (error, self.user) {
+            worker.shared.callers.record_refusal(self.user, error.to_string());
+        }
+        Some(match self.is_transparent {
+            true => !dialed.is_unanswered() || waited < SILENT_AFTER,
+            false => waited < UNANSWERED_AFTER,
+        })
     }
 }
 
@@ -128,6 +205,6 @@ pub(super) async fn hand_over(
 }
 
 fn call_of(source: &CallerIdentity, destination: &Destination) -> Call {
-    let Destination { service, instance, port, .. } = destination.clone();
-    Call { source: source.id.clone(), service, instance, port }
+    let Destination { service, instance, path, port, .. } = destination.clone();
+    Call { source: source.id.clone(), service, instance, path, port }
 }

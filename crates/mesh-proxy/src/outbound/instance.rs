@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 
 use super::{CallerIdentity, ServeFuture, serve_target};
 use crate::shares::LocalCaller;
+use crate::state::members::HostPath;
 pub use crate::state::members::InstanceTarget;
 use crate::state::model::ServiceConfig;
 use crate::upstream::endpoints::PickParams;
@@ -26,7 +27,10 @@ pub(crate) struct Destination {
     pub(crate) service: ServiceName,
     /// The only instance that may take the connection.
     pub(crate) instance: Option<Arc<InstanceTarget>>,
-    /// One of the instances' further ports, or 0 for their main one.
+    /// The path to that instance, if it was dialed at an address that its link must use too.
+    pub(crate) path: Option<HostPath>,
+    /// One of the instances' further ports, or 0 for their main one. With a `path`, the dialed
+    /// port.
     pub(crate) port: u16,
     /// The host of an external service that the client has named.
     pub(crate) host: Option<Box<HostPattern>>,
@@ -43,6 +47,7 @@ impl From<ServiceName> for Destination {
         Self {
             service,
             instance: None,
+            path: None,
             port: 0,
             host: None,
             address: None,
@@ -54,7 +59,7 @@ impl From<ServiceName> for Destination {
 
 impl Destination {
     /// Returns whether its connections carry HTTP requests, each of which is routed.
-    pub(super) fn is_http(&self, worker: &Worker, routes: &ServiceRoutes) -> bool {
+    pub(crate) fn is_http(&self, worker: &Worker, routes: &ServiceRoutes) -> bool {
         routes.protocol.is_some_and(|protocol| protocol.is_http())
             && !worker
                 .shared
@@ -70,6 +75,14 @@ impl Destination {
         self.is_privileged = config
             .read_service(&self.service, |settings| settings.preserves_source_address())
             && client().is_some_and(|client| client.port() < 1024);
+    }
+
+    /// Makes the link start at the address of `client`, a caller in the host's network.
+    pub(crate) fn keep_source(&mut self, client: impl FnOnce() -> Option<SocketAddr>) {
+        if let Some(path) = &mut self.path {
+            path.source = client().map(|client| client.ip().to_canonical());
+            path.source.take_if(|source| source.is_loopback());
+        }
     }
 
     /// Returns whether the port is one of `member_ports`.
@@ -146,8 +159,10 @@ impl InstanceTarget {
         Some(Arc::new(Self { service, node: self.node.clone(), instance: self.instance.clone() }))
     }
 
-    pub(super) fn is_clustered(&self, worker: &Worker) -> bool {
-        worker.shared.config.read_service(&self.service, |settings| settings.clustered)
+    /// Returns whether the instance is reached whatever its health.
+    pub(super) fn is_pinned(&self, worker: &Worker, path: Option<HostPath>) -> bool {
+        path.is_some()
+            || worker.shared.config.read_service(&self.service, |settings| settings.clustered)
     }
 }
 
@@ -155,6 +170,7 @@ impl InstanceTarget {
 pub(crate) async fn serve(
     worker: Arc<Worker>, stream: TcpStream, target: Arc<InstanceTarget>, caller: LocalCaller,
 ) -> ServeFuture {
+    caller.registration.close.set_destination(&target.service);
     let (source, service) = (worker.identify(&stream, None, &caller), target.service.clone());
     let destination = Destination { instance: Some(target), ..service.into() };
     serve_target(worker, stream, source, destination, caller.registration).await

@@ -69,7 +69,7 @@ async fn notify(
     let head =
         RequestHead { target, method: Method::OPTIONS, path, authority: None, upgrade, fields };
     let destination = worker.load().link_identity(service);
-    let key = LinkKey { source: source.id.clone(), destination, address: endpoint.address };
+    let key = LinkKey::new(source.id.clone(), destination, endpoint.address, None);
     let sending = async {
         let (link, _) = worker.links.get_link(&key, &source.svid, TIMEOUT).await.ok()?;
         link.wait_for_peer_settings().await;

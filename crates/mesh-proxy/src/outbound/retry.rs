@@ -499,7 +499,11 @@ impl<'a> OutboundRequest<'a> {
         &self, pick_params: &PickParams<'e>, port: u16, tried: &mut Vec<&'e Endpoint>,
     ) -> Option<&'e Endpoint> {
         if let Some(target) = &self.decision.instance {
-            return target.pick(self.worker, pick_params, target.is_clustered(self.worker));
+            return target.pick(
+                self.worker,
+                pick_params,
+                target.is_pinned(self.worker, self.decision.path),
+            );
         }
         if let Some(pinned) = self
             .client

@@ -167,7 +167,8 @@ impl OutboundRequest<'_> {
         let mut timer =
             (!self.client.is_mirror).then(|| self.start_timer(endpoint, head, &body, gate));
         let attempt = self.begin_outlier_attempt(endpoint);
-        let local = self.decision.snapshot.is_local(&self.decision.service, endpoint);
+        let local = self.decision.snapshot.is_local(&self.decision.service, endpoint)
+            && self.decision.path.is_none();
         let upload =
             body.activity().filter(|_| deadline.starts_after_upload).map(|activity| Upload {
                 activity,
@@ -327,15 +328,9 @@ impl OutboundRequest<'_> {
         &self, endpoint: &Endpoint, head: (&RequestHead, &dyn Interim), body: ProxyBody,
         in_flight: &InFlight,
     ) -> Result<Response<ProxyBody>, FailedAttempt> {
-        let key = LinkKey {
-            source: self.source.id.clone(),
-            destination: super::link_identity(
-                &self.decision.snapshot,
-                self.decision.backend_routes(),
-                &self.decision.service,
-            ),
-            address: endpoint.address,
-        };
+        let RouteDecision { snapshot, service, path, .. } = self.decision;
+        let destination = super::link_identity(snapshot, self.decision.backend_routes(), service);
+        let key = LinkKey::new(self.source.id.clone(), destination, endpoint.address, *path);
         if let Err(error) = self.worker.check_caller_certificate(self.source) {
             return Err(FailedAttempt::new(error, None, None));
         }

@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use super::connect::{self, EstablishedStream};
 use super::fault::inject_connection_fault;
 use super::instance::Destination;
+use super::refusals::unread_bytes;
 use super::{CallerIdentity, caller_name};
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
@@ -89,6 +90,8 @@ pub(super) async fn serve(
 pub(super) struct Dialed {
     summary: StreamSummary,
     is_for_instance: bool,
+    /// Whether the agent of an instance has refused the connection.
+    met_refusal: bool,
     pub(super) connected:
         Result<(EstablishedStream, Option<Bandwidth>, StreamTimeouts), RequestError>,
 }
@@ -113,7 +116,7 @@ pub(super) async fn dial(
         worker.report_refused_caller(error);
     }
     let src = caller_name(&source).to_owned();
-    let mut flags = RequestFlags::default();
+    let (mut flags, mut met_refusal) = (RequestFlags::default(), false);
     let connected = async {
         let source = source?;
         let (snapshot, routes) = routes?;
@@ -131,28 +134,32 @@ pub(super) async fn dial(
         destination.service = decision.service.clone();
         let idle = worker.shared.limits.idle;
         let timeouts = StreamTimeouts::of_stream(decision.resilience(), idle, is_from_gateway);
-        let connected = connect_patiently(worker, &source, &decision, has_left, close).await?;
-        Ok((connected, bandwidth, timeouts))
+        let connected = connect_patiently(worker, &source, &decision, has_left, close).await;
+        met_refusal = decision.met_refusal.into_inner();
+        Ok((connected?, bandwidth, timeouts))
     };
     let connected = connected.await;
     let Destination { service, instance, .. } = destination;
     let summary = StreamSummary { started_at, src, service, flags };
-    Box::new(Dialed { summary, is_for_instance: instance.is_some(), connected })
+    Box::new(Dialed { summary, is_for_instance: instance.is_some(), met_refusal, connected })
 }
 
 /// Relays between `caller` and what was `dialed` for it, or resets it if that has failed.
 pub(super) async fn serve_dialed(
     worker: &Arc<Worker>, caller: impl Transport, dialed: Box<Dialed>, close: &CloseSignal,
 ) {
-    let Dialed { mut summary, is_for_instance, connected } = *dialed;
+    let Dialed { mut summary, is_for_instance, connected, .. } = *dialed;
     let (connected, bandwidth, timeouts) = match connected {
         Ok(connected) => connected,
         Err(error) => {
             summary.record(worker, Err(&error));
+            let (mut caller, mut dropped) = (caller, 0);
             // The client of a member should try its next host as soon as possible.
             if !is_for_instance && !close.is_closed() {
-                Box::pin(reset_once_connected(caller)).await;
+                dropped = Box::pin(wait_until_connected(&mut caller)).await;
             }
+            dropped += unread_bytes(caller.plain_socket());
+            worker.report_dropped(&summary.src, &summary.service, dropped, &error);
             return;
         }
     };
@@ -183,12 +190,27 @@ pub(super) async fn serve_dialed(
 }
 
 impl Dialed {
+    /// Returns whether it has failed without a response from the agent of any instance.
+    pub(super) fn is_unanswered(&self) -> bool {
+        matches!(self.connected, Err(RequestError::Connect(_))) && !self.met_refusal
+    }
+
     /// Records a failure of which the caller learns by its `connect`.
     pub(super) fn record_refusal(&self, worker: &Worker) {
         if let Err(error) = &self.connected {
             self.summary.record(worker, Err(error));
         }
     }
+}
+
+/// Records that the caller has given up its `connect` to `service`, which began at `started_at`.
+pub(super) fn record_abandoned(
+    worker: &Worker, source: &Result<CallerIdentity, RequestError>, service: &ServiceName,
+    started_at: Instant,
+) {
+    let (src, flags) = (caller_name(source).to_owned(), RequestFlags::default());
+    let summary = StreamSummary { started_at, src, service: service.clone(), flags };
+    summary.record(worker, Err(&RequestError::Connect(format!("{service} (too slow)"))));
 }
 
 impl StreamSummary {
@@ -250,10 +272,11 @@ async fn connect_patiently(
     }
 }
 
-/// Resets the connection once `caller` has sent something, or has had time to. An earlier reset
-/// would sometimes fail its `connect`, which scripts that wait for a port take for a closed one.
-async fn reset_once_connected(mut caller: impl Transport) {
-    let _sent = timeout(REFUSAL_DELAY_MAX, caller.read_u8()).await;
+/// Waits until `caller` has sent something, or has had time to, and returns the bytes read. An
+/// earlier reset would sometimes fail its `connect`, which scripts that wait for a port take for a
+/// closed one.
+async fn wait_until_connected(caller: &mut impl Transport) -> u64 {
+    matches!(timeout(REFUSAL_DELAY_MAX, caller.read_u8()).await, Ok(Ok(_))).into()
 }
 
 fn relay<T: Transport>(

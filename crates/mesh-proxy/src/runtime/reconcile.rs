@@ -1,5 +1,7 @@
 //! Re-authorizes open connections after each config change, and prunes idle state periodically.
 
+use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,7 +58,13 @@ fn recheck_all_workers(workers: &[Arc<Worker>]) {
     let config = workers[0].shared.config.current();
     let snapshot = &config.snapshot;
     let all = snapshot.endpoints.values().flat_map(|of| &of.endpoints);
-    let addresses = all.map(|endpoint| endpoint.address).collect();
+    let mut addresses: HashSet<_> = all.map(|endpoint| endpoint.address).collect();
+    for service in config.local.confirmed.keys() {
+        for endpoint in config.endpoints_of(service) {
+            let further = config.confirmed_addresses(service, endpoint).into_iter();
+            addresses.extend(further.map(|ip| SocketAddr::new(ip, endpoint.address.port())));
+        }
+    }
     let trust = workers[0].shared.identities.trust();
     config.apply_peers(&trust);
     workers[0].shared.limiter.reconcile(snapshot);

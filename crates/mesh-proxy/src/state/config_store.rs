@@ -3,6 +3,7 @@
 //! A single task (`control`) publishes updates, and readers never block. Components that must react
 //! to a change, such as the listeners and the connection registry, watch `ConfigStore::changed`.
 
+mod destinations;
 mod edges;
 mod egress;
 mod options;

@@ -1,16 +1,18 @@
-//! What the workers share for clustered services. State kind: *ephemeral*.
+//! What the workers share for clustered and transparent services. State kind: *ephemeral*.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use mesh_core::api::Condition;
+use mesh_core::api::{Condition, Severity};
 use mesh_core::diagnosis::ProblemKind;
+use mesh_core::intercept::CarriedCall;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
+use mesh_core::revision::Revision;
 use mesh_net::local_app::probe_port;
 use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
@@ -19,9 +21,15 @@ use tokio::time::{Instant, timeout};
 
 use super::firewall::Firewall;
 use super::source_nat::SourceNat;
+use crate::attest::Callers;
 
 /// Maximum number of entries in each table.
 const ENTRIES_MAX: usize = 4_096;
+
+const LOSS_WARNED: Duration = Duration::from_secs(60);
+const LOSS_NOTED: Duration = Duration::from_secs(3_600);
+/// Begins the subject of the notice that follows a warning.
+const EARLIER: &str = "earlier ";
 
 /// A local port that does not respond within this time has a full backlog, and counts as open.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,16 +55,67 @@ pub struct InstanceTarget {
     pub instance: InstanceId,
 }
 
-/// The state for clustered services.
+/// The addresses between which a caller would have connected without the mesh. Its link takes the
+/// same path, so that the traffic stays on its network and reaches whoever has the address now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HostPath {
+    /// `None` for a caller in another network namespace.
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) dialed: IpAddr,
+}
+
+/// How the connections of one caller reach an application that sees their source address.
+#[derive(Debug)]
+pub(crate) struct SourceRoute {
+    /// What it was computed from: the instance's declared address, and the config's revision.
+    pub(crate) key: (SocketAddr, Revision),
+    pub(crate) source: IpAddr,
+    /// Whether `source` is an address of this host.
+    pub(crate) is_local: bool,
+    /// Where the application is dialed.
+    pub(crate) address: SocketAddr,
+    /// The address under which the connections are pooled.
+    pub(crate) pool_address: SocketAddr,
+    /// Whether a call by name may go to the declared address if the application listens only on
+    /// loopback.
+    pub(crate) may_use_loopback: bool,
+    /// The service, if it is transparent and the caller is on another host.
+    pub(crate) transparent: Option<ServiceName>,
+    pub(crate) members: Arc<MemberState>,
+    pub(crate) callers: Arc<Callers>,
+}
+
+/// The service of each call, and whether its last attempt has connected.
+pub(crate) type CarriedCalls = BTreeMap<CarriedCall, (ServiceName, bool)>;
+
+/// The state for clustered and transparent services.
 #[derive(Debug, Default)]
 pub(crate) struct MemberState {
     pub(crate) firewall: Firewall,
     nat: SourceNat,
     /// By what they are about, the promises that this host cannot keep, and until when they count.
     faults: Mutex<BTreeMap<String, (Instant, Condition)>>,
+    /// The calls to transparent services that are yet to be compared with the host's firewall.
+    carried: Mutex<CarriedCalls>,
 }
 
 impl MemberState {
+    /// Notes `call` to the transparent `service`, and whether it `is_connected` yet.
+    pub(crate) fn note_carried(
+        &self, call: CarriedCall, service: &ServiceName, is_connected: bool,
+    ) {
+        let mut carried = self.carried.lock().unpoisoned();
+        if let Some(known) = carried.get_mut(&call) {
+            known.1 = is_connected;
+        } else if carried.len() < CarriedCall::CHECKED_MAX && !call.peer().is_loopback() {
+            carried.insert(call, (service.clone(), is_connected));
+        }
+    }
+
+    pub(crate) fn take_carried(&self) -> CarriedCalls {
+        std::mem::take(&mut *self.carried.lock().unpoisoned())
+    }
+
     /// Connects to `destination` from `source`, which `is_local` to this host or else belongs to a
     /// caller on another. The caller must apply a timeout.
     ///
@@ -119,13 +178,44 @@ impl MemberState {
             if faults.len() >= ENTRIES_MAX {
                 return;
             }
-            tracing::error!(reported = true, "{}; {}", fault.message, fault.fix);
+            match fault.severity {
+                Severity::Outage | Severity::Warning => {
+                    tracing::error!(reported = true, "{}; {}", fault.message, fault.fix);
+                }
+                _ => tracing::info!("{}", fault.message),
+            }
         }
         faults.insert(subject.to_owned(), (Instant::now() + lasting, fault));
     }
 
+    /// Reports a `loss` that is over: as a warning at first, and then as a notice. A script that
+    /// waits for a clean status after a restart is so not held up for long.
+    pub(crate) fn report_loss(&self, subject: &str, loss: Condition) {
+        let message = format!("{}; {}", loss.message, loss.fix);
+        let notice = Condition::notice(&loss.kind, loss.service.clone(), message);
+        self.report(subject, LOSS_WARNED, loss);
+        self.report(&format!("{EARLIER}{subject}"), LOSS_NOTED, notice);
+    }
+
+    pub(crate) fn is_reported(&self, subject: &str) -> bool {
+        self.faults
+            .lock()
+            .unpoisoned()
+            .get(subject)
+            .is_some_and(|(until, _)| Instant::now() < *until)
+    }
+
+    /// Ends the reports for which `is_over` is true.
+    pub(crate) fn withdraw(&self, is_over: impl Fn(&Condition) -> bool) {
+        self.faults.lock().unpoisoned().retain(|_, (_, fault)| !is_over(fault));
+    }
+
     pub(crate) fn conditions(&self) -> Vec<Condition> {
-        self.current_faults().values().map(|(_, fault)| fault.clone()).collect()
+        let faults = self.current_faults();
+        let is_repeated =
+            |subject: &str| subject.strip_prefix(EARLIER).is_some_and(|it| faults.contains_key(it));
+        let distinct = faults.iter().filter(|(subject, _)| !is_repeated(subject));
+        distinct.map(|(_, (_, fault))| fault.clone()).collect()
     }
 
     fn current_faults(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, Condition)>> {
@@ -162,4 +252,21 @@ async fn connect(
 /// Returns whether something listens on the local `address`. The application sees no connection.
 pub(crate) async fn is_listening(address: SocketAddr) -> bool {
     !matches!(timeout(PROBE_TIMEOUT, probe_port(address)).await, Ok(Err(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn loss_is_a_warning_and_then_a_notice() {
+        let state = MemberState::default();
+        let severities = || Vec::from_iter(state.conditions().iter().map(|fault| fault.severity));
+        state.report_loss("a", Condition::warning("lost", None, "text".into(), "fix".into()));
+        assert_eq!(severities(), [Severity::Warning]);
+        tokio::time::advance(LOSS_WARNED).await;
+        assert_eq!(severities(), [Severity::Notice]);
+        tokio::time::advance(LOSS_NOTED).await;
+        assert_eq!(severities(), []);
+    }
 }

@@ -8,6 +8,7 @@
 //! companion, so that a new key needs no change here. State kind: *derived*.
 
 mod external;
+mod hosts;
 mod instance;
 mod route;
 mod service;
@@ -28,6 +29,7 @@ pub(crate) use service::{HttpLimits, Rollout, Rules};
 pub(crate) use site::Site;
 
 use super::config_store::{ActiveConfig, ConfigStore, Edges};
+use super::destinations::LocalDestinations;
 
 type Services = BTreeMap<ServiceName, Arc<ServiceConfig>>;
 
@@ -41,6 +43,8 @@ pub struct ProxyConfig {
     services: Arc<Services>,
     /// The highest limits of any service.
     pub(crate) highest_limits: HttpLimits,
+    /// What this host has learned about the addresses of other hosts.
+    pub(crate) local: Arc<LocalDestinations>,
     /// What this was converted from, which is also what the agent stores.
     pub(super) received: Arc<ActiveConfig>,
 }
@@ -63,8 +67,17 @@ impl ProxyConfig {
             edges: Arc::clone(edges),
             highest_limits: limits.fold(ServiceConfig::unknown().http_limits(), HttpLimits::max),
             services: Arc::new(services),
+            local: previous.map(|previous| Arc::clone(&previous.local)).unwrap_or_default(),
             received: Arc::new(received),
         }
+    }
+
+    pub(crate) fn converted_again(&self) -> Self {
+        Self::new(ActiveConfig::clone(&self.received), Some(self))
+    }
+
+    pub(crate) fn with_local(&self, local: LocalDestinations) -> Self {
+        Self { local: Arc::new(local), ..self.clone() }
     }
 
     /// Returns the service `name`. One that is not known here has the default settings.

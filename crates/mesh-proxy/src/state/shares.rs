@@ -64,8 +64,8 @@ pub(crate) struct Account {
     pub(crate) requests: AtomicU32,
     /// Whether it floods the workers while another service needs them.
     pub(crate) is_paced: AtomicBool,
-    /// For a callee that is at its share, how many seats each caller had, and when.
-    pub(crate) callers: Mutex<Option<(Instant, BTreeMap<String, usize>)>>,
+    /// Once it is at its share, how many seats each of its callers or destinations had, and when.
+    pub(crate) other_ends: Mutex<Option<(Instant, BTreeMap<String, usize>)>>,
     /// One for each worker.
     turns: Box<[Semaphore]>,
 }
@@ -109,7 +109,7 @@ impl Shares {
             ceiling: usize::MAX.into(),
             requests: 0.into(),
             is_paced: false.into(),
-            callers: Mutex::default(),
+            other_ends: Mutex::default(),
             turns: (0..self.workers).map(|_| Semaphore::new(REQUESTS_PER_TURN)).collect(),
         })
     }
@@ -179,6 +179,8 @@ struct Excess {
     held: usize,
     refused: usize,
     limit: &'static str,
+    /// The service to which a caller had the most connections, and their number.
+    destination: Option<(String, usize)>,
 }
 
 impl HostShares {
@@ -187,7 +189,10 @@ impl HostShares {
     }
 
     /// Records that `account` has lost `count` connections or requests to `limit`.
-    pub(crate) fn record_excess(&self, account: &Account, count: usize, limit: &'static str) {
+    pub(crate) fn record_excess(
+        &self, account: &Account, count: usize, limit: &'static str,
+        destination: Option<(String, usize)>,
+    ) {
         let (mut all, key, held) =
             (self.recent(), (account.role, account.name.clone()), account.held());
         let before = all.get(&key).map(|excess| excess.refused);
@@ -201,18 +206,30 @@ impl HostShares {
         }
         all.insert(
             key,
-            Excess { at: Instant::now(), held, refused: before.unwrap_or(0) + count, limit },
+            Excess {
+                at: Instant::now(),
+                held,
+                refused: before.unwrap_or(0) + count,
+                limit,
+                destination,
+            },
         );
     }
 
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let condition = |((role, name), excess): (&(Role, Box<str>), &Excess)| {
-            let Excess { held, refused, limit, .. } = excess;
+            let Excess { held, refused, limit, destination, .. } = excess;
+            let hangs =
+                destination.as_ref().map(|(to, _)| format!("{to} hangs, or {name} leaks them"));
             let (holder, cause) = match role {
-                Role::Caller => (
-                    format!("{name} held {held} connections to the agent"),
-                    "it leaks them, or calls a service that hangs",
-                ),
+                Role::Caller => {
+                    let most =
+                        destination.iter().map(|(to, count)| format!(", {count} of them for {to}"));
+                    let most: String = most.collect();
+                    let cause =
+                        hangs.as_deref().unwrap_or("it leaks them, or calls a service that hangs");
+                    (format!("{name} held {held} connections to the agent{most}"), cause)
+                }
                 Role::Callee => (
                     format!("{name} had {held} open connections and requests"),
                     "it hangs, or its callers leak connections",

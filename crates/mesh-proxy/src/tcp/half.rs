@@ -36,6 +36,16 @@ pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
         false
     }
 
+    /// Returns whether this end is a stream of a link that has been reset.
+    fn has_failed(&self) -> bool {
+        false
+    }
+
+    /// Returns whether all that was written before a shutdown arrives even if this end is dropped.
+    fn has_sent_end(&self) -> bool {
+        true
+    }
+
     /// See [`Transport::plain_socket`].
     fn socket(&self) -> Option<&TcpStream> {
         None
@@ -99,6 +109,14 @@ impl<T: Transport> RelayEnd for CountedIo<T> {
 impl RelayEnd for tokio::io::DuplexStream {}
 
 impl RelayEnd for LinkStream {
+    fn has_failed(&self) -> bool {
+        LinkStream::has_failed(self)
+    }
+
+    fn has_sent_end(&self) -> bool {
+        LinkStream::has_sent_end(self)
+    }
+
     fn poll_stalled(&self, cx: &Context<'_>) -> bool {
         LinkStream::poll_stalled(self, cx)
     }
@@ -121,6 +139,14 @@ impl RelayEnd for LinkStream {
 }
 
 impl<T: RelayEnd> RelayEnd for &mut T {
+    fn has_failed(&self) -> bool {
+        T::has_failed(self)
+    }
+
+    fn has_sent_end(&self) -> bool {
+        T::has_sent_end(self)
+    }
+
     fn socket(&self) -> Option<&TcpStream> {
         T::socket(self)
     }
@@ -177,6 +203,11 @@ enum RelayStage {
 impl RelayHalf {
     pub(super) fn new() -> Self {
         Self { pending: Slices::default(), frames: 0, stage: RelayStage::Copying }
+    }
+
+    /// Returns whether the end of the stream has been forwarded.
+    pub(super) fn is_done(&self) -> bool {
+        matches!(self.stage, RelayStage::Done)
     }
 
     /// Copies as much as possible. Returns `Ready` once the end of the stream has been forwarded.

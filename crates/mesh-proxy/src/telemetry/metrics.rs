@@ -89,6 +89,11 @@ struct ReasonLabels {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct DroppedLabels {
+    dst: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ShareLabels {
     service: String,
     role: &'static str,
@@ -120,6 +125,7 @@ pub struct ProxyMetrics {
     limited: BoundedFamily<RuleLabels, Counter>,
     callers_refused: Family<ReasonLabels, Counter>,
     over_share: Family<ShareLabels, Counter>,
+    dropped: Family<DroppedLabels, Counter>,
     handshakes_refused: Family<ReasonLabels, Counter>,
     credentials_rejected: Family<CredentialLabels, Counter>,
     authz_checks: Family<AuthzLabels, Counter>,
@@ -151,6 +157,7 @@ impl ProxyMetrics {
             limited: BoundedFamily::default(),
             callers_refused: Family::default(),
             over_share: Family::default(),
+            dropped: Family::default(),
             handshakes_refused: Family::default(),
             credentials_rejected: Family::default(),
             authz_checks: Family::default(),
@@ -192,6 +199,8 @@ impl ProxyMetrics {
             "Local connections whose caller may not use the port",
             m.callers_refused,
         );
+        let help = "Bytes that callers sent on connections which could then not be made";
+        registry.register("mesh_dropped_bytes", help, m.dropped);
         registry.register(
             "mesh_over_share",
             "Connections and requests refused or closed because a service exceeded its share of the agent",
@@ -223,6 +232,11 @@ impl ProxyMetrics {
     /// Counts a local connection that was rejected for `reason`.
     pub(crate) fn caller_refused(&self, reason: &'static str) {
         self.callers_refused.get_or_create(&ReasonLabels { reason }).inc();
+    }
+
+    /// Counts `bytes` that never reached `dst`, and returns their total.
+    pub(crate) fn dropped(&self, dst: &str, bytes: u64) -> u64 {
+        self.dropped.get_or_create(&DroppedLabels { dst: dst.to_owned() }).inc_by(bytes) + bytes
     }
 
     pub(crate) fn over_share(&self, service: &str, role: &'static str, count: usize) {

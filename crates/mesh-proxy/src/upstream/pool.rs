@@ -21,7 +21,7 @@ mod slots;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ pub(crate) use session::LinkSession;
 use single_flight::get_or_connect;
 pub(crate) use slots::LinkPool;
 use slots::{LinkLookup, LinkSlot};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
@@ -52,6 +53,7 @@ use crate::connection::tracker::ConnectionTracker;
 use crate::error::RequestError;
 use crate::state::config_store::ConfigStore;
 use crate::state::identities::Identities;
+use crate::state::members::HostPath;
 
 /// How long data of a handshake with another agent may stay unacknowledged.
 pub(crate) const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
@@ -71,6 +73,10 @@ const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of those keepalive probes.
 const CLIENT_KEEPALIVE_PROBES: u32 = 6;
 
+/// The most bytes that wait in a link's socket. The rest waits in the link, which interleaves its
+/// streams, so that a bulk transfer on a slow network does not delay a heartbeat.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+
 /// Maximum number of pooled links across all workers. Beyond it, idle ones are closed.
 const LINKS_MAX: usize = 4_096;
 
@@ -89,6 +95,19 @@ pub(crate) struct LinkKey {
     pub(crate) destination: SpiffeId,
     /// The address of the other agent.
     pub(crate) address: SocketAddr,
+    /// The address to connect from, if the caller has chosen one.
+    pub(crate) local: Option<IpAddr>,
+}
+
+impl LinkKey {
+    /// Creates the key of a link to the `agent` of an endpoint, along the caller's `path` if it has
+    /// one.
+    pub(crate) fn new(
+        source: SpiffeId, destination: SpiffeId, agent: SocketAddr, path: Option<HostPath>,
+    ) -> Self {
+        let address = path.map_or(agent, |path| SocketAddr::new(path.dialed, agent.port()));
+        Self { source, destination, address, local: path.and_then(|path| path.source) }
+    }
 }
 
 /// The limits on a host's links.
@@ -254,6 +273,8 @@ pub(crate) fn start_link<H>(
     session: Session<TcpStream>,
     start: impl FnOnce(Session<TcpStream>, Config) -> (H, Driver<Session<TcpStream>>),
 ) -> (H, Driver<Session<TcpStream>>) {
+    // Without the limit, the link only delays its other streams more.
+    let _unsupported = SockRef::from(session.get_ref()).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     let round_trip = mesh_sys::tcp_info::round_trip(session.get_ref()).ok().flatten();
     if round_trip.is_none_or(|time| time < LONG_ROUND_TRIP) {
         let (handle, mut driver) = start(session, Config::default());

@@ -130,6 +130,7 @@ async fn prepare(request: &ApiRequest, planned: PlannedChange) -> Result<Candida
             }
         };
         let Diff { added, changed, removed } = validate_change(&state, &mut change, &principal)?;
+        super::warn_of_redirects(&live, &state, &mut change, &principal)?;
         let shares =
             super::rollouts::check_history(&live, &state, (&mut change, false), &principal)?;
         let next = preview_change(&state, &change, &principal)?;
@@ -147,7 +148,7 @@ async fn prepare(request: &ApiRequest, planned: PlannedChange) -> Result<Candida
             confirm_until: None,
         };
         let mut comparison =
-            PolicyComparison::with_peers(MeshState::clone(&state), next, live.peers());
+            PolicyComparison::with_extensions(MeshState::clone(&state), next, &live.extensions);
         comparison.add_tables(&changes);
         Ok(Candidate { state, dry_run, changes, comparison, shares })
     };

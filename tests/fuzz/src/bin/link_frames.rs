@@ -45,8 +45,6 @@ struct LinkFixture {
     received: u64,
     credited: u64,
     decoder: Decoder,
-    /// Whether unread bytes may have been dropped because a stream was reset or released.
-    dropped: bool,
 }
 
 impl LinkFixture {
@@ -73,7 +71,6 @@ impl LinkFixture {
             received: 0,
             credited: 0,
             decoder: Decoder::default(),
-            dropped: false,
         }
     }
 
@@ -96,7 +93,6 @@ impl LinkFixture {
             (0..step & 15).for_each(|_| self.feed(&frame));
             return;
         }
-        self.dropped |= matches!(step % 12, 8 | 9 | 11);
         match step % 12 {
             // Feed raw bytes (0), or a frame with a valid header and an arbitrary payload (1).
             0 => self.feed(rest(usize::from(argument))),
@@ -154,13 +150,8 @@ impl LinkFixture {
         self.fed.extend_from_slice(bytes);
         let (mut bytes, ours) = (bytes, self.limits.settings());
         while let Ok(Some(frame)) = self.decoder.next(&mut bytes, &ours) {
-            match frame {
-                Frame::Data { stream, data, .. } => {
-                    self.received += data.len() as u64;
-                    self.dropped |= !self.streams.contains(&stream);
-                }
-                Frame::Reset { .. } | Frame::GoAway { .. } => self.dropped = true,
-                _ => {}
+            if let Frame::Data { data, .. } = frame {
+                self.received += data.len() as u64;
             }
         }
     }
@@ -201,29 +192,22 @@ impl LinkFixture {
         let mut bytes = &out[..];
         while let Some(frame) = self.peer.next(&mut bytes, &Settings::CEILING).expect("sound") {
             assert!(frame != Frame::Ignored, "the link never sends a frame that the peer ignores");
-            match frame {
-                Frame::Window { stream: 0, credit } => self.credited += u64::from(credit),
-                Frame::Reset { .. } | Frame::GoAway { .. } => self.dropped = true,
-                _ => {}
+            if let Frame::Window { stream: 0, credit } = frame {
+                self.credited += u64::from(credit);
             }
         }
         self.check_credit();
     }
 
-    /// Checks the limits on bytes in flight and on unread bytes, once the peer has been sent its
-    /// credit.
+    /// Checks the limit on bytes in flight, once the peer has been sent its credit.
     fn check_credit(&self) {
         assert!(self.credited <= self.received, "{} of {}", self.credited, self.received);
         if self.connection.error().is_some() {
             return; // Unread data was dropped with the link.
         }
         let window = u64::from(self.limits.settings().connection_window);
-        let (most, room) = (window + self.credited, u64::from(self.limits.unread_max));
+        let most = window + self.credited;
         assert!(self.received <= most, "{} bytes, {most} allowed", self.received);
-        assert!(
-            self.dropped || most <= self.read as u64 + room,
-            "the credit exceeds the buffer limit"
-        );
     }
 
     fn check(&self) {

@@ -31,7 +31,7 @@ const POLICY: &str =
     "[service.orders]\nprotocol = \"http\"\n[[allow.orders]]\nfrom = [\"web\", \"batch\"]\n";
 /// Hands its arguments to the test, which plays systemd, and waits until the test is done.
 const SYSTEMCTL: &str = r#"#!/bin/sh
-case "$1" in enable | disable) ;; *) exit 1 ;; esac
+case "$1" in enable | disable) ;; stop) exit 0 ;; *) exit 1 ;; esac
 echo "$*" >/run/systemctl.new && mv /run/systemctl.new /run/systemctl.args
 while [ -e /run/systemctl.args ]; do sleep 0.05; done
 "#;

@@ -117,7 +117,8 @@ function hostProblems(node: Schema['Node'], { agents, groups, now }: Inputs): Pr
   }
   for (const { instance, address } of exposed) {
     const detail =
-      'No rule protects it there. Make it listen on 127.0.0.1, or set `public = true`.';
+      'No rule protects it there. Set `plaintext = "strict"` or `public = true`, or make it ' +
+      'listen on 127.0.0.1 if no caller dials its address.';
     const title = `${instance} on ${name} is reachable at ${address} without its agent`;
     problems.push(warning(title, url, { detail }));
   }

@@ -164,7 +164,8 @@ format!("check that this host has the address, and that `ss -ltnp 'sport = :{por
         let found = format!(
             "{instance} is reachable at {address} without the agent, so no rule protects it"
         );
-        let fix = "make it listen on 127.0.0.1, or declare it with public = true";
+        let fix = "set plaintext = \"strict\", declare it with public = true, or make it listen on \
+                   127.0.0.1 if no caller dials its address";
         findings.fail("exposed ports", found, fix);
     }
 }

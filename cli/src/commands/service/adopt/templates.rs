@@ -1,6 +1,8 @@
 //! Generates the host file and drop-in for an adopted unit, and recognizes generated files by their
 //! header and checksum. Does no I/O.
 
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use mesh_core::hash::sha256;
@@ -25,10 +27,11 @@ pub(super) struct AdoptedUnit {
 const DRAIN_S: u64 = 30;
 const STOP_S: u64 = DRAIN_S + 5;
 
-/// Generates the host file for an instance of `service` that listens on `port`, with `further_keys`.
+/// Generates the host file for an instance of `service` that listens on `port` at the addresses
+/// `bound`, with `further_keys`.
 pub(super) fn host_file(
     adopted: &AdoptedUnit, id: &InstanceId, service: &ServiceName,
-    (port, further_keys): (u16, &str), meta: &[(String, String)],
+    (port, further_keys, bound): (u16, &str, &BTreeSet<IpAddr>), meta: &[(String, String)],
 ) -> String {
     let pairs = meta.iter().map(|(name, value)| (name.clone(), value.as_str().into()));
     let meta = match meta {
@@ -36,12 +39,26 @@ pub(super) fn host_file(
         _ => format!("meta = {}\n", toml::Value::Table(pairs.collect())),
     };
     let key = toml::Value::from(adopted.key.as_str());
+    // Without an `address`, the check would go to 127.0.0.1.
+    let is_on_loopback = |ip: &IpAddr| ip.is_unspecified() || *ip == Ipv4Addr::LOCALHOST;
+    let checked = bound.first().filter(|_| bound.len() > 1 && !bound.iter().any(is_on_loopback));
+    let checked = checked.map(|ip| format!("address = \"{ip}\"\n")).unwrap_or_default();
     let body = format!(
         "[instance.{id}]\nservice = \"{service}\"\nport = {port}\n{further_keys}unit = {key}\n{meta}\n\
          # It is out of service as soon as the unit stops ...\n[[instance.{id}.check]]\nunit = true\n\n\
-         # ... and in service once it takes connections.\n[[instance.{id}.check]]\ntcp = true\n"
+         # ... and in service once it takes connections.\n[[instance.{id}.check]]\ntcp = true\n\
+         {checked}"
     );
     with_header_and_checksum(&adopted.unit, &body)
+}
+
+/// Returns the line `address` for an application that listens on the addresses `bound`. It needs
+/// one only if that is a single address of the host.
+pub(crate) fn address_line(bound: &BTreeSet<IpAddr>) -> String {
+    match Vec::from_iter(bound)[..] {
+        [ip] if !ip.is_loopback() && !ip.is_unspecified() => format!("address = \"{ip}\"\n"),
+        _ => String::new(),
+    }
 }
 
 /// Generates the drop-in that makes systemd drain `instances` before the unit stops.
@@ -272,7 +289,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     #[test]
     fn generated_host_file_is_valid() {
         let (id, service) = ("nginx".parse().unwrap(), "web".parse().unwrap());
-        let text = host_file(&nginx(&[]), &id, &service, (80, ""), &[]);
+        let text = host_file(&nginx(&[]), &id, &service, (80, "", &BTreeSet::new()), &[]);
         let instances = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
         assert_eq!((instances[0].port, instances[0].checks.len()), (80, 2));
         assert_eq!(instances[0].unit.as_deref(), Some("nginx.service"));
@@ -330,7 +347,7 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
     fn metadata_reaches_the_instance_as_text() {
         let meta = [("version".to_owned(), "2\"\\".to_owned())];
         let (id, service) = ("nginx".parse().unwrap(), "web".parse().unwrap());
-        let text = host_file(&nginx(&[]), &id, &service, (80, ""), &meta);
+        let text = host_file(&nginx(&[]), &id, &service, (80, "", &BTreeSet::new()), &meta);
         let files = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
         assert_eq!(files[0].meta, meta.into());
         assert_eq!(file_origin(&text, "nginx.service"), FileOrigin::Generated);

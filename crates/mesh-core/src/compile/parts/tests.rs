@@ -136,6 +136,7 @@ fn lacks_restriction(state: &ClusterState, service: &ServiceName, level: u32) ->
         (4, metering(state.view(), service).is_some_and(|all| all.is_enforced())),
         (4, !options.users.is_empty() || options.authorize.is_some() || options.proxy_protocol),
         (5, options.clustered || options.preserves_source_address()),
+        (5, state.is_transparent(service) && options.preserve_source_address.is_none()),
         (5, !options.claim_headers.is_empty() || state.egress_gateway(service).is_some()),
     ];
     restrictions.into_iter().any(|(needed, is_set)| is_set && level < needed)

@@ -85,6 +85,10 @@ impl Review<'_> {
                 "a token would no longer be issued, and its use is not recorded",
             );
         }
+        if old_options.is_transparent() && !new_options.is_transparent() {
+            let risk = "calls to its addresses go in plaintext again, which a strict port refuses";
+            self.unknown(format!("{table}/transparent"), risk);
+        }
         let target = RecordTarget { service: name.clone(), stage: DecisionStage::Route };
         self.routes(
             &table,
@@ -250,6 +254,9 @@ fn check_options(
         peer_timeout_ms: _,
         // These are no settings.
         instances: _,
+        addresses: _,
+        removed_hosts: _,
+        callees: _,
         metering: _,
         rollout: _,
         trial_gates: _,
@@ -281,6 +288,7 @@ fn check_options(
         remote_members: _,
         agentless: _,
         // Judged whatever its traffic is.
+        transparent: _,
         jwt: _,
         jwt_issuer: _,
         exported_to: _,

@@ -355,7 +355,8 @@ impl<'a> Checker<'a> {
                 ("users" | "authorize", _) if self.externals.contains_key(name) => {
                     format!("external.{name} is outside of the mesh, where no agent enforces it")
                 }
-                ("clustered" | "preserve_source_address" | "on_unhealthy" | "peer_timeout", _)
+                ("clustered" | "transparent" | "preserve_source_address" | "on_unhealthy", _)
+                | ("peer_timeout", _)
                     if self.externals.contains_key(name) =>
                 {
                     format!("external.{name} is outside of the mesh, where no agent runs: remove the key")
@@ -364,7 +365,8 @@ impl<'a> Checker<'a> {
                     "it speaks HTTP, where every request already goes to a healthy instance: remove the key"
                         .to_owned()
                 }
-                ("clustered" | "preserve_source_address" | "on_unhealthy" | "peer_timeout" | "host_connection_limit", _) => continue,
+                ("clustered" | "transparent" | "preserve_source_address" | "on_unhealthy", _)
+                | ("peer_timeout" | "host_connection_limit", _) => continue,
                 ("proxy_protocol", None) => {
                     "it speaks HTTP: remove the key, and read the caller from x-mesh-caller"
                         .to_owned()

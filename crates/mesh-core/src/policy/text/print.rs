@@ -38,6 +38,7 @@ pub fn print(objects: &[PolicyObject]) -> String {
             PolicyObject::Extension(extension) => {
                 extension.table().print(&mut out);
                 print_keys(&mut out, options.rollout_keys.as_ref());
+                pair(&mut out, "transparent", options.transparent.map(|flag| flag.to_string()));
             }
             PolicyObject::Acme(acme) => {
                 provider::print_acme(&mut out, acme);

@@ -6,10 +6,11 @@ use super::rule::{MANDATORY, hashed_name, rule};
 use super::service::{CONNECT_TIMEOUT_MS_MAX, TIMEOUT_MS_MAX, protocol, timeout, trace_percent};
 use super::{PositionedObject, resilience};
 use crate::catalog::ServiceGlob;
+use crate::name::ServiceName;
 use crate::policy::keys::KeyTable;
 use crate::policy::{
-    Balance, Defaults, Mode, Origin, PatternRule, PolicyTable, ProxyOptions, RuleKind, RuleOptions,
-    TableScope,
+    Balance, Defaults, Mode, Origin, PatternRule, PolicyObject, PolicyTable, ProxyOptions,
+    RuleKind, RuleOptions, ServiceOptions, TableScope,
 };
 use crate::tomltext::{Keys, Table, TomlReader, Value, inline, string};
 
@@ -26,6 +27,7 @@ const DEFAULTS: Keys = Keys {
         "circuit",
         "trace",
         "balance",
+        "transparent",
     ],
     reserved: &[],
 };
@@ -33,9 +35,10 @@ const DEFAULTS: Keys = Keys {
 /// Stored policy does not tell whether a service has set the other keys of `balance`.
 const BALANCE: Keys = Keys { known: &["slow_start", "locality"], reserved: &[] };
 
+/// Returns the table, and the object with its further keys if it sets any.
 pub(super) fn read_defaults(
     reader: &mut TomlReader<'_>, value: &Value<'_>,
-) -> Option<PositionedObject> {
+) -> Option<Vec<PositionedObject>> {
     let table = reader.table("defaults", value, "a table, written [defaults]")?;
     for (key, span, _) in table.iter().filter(|(key, _, _)| !DEFAULTS.known.contains(key)) {
         if key == "access" {
@@ -63,7 +66,15 @@ pub(super) fn read_defaults(
         let message = "circuit.fallback cannot have a default: set it in [service.NAME]";
         reader.error(table.get("circuit")?.span(), message.to_owned());
     }
-    Some((table.span.start, defaults.into()))
+    let transparent =
+        table.get("transparent").and_then(|value| reader.boolean("transparent", value));
+    let keys = transparent.map(|_| {
+        let options = ProxyOptions { transparent, ..ProxyOptions::DEFAULT };
+        let (service, origin) = (ServiceName::whole_mesh().clone(), defaults.origin.clone());
+        PolicyObject::Options(ServiceOptions::new(service, options, origin))
+    });
+    let objects = [defaults.into()].into_iter().chain(keys);
+    Some(objects.map(|object| (table.span.start, object)).collect())
 }
 
 fn default_balance(reader: &mut TomlReader<'_>, value: &Value<'_>) -> Balance {

@@ -64,6 +64,7 @@ pub(super) fn is_indexed(object: &PolicyObject) -> bool {
             | PolicyObject::Acme(_)
             | PolicyObject::Extension(_)
     ) && object.added_table().is_none()
+        && !object.is_shared()
         && !matches!(object, PolicyObject::Options(table) if !(table.options.issuers.is_empty() && table.options.acme.is_empty()))
 }
 

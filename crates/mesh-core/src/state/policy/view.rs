@@ -152,6 +152,16 @@ impl<'a> PolicyView<'a> {
         found.into_iter().find_map(|position| Defaults::of(object_at(position)?))
     }
 
+    /// Returns the further keys of `[defaults]`, if it sets any.
+    pub(crate) fn default_options(self) -> Option<&'a ProxyOptions> {
+        let found =
+            self.shared::<ServiceOptions>([Some(ServiceName::whole_mesh().as_str())].into_iter());
+        found.into_iter().find_map(|position| match object_at(position)? {
+            PolicyObject::Options(keys) if keys.is_of_defaults() => Some(&keys.options),
+            _ => None,
+        })
+    }
+
     pub(crate) fn effective_policy(self, service: &ServiceName) -> Option<Cow<'a, ServicePolicy>> {
         let own = self.state.service_policy(service);
         match self.defaults() {
@@ -180,7 +190,8 @@ impl<'a> PolicyView<'a> {
     }
 
     /// A mandatory rule on requests spares a TCP service, which would otherwise keep an admin from
-    /// denying a path everywhere. That needs policy of its own, because any host can register a name.
+    /// denying a path everywhere. That needs policy of its own, because any host can register a
+    /// name.
     fn is_exempt(self, service: &ServiceName, rule: &PatternRule) -> bool {
         let protocol = || self.effective_policy(service).and_then(|policy| policy.protocol);
         rule.mandatory

@@ -3,6 +3,7 @@
 //! A paragraph that begins with `# Level N` is optional, and needs that feature level.
 
 use crate::command::CommandKind;
+use crate::feature::Feature;
 use crate::policy::PolicyObject;
 use crate::state::ClusterState;
 use crate::testing::{TestRng, file, files, with_confirmation};
@@ -30,6 +31,10 @@ pub(super) fn any_apply(rng: &mut TestRng, state: &ClusterState) -> CommandKind 
     }
     if rng.below(4) == 0 {
         text = text.replace("[defaults]", "[defaults]\nprotocol = \"http\"");
+    }
+    if level >= Feature::Transparency.level() && rng.below(3) == 0 {
+        let key = format!("[defaults]\ntransparent = {}", rng.below(4) > 0);
+        text = text.replace("[defaults]", &key);
     }
     let mut file = file(name, &text);
     let is_remote_only = super::tables::are_supported(state) && rng.below(3) == 0;

@@ -1,12 +1,14 @@
 //! Random commands for the replicated tables, and for registry sources.
 
+use std::collections::BTreeSet;
+
 use super::fleet::any_node;
 use super::{HOSTED, HOSTS, Proposal};
 use crate::catalog::ContainerPlatform::{Docker, Kubernetes, Nomad, Podman};
-use crate::catalog::{ConsulService, InstanceAttributes, KeyHash, Liveness};
+use crate::catalog::{ConsulService, HostAddresses, InstanceAttributes, KeyHash, Liveness};
 use crate::command::{
-    CommandKind, DrainNode1, EnrolNode1, GroupChange1, InstanceSync, LogEntry, Reseal,
-    ScaleChange1, SecretChange1, SourceReport, SourceResult, SyncInstances1, SyncSources1,
+    AddressChange, CommandKind, DrainNode1, EnrolNode1, GroupChange1, InstanceSync, LogEntry,
+    Reseal, ScaleChange1, SecretChange1, SourceReport, SourceResult, SyncInstances1, SyncSources1,
     TableChange,
 };
 use crate::consul::agentless::{AgentlessChange, AgentlessCheck, AgentlessNode, AgentlessService};
@@ -55,6 +57,7 @@ pub(super) fn any_table_change(rng: &mut TestRng, state: &ClusterState) -> LogEn
         member_port_ranges: has_ranges.then_some((9300, 9399)).into_iter().collect(),
         unix_socket: rng.below(4) == 0,
         consul: (rng.below(2) == 0).then(consul_service),
+        transparent: state.supports(Feature::Transparency) && rng.below(3) == 0,
     };
     let sync = InstanceSync::new(instances, [(name(service), attributes)].into());
     let by = agent(if rng.below(8) == 0 { "n-1" } else { host });
@@ -82,6 +85,27 @@ pub(super) fn any_table_change(rng: &mut TestRng, state: &ClusterState) -> LogEn
         _ => (TableChange::SyncInstances(sync), by),
     };
     let mut entry = change.proposed_by(by, Some(name("00aa11bb22cc33dd")));
+    entry.set_time(START);
+    entry
+}
+
+pub(super) fn any_addresses(rng: &mut TestRng, state: &ClusterState) -> LogEntry {
+    let node = if rng.below(4) == 0 { any_node(rng, state) } else { rng.pick(&HOSTS).into() };
+    let removed = state.extensions.removed_hosts.values().flat_map(|hosts| hosts.keys()).next();
+    let mut entry = match removed.filter(|_| rng.below(2) == 0) {
+        Some(node) => {
+            TableChange::Addresses(AddressChange::Release(node.clone())).proposed_by(admin(), None)
+        }
+        None => {
+            let all = ["10.9.0.1", "10.9.0.2", "10.9.0.3", "fd00::1", "127.0.0.1"];
+            let host: BTreeSet<_> = (0..3).map(|_| name(rng.pick(&all))).collect();
+            let own = (name(rng.pick(&HOSTED)), host.first().copied().into_iter().collect());
+            let former = host.last().copied().filter(|_| rng.below(2) == 0).into_iter().collect();
+            let addresses = HostAddresses { host, former, instances: [own].into() };
+            let change = AddressChange::Report(name(&node), addresses);
+            TableChange::Addresses(change).proposed_by(agent(&node), None)
+        }
+    };
     entry.set_time(START);
     entry
 }

@@ -262,7 +262,10 @@ impl Simulation {
         for connection in [&self.pair.client, &self.pair.server] {
             let unread: usize = connection.streams.values().map(|s| s.recv.data.len()).sum();
             assert_eq!(connection.unread as usize, unread);
-            assert!(connection.unread <= connection.limits.unread_max);
+            let most = connection.limits.stream_window_max.max(crate::limits::EARLY_WINDOW_MAX);
+            let granted =
+                connection.streams.values().map(|s| s.recv.data.len() as u32 + s.recv.window);
+            assert!(granted.max().unwrap_or(0) <= most);
             let active = connection.streams.values().filter(|s| s.active).count();
             assert_eq!(connection.active as usize, active);
             let bulk =

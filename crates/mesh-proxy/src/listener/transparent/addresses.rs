@@ -8,11 +8,11 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwapOption;
 use hashbrown::HashMap;
 use mesh_core::name::{InstanceId, NodeName, ServiceName};
-use mesh_core::resource::ExternalHost;
+use mesh_core::resource::{Endpoint, ExternalHost};
 
 use crate::listener::virtual_ip;
 use crate::outbound::Destination;
-use crate::state::members::InstanceTarget;
+use crate::state::members::{HostPath, InstanceTarget};
 use crate::state::model::ProxyConfig;
 
 /// The destinations of one config by address. It is rebuilt when a lookup uses a different config.
@@ -29,8 +29,11 @@ struct CachedAddresses {
 #[derive(Debug, Default)]
 struct Destinations {
     exact: HashMap<SocketAddr, Destination>,
-    ranges: HashMap<IpAddr, Vec<(RangeInclusive<u16>, Destination)>>,
+    ranges: ByRange<Destination>,
+    removed: ByRange<(ServiceName, NodeName)>,
 }
+
+type ByRange<T> = HashMap<IpAddr, Vec<(RangeInclusive<u16>, T)>>;
 
 impl Destinations {
     fn get(&self, address: SocketAddr) -> Option<Destination> {
@@ -47,13 +50,27 @@ impl AddressIndex {
     pub(crate) fn find(
         &self, config: &Arc<ProxyConfig>, address: SocketAddr,
     ) -> Option<Destination> {
+        self.read(config, |destinations| destinations.get(address))
+    }
+
+    /// Returns the service that listened at `address` on a removed node, and that node.
+    pub(crate) fn removed(
+        &self, config: &Arc<ProxyConfig>, address: SocketAddr,
+    ) -> Option<(ServiceName, NodeName)> {
+        self.read(config, |destinations| {
+            let mut ranges = destinations.removed.get(&address.ip())?.iter();
+            ranges.find(|(range, _)| range.contains(&address.port())).map(|(_, host)| host.clone())
+        })
+    }
+
+    fn read<T>(&self, config: &Arc<ProxyConfig>, read: impl FnOnce(&Destinations) -> T) -> T {
         if let Some(cached) = &*self.0.load()
             && cached.config.as_ptr() == Arc::as_ptr(config)
         {
-            return cached.destinations.get(address);
+            return read(&cached.destinations);
         }
         let destinations = build_index(config);
-        let found = destinations.get(address);
+        let found = read(&destinations);
         self.0.store(Some(Arc::new(CachedAddresses {
             config: Arc::downgrade(config),
             destinations,
@@ -88,8 +105,14 @@ fn build_index(config: &ProxyConfig) -> Destinations {
             snapshot.endpoints.iter().filter(|(name, _)| !snapshot.is_import(name))
         {
             for one in endpoints.endpoints.iter().filter(|one| one.state.usable() == usable) {
-                let ports = instance_ports(config, (service, &one.node, &one.instance), one.port);
-                ports.for_each(|(port, destination)| add(one.address.ip(), port, destination));
+                for (ip, path) in paths(config, service, one) {
+                    let ports =
+                        instance_ports(config, (service, &one.node, &one.instance), one.port);
+                    for (dialed, destination) in ports {
+                        let port = path.map_or(destination.port, |_| dialed);
+                        add(ip, dialed, Destination { path, port, ..destination });
+                    }
+                }
             }
         }
     }
@@ -119,13 +142,41 @@ fn build_index(config: &ProxyConfig) -> Destinations {
             ports.for_each(|(port, destination)| add(one.address.ip(), port, destination));
         }
     }
-    Destinations { exact: found, ranges: port_ranges(config) }
+    Destinations { exact: found, ranges: port_ranges(config), removed: removed_hosts(config) }
+}
+
+/// Returns the addresses of `endpoint`, each with the path that a link to it must take. There is
+/// none to this host's own advertised address, and only a transparent service has one to another
+/// host's.
+fn paths(
+    config: &ProxyConfig, service: &ServiceName, endpoint: &Endpoint,
+) -> impl Iterator<Item = (IpAddr, Option<HostPath>)> + use<> {
+    let needs_path =
+        config.service(service).is_transparent() && endpoint.node != config.snapshot.host.node;
+    let advertised = endpoint.address.ip().to_canonical();
+    config.addresses_of(service, endpoint).into_iter().map(move |dialed| {
+        (dialed, (needs_path || dialed != advertised).then_some(HostPath { source: None, dialed }))
+    })
+}
+
+fn removed_hosts(config: &ProxyConfig) -> ByRange<(ServiceName, NodeName)> {
+    let mut found = ByRange::new();
+    for (service, settings) in config.services() {
+        for (node, host) in &settings.removed_hosts {
+            for ip in &host.addresses {
+                let ranges = host.ports.iter().map(|(first, last)| *first..=*last);
+                let ranges = ranges.map(|range| (range, (service.clone(), node.clone())));
+                found.entry(*ip).or_default().extend(ranges);
+            }
+        }
+    }
+    found
 }
 
 /// Returns the ranges of ports. An application announces such a port for one connection, so at its
 /// own address it always means that instance.
-fn port_ranges(config: &ProxyConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16>, Destination)>> {
-    let mut found = HashMap::<_, Vec<_>>::new();
+fn port_ranges(config: &ProxyConfig) -> ByRange<Destination> {
+    let mut found = ByRange::new();
     for (service, settings) in config.services() {
         let Some(all) = config.snapshot.endpoints.get(service) else { continue };
         for one in all.endpoints.iter().filter(|_| !settings.instances.is_empty()) {
@@ -133,10 +184,11 @@ fn port_ranges(config: &ProxyConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16>
             for range in attributes.ranges() {
                 let (node, instance) = (one.node.clone(), one.instance.clone());
                 let target = Arc::new(InstanceTarget { service: service.clone(), node, instance });
-                let name = all.address.map(|ip| (ip.into(), None));
-                let node = (!attributes.unix_socket).then(|| (one.address.ip(), Some(target)));
-                for (ip, instance) in name.into_iter().chain(node) {
-                    let destination = Destination { instance, ..service.clone().into() };
+                let name = all.address.map(|ip| (ip.into(), None, None));
+                let on_node = paths(config, service, one).filter(|_| !attributes.unix_socket);
+                let on_node = on_node.map(|(ip, path)| (ip, path, Some(Arc::clone(&target))));
+                for (ip, path, instance) in name.into_iter().chain(on_node) {
+                    let destination = Destination { instance, path, ..service.clone().into() };
                     found.entry(ip).or_default().push((range.clone(), destination));
                 }
             }
@@ -146,7 +198,7 @@ fn port_ranges(config: &ProxyConfig) -> HashMap<IpAddr, Vec<(RangeInclusive<u16>
 }
 
 /// Returns the TCP ports of an instance, and what each stands for. That is the instance itself in a
-/// clustered service and at one of `member_ports`, and otherwise its service.
+/// clustered or transparent service and at one of `member_ports`, and otherwise its service.
 fn instance_ports<'a>(
     config: &'a ProxyConfig,
     (service, node, instance): (&'a ServiceName, &'a NodeName, &'a InstanceId), main: u16,
@@ -158,8 +210,8 @@ fn instance_ports<'a>(
     let main =
         attributes.is_none_or(|of| !of.unix_socket && !of.egress_gateway).then_some((main, 0));
     main.into_iter().chain(further).map(move |(dialed, port)| {
-        let is_member =
-            settings.clustered || attributes.is_some_and(|of| of.member_ports.contains(&port));
+        let is_member = settings.pins_addresses()
+            || attributes.is_some_and(|attributes| attributes.member_ports.contains(&port));
         let target = || InstanceTarget {
             service: service.clone(),
             node: node.clone(),

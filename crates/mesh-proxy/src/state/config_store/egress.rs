@@ -13,7 +13,10 @@ use crate::state::model::ProxyConfig;
 impl ConfigStore {
     /// Publishes the upstreams that this host's services declare, as pairs of caller and upstream.
     pub fn publish_declared_upstreams(&self, pairs: BTreeSet<(ServiceName, ServiceName)>) {
-        self.declared_upstreams.store(Arc::new(pairs));
+        if **self.declared_upstreams.load() != pairs {
+            self.declared_upstreams.store(Arc::new(pairs));
+            self.generation.send_modify(|generation| *generation += 1);
+        }
     }
 
     pub(crate) fn declares(&self, caller: &ServiceName, upstream: &ServiceName) -> bool {

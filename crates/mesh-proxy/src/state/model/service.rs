@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 
 use mesh_auth::{AuthError, AuthRuntime, Verified};
 use mesh_core::access::{
@@ -35,7 +36,13 @@ pub struct ServiceConfig {
     api_keys: ApiKeyIndex,
     access: Option<Arc<ServiceAccess>>,
     options: Arc<ProxyOptions>,
+    /// Set for `TRANSPARENCY_KEPT_FOR` after the key `transparent` has ended.
+    transparent_until: Option<Instant>,
 }
+
+/// Callers' hosts end their redirects a moment after the key, each at its own time. A call that
+/// still arrives must not reach another host, or appear to come from loopback.
+const TRANSPARENCY_KEPT_FOR: Duration = Duration::from_secs(30);
 
 impl Deref for ServiceConfig {
     type Target = ProxyOptions;
@@ -77,6 +84,7 @@ impl ServiceConfig {
         let options = received.options.shared(name).unwrap_or(&Self::unknown().options);
         let unchanged = before.filter(|before| {
             Arc::ptr_eq(&before.options, options)
+                && !before.has_outlived_transparency()
                 && is_same(before.routes.as_ref().map(|table| &table.compiled), routes)
                 && is_same(before.access.as_ref(), access)
                 && is_same(before.edge.as_ref(), edge)
@@ -85,6 +93,10 @@ impl ServiceConfig {
             return Arc::clone(unchanged);
         }
         let outside = routes.and_then(|routes| routes.outside.as_deref());
+        let kept_until = |before: &Arc<Self>| match before.options.is_transparent() {
+            true => Some(Instant::now() + TRANSPARENCY_KEPT_FOR),
+            false => before.transparent_until.filter(|_| !before.has_outlived_transparency()),
+        };
         Arc::new(Self {
             routes: routes.map(|routes| Arc::new(RouteTable::of_service(routes, options))),
             external: outside.map(|outside| Arc::new(External::new(outside, options))),
@@ -93,7 +105,31 @@ impl ServiceConfig {
             api_keys: received.edges.api_keys(name),
             access: access.cloned(),
             options: Arc::clone(options),
+            transparent_until: before.filter(|_| !options.is_transparent()).and_then(kept_until),
         })
+    }
+
+    /// Returns whether calls are carried as those of a transparent service.
+    pub(crate) fn is_transparent(&self) -> bool {
+        self.options.is_transparent() || self.transparent_until.is_some()
+    }
+
+    /// Returns whether callers' hosts redirect its addresses.
+    pub(crate) fn is_redirected(&self) -> bool {
+        self.options.is_transparent()
+    }
+
+    pub(crate) fn pins_addresses(&self) -> bool {
+        self.clustered || self.is_transparent()
+    }
+
+    pub(crate) fn preserves_source_address(&self) -> bool {
+        self.preserve_source_address.unwrap_or(self.pins_addresses())
+    }
+
+    /// Returns whether converting the service again would end its transparency.
+    pub(crate) fn has_outlived_transparency(&self) -> bool {
+        self.transparent_until.is_some_and(|until| until <= Instant::now())
     }
 
     /// Returns a service that has only these `options`.

@@ -20,6 +20,7 @@ use super::{
     LinkCredentials, LinkKey, LinkSession, LocalCertificate, WorkerLinks, configure_link_socket,
     random_u64,
 };
+use crate::connection::cut::Cut;
 use crate::connection::peer::{PeerTransport, VerifiedPeer, short_name};
 use crate::connection::tracker::AuthzCheck;
 use crate::error::RequestError;
@@ -75,8 +76,7 @@ impl WorkerLinks {
             tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
                 .map_err(|error| failed(error.to_string()))?;
         pool.suspects.insert(key, ConnectStage::Tcp);
-        let mut tcp =
-            TcpStream::connect(key.address).await.map_err(|error| failed(error.to_string()))?;
+        let mut tcp = connect_socket(key).await.map_err(|error| failed(error.to_string()))?;
         configure_link_socket(&tcp).map_err(|error| failed(error.to_string()))?;
         pool.suspects.insert(key, ConnectStage::Handshake);
         let handshake = mesh_link::tls::connect(&mut tcp, config, sni).await;
@@ -123,12 +123,25 @@ impl WorkerLinks {
         let (session, links) =
             (Box::new(LinkSession { driver, credentials, src, dst }), Arc::clone(self));
         self.runtime.spawn(async move {
-            links.run_session(session, &registered.close, supervisor.supervise(&lifetime)).await;
+            let supervising = supervisor.supervise(&lifetime);
+            let cut = links.run_session(session, &registered.close, supervising).await;
             supervisor.pool.retire(&supervisor.slot, &supervisor.pooled, RetireReason::Peer);
+            // A dialed address may have moved. The new holder resets each old link at its next
+            // request, which could then not be retried.
+            if cut == Some(Cut::LinkFailed) && supervisor.key.local.is_some() {
+                supervisor.pool.retire_links_to(supervisor.key.address);
+            }
             supervisor.pool.changed.notify_one();
             drop((permit, open));
         });
         Ok(pooled)
+    }
+}
+
+async fn connect_socket(key: &LinkKey) -> std::io::Result<TcpStream> {
+    match key.local {
+        Some(local) => mesh_http::dial(Some((local, 0).into()), key.address).await,
+        None => TcpStream::connect(key.address).await,
     }
 }
 

@@ -101,7 +101,7 @@ fn plan(
             let has_none = !linked.contains(&(&target.source, &target.destination));
             let is_required = round == 0 && target.declared && has_none;
             let (source, destination) = (target.source.clone(), target.destination.clone());
-            let key = LinkKey { source, destination, address: *address };
+            let key = LinkKey::new(source, destination, *address, None);
             let entries = by_key.get(&key).map(Vec::as_slice).unwrap_or_default();
             let exists = entries.iter().any(|entry| entry.open > 0 || entry.blocked);
             let since_last_use = entries.iter().filter_map(|entry| entry.since_last_use).min();

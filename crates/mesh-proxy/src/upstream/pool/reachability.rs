@@ -148,7 +148,7 @@ impl WorkerLinks {
             for endpoint in remote.filter(|one| one.state.usable()) {
                 let (source, destination) =
                     (snapshot.host.node_id(), snapshot.link_identity(service));
-                let key = LinkKey { source, destination, address: endpoint.address };
+                let key = LinkKey::new(source, destination, endpoint.address, None);
                 let target = Target { instance: endpoint.instance.to_string(), port: 0 };
                 agents.entry(endpoint.node.clone()).or_insert((key, target));
             }

@@ -38,11 +38,12 @@ pub(crate) struct LinkSession {
 }
 
 impl WorkerLinks {
-    /// Runs `session` beside `supervisor`, until the link ends or `close` fires.
+    /// Runs `session` beside `supervisor`, until the link ends or `close` fires. Returns why it
+    /// was cut, unless it ended in order.
     pub(crate) async fn run_session(
         &self, mut session: Box<LinkSession>, close: &CloseSignal,
         supervisor: impl Future<Output = Infallible>,
-    ) {
+    ) -> Option<Cut> {
         let LinkSession { driver, credentials, src, dst } = &mut *session;
         self.survive_outages(driver, dst.clone());
         let (control, trust) = (driver.control(), self.identities.trust());
@@ -59,7 +60,7 @@ impl WorkerLinks {
         };
         let is_cut_here = ended.is_err();
         let cut = match ended {
-            Ok(Ok(())) => return,
+            Ok(Ok(())) => return None,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "link ended");
                 let cut = Cut::of_link_error(&error).unwrap_or(Cut::LinkFailed);
@@ -81,6 +82,7 @@ impl WorkerLinks {
         if is_cut_here && Box::pin(timeout(NOTICE_TIMEOUT, &mut *driver)).await.is_err() {
             driver.transport().get_ref().abort();
         }
+        Some(cut)
     }
 
     fn survive_outages(&self, driver: &mut Driver<Session<TcpStream>>, service: ServiceName) {

@@ -345,6 +345,13 @@ impl LinkPool {
         }
     }
 
+    /// Retires the links of all workers to `address`.
+    pub(super) fn retire_links_to(&self, address: SocketAddr) {
+        for worker in 0..self.tables.len() {
+            self.retire_all(worker, RetireReason::Peer, |key, _| key.address == address);
+        }
+    }
+
     /// Removes keys that have no links and whose address is not in `wanted`.
     pub(super) fn forget(&self, worker: usize, wanted: &HashSet<SocketAddr>) {
         self.tables[worker].lock().unpoisoned().retain(|key, slot| {

@@ -6,7 +6,8 @@ use crate::policy::text::option_keys;
 use crate::policy::{Origin, PolicyObject, SamenessGroup, ServiceOptions};
 
 /// The keys that only the hosts of a service act on.
-const KEYS_OF_HOSTS: [&str; 8] = [
+const KEYS_OF_HOSTS: [&str; 9] = [
+    "transparent",
     "jwt",
     "host_connection_limit",
     "users",

@@ -16,7 +16,7 @@ fn agent(at: u8) -> SocketAddr {
 }
 
 fn key(destination: &str, at: u8) -> LinkKey {
-    LinkKey { source: id("web"), destination: id(destination), address: agent(at) }
+    LinkKey::new(id("web"), id(destination), agent(at), None)
 }
 
 /// Creates a target. One that has not been used counts as declared.

@@ -12,6 +12,7 @@ use super::*;
 fn key(at: u8) -> LinkKey {
     let id = |name: &str| format!("spiffe://td/ns/default/dc/dc1/svc/{name}").parse().unwrap();
     LinkKey {
+        local: None,
         source: id("web"),
         destination: id("orders"),
         address: SocketAddr::from(([10, 0, 0, at], 7443)),

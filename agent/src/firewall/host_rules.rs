@@ -1,0 +1,32 @@
+//! Compares calls through the mesh with the host's own firewall.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use mesh_core::intercept::{CarriedCall, HostFirewall, RuleConflict};
+
+use super::programs::{ProgramError, run};
+
+/// Returns each of `calls` that conflicts with a rule, with that rule.
+pub(super) fn conflicts(
+    calls: &BTreeSet<CarriedCall>,
+) -> Result<Vec<(CarriedCall, RuleConflict)>, ProgramError> {
+    let listing = run("nft", "--terse --stateless list ruleset", "")?;
+    let (firewall, calls) =
+        (HostFirewall::parse(&listing), calls.iter().take(CarriedCall::CHECKED_MAX));
+    let requests = BTreeSet::from_iter(calls.clone().map(|call| call.peer()));
+    let requests = requests.iter().map(|peer| format!("route get {peer}\n"));
+    let routes = run("ip", "-oneline -batch -", &String::from_iter(requests)).unwrap_or_default();
+    let interfaces = BTreeMap::from_iter(routes.lines().filter_map(interface_of));
+    let check = |call: &CarriedCall| {
+        let interface = interfaces.get(&call.peer()).copied().unwrap_or_default();
+        Some((*call, firewall.conflict(call, interface)?))
+    };
+    Ok(calls.filter_map(check).collect())
+}
+
+/// Reads a line of `ip route get`.
+fn interface_of(route: &str) -> Option<(IpAddr, &str)> {
+    let mut words = route.split(' ');
+    Some((words.next()?.parse().ok()?, words.skip_while(|word| *word != "dev").nth(1)?))
+}

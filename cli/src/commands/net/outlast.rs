@@ -1,0 +1,78 @@
+//! `mesh agent net outlast`: keeps the agent running at shutdown until its callers have stopped.
+//!
+//! Any process of a host may be redirected to the agent, so no unit knows that it must stop first.
+//! Without the agent, its last calls would wait until systemd kills it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::intercept::REDIRECT_FILE;
+use tokio::time::{Instant, sleep};
+
+use crate::agent_socket::{AgentRequest, SocketArgs, query_agent};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::note;
+use crate::util::subprocess;
+
+/// Longer than systemd's default stop timeout for two units in a row.
+const WAIT_MAX: Duration = Duration::from_secs(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often in a row no unit must be stopping. The next one starts just after the last has ended.
+const QUIET_POLLS: u32 = 3;
+
+/// Wait at shutdown until the other units have stopped; mesh-agent.service runs this
+#[derive(Args)]
+#[command(after_help = "Examples:\n  mesh agent net outlast")]
+pub(crate) struct OutlastArgs {
+    #[command(flatten)]
+    socket: SocketArgs,
+}
+
+/// Returns at once unless this host redirects transparent services and is shutting down.
+pub(crate) async fn outlast(context: &Context) -> Result<(), CliError> {
+    let Some(OutlastArgs { socket }) = context.added_args()? else { return Ok(()) };
+    if !Path::new(REDIRECT_FILE).exists() || systemctl(&["is-system-running"]).await? != "stopping"
+    {
+        return Ok(());
+    }
+    // Other hosts must stop calling this one before its applications end.
+    if let Err(error) = query_agent::<()>(&socket.socket, &AgentRequest::AnnounceShutdown).await {
+        note(&format!("cannot announce the shutdown: {error}"));
+    }
+    let (deadline, mut quiet) = (Instant::now() + WAIT_MAX, 0);
+    while quiet < QUIET_POLLS && Instant::now() < deadline {
+        let jobs = systemctl(&["list-jobs", "--no-legend", "--plain", "--full"]).await?;
+        quiet = if is_other_unit_stopping(&jobs) { 0 } else { quiet + 1 };
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn systemctl(args: &[&str]) -> Result<String, CliError> {
+    Ok(subprocess::run("systemctl", args, None).await?.stdout.trim().to_owned())
+}
+
+/// Returns whether `jobs` has a running stop job besides the agent's. One that only waits may be
+/// waiting for the agent. Pure.
+fn is_other_unit_stopping(jobs: &str) -> bool {
+    jobs.lines().any(|job| {
+        let words: Vec<&str> = job.split_whitespace().collect();
+        matches!(words[..], [_, unit, "stop", "running"] if unit != "mesh-agent.service")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_running_stop_jobs_of_other_units_count() {
+        let own = "7 mesh-agent.service stop running\n9 network.target stop waiting\n";
+        assert!(!is_other_unit_stopping(own));
+        assert!(!is_other_unit_stopping(&format!("{own}3 reboot.target start running\n")));
+        assert!(is_other_unit_stopping(&format!("{own}8 web.service     stop running\n")));
+    }
+}

@@ -1,0 +1,130 @@
+//! Tells `mesh status` where the caller's agent has treated a connection otherwise than the network
+//! would have: refused it, lost its data, or sent it to another host.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use mesh_core::api::Condition;
+use mesh_core::name::{NodeName, ServiceName};
+use mesh_core::remedy;
+use mesh_core::resource::Endpoint;
+use tokio::net::TcpStream;
+
+use crate::error::RequestError;
+use crate::telemetry::flow::Flow;
+use crate::telemetry::metrics::{RequestRecord, Side};
+use crate::worker::Worker;
+
+/// How long status shows a refusal.
+const SHOWN_FOR: Duration = Duration::from_secs(300);
+
+/// Returns the number of bytes that wait in `socket`.
+pub(crate) fn unread_bytes(socket: Option<&TcpStream>) -> u64 {
+    socket.and_then(|socket| rustix::io::ioctl_fionread(socket).ok()).unwrap_or(0)
+}
+
+impl Worker {
+    /// Counts `bytes` that `caller` has sent after a successful `connect`, and that `service` never
+    /// got because of `error`.
+    #[cold]
+    pub(super) fn report_dropped(
+        &self, caller: &str, service: &ServiceName, bytes: u64, error: &RequestError,
+    ) {
+        if bytes == 0 {
+            return;
+        }
+        let total = self.recorder.metrics.dropped(service.as_str(), bytes);
+        // Refusals by rules and of unknown callers are reported as such.
+        if !matches!(error, RequestError::Connect(_) | RequestError::NoEndpoint(_)) {
+            return;
+        }
+        let message = format!(
+            "data that {caller} sent to {service} was dropped, because `connect` had succeeded \
+             although no instance could take the connection ({total} bytes since the agent started)"
+        );
+        let fix = self.shared.config.read_service(service, |settings| {
+            match (
+                settings.external.is_some() || settings.import.is_some(),
+                settings.pins_addresses(),
+            ) {
+                (true, _) => remedy::resend_data(service),
+                (_, true) => remedy::start_helper(),
+                _ => remedy::make_transparent(service),
+            }
+        });
+        let condition =
+            Condition::warning("data_dropped", Some(service.clone()), message, fix.into());
+        self.shared.members.report_loss(&format!("dropped {service}"), condition);
+    }
+
+    /// Reports that a redirected connection of `caller` to `address`, which is outside the mesh,
+    /// has failed with `bytes` unsent.
+    #[cold]
+    pub(crate) fn report_dropped_outside(&self, caller: &str, address: SocketAddr, bytes: u64) {
+        if bytes == 0 {
+            return;
+        }
+        let total = self.recorder.metrics.dropped("(outside)", bytes);
+        let message = format!(
+            "data that {caller} sent to {address} was dropped, because `connect` had succeeded \
+             although that address took no connection ({total} bytes since the agent started)"
+        );
+        let fix = remedy::except_address(address.ip()).into();
+        let condition = Condition::warning("data_dropped", None, message, fix);
+        self.shared.members.report_loss("dropped outside", condition);
+    }
+
+    /// Reports that `caller` has dialed an instance of `service` at its own `address`, unless
+    /// policy has decided what that means.
+    pub(crate) fn report_unpinned(&self, caller: &str, service: &ServiceName, address: SocketAddr) {
+        let config = self.shared.config.current();
+        let (settings, subject) = (config.service(service), format!("unpinned {service}"));
+        let is_there = |endpoint: &Endpoint| endpoint.address.ip() == address.ip();
+        if settings.transparent.is_some()
+            || settings.clustered
+            || settings.external.is_some()
+            || self.shared.members.is_reported(&subject)
+            || !config.endpoints_of(service).any(is_there)
+        {
+            return;
+        }
+        let (service_name, dials) =
+            (Some(service.clone()), format!("{caller} dials {service} at {address}"));
+        let condition = if config.endpoints_of(service).all(is_there) {
+            let message = format!(
+                "{dials}; without transparent = true, `connect` succeeds even while {service} is \
+                 down, and {service} may see its callers as 127.0.0.1"
+            );
+            Condition::notice("not_transparent", service_name, message)
+        } else {
+            let message = format!(
+                "{dials}, but an instance on another host may respond, because {service} is \
+                 neither transparent nor clustered"
+            );
+            let fix = remedy::pin_addresses(service).into();
+            Condition::warning("not_transparent", service_name, message, fix)
+        };
+        self.shared.members.report(&subject, SHOWN_FOR, condition);
+    }
+
+    /// Reports that `caller` has dialed `address`, where `service` ran on the removed `node`.
+    #[cold]
+    pub(crate) fn report_removed_host(
+        &self, caller: &str, address: SocketAddr, (service, node): &(ServiceName, NodeName),
+    ) {
+        let (rule, ends) = ("removed_host".to_owned(), (caller, service.as_str()));
+        let error = RequestError::Denied { rule, caller: ends.0.into(), service: ends.1.into() };
+        self.recorder.observe(&RequestRecord {
+            error: Some(&error),
+            upstream: Some(&address),
+            flow: Some(Flow::outbound(ends, None, None, Some(&error))),
+            ..RequestRecord::new(Side::Outbound, ends, "refused")
+        });
+        let message = format!(
+            "{caller} was refused at {address}, where {service} ran on the removed host {node}"
+        );
+        let fix = remedy::release_node(node).into();
+        let condition = Condition::warning("removed_host", Some(service.clone()), message, fix);
+        self.shared.members.report(&format!("removed {node}"), SHOWN_FOR, condition.about(node));
+    }
+}

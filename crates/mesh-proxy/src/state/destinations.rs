@@ -1,0 +1,25 @@
+//! What this host has learned about the services whose addresses it redirects.
+//!
+//! State kind: *derived*. The agent stores it, so that the redirects stay as they are after a
+//! restart without servers, or while a callee is down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use mesh_core::name::ServiceName;
+use serde::{Deserialize, Serialize};
+
+/// The part of the redirects that does not come with the servers' configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LocalDestinations {
+    /// The transparent services that have a rule for this node.
+    pub(crate) node_callees: BTreeSet<ServiceName>,
+    /// The addresses at which an agent has presented the certificate of each service.
+    pub(crate) confirmed: BTreeMap<ServiceName, BTreeSet<IpAddr>>,
+    /// Whether the firewall may have redirects of this agent.
+    pub(crate) is_redirecting: bool,
+    /// Whether nothing is redirected, because the host is leaving the mesh.
+    #[serde(skip)]
+    pub(crate) is_suspended: bool,
+}

@@ -1,0 +1,66 @@
+//! The addresses and ports at which callers dial an endpoint without the mesh.
+
+use std::net::IpAddr;
+
+use mesh_core::catalog::HostAddresses;
+use mesh_core::name::ServiceName;
+use mesh_core::resource::Endpoint;
+
+use super::ProxyConfig;
+
+impl ProxyConfig {
+    /// Returns the endpoints of `service` that run.
+    pub(crate) fn endpoints_of<'a>(
+        &'a self, service: &ServiceName,
+    ) -> impl Iterator<Item = &'a Endpoint> + Clone + use<'a> {
+        let all = self.snapshot.endpoints.get(service).into_iter().flat_map(|all| &all.endpoints);
+        all.filter(|endpoint| !endpoint.is_idle_pool())
+    }
+
+    /// Returns the addresses that the host of `endpoint` claims for it.
+    pub(crate) fn claimed_addresses(
+        &self, service: &ServiceName, endpoint: &Endpoint,
+    ) -> Vec<IpAddr> {
+        let mut all = match self.service(service).addresses.get(&endpoint.node) {
+            Some(reported) => reported.of(&endpoint.instance).iter().copied().collect(),
+            None => vec![endpoint.address.ip().to_canonical()],
+        };
+        all.retain(|address| HostAddresses::is_claimable(*address));
+        all
+    }
+
+    /// Returns those of the claimed addresses at which an agent has shown the service's
+    /// certificate.
+    pub(crate) fn confirmed_addresses(
+        &self, service: &ServiceName, endpoint: &Endpoint,
+    ) -> Vec<IpAddr> {
+        let Some(confirmed) = self.local.confirmed.get(service) else { return Vec::new() };
+        let mut all = self.claimed_addresses(service, endpoint);
+        all.retain(|address| confirmed.contains(address));
+        all
+    }
+
+    /// Returns the addresses that mean `endpoint` to a connection that reaches the agent: the
+    /// confirmed ones, and the advertised one unless a transparent instance listens elsewhere.
+    pub(crate) fn addresses_of(&self, service: &ServiceName, endpoint: &Endpoint) -> Vec<IpAddr> {
+        let advertised = endpoint.address.ip().to_canonical();
+        let mut all = self.confirmed_addresses(service, endpoint);
+        let listens_there = !self.service(service).is_transparent()
+            || self.claimed_addresses(service, endpoint).contains(&advertised);
+        if listens_there && !all.contains(&advertised) {
+            all.push(advertised);
+        }
+        all
+    }
+
+    /// Returns the ports of `endpoint` on its host, as ranges with their first and last port.
+    pub(crate) fn host_ports(&self, service: &ServiceName, endpoint: &Endpoint) -> Vec<(u16, u16)> {
+        let keys = self.service(service).attributes(&endpoint.node, &endpoint.instance);
+        if keys.is_some_and(|keys| keys.unix_socket || keys.egress_gateway) {
+            return Vec::new();
+        }
+        let single = keys.into_iter().flat_map(|keys| keys.further_ports()).chain([endpoint.port]);
+        let ranges = keys.into_iter().flat_map(|keys| keys.ranges());
+        single.map(|port| (port, port)).chain(ranges.map(|range| range.into_inner())).collect()
+    }
+}

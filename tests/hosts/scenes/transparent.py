@@ -1,0 +1,112 @@
+"""A transparent, strict service, and a caller whose unit knows nothing of the mesh."""
+
+from fleet import Fleet, eventually, expect, install
+
+CALLEE, CALLER = "db-1", "web-1"
+LEDGER = """
+cat >/usr/local/bin/ledger <<'END'
+#!/bin/sh
+read -r word; echo "$word $SOCAT_PEERADDR" >>/root/ledger; echo kept
+END
+chmod +x /usr/local/bin/ledger; touch /root/ledger
+systemd-run --quiet --unit=ledger socat TCP-LISTEN:7000,fork,reuseaddr EXEC:/usr/local/bin/ledger
+mesh service adopt ledger.service --port 7000
+echo 'plaintext = "strict"' >/tmp/key
+sed -i '/^port *=/r /tmp/key' /etc/mesh/services.d/ledger.toml
+mesh agent intercept apply; systemctl enable --now mesh-net
+cd; cat >ledger.toml <<'END'
+[service.ledger]
+protocol = "tcp"
+
+[[allow.ledger]]
+from = ["shop"]
+END
+mesh apply ledger.toml
+"""
+# The last call comes late, when an agent that did not wait would be gone.
+SHOP = f"""
+cat >/usr/local/bin/record <<'END'
+#!/bin/sh
+echo "$1" | socat -t 60 - TCP:{CALLEE}:7000 | grep -q kept
+END
+chmod +x /usr/local/bin/record
+cat >/etc/systemd/system/shop.service <<'END'
+[Unit]
+Wants=network-online.target
+After=network-online.target
+[Service]
+ExecStartPre=/usr/local/bin/record first
+ExecStart=/bin/sleep infinity
+ExecStopPost=/bin/sleep 4
+ExecStopPost=/usr/local/bin/record last
+[Install]
+WantedBy=multi-user.target
+END
+cat >/etc/mesh/services.d/shop.toml <<'END'
+[instance.shop]
+service = "shop"
+unit = "shop.service"
+END
+"""
+LATE_AGENT = """
+mkdir -p /etc/systemd/system/mesh-agent.service.d; cd /etc/systemd/system/mesh-agent.service.d
+printf '[Service]\\nExecStartPre=/bin/sleep 4\\n' >late.conf
+"""
+
+
+def first_and_last(fleet: Fleet) -> None:
+    """A unit's first and last call reach a strict service at every start, reboot and shutdown."""
+
+    def expect_ledger(*words: str) -> None:
+        wanted.extend(f"{word} {address}" for word in words)
+        eventually("the calls arrive", 30, lambda: len(ledger()) >= len(wanted))
+        expect(ledger() == wanted, f"the ledger has {ledger()}, not {wanted}")
+
+    def ledger() -> list[str]:
+        # Health checks send nothing.
+        lines = lab.sh(CALLEE, "cat /root/ledger").splitlines()
+        return [line for line in lines if not line.startswith(" ")]
+
+    def is_redirected() -> bool:
+        table = lab.sh(CALLER, "nft list table inet mesh_redirects")
+        return "7000" in table and "redirect to" in table
+
+    with fleet.own_hosts("clear", CALLEE, CALLER) as lab:
+        join(fleet, lab)
+        wanted, address = [], lab.sh(CALLER, "hostname -I").split()[0]
+        lab.sh(CALLEE, LEDGER)
+        lab.sh(CALLER, SHOP + LATE_AGENT)
+        eventually("the caller's host redirects the service", 30, is_redirected)
+        lab.sh(CALLER, "systemctl enable --now shop; systemctl restart shop")
+        expect_ledger("first", "last", "first")
+
+        lab.sh(CALLER, "systemctl --no-block reboot", check=False)
+        expect_ledger("last", "first")
+        eventually("the host is up", 30, lambda: lab.sh(CALLER, "systemctl is-active shop"))
+        lab.lab("stop", CALLER)
+        expect_ledger("last")
+        lab.lab("start", CALLER)
+        expect_ledger("first")
+
+        lab.sh(CALLER, "nft flush ruleset")
+        eventually("the redirects are restored", 15, is_redirected)
+        lab.sh(CALLER, "systemctl restart shop")
+        expect_ledger("last", "first")
+        eventually("mesh status is clean", 30, lambda: lab.mesh("status", CALLEE))
+
+        lab.mesh("node leave --yes --for 5s", CALLER)
+        expect(not is_redirected(), "the host has left, and still redirects")
+
+
+def join(fleet: Fleet, lab: Fleet) -> None:
+    install(fleet, lab, CALLEE, "mesh", "meshd", "mesh-agent")
+    install(fleet, lab, CALLER, "mesh", "mesh-agent")
+    lab.mesh(f"server init --api-address {CALLEE}:7300 --raft-address {CALLEE}:7301", CALLEE)
+    lab.sh(CALLEE, "systemctl enable --now meshd")
+    for host, service in ((CALLEE, "ledger"), (CALLER, "shop")):
+        token = f"/root/{host}.token"
+        lab.mesh(f"token create --node {host} --service {service} --out {token}", CALLEE)
+        (lab.home / "token").write_text(lab.sh(CALLEE, f"cat {token}"))
+        lab.lab("push", host, str(lab.home / "token"), token)
+        lab.sh(host, f"chmod 600 {token}; mesh join {CALLEE}:7300 --token-file {token}")
+        lab.sh(host, "systemctl enable --now mesh-agent")
