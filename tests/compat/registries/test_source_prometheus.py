@@ -80,6 +80,7 @@ def test_local_addresses_need_an_admin(lab, cluster, processes):
 
     assert "only an admin" in apply(f"{JOB}, allow_loopback = true").stderr
     assert apply(JOB).returncode == 0
+    cluster.mesh("wait")
     processes.wait_until(
         "the agent refuses its own address",
         lambda: "local to this host" in lab.caller.call("team").text,
