@@ -11,6 +11,7 @@ mod fields;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
+use std::mem::discriminant;
 
 use fields::{Member, Members};
 use mesh_core::command::{FEATURE_LEVEL, LogEntry, Outcome};
@@ -22,7 +23,8 @@ use mesh_core::testing::{LogStep, random_log, seeds};
 type Recorded = (LogEntry, Outcome, String, BTreeMap<u32, String>);
 
 /// Each recorded release, with its feature level.
-const RELEASES: [(&[u8], u32); 3] = [
+const RELEASES: [(&[u8], u32); 4] = [
+    (include_bytes!("../golden/releases/0.1.0.msgpack.gz"), 3),
     (include_bytes!("../golden/releases/0.1.1.msgpack.gz"), 4),
     (include_bytes!("../golden/releases/0.1.2.msgpack.gz"), 5),
     (include_bytes!("../golden/releases/0.1.3.msgpack.gz"), 6),
@@ -47,12 +49,17 @@ const RESPELLED: [(&str, &str); 2] = [
     ("`mesh group ", "`mesh node group "),
 ];
 
-/// Applies `log`, and checks each outcome.
-fn replay(log: &[Recorded]) -> impl Iterator<Item = LogStep> {
+/// Applies the `log` of the release with the feature `level`, and checks each outcome.
+fn replay(log: &[Recorded], level: u32) -> impl Iterator<Item = LogStep> {
     let mut state = ClusterState::default();
     log.iter().zip(1..).map(move |((entry, recorded, ..), index)| {
         let step = LogStep::apply(&mut state, index, entry.clone());
-        if step.outcome != *recorded {
+        if let (Outcome::Rejected(new), Outcome::Rejected(old), 3) =
+            (&step.outcome, recorded, level)
+        {
+            // Release 0.1.1 reworded most messages.
+            assert_eq!(discriminant(new), discriminant(old), "entry {index}: {new}, not {old}");
+        } else if step.outcome != *recorded {
             let recorded = (RESPELLED.iter())
                 .fold(format!("{recorded:?}"), |text, (old, new)| text.replace(old, new));
             assert_eq!(format!("{:?}", step.outcome), recorded, "entry {index}");
@@ -74,8 +81,9 @@ fn add_stored(members: &mut Members, step: &LogStep) {
 
 #[test]
 fn released_logs_have_the_same_outcomes_and_agents_get_the_same_bytes() {
-    for (number, log) in RELEASES.iter().flat_map(|(file, _)| decode(file)).enumerate() {
-        for (step, (.., digests)) in replay(&log).zip(&log) {
+    let logs = RELEASES.map(|(file, level)| decode(file).into_iter().map(move |log| (log, level)));
+    for (number, (log, release_level)) in logs.into_iter().flatten().enumerate() {
+        for (step, (.., digests)) in replay(&log, release_level).zip(&log) {
             // An agent below level 4 states no level.
             for (level, digest) in digests.iter().chain([(&0, &digests[&3])]) {
                 let (at, is_same) = (
@@ -100,7 +108,7 @@ fn nothing_new_reaches_a_released_server_or_agent() {
     for (file, level) in RELEASES {
         let (mut released, mut found) = (Members::default(), Members::default());
         for log in decode(file) {
-            for step in replay(&log) {
+            for step in replay(&log, level) {
                 add_stored(&mut released, &step);
                 released.add(&step.sent(level));
             }
