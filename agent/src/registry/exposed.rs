@@ -19,6 +19,10 @@ use super::{Host, HostState};
 const EXPOSURE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 const EXPOSED_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// For this long after the agent's start, probes are as frequent as while a port is exposed. At
+/// boot, applications begin to listen after the agent.
+const STARTUP_PERIOD: Duration = Duration::from_secs(120);
+
 /// The timeout for one probe. The address is local, so it accepts or refuses immediately.
 const EXPOSURE_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -90,6 +94,7 @@ pub(crate) async fn watch_ports(
     mut host: watch::Receiver<Arc<Host>>, mut advertised: watch::Receiver<Option<IpAddr>>,
     exposed: watch::Sender<Vec<ExposedPort>>, shutdown: CancellationToken,
 ) {
+    let started_at = tokio::time::Instant::now();
     loop {
         let state = host.borrow_and_update().clone();
         // Without a known address, there is nowhere to probe for a bypass.
@@ -108,7 +113,7 @@ pub(crate) async fn watch_ports(
             }
             changed
         });
-        let pause = if exposed.borrow().is_empty() {
+        let pause = if exposed.borrow().is_empty() && started_at.elapsed() >= STARTUP_PERIOD {
             EXPOSURE_PROBE_INTERVAL
         } else {
             EXPOSED_RECHECK_INTERVAL
