@@ -3,6 +3,7 @@
 //! Any process of a host may be redirected to the agent, so no unit knows that it must stop first.
 //! Without the agent, its last calls would wait until systemd kills it.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -34,7 +35,9 @@ pub(crate) struct OutlastArgs {
 /// Returns at once unless this host redirects transparent services and is shutting down.
 pub(crate) async fn outlast(context: &Context) -> Result<(), CliError> {
     let Some(OutlastArgs { socket }) = context.added_args()? else { return Ok(()) };
-    if !Path::new(REDIRECT_FILE).exists() || systemctl(&["is-system-running"]).await? != "stopping"
+    let deadline = Instant::now() + WAIT_MAX;
+    if !Path::new(REDIRECT_FILE).exists()
+        || systemctl(&["is-system-running"], deadline).await != "stopping"
     {
         return Ok(());
     }
@@ -42,17 +45,28 @@ pub(crate) async fn outlast(context: &Context) -> Result<(), CliError> {
     if let Err(error) = query_agent::<()>(&socket.socket, &AgentRequest::AnnounceShutdown).await {
         note(&format!("cannot announce the shutdown: {error}"));
     }
-    let (deadline, mut quiet) = (Instant::now() + WAIT_MAX, 0);
+    let mut quiet = 0;
     while quiet < QUIET_POLLS && Instant::now() < deadline {
-        let jobs = systemctl(&["list-jobs", "--no-legend", "--plain", "--full"]).await?;
+        let jobs = systemctl(&["list-jobs", "--no-legend", "--plain", "--full"], deadline).await;
         quiet = if is_other_unit_stopping(&jobs) { 0 } else { quiet + 1 };
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn systemctl(args: &[&str]) -> Result<String, CliError> {
-    Ok(subprocess::run("systemctl", args, None).await?.stdout.trim().to_owned())
+/// Returns the output of systemctl. On a host that is busy stopping everything, it may time out,
+/// and is then asked again until the `deadline`.
+async fn systemctl(args: &[&str], deadline: Instant) -> String {
+    loop {
+        match subprocess::query("systemctl", args).await {
+            Ok(output) => return output.stdout.trim().to_owned(),
+            Err(error) if error.kind() == ErrorKind::TimedOut && Instant::now() < deadline => {}
+            Err(error) => {
+                note(&format!("cannot run systemctl: {error}"));
+                return String::new();
+            }
+        }
+    }
 }
 
 /// Returns whether `jobs` has a running stop job besides the agent's. One that only waits may be
