@@ -88,6 +88,12 @@ pub(crate) enum AgentRequest {
     UndecidedUpstreams,
     /// Steers callers away from this host, which is shutting down.
     AnnounceShutdown,
+    /// Tells which calls would fail if a local `service`, or else this host, left the mesh.
+    CheckWithdrawal { service: Option<String> },
+    /// Lets its new calls go directly for some seconds, and lists its open connections.
+    Withdraw { service: Option<String> },
+    /// Ends that at once.
+    CancelWithdrawal { service: Option<String> },
     /// Returns the service that a redirected connection to `address` goes to, if there is one.
     ServiceAt { address: std::net::SocketAddr },
     /// Returns whether `address` is redirected for a transparent service.
@@ -200,6 +206,16 @@ struct AgentResponse {
 pub(crate) async fn query_agent<T: DeserializeOwned>(
     socket: &Path, request: &AgentRequest,
 ) -> Result<T, CliError> {
+    query_agent_if_supported(socket, request).await?.ok_or_else(|| {
+        let hint = "upgrade mesh-agent, then run `systemctl reload mesh-agent`";
+        CliError::Refused(format!("the running agent is too old for this command\n  hint: {hint}"))
+    })
+}
+
+/// Like `query_agent`, but returns `None` if the agent is too old to know the request.
+pub(crate) async fn query_agent_if_supported<T: DeserializeOwned>(
+    socket: &Path, request: &AgentRequest,
+) -> Result<Option<T>, CliError> {
     let line = match timeout(DEADLINE, exchange(socket, request)).await {
         Ok(Ok(line)) => line,
         Ok(Err(reason)) => return Err(connect_error(socket, &reason)),
@@ -215,15 +231,12 @@ pub(crate) async fn query_agent<T: DeserializeOwned>(
     };
     let response: AgentResponse = serde_json::from_slice(&line).map_err(invalid_response)?;
     if mesh_agent::admin::socket::is_unknown_request(&response.error) {
-        let hint = "upgrade mesh-agent, then run `systemctl reload mesh-agent`";
-        return Err(CliError::Refused(format!(
-            "the running agent is too old for this command\n  hint: {hint}"
-        )));
+        return Ok(None);
     }
     if !response.ok {
         return Err(CliError::Refused(response.error));
     }
-    serde_json::from_value(response.result).map_err(invalid_response)
+    serde_json::from_value(response.result).map(Some).map_err(invalid_response)
 }
 
 /// Returns the local agent's socket if there is one, for commands that have no `--socket` flag.

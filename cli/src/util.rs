@@ -15,3 +15,4 @@ pub(crate) mod subprocess;
 pub(crate) mod time;
 pub(crate) mod traffic;
 pub(crate) mod usage;
+pub(crate) mod withdrawal;

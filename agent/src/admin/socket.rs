@@ -4,6 +4,7 @@ mod exec;
 mod instance_ops;
 mod node_ops;
 pub(crate) mod peer;
+mod withdrawal;
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -157,6 +158,13 @@ enum AddedRequest {
     UndecidedUpstreams,
     /// Steers callers away from this host, which is shutting down. Only root may request it.
     AnnounceShutdown,
+    /// Tells which calls would fail if a local `service`, or else this host, left the mesh.
+    CheckWithdrawal { service: Option<ServiceName> },
+    /// Lets its new calls go directly for some seconds, and lists the connections that are still
+    /// open through the mesh. Only root may request it, and the other two.
+    Withdraw { service: Option<ServiceName> },
+    /// Ends that at once.
+    CancelWithdrawal { service: Option<ServiceName> },
     /// Returns the JWTs of a local service. Only root and the agent's user may request them.
     Jwt { service: ServiceName },
 }
@@ -399,6 +407,12 @@ fn authorize_added_request(request: &AddedRequest, uid: u32, agent_uid: u32) -> 
     if matches!(request, AddedRequest::AnnounceShutdown) && uid != 0 {
         return Err("only root may announce a shutdown".to_owned());
     }
+    use AddedRequest::{CancelWithdrawal, CheckWithdrawal, Withdraw};
+    if matches!(request, CheckWithdrawal { .. } | Withdraw { .. } | CancelWithdrawal { .. })
+        && uid != 0
+    {
+        return Err("only root may take calls off the mesh".to_owned());
+    }
     Ok(())
 }
 
@@ -443,6 +457,16 @@ impl SocketService {
             AddedRequest::UndecidedUpstreams => instance_ops::json(&self.undecided_upstreams()),
             AddedRequest::AnnounceShutdown => {
                 self.leaving.announce_shutdown(false).await;
+                Ok(serde_json::Value::Null)
+            }
+            AddedRequest::CheckWithdrawal { service } => {
+                instance_ops::json(&self.check_withdrawal(service.as_ref()).await)
+            }
+            AddedRequest::Withdraw { service } => {
+                instance_ops::json(&self.withdraw(service.as_ref()).await)
+            }
+            AddedRequest::CancelWithdrawal { service } => {
+                mesh_proxy::Withdrawal::new(&self.config_store, service.as_ref()).cancel();
                 Ok(serde_json::Value::Null)
             }
             AddedRequest::Jwt { service } => instance_ops::json(&self.jwts.export(&service)?),

@@ -163,6 +163,8 @@ struct SyncProgress {
     /// The addresses that the servers have, or `None` if they store none.
     acked_addresses: Option<HostAddresses>,
     address_watch: AddressWatch,
+    /// The instances that claim no address, because they are about to leave the mesh.
+    withdrawn: BTreeSet<InstanceId>,
     /// The attributes that the host declares.
     attributes: Attributes,
     /// When the instances were last fetched.
@@ -251,7 +253,13 @@ impl Registrar {
     async fn wait_for_work(
         &mut self, progress: &mut SyncProgress, deadline: Instant,
     ) -> Result<(), watch::error::RecvError> {
+        let mut config = self.config_store.changed();
         loop {
+            let withdrawn = self.withdrawn_instances();
+            if withdrawn != progress.withdrawn {
+                progress.withdrawn = withdrawn;
+                return Ok(());
+            }
             let resync_at = progress.resync_at;
             // Cancel safe: no branch consumes anything.
             tokio::select! {
@@ -266,6 +274,7 @@ impl Registrar {
                     return Ok(());
                 }
                 () = progress.address_watch.changed() => return Ok(()),
+                changed = config.changed() => changed?,
                 changed = self.host.changed() => return changed,
                 changed = self.connected.changed() => {
                     progress.start_over();
@@ -280,6 +289,12 @@ impl Registrar {
                 }
             }
         }
+    }
+
+    fn withdrawn_instances(&self) -> BTreeSet<InstanceId> {
+        let (host, local) = (self.host.borrow(), self.config_store.destinations());
+        let all = host.instances.values().filter(|instance| local.is_withdrawn(&instance.service));
+        all.map(|instance| instance.id.clone()).collect()
     }
 
     async fn sync_once(&mut self, progress: &mut SyncProgress) {
@@ -332,7 +347,7 @@ impl Registrar {
             None => self.fetch_registered(progress, &desired).await?,
         };
         // First, so that callers never take an instance to have addresses that it lacks.
-        self.report_addresses(progress, host).await?;
+        self.report_addresses(progress, host, &acked).await?;
         let now = Instant::now();
         let is_backing_off = |rejection: &RejectedInstance| rejection.retry_at > now;
         // A rejected instance stays as the servers have it, which may be an older version.
@@ -358,13 +373,20 @@ impl Registrar {
     }
 
     async fn report_addresses(
-        &self, progress: &mut SyncProgress, host: &Host,
+        &self, progress: &mut SyncProgress, host: &Host, registered: &Specs,
     ) -> Result<(), ClientError> {
         let advertised = *self.advertise.address().borrow();
         let (Some(acked), Some(advertised)) = (&mut progress.acked_addresses, advertised) else {
             return Ok(());
         };
-        let claims = progress.address_watch.claims(host, advertised).await;
+        let mut claims = progress.address_watch.claims(host, advertised).await;
+        claims.instances.extend(progress.withdrawn.iter().map(|id| (id.clone(), BTreeSet::new())));
+        // Without its entry, a removed instance would have all addresses until it is deregistered.
+        for (id, addresses) in &acked.instances {
+            if registered.contains_key(id) && !host.instances.contains_key(id) {
+                claims.instances.insert(id.clone(), addresses & &claims.host);
+            }
+        }
         if claims != *acked {
             let client = self.clients.current();
             client.route::<route::ReportAddresses>().idempotent().send(&claims).await?;

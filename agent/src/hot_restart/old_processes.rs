@@ -100,10 +100,18 @@ impl OldProcesses {
     /// Returns their number of in-flight requests to the instance of `service` on `port`. One that
     /// does not respond in time counts as having one.
     pub(super) async fn calls(&self, service: &ServiceName, port: u16) -> u64 {
-        let all = self.all();
-        let counts =
-            join_all(all.iter().map(|one| timeout(CALLS_WITHIN, one.calls(service, port)))).await;
-        counts.into_iter().fold(0, |sum, count| sum.saturating_add(count.unwrap_or(1)))
+        let query = |number| RestartMessage::Calls { number, service: service.clone(), port };
+        sum_counts(&self.all(), query).await
+    }
+
+    /// Like `calls`, for the redirected connections of the local `service`, or else of the host.
+    pub(crate) async fn redirected_connections(&self, service: Option<&ServiceName>) -> u64 {
+        let mut all = self.all();
+        all.retain(|process| {
+            process.report.lock().unpoisoned().as_ref().is_none_or(|last| last.counts_redirected)
+        });
+        sum_counts(&all, |number| RestartMessage::Redirected { number, service: service.cloned() })
+            .await
     }
 
     /// Resolves once all of them have exited. Cancel safe.
@@ -136,11 +144,10 @@ impl OldProcess {
         true
     }
 
-    async fn calls(&self, service: &ServiceName, port: u16) -> u64 {
+    async fn count(&self, query: impl Fn(u64) -> RestartMessage) -> u64 {
         let mut last_query = self.last_query.lock().await;
         *last_query += 1;
-        let request = RestartMessage::Calls { number: *last_query, service: service.clone(), port };
-        if let Err(error) = self.socket.send(&request, &[]) {
+        if let Err(error) = self.socket.send(&query(*last_query), &[]) {
             return u64::from(!is_peer_gone(&error));
         }
         loop {
@@ -178,6 +185,12 @@ impl OldProcess {
             None => format!("old agent process {pid} is draining"),
         }
     }
+}
+
+/// Sends each process the numbered `query`, and adds up the responses.
+async fn sum_counts(all: &[Arc<OldProcess>], query: impl Fn(u64) -> RestartMessage + Copy) -> u64 {
+    let counts = join_all(all.iter().map(|process| timeout(CALLS_WITHIN, process.count(query))));
+    counts.await.into_iter().fold(0, |sum, count| sum.saturating_add(count.unwrap_or(1)))
 }
 
 /// Returns whether the error means that the other process has exited.

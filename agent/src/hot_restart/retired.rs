@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
 use mesh_proxy::CutCount;
 use tokio::time::Instant;
@@ -22,6 +23,7 @@ const CUTS_PER_REPORT_MAX: usize = 24;
 pub(crate) trait Draining: Send + Sync {
     fn is_connected(&self) -> bool;
     fn open_connections(&self) -> u64;
+    fn redirected_connections(&self, service: Option<&ServiceName>) -> u64;
     fn take_cuts(&self, max: usize) -> Vec<CutCount>;
     fn close_idle_connections(&self);
 }
@@ -63,6 +65,12 @@ impl Retired {
                     // Without a response, the main process assumes that requests are in flight.
                     let _ = self.socket.send(&RestartMessage::Carries { number, calls }, &[]);
                 }
+                Ok((RestartMessage::Redirected { number, service }, _)) => {
+                    // This process does not know of the withdrawal, which would close them.
+                    self.process.close_idle_connections();
+                    let calls = self.process.redirected_connections(service.as_ref());
+                    let _ = self.socket.send(&RestartMessage::Carries { number, calls }, &[]);
+                }
                 Ok((RestartMessage::Poll { is_connected, is_next }, _)) => {
                     self.report();
                     if !is_next {
@@ -89,6 +97,7 @@ impl Retired {
             replaced_at: self.replaced_at,
             open: self.process.open_connections(),
             cuts: self.process.take_cuts(CUTS_PER_REPORT_MAX),
+            counts_redirected: true,
         };
         // The main process may have exited.
         let _sent = self.socket.send(&RestartMessage::Report(report), &[]);
@@ -119,6 +128,9 @@ mod tests {
         }
         fn open_connections(&self) -> u64 {
             3
+        }
+        fn redirected_connections(&self, _: Option<&ServiceName>) -> u64 {
+            0
         }
         fn take_cuts(&self, _: usize) -> Vec<CutCount> {
             Vec::new()

@@ -57,6 +57,9 @@ pub(super) enum RestartMessage {
     /// New to old, any time after `Lead`: a numbered query for the in-flight requests to a
     /// service's instance on a port.
     Calls { number: u64, service: ServiceName, port: u16 },
+    /// New to old: like `Calls`, for the redirected connections of a local service or of the host.
+    /// Only a process whose report has `counts_redirected` responds.
+    Redirected { number: u64, service: Option<ServiceName> },
     /// Old to new: the count, including that of older processes that were not adopted.
     Carries { number: u64, calls: u64 },
     /// New to old, every second: asks for a `Report`, and says whether the sender has a live stream
@@ -75,6 +78,9 @@ pub(super) struct OldProcessReport {
     pub(super) open: u64,
     /// The connections that it has cut since its last report.
     pub(super) cuts: Vec<CutCount>,
+    /// Whether its release has transparent services.
+    #[serde(default)]
+    pub(super) counts_redirected: bool,
 }
 
 /// One end of the socket pair.

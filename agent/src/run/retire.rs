@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::name::ServiceName;
 use mesh_proxy::{CutCount, Viewer};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -27,6 +28,10 @@ impl Draining for ThisProcess {
 
     fn open_connections(&self) -> u64 {
         self.viewer.open_connections()
+    }
+
+    fn redirected_connections(&self, service: Option<&ServiceName>) -> u64 {
+        self.viewer.redirected_connections(service).values().sum()
     }
 
     fn take_cuts(&self, max: usize) -> Vec<CutCount> {

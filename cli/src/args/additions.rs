@@ -15,6 +15,7 @@ use crate::commands::containers::{self, ContainersArgs};
 use crate::commands::jwt::{self, BundleArgs, ExportArgs};
 use crate::commands::kek::{self, KekArgs};
 use crate::commands::kv::{self, KvArgs};
+use crate::commands::leave::LeaveForceArgs;
 use crate::commands::login::sso::SsoArgs;
 use crate::commands::net::args::WatchArgs;
 use crate::commands::net::outlast::{OutlastArgs, outlast};
@@ -25,7 +26,7 @@ use crate::commands::peer::{self, PeerArgs};
 use crate::commands::plan::FindingArgs;
 use crate::commands::rollout::{CapacityArgs, HistoryArgs, history};
 use crate::commands::scale::restart::{self, RestartArgs};
-use crate::commands::service::args::{AdoptMetaArgs, LastInstanceArgs};
+use crate::commands::service::args::{AddedAdoptArgs, LastInstanceArgs};
 use crate::commands::site::{RotateKeysArgs, rotate_keys};
 use crate::commands::status::args::OutageArgs;
 use crate::commands::token::lasting::LastingArgs;
@@ -35,8 +36,9 @@ use crate::error::CliError;
 
 /// At most one entry for each command.
 pub(crate) const ADDITIONS: &[Addition] = &[
+    Addition { path: &["leave"], args: LeaveForceArgs::augment_args, run: None },
     Addition { path: &["service", "drain"], args: LastInstanceArgs::augment_args, run: None },
-    Addition { path: &["service", "adopt"], args: AdoptMetaArgs::augment_args, run: None },
+    Addition { path: &["service", "adopt"], args: AddedAdoptArgs::augment_args, run: None },
     Addition {
         path: &["service", "purge-usage"],
         args: PurgeArgs::augment_args,

@@ -22,6 +22,7 @@ use crate::output::{note, sanitize};
 use crate::util::drain_grace::DrainGrace;
 use crate::util::prompt::confirm;
 use crate::util::time::parse_duration;
+use crate::util::withdrawal::Withdrawal;
 
 /// The data directory of the packaged agent.
 pub(super) const DATA_DIR: &str = "/var/lib/mesh-agent";
@@ -34,7 +35,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(620);
 /// The arguments of `mesh node leave`.
 #[derive(Clone, Debug, Args)]
 #[command(after_help = "\
-Run this as root on the host. It needs no API token. It drains the host's instances, removes the \
+Run this as root on the host. It needs no API token. It drains the host's instances, and waits \
+until the calls to and from transparent services go directly. It then removes the \
 node and revokes its certificates, disables mesh-agent, and empties /var/lib/mesh-agent. Service \
 files stay, and so does a control server on this host. To return, use `mesh join --force`.
 
@@ -42,7 +44,7 @@ Examples:
   mesh node leave
   mesh node leave --yes --max-wait 5m")]
 pub struct LeaveArgs {
-    /// How long to wait for requests in flight before leaving anyway
+    /// How long to wait for requests in flight, and then for connections of transparent services
     #[arg(long = "for", env = "MESH_LEAVE_FOR", default_value = "30s", value_parser = parse_duration, value_name = "TIME")]
     limit: Duration,
     /// Do not ask for confirmation
@@ -53,6 +55,14 @@ pub struct LeaveArgs {
     keep_agent: bool,
     #[command(flatten)]
     socket: SocketArgs,
+}
+
+/// The `--force` of `mesh node leave`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct LeaveForceArgs {
+    /// Leave even if calls to or from transparent services then fail, or are reset
+    #[arg(long, env = "MESH_LEAVE_FORCE", value_parser = FalseyValueParser::new())]
+    force: bool,
 }
 
 /// Drains this host, removes it from the mesh and stops its agent.
@@ -68,6 +78,10 @@ pub(crate) async fn run(context: &Context, args: LeaveArgs) -> Result<(), CliErr
         )));
     }
     query_agent::<Value>(socket, &AgentRequest::CheckLeave).await?;
+    let force = context.added_args::<LeaveForceArgs>()?.is_some_and(|added| added.force);
+    let withdrawal = Withdrawal { socket, service: None, max_wait: args.limit, force };
+    // The applications of a host that is shutting down take no more calls.
+    let has_calls = !args.keep_agent && withdrawal.check().await?;
     let catalog: Vec<CatalogEntry> = query_agent(socket, &AgentRequest::Catalog).await?;
     let host: HostServices = query_agent(socket, &AgentRequest::Services).await?;
     for warning in lost_services(&catalog).into_iter().chain(host_integrations()) {
@@ -75,14 +89,21 @@ pub(crate) async fn run(context: &Context, args: LeaveArgs) -> Result<(), CliErr
     }
     if !args.yes {
         let text = format!(
-            "This removes {node} from the mesh and deletes its keys. Its applications will no longer reach any service, or resolve names through the agent."
+            "This removes {node} from the mesh and deletes its keys. Its applications will no longer reach services or resolve names through the agent."
         );
         confirm(&text, "cancelled; nothing was changed")?;
     }
     // Instances that are out of service already keep their own reason.
     let in_service = host.services.iter().filter(|instance| instance.out.is_none());
     let in_service: Vec<&str> = in_service.map(|instance| instance.instance.as_str()).collect();
-    if let Err(error) = drain_and_remove(socket, &host, &in_service, args.limit).await {
+    let leaving = async {
+        drain(socket, &host, &in_service, args.limit).await?;
+        if has_calls {
+            withdrawal.run().await?;
+        }
+        query_agent::<Value>(socket, &AgentRequest::Leave).await
+    };
+    if let Err(error) = leaving.await {
         match set_drain(socket, &in_service, None).await {
             Ok(()) => note("the instances of this host are back in service"),
             Err(_) => note("warning: instances may still be drained; see `mesh service list`"),
@@ -129,7 +150,7 @@ fn host_integrations() -> Vec<String> {
     warnings
 }
 
-async fn drain_and_remove(
+async fn drain(
     socket: &Path, host: &HostServices, in_service: &[&str], limit: Duration,
 ) -> Result<(), CliError> {
     let started_at = Instant::now();
@@ -152,7 +173,7 @@ async fn drain_and_remove(
             sleep(POLL).await;
         }
     }
-    query_agent::<Value>(socket, &AgentRequest::Leave).await.map(drop)
+    Ok(())
 }
 
 /// Returns the progress of the drain of `name`. If it `was_drained` here, a slot of its pool

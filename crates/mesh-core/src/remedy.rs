@@ -89,6 +89,9 @@ remedies! {
     except_address(address)
         "add {address} to `except` in intercept.toml there, and run `mesh agent intercept apply`, \
          so that `connect` fails instead";
+    cover_address(address, service)
+        "if {address} has moved, register {service} on the host that holds it now; to call it in \
+         plaintext instead, add it to `except` in intercept.toml on the caller's host";
     allow_caller(caller, service)
         "if the call is wanted, add \"{caller}\" to `from` in [[allow.{service}]]";
     allow_host(node, service)

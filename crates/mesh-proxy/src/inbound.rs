@@ -175,6 +175,7 @@ impl Worker {
 
         // Authorize.
         let (registration, config) = self.register_request(context, &policy_view);
+        registration.close.set_by_address(annotations.is_for_member);
         let checks = AdmissionChecks::new(self, context, &config, &policy_view);
         let authz_result = checks.authorize(authentication, &mut request);
         let seated = self.seat_callee(account, &context.peer.name, checks.settings, &registration);

@@ -269,6 +269,17 @@ impl Viewer {
             + index.relayed_by(service).map(|external| count(external, 0)).sum::<u64>()
     }
 
+    /// Counts the redirected connections of transparent services that would be reset if the local
+    /// `service` left the mesh, or else this host. A key describes both ends.
+    pub fn redirected_connections(&self, service: Option<&ServiceName>) -> BTreeMap<String, u64> {
+        let (config, mut counts) = (self.0[0].shared.config.current(), BTreeMap::new());
+        let all = self.0.iter().flat_map(|worker| worker.connections.by_address(service));
+        for (caller, callee) in all.filter(|(_, callee)| config.service(callee).is_transparent()) {
+            *counts.entry(format!("from {caller} to {callee}")).or_default() += 1;
+        }
+        counts
+    }
+
     fn endpoint_status(
         &self, service: &ServiceName, endpoint: &Endpoint, balance: &Balance,
     ) -> EndpointStatus {

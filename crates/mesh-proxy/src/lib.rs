@@ -48,6 +48,7 @@ pub use inspect::{Viewer, service_at};
 pub use listener::explicit::ListenerState;
 pub use listener::virtual_ip::{VirtualIpSettings, VirtualIpState, VirtualIpStates};
 pub use redirects::is_redirected;
+pub use redirects::withdrawal::Withdrawal;
 pub use runtime::{ProxyDeps, ProxyHandle, start, start_with_auth};
 pub use state::destinations::LocalDestinations;
 pub use state::firewall::{FirewallRequest, HelperConnector};

@@ -21,6 +21,7 @@ mod mirror;
 mod not_http;
 mod recorder;
 mod recording;
+mod redirect_watch;
 pub(crate) mod refusals;
 mod relays;
 mod release;
@@ -56,6 +57,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::instance::Destination;
+use self::redirect_watch::RedirectWatch;
 use self::site::SiteRequest;
 use crate::attest::{Caller, UnknownReason, release_fin};
 use crate::body::ProxyBody;
@@ -240,15 +242,18 @@ pub(crate) async fn serve_target(
 
 /// Returns the check that closes a connection once the service that it acts as leaves this host.
 fn local_caller_check(source: &Result<CallerIdentity, RequestError>) -> AuthzCheck {
-    let service = source.as_ref().ok().and_then(|source| source.id.as_service());
-    AuthzCheck::Local(service.map(|(_, service)| service.clone()))
+    AuthzCheck::Local(calling_service(source))
+}
+
+fn calling_service(source: &Result<CallerIdentity, RequestError>) -> Option<ServiceName> {
+    source.as_ref().ok()?.id.as_service().map(|(_, service)| service.clone())
 }
 
 /// Serves a local HTTP connection. This is not an `async fn`, because that would store its
 /// arguments twice.
 pub(crate) fn serve_http(
     worker: Arc<Worker>, stream: TcpStream, source: Result<CallerIdentity, RequestError>,
-    HttpTarget { mode: target_mode, port, path }: HttpTarget, registration: Registration,
+    target: HttpTarget, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     registration.set_check(local_caller_check(&source));
     if let Err(error) = stream.set_nodelay(true) {
@@ -256,17 +261,8 @@ pub(crate) fn serve_http(
         tracing::debug!(%error, "local connection ended at once");
     }
     let (stream, activity) = tcp::counted(stream);
-    let (binding, account) = (Binding::default(), registration.close.host_account().cloned());
-    let service = LocalConnection {
-        worker,
-        source,
-        target_mode,
-        port,
-        path,
-        binding,
-        account,
-        last_stream: Default::default(),
-    };
+    let mut service = LocalConnection::new(worker, source, target);
+    service.account = registration.close.host_account().cloned();
     async move {
         let is_http2 = AtomicBool::new(false);
         let stalled = async {
@@ -278,7 +274,7 @@ pub(crate) fn serve_http(
         };
         let serving = async {
             let Worker { shared, future_cache: places, .. } = &*service.worker;
-            let (close_idle, limits) = (&shared.close_idle, &shared.limits);
+            let (close_idle, limits) = (service.close_idle(), &shared.limits);
             let config = http1::Config { rest: limits.rest, head: limits.head, places };
             // Boxed, so that an idle connection does not keep this state.
             let (protocol, stream) = Box::pin(not_http::detect(&service, stream, &config)).await?;
@@ -354,6 +350,7 @@ pub(crate) struct LocalConnection {
     /// One of the instances' further ports, or 0 for their main one.
     port: u16,
     path: Option<Box<HostPath>>,
+    redirect: Option<Box<RedirectWatch>>,
     binding: Binding,
     /// The share of a local caller.
     account: Option<Arc<Account>>,
@@ -368,12 +365,25 @@ impl LocalConnection {
 
     fn acting_as(worker: Arc<Worker>, service: &ServiceName, target_mode: TargetMode) -> Self {
         let source = worker.identity_of_service(service);
+        Self::new(worker, source, HttpTarget { mode: target_mode, port: 0, path: None })
+    }
+
+    fn new(
+        worker: Arc<Worker>, source: Result<CallerIdentity, RequestError>, target: HttpTarget,
+    ) -> Self {
+        let redirect = match (&target.mode, &target.path) {
+            (TargetMode::Instance(instance), Some(path)) => {
+                RedirectWatch::start(&worker, calling_service(&source), instance, path.dialed)
+            }
+            _ => None,
+        };
         Self {
             worker,
             source,
-            target_mode,
-            port: 0,
-            path: None,
+            target_mode: target.mode,
+            port: target.port,
+            path: target.path,
+            redirect,
             binding: Binding::default(),
             account: None,
             last_stream: Default::default(),
@@ -418,11 +428,24 @@ impl LocalConnection {
     /// so one without an identity is told at once to open another.
     fn closing(&self) -> CancellationToken {
         if self.source.is_ok() {
-            return self.worker.shared.closing.clone();
+            let own = self.redirect.as_ref().map(|redirect| &redirect.closing);
+            return own.unwrap_or(&self.worker.shared.closing).clone();
         }
         let closing = CancellationToken::new();
         closing.cancel();
         closing
+    }
+
+    /// Returns what closes an HTTP/1.1 connection while it is idle.
+    fn close_idle(&self) -> &CancellationToken {
+        let own = self.redirect.as_ref().map(|redirect| &redirect.close_idle);
+        own.unwrap_or(&self.worker.shared.close_idle)
+    }
+
+    /// Returns whether the client should send further requests on a new connection.
+    fn should_reconnect(&self) -> bool {
+        self.worker.shared.overload.is_closing()
+            || self.redirect.as_ref().is_some_and(|redirect| redirect.closing.is_cancelled())
     }
 
     fn record_cut(&self, cut: Cut) {
@@ -595,12 +618,20 @@ impl Worker {
     pub(crate) fn identity_towards(
         &self, caller: Caller, destination: &Destination,
     ) -> Result<CallerIdentity, RequestError> {
-        match caller {
-            Caller::Other { .. } if self.lends_node_identity(destination) => {
-                Ok(self.node_identity())
+        let store = &self.shared.config;
+        let is_no_service = match &caller {
+            Caller::Other { .. } => true,
+            // A connection with the service's identity would be reset when the service leaves.
+            Caller::Service(service) => {
+                store.read(|config| config.local.is_withdrawn(service))
+                    && store.redirected_services().contains(&destination.service)
             }
-            caller => self.identity_of_caller(caller, None),
+            Caller::Unknown { .. } => false,
+        };
+        if is_no_service && self.lends_node_identity(destination) {
+            return Ok(self.node_identity());
         }
+        self.identity_of_caller(caller, None)
     }
 
     fn node_identity(&self) -> CallerIdentity {

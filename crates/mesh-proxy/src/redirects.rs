@@ -6,6 +6,7 @@
 
 mod confirm;
 mod firewall_conflicts;
+pub(crate) mod withdrawal;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -49,8 +50,9 @@ pub(crate) async fn keep_redirects(
     let (mut changed, mut sent, mut renew_at) = (store.changed(), None, Instant::now());
     loop {
         store.end_former_transparency();
+        withdrawal::end_lapsed(store);
         let config = store.current();
-        let mut addresses = redirected_addresses(&config, &store.called_services());
+        let mut addresses = redirected_addresses(&config, &store.redirected_services());
         if first_port.is_none() && !std::mem::take(&mut addresses).is_empty() {
             report(
                 &worker,
@@ -97,9 +99,6 @@ fn redirected_addresses(
     config: &ProxyConfig, called: &BTreeSet<ServiceName>,
 ) -> BTreeSet<(IpAddr, u16, u16)> {
     let mut all = BTreeSet::new();
-    if config.local.is_suspended {
-        return all;
-    }
     for service in called.iter().filter(|service| config.service(service).is_redirected()) {
         all.extend(removed_addresses(config.service(service)));
         if !config.local.confirmed.contains_key(service) {
@@ -118,7 +117,7 @@ fn redirected_addresses(
 
 /// Returns whether `address` is redirected for a transparent service, unless it is an exception.
 pub fn is_redirected(store: &ConfigStore, address: SocketAddr) -> bool {
-    let all = redirected_addresses(&store.current(), &store.called_services());
+    let all = redirected_addresses(&store.current(), &store.redirected_services());
     let ip = address.ip().to_canonical();
     all.range((ip, 0, 0)..=(ip, address.port(), u16::MAX)).any(|(.., last)| address.port() <= *last)
 }

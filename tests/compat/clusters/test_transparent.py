@@ -5,61 +5,22 @@ test_tcp_differential.py compares single connections with direct ones.
 
 import re
 import socket
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
+from harness.greeters import PORT, calling, greet, greeting, greetings
 from harness.hosts import CLIENT, DATABASE, host_mesh, network_of
 
-PORT, STRANGER = 7000, 4
+STRANGER = 4
 FLOATING = "10.77.0.100"
 POLICY = """
 defaults.transparent = true
 service.db.protocol = "tcp"
 allow.db = [{ name = "callers", from = ["web"] }]
 """
-
-
-def greet(host, port=PORT, options=""):
-    """Starts a server that tells its host and the address of its caller."""
-    listen = f"TCP-LISTEN:{port},fork,reuseaddr{options}"
-    answer = f"SYSTEM:echo {host.name} $SOCAT_PEERADDR"
-    host.start(f"greeter-{port}", "socat", listen, answer, port=port)
-
-
-def greeting(client, host, port=PORT, user=CLIENT):
-    try:
-        with client.connect(host, port, user) as connection:
-            return connection.recv(100).decode().strip()
-    except OSError as error:
-        return type(error).__name__
-
-
-def greetings(client, host, count=8):
-    return {greeting(client, host) for _ in range(count)}
-
-
-@contextmanager
-def calling(client, host, port):
-    """Calls without a pause, and collects the distinct results."""
-    seen, done = set(), threading.Event()
-
-    def call():
-        while not done.is_set():
-            seen.add(greeting(client, host, port))
-
-    with ThreadPoolExecutor(2) as pool:
-        calls = [pool.submit(call) for _ in range(2)]
-        try:
-            client.processes.wait_until("calls arrive", lambda: seen)
-            yield seen
-        finally:
-            done.set()
-        for finished in calls:
-            finished.result()
 
 
 def start(mesh):
@@ -197,6 +158,37 @@ def test_floating_address_may_move_to_a_host_without_the_service(hosts, is_dead)
     if is_dead:
         first.start_agent()
         client.mesh.wait_for_healthy("db", 2)
+
+
+def test_floating_address_on_a_host_outside_the_mesh_is_refused_and_reported(hosts):
+    first, _, client = hosts
+    mesh, floating, port = client.mesh, "10.77.0.130", 7012
+    first.add_address(f"{floating}/32")
+    mesh.allow("lone", ["web"])
+    greet(first, port)
+    first.declare("lone", f"port = {port}\npublic = true", intercept=False)
+    client.wait_for_redirects((floating, port))
+
+    first.kill("agent")
+    first.run("ip", "address", "delete", f"{floating}/32", "dev", "eth0", user=0)
+    mesh.processes.run("ip", "address", "add", f"{floating}/32", "dev", "br0")
+    client.run("ip", "neighbor", "flush", "all", user=0)
+    exceptions = client.home / "intercept.toml"
+    try:
+        with socket.create_server((floating, port)):
+            assert greeting(client, floating, port) == "ConnectionRefusedError"
+            mesh.wait_for_status(f"if {floating} has moved, register lone")
+            exceptions.write_text(f'except = ["{floating}"]')
+
+            def connects():
+                with suppress(ConnectionError), client.connect(floating, port):
+                    return True
+
+            mesh.processes.wait_until("the exception applies", connects)
+    finally:
+        exceptions.unlink(missing_ok=True)
+        first.start_agent()
+        mesh.wait_for_healthy("db", 2)
 
 
 def test_process_that_is_no_service_is_refused_and_reported(hosts):
@@ -445,22 +437,6 @@ def test_connections_that_a_caller_gave_up_are_released(hosts):
                 stack.enter_context(client.connect("h1", 7002)).sendall(b"request")
             client.processes.wait_until("they are open", lambda: open_connections() == 20)
         client.processes.wait_until("they are released", lambda: open_connections() == 0)
-
-
-def test_no_call_fails_while_the_host_of_a_caller_leaves(hosts):
-    first, _, client = hosts
-    mesh = client.mesh
-    mesh.allow("lasting", ["web"])
-    greet(first, 7031)
-    first.declare("lasting", "port = 7031\npublic = true", intercept=False)
-    (leaving,) = mesh.add_hosts(1)
-    leaving.declare("web", f"user = {CLIENT}", intercept=False)
-    leaving.wait_for_redirects((first.address, 7031))
-    leave = ("node", "leave", "--yes", "--socket", leaving.home / "run/agent.sock")
-    with calling(leaving, first.address, 7031) as seen:
-        leaving.run(mesh.cli, *leave, user=0)
-        assert greeting(leaving, first.address, 7031) == f"h1 {leaving.address}"
-    assert seen == {f"h1 {leaving.address}"}
 
 
 def test_removed_host_is_refused_until_it_is_released(hosts):

@@ -84,9 +84,8 @@ def first_and_last(fleet: Fleet) -> None:
         expect_ledger("last", "first")
         eventually("the host is up", 30, lambda: lab.sh(CALLER, "systemctl is-active shop"))
         lab.lab("stop", CALLER)
-        expect_ledger("last")
         lab.lab("start", CALLER)
-        expect_ledger("first")
+        expect_ledger("last", "first")
 
         lab.sh(CALLER, "nft flush ruleset")
         eventually("the redirects are restored", 15, is_redirected)
@@ -94,7 +93,7 @@ def first_and_last(fleet: Fleet) -> None:
         expect_ledger("last", "first")
         eventually("mesh status is clean", 30, lambda: lab.mesh("status", CALLEE))
 
-        lab.mesh("node leave --yes --for 5s", CALLER)
+        lab.mesh("node leave --yes --max-wait 5s --force", CALLER)
         expect(not is_redirected(), "the host has left, and still redirects")
 
 

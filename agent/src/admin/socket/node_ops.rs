@@ -133,7 +133,7 @@ impl SocketService {
         self.client().check_leave(&node).await.map_err(|error| describe(&error))
     }
 
-    fn client(&self) -> Client {
+    pub(super) fn client(&self) -> Client {
         self.clients.current().with_timeout(SERVER_TIMEOUT)
     }
 }

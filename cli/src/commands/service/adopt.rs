@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::intercept::{HostFirewall, RuleEffect};
@@ -22,13 +23,17 @@ use templates::{
     name_of, stop_commands, without_file,
 };
 
-use super::args::{AdoptMetaArgs, ServiceAdoptArgs};
+use super::args::{AddedAdoptArgs, ServiceAdoptArgs};
 use super::registration::RegistrationCheck;
+use crate::agent_socket::{AgentRequest, HostServices, query_agent};
 use crate::commands::adopt::cluster_member;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::util::subprocess;
+use crate::util::withdrawal::Withdrawal;
+
+const UNDO_WAIT: Duration = Duration::from_secs(30);
 
 /// A file to write or remove.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -55,15 +60,15 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
     {
         return Err(CliError::Usage(error.to_string()));
     }
-    let meta = context.added_args::<AdoptMetaArgs>()?.map(|added| added.meta).unwrap_or_default();
+    let added = context.added_args::<AddedAdoptArgs>()?.unwrap_or_default();
     let ((changes, instances), legacy) = match args.undo {
         true => ((generated_files(&unit, &args)?, Vec::new()), None),
-        false => (plan(context, &unit, &args, &meta).await?, legacy_drop_in(&unit, &args)?),
+        false => (plan(context, &unit, &args, &added.meta).await?, legacy_drop_in(&unit, &args)?),
     };
-    if args.undo {
-        note("connections that are open through the mesh are reset; new ones go directly");
-    }
     let socket = agent_socket_path();
+    if args.undo && !args.dry_run {
+        withdraw(&socket, &changes, &added).await?;
+    }
     let check = match args.undo || args.dry_run {
         true => None,
         false => Some(RegistrationCheck::start(&socket).await),
@@ -85,6 +90,32 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
         check.verify(&instances.iter().map(ToString::to_string).collect::<Vec<_>>()).await?;
     }
     context.output.show(&changes, || format_changes(&unit, &args, &changes))
+}
+
+/// Moves the calls of the service that the `files` declare off the mesh. They keep working anyway
+/// while the host has another instance of that service.
+async fn withdraw(
+    socket: &Path, files: &[FileChange], added: &AddedAdoptArgs,
+) -> Result<(), CliError> {
+    let declared = files.iter().filter_map(|file| hostfile::parse("", &file.text).ok());
+    let Some(InstanceFile { id, service, .. }) = declared.flatten().next() else { return Ok(()) };
+    let host: HostServices = match query_agent(socket, &AgentRequest::Services).await {
+        // An agent that does not run carries no calls.
+        Err(CliError::Unavailable(_)) => return Ok(()),
+        response => response?,
+    };
+    let instances = host.services.iter().filter(|line| line.service == service.as_str());
+    let is_last = instances.map(|line| line.instance.as_str()).eq([id.as_str()]);
+    let withdrawal = Withdrawal {
+        socket,
+        service: Some(service.to_string()),
+        max_wait: added.max_wait.unwrap_or(UNDO_WAIT),
+        force: added.force,
+    };
+    if is_last && withdrawal.check().await? {
+        withdrawal.run().await?;
+    }
+    Ok(())
 }
 
 /// Returns the local agent's socket, for the adopt commands, which have no `--socket`.
@@ -413,12 +444,12 @@ fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange
             FileOrigin::Generated => changes.push(FileChange { path, text }),
             FileOrigin::Modified => {
                 let path = path.display();
-                let reopen = match text.lines().any(|line| line.starts_with("plaintext")) {
-                    true => "remove its plaintext key and run `mesh agent intercept apply`, ",
-                    false => "",
+                let hint = match text.lines().any(|line| line.starts_with("plaintext")) {
+                    true => "remove its plaintext key, run `mesh agent intercept apply`,".into(),
+                    false => format!("revert the change, or rm {path} to remove it at once,"),
                 };
                 return Err(CliError::Refused(format!(
-                    "{path} was changed since it was written for {unit}; nothing was removed\n  hint: {reopen}save anything you need from it, then rm {path} and run this again"
+                    "{path} was changed since it was written for {unit}; nothing was removed\n  hint: {hint} and run this again"
                 )));
             }
         }

@@ -328,9 +328,17 @@ pub(crate) struct LastInstanceArgs {
     pub(crate) unless_last: bool,
 }
 
-/// The `--meta` of `mesh service adopt`.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct AdoptMetaArgs {
+/// The further flags of `mesh service adopt`.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct AddedAdoptArgs {
+    /// With --undo, how long to wait for open connections to end [default: 30s]
+    #[arg(long, env = "MESH_SERVICE_ADOPT_MAX_WAIT", requires = "undo")]
+    #[arg(value_parser = parse_duration, value_name = "TIME")]
+    pub(crate) max_wait: Option<Duration>,
+    /// With --undo, remove the unit even if calls then fail, or are reset
+    #[arg(long, env = "MESH_SERVICE_ADOPT_FORCE", requires = "undo")]
+    #[arg(value_parser = FalseyValueParser::new())]
+    pub(crate) force: bool,
     /// Metadata for selecting subsets, such as version=2
     #[arg(long, env = "MESH_SERVICE_ADOPT_META", value_delimiter = ',', value_parser = pair, value_name = "NAME=VALUE", conflicts_with = "undo")]
     pub(crate) meta: Vec<(String, String)>,

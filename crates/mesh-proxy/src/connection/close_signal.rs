@@ -31,6 +31,8 @@ struct CloseState {
     cut: AtomicU8,
     /// Whether a relay has the connection, and reports how it ends.
     is_relayed: AtomicBool,
+    /// Whether the caller has dialed an address of a host, and not the name of a service.
+    is_by_address: AtomicBool,
     /// The application port that the connection reached, or 0 if there is none yet.
     port: AtomicU16,
     waiter: AtomicWaker,
@@ -63,6 +65,14 @@ impl CloseSignal {
 
     pub(crate) fn is_relayed(&self) -> bool {
         self.0.is_relayed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_by_address(&self, is_by_address: bool) {
+        self.0.is_by_address.store(is_by_address, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_by_address(&self) -> bool {
+        self.0.is_by_address.load(Ordering::Relaxed)
     }
 
     /// Records that the connection goes to the local application on `port`.

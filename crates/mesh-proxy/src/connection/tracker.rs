@@ -231,6 +231,25 @@ impl ConnectionTracker {
         self.lock().values().filter(targets_instance).count()
     }
 
+    /// Returns the caller and the callee of each connection to a host's address whose local end is
+    /// `local`, or of all such connections.
+    pub(crate) fn by_address(&self, local: Option<&ServiceName>) -> Vec<(String, ServiceName)> {
+        let is_meant = |service: Option<&ServiceName>| local.is_none() || local == service;
+        let ends = |entry: &TrackedConnection| match &entry.check {
+            AuthzCheck::Tcp { peer, service, .. } | AuthzCheck::Http { peer, service, .. } => {
+                let host = peer.address.filter(|_| is_meant(Some(service)))?.ip().to_canonical();
+                Some((format!("{} at {host}", peer.name), service.clone()))
+            }
+            AuthzCheck::Local(caller) => {
+                let callee = entry.close.destination().filter(|_| is_meant(caller.as_ref()))?;
+                let caller = caller.as_ref().map_or("a process", ServiceName::as_str);
+                Some((format!("{caller} on this host"), callee.clone()))
+            }
+            AuthzCheck::Opening | AuthzCheck::Link(_) => None,
+        };
+        self.lock().values().filter(|entry| entry.close.is_by_address()).filter_map(ends).collect()
+    }
+
     /// Returns the connections that have a seat of `account`, oldest first, each with its caller if known.
     pub(crate) fn seated(&self, account: &Arc<Account>) -> Vec<(CloseSignal, Option<Peer>)> {
         let caller = |check: &AuthzCheck| match check {
@@ -541,6 +560,7 @@ impl Registration {
         let (id, close) =
             (connections.next.fetch_add(1, Ordering::Relaxed), CloseSignal::default());
         close.set_port(self.close.port());
+        close.set_by_address(self.close.is_by_address());
         // A re-check closes entries under this lock, so it either closes both entries or has
         // already closed this one.
         let mut open = self.connections.lock();

@@ -96,6 +96,7 @@ impl Worker {
         };
         let check = AuthzCheck::Tcp { peer: Arc::clone(peer), service: service.clone(), pick };
         let (registration, config) = self.register_and_load(check);
+        registration.close.set_by_address(is_for_member);
         let (snapshot, settings) = (&*config.snapshot, config.service(service));
         let app_stream = async {
             let access = snapshot.rules(service);

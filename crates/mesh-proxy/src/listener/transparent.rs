@@ -306,6 +306,7 @@ impl TransparentShared {
             if target.instance.is_none() && !destination.ip().is_loopback() {
                 worker.report_unpinned(name_of(&caller), &target.service, destination);
             }
+            registration.close.set_by_address(target.path.is_some());
             let limit = &worker.shared.non_service_limit;
             match worker.lends_node_identity(&target) {
                 true => limit.count_as(LocalCallers::Node, &caller, &registration),

@@ -129,6 +129,10 @@ async fn is_open(
     let key = LinkKey::new(source, destination, member.address, to.path);
     drop(snapshot);
     let Ok((link, _)) = worker.links.get_link(&key, &svid, 2 * SILENT_AFTER).await else {
+        let is_transparent = worker.shared.config.current().service(service).is_transparent();
+        if is_transparent && !waits_for_agent {
+            worker.report_foreign_holder(to);
+        }
         // Without a valid certificate of its own, this host learns nothing about the other.
         return Some(remaining(svid.current().not_after).is_zero()).filter(|_| !waits_for_agent);
     };

@@ -342,11 +342,11 @@ pub(super) async fn serve(
         }
         response
     });
-    if is_unknown || ambiguous || is_shed || worker.shared.overload.is_closing() {
+    if is_unknown || ambiguous || is_shed || local.should_reconnect() {
         // Close the connection, for one of four reasons. The caller is identified once per
         // connection, so a new one may succeed. After an ambiguous request, nothing else on the
-        // connection is unambiguous. Closing connections reduces load. During shutdown, the next
-        // process should serve further requests.
+        // connection is unambiguous. Closing connections reduces load. Further requests should go
+        // to the next process during shutdown, or directly once the address has left the mesh.
         response.fields.set(name::CONNECTION, b"close");
     }
     if let Some(tracker) = &mut tracker {

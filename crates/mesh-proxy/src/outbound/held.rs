@@ -174,6 +174,9 @@ impl HeldCall {
             return None;
         }
         dialed.record_refusal(worker);
+        if self.is_transparent && dialed.is_unanswered() && waited < SILENT_AFTER {
+            worker.report_foreign_holder(&self.destination);
+        }
         if let (RequestError::Denied { .. }, Some(_)) = (error, self.user) {
             worker.shared.callers.record_refusal(self.user, error.to_string());
         }

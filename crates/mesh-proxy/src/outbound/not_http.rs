@@ -26,7 +26,7 @@ pub(super) async fn detect<IO: Transport>(
     local: &LocalConnection, stream: IO, config: &http1::Config<'_>,
 ) -> Option<(DetectedProtocol, Raw<IO>)> {
     static THROTTLE: LogThrottle = request_log_throttle();
-    let (started_at, close_idle) = (Instant::now(), &local.worker.shared.close_idle);
+    let (started_at, close_idle) = (Instant::now(), local.close_idle());
     let detected = detect_protocol(stream, config, close_idle).await;
     if let (None, TargetMode::Fixed(service)) = (&detected, &local.target_mode)
         && started_at.elapsed() >= SILENCE_MIN

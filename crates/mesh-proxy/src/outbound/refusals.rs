@@ -10,6 +10,7 @@ use mesh_core::remedy;
 use mesh_core::resource::Endpoint;
 use tokio::net::TcpStream;
 
+use super::Destination;
 use crate::error::RequestError;
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
@@ -17,6 +18,7 @@ use crate::worker::Worker;
 
 /// How long status shows a refusal.
 const SHOWN_FOR: Duration = Duration::from_secs(300);
+const HOLDER_SHOWN_FOR: Duration = Duration::from_secs(30);
 
 /// Returns the number of bytes that wait in `socket`.
 pub(crate) fn unread_bytes(socket: Option<&TcpStream>) -> u64 {
@@ -105,6 +107,25 @@ impl Worker {
             Condition::warning("not_transparent", service_name, message, fix)
         };
         self.shared.members.report(&subject, SHOWN_FOR, condition);
+    }
+
+    /// Reports that no agent of the service has responded at the address of `to`, if that may be a
+    /// floating address. Its new holder gets no plaintext, because anybody could pose as one.
+    #[cold]
+    pub(crate) fn report_foreign_holder(&self, to: &Destination) {
+        let (config, service) = (self.shared.config.current(), &to.service);
+        let Some(address) = to.path.map(|path| path.dialed) else { return };
+        if config.endpoints_of(service).any(|endpoint| endpoint.address.ip() == address) {
+            return;
+        }
+        let message = format!(
+            "calls to {service} at {address} are refused, because no agent there presents the \
+             certificate of {service}"
+        );
+        let fix = remedy::cover_address(address, service).into();
+        let condition =
+            Condition::warning("connection_refused", Some(service.clone()), message, fix);
+        self.shared.members.report(&format!("holder {address}"), HOLDER_SHOWN_FOR, condition);
     }
 
     /// Reports that `caller` has dialed `address`, where `service` ran on the removed `node`.

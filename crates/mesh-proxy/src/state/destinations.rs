@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Instant;
 
 use mesh_core::name::ServiceName;
 use serde::{Deserialize, Serialize};
@@ -22,4 +23,20 @@ pub struct LocalDestinations {
     /// Whether nothing is redirected, because the host is leaving the mesh.
     #[serde(skip)]
     pub(crate) is_suspended: bool,
+    /// The local services that are about to leave the mesh, and when each withdrawal lapses. `None`
+    /// stands for the whole host.
+    #[serde(skip)]
+    pub(crate) withdrawals: BTreeMap<Option<ServiceName>, Instant>,
+}
+
+impl LocalDestinations {
+    /// Returns whether new calls to and from the local `service` are to go directly.
+    pub fn is_withdrawn(&self, service: &ServiceName) -> bool {
+        self.withdrawals.keys().any(|leaving| leaving.as_ref().is_none_or(|name| name == service))
+    }
+
+    /// Returns whether this host is leaving the mesh, or has left it.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_suspended || self.withdrawals.contains_key(&None)
+    }
 }

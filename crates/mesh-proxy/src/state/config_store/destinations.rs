@@ -62,9 +62,28 @@ impl ConfigStore {
 
     /// Returns the callees, and the upstreams that this host's services declare.
     pub(crate) fn called_services(&self) -> BTreeSet<ServiceName> {
-        let mut all = self.callees();
-        all.extend(self.declared_upstreams.load().iter().map(|(_, upstream)| upstream.clone()));
-        all
+        &self.called_by(|_| true) | &self.destinations().node_callees
+    }
+
+    /// Like `called_services`, without those that only withdrawn services call.
+    pub(crate) fn redirected_services(&self) -> BTreeSet<ServiceName> {
+        let local = self.destinations();
+        if local.is_leaving() {
+            return BTreeSet::new();
+        }
+        &self.called_by(|caller| !local.is_withdrawn(caller)) | &local.node_callees
+    }
+
+    /// Returns the callees and the declared upstreams of some local services.
+    pub(crate) fn called_by(
+        &self, is_caller: impl Fn(&ServiceName) -> bool,
+    ) -> BTreeSet<ServiceName> {
+        let (config, declared) = (self.current(), self.declared_upstreams.load());
+        let hosted = config.snapshot.hosted.values().map(|instance| &instance.service);
+        let callers = hosted.filter(|caller| is_caller(caller));
+        let upstreams = declared.iter().filter(|(caller, _)| is_caller(caller));
+        let callees = callers.flat_map(|caller| &config.service(caller).callees);
+        callees.chain(upstreams.map(|(_, upstream)| upstream)).cloned().collect()
     }
 
     /// Lets services behave as their policy says, once their former redirects must have ended.
