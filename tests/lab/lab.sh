@@ -25,7 +25,7 @@
 # Environment: LAB_DIR (state, default ${TMPDIR:-/tmp}/mesh-lab/run), LAB_CACHE (base rootfs, default ${TMPDIR:-/tmp}/mesh-lab/cache),
 # LAB_ID (several labs side by side), LAB_BIND ("/src:/dst ..." read-only binds into every host),
 # LAB_DISK (size, e.g. 256M: own ext4 disk per host), LAB_DISK_AT (where it is mounted in the host, default /data),
-# LAB_MEM (bytes or e.g. 512M: memory limit per host where the memory controller is cgroup v1).
+# LAB_TIMEOUT (seconds for a boot or a poweroff), LAB_MEM (bytes or e.g. 512M: memory limit per host where the memory controller is cgroup v1).
 set -euo pipefail
 LAB_ID=${LAB_ID:-lab}; HERE=$(cd "$(dirname "$0")" && pwd)
 LAB_DIR=${LAB_DIR:-${TMPDIR:-/tmp}/mesh-lab/run}/$LAB_ID; CACHE=${LAB_CACHE:-${TMPDIR:-/tmp}/mesh-lab/cache}
@@ -117,14 +117,14 @@ start() {   # boot host $1 and wait until systemd has finished starting
         --network-namespace-path="/run/netns/$LAB_ID-$h" --capability=CAP_NET_ADMIN,CAP_BPF,CAP_PERFMON,CAP_IPC_LOCK \
         --system-call-filter='bpf perf_event_open add_key keyctl' --resolv-conf=off --timezone=off --link-journal=no --console=passive "${args[@]}" &
       echo $! >"$d/pid"; wait $!; [ $? = 133 ] || break; done ) </dev/null >>"$d/console.log" 2>&1 &
-  local began=$SECONDS; while [ $((SECONDS - began)) -lt 120 ]; do alive "$h" && enter "$h" systemctl is-system-running --wait >"$d/state" 2>/dev/null || true
+  local began=$SECONDS; while [ $((SECONDS - began)) -lt "${LAB_TIMEOUT:-120}" ]; do alive "$h" && enter "$h" systemctl is-system-running --wait >"$d/state" 2>/dev/null || true
     grep -qE 'running|degraded' "$d/state" 2>/dev/null && return 0; [ ! -s "$d/pid" ] || kill -0 "$(cat "$d/pid")" 2>/dev/null || break; sleep 0.1; done
   tail -5 "$d/console.log" >&2; die "$h did not boot"
 }
 halt() {   # $1 host, $2 signal for its PID 1 (KILL = power loss, RTMIN+4 = orderly poweroff)
   local p l; p=$(cat "$(dir "$1")/pid"); l=$(leader "$1") || return 0; echo 0 >"$CG/$1/cgroup.freeze"
   [ "$2" != KILL ] || sw ip link set "$(cat "$LAB_DIR/$1/veth")" down   # first the cable: a machine without power sends no FIN or RST
-  kill -s "$2" "$l"; timeout 90 tail -s 0.05 --pid="$p" -f /dev/null || kill -9 "$l" "$p"
+  kill -s "$2" "$l"; timeout "${LAB_TIMEOUT:-90}" tail -s 0.05 --pid="$p" -f /dev/null || kill -9 "$l" "$p"
 }
 up() {
   shared_base; net_up; mkdir -p "$LAB_DIR"; local names=("$@") n i h
