@@ -38,6 +38,41 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/adoption": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get each host's adoption plan and its progress */
+        get: operations["Adoption"];
+        put?: never;
+        /** Replace the adoption plans of some hosts */
+        post: operations["ChangeAdoption"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/adoption/proposal": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Propose services and rules for the connections that hosts have observed */
+        get: operations["AdoptionProposal"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/agents": {
         parameters: {
             query?: never;
@@ -2664,6 +2699,132 @@ export interface components {
              */
             zone?: components["schemas"]["Name"] | null;
         };
+        /** @description A program of a host that calls other hosts, listens on one port, or both. */
+        AdoptedInstance: {
+            /**
+             * @description Its address, if another program has the same port on another one.
+             * @default null
+             */
+            address?: string | null;
+            /**
+             * @description The clients that may go on connecting directly.
+             * @default []
+             */
+            except_from?: string[];
+            /**
+             * Format: uint16
+             * @description The port on which it listens.
+             * @default null
+             */
+            port?: number | null;
+            /**
+             * @description Whether every client may go on connecting directly.
+             * @default false
+             */
+            public?: boolean;
+            /**
+             * @description The cgroup of the processes that call as the service.
+             * @default null
+             */
+            unit?: string | null;
+            /**
+             * @description The name or ID of their user.
+             * @default null
+             */
+            user?: string | null;
+        };
+        /** @description The plan and the progress of one host. */
+        AdoptingHost: {
+            /**
+             * @description What the servers store.
+             * @default {
+             *       "changed_at": null,
+             *       "fallback": null,
+             *       "granted": [],
+             *       "plan": {
+             *         "closed": [],
+             *         "enforced": [],
+             *         "instances": {},
+             *         "leaving": [],
+             *         "paused": []
+             *       },
+             *       "revision": null
+             *     }
+             */
+            adoption?: components["schemas"]["HostAdoption"];
+            /**
+             * @description Why its agent did not respond.
+             * @default null
+             */
+            error?: string | null;
+            /**
+             * @description What its agent reports. It is absent if the host has not opted in, or does not respond.
+             * @default null
+             */
+            progress?: components["schemas"]["AdoptionProgress"] | null;
+        };
+        /** @description Replaces the plans of some hosts at once. */
+        AdoptionChange: {
+            /** @description The new plans. An empty plan ends the adoption of its host. */
+            hosts: {
+                [key: string]: components["schemas"]["HostAdoption"];
+            };
+        };
+        /** @description How far a host has come with its plan. */
+        AdoptionProgress: {
+            /**
+             * @description The transparent services that the host may call, each with the instances that it knows.
+             * @default {}
+             */
+            callees?: {
+                [key: string]: number;
+            };
+            /**
+             * Format: uint64
+             * @description The number of connections that the host has made to its callees.
+             * @default 0
+             */
+            connections?: number;
+            /**
+             * @description The calls that speak against the next step.
+             * @default []
+             */
+            events?: components["schemas"]["CallEvent"][];
+            /**
+             * @description The connections of leaving services that are still open through the mesh, by their ends.
+             * @default {}
+             */
+            open?: {
+                [key: string]: number;
+            };
+            /**
+             * @description What the host still waits for.
+             * @default []
+             */
+            pending?: string[];
+            /**
+             * @description The parts of the plan that the host will not carry out.
+             * @default []
+             */
+            refusals?: string[];
+            /**
+             * @description The revision of the plan that the host has.
+             * @default null
+             */
+            revision?: components["schemas"]["Revision"] | null;
+            /**
+             * @description The local services that do not listen at the moment.
+             * @default []
+             */
+            stopped?: components["schemas"]["Name"][];
+            /**
+             * @description By service, the addresses that the host calls and cannot reach through the mesh.
+             * @default {}
+             */
+            unreachable?: {
+                [key: string]: string[];
+            };
+        };
         /** @description A service or a site that suffers from an incident. */
         Affected: {
             /** @description What its own callers see, such as `35% errors`, or empty. */
@@ -3172,6 +3333,30 @@ export interface components {
          * @enum {string}
          */
         CalendarUnit: "day" | "month";
+        /** @description Calls of one kind between a service and one peer. */
+        CallEvent: {
+            /**
+             * Format: uint64
+             * @description The time since the last such call, in milliseconds. Unlike a time, it needs no common clock.
+             */
+            age_ms: number;
+            /** @description What has happened. */
+            kind: components["schemas"]["CallEventKind"];
+            /** @description The other end. */
+            peer: string;
+            /** @description The callee. */
+            service: components["schemas"]["Name"];
+        };
+        /**
+         * @description What has happened to a call.
+         *
+         *     - `failed`: A local caller's connection failed or hung. The peer is the callee's node.
+         *     - `audited`: No rule allows the peer, and audit mode has admitted it.
+         *     - `denied`: The peer was denied.
+         *     - `plaintext`: The peer connected directly, and is not excepted.
+         * @enum {string}
+         */
+        CallEventKind: "failed" | "audited" | "denied" | "plaintext";
         /** @description An instance that has a port. Extended responses also have those without one that Consul lists. */
         CatalogInstance: {
             /** @description Its node. */
@@ -3462,6 +3647,17 @@ export interface components {
          * @enum {string}
          */
         ContainerPlatform: "docker" | "podman" | "kubernetes" | "nomad";
+        /** @description Something that stays outside the mesh, or that the observation may have missed. */
+        CoverageGap: {
+            /** @description The reason. */
+            kind: components["schemas"]["GapKind"];
+            /** @description The hosts that have this gap. */
+            nodes: components["schemas"]["Name"][];
+            /** @description The reason in words, which is the same for all gaps of its kind. */
+            reason: string;
+            /** @description What is not covered. */
+            subject: string;
+        };
         /** @description `POST /v1/keys`. */
         CreateKeyRequest: {
             /**
@@ -3989,6 +4185,54 @@ export interface components {
             /** @description The field's place in its table, such as `route[0].retry.attempts`. */
             path: string;
         };
+        /** @description The plans and the progress of all hosts. */
+        FleetAdoption: {
+            /**
+             * @description Every node.
+             * @default {}
+             */
+            hosts?: {
+                [key: string]: components["schemas"]["AdoptingHost"];
+            };
+            /**
+             * Format: uint64
+             * @description The time since the last change of any plan, in milliseconds.
+             * @default 0
+             */
+            unchanged_ms?: number;
+        };
+        /** @description The services and rules that would put the observed calls on the mesh. */
+        FleetProposal: {
+            /**
+             * @description What the proposal does not cover.
+             * @default []
+             */
+            gaps?: components["schemas"]["CoverageGap"][];
+            /**
+             * Format: uint64
+             * @description The number of hosts that observe.
+             * @default 0
+             */
+            hosts?: number;
+            /**
+             * Format: uint64
+             * @description The shortest time that one of them has observed, in milliseconds.
+             * @default 0
+             */
+            observed_ms?: number;
+            /**
+             * @description The calls, sorted by callee.
+             * @default []
+             */
+            rules?: components["schemas"]["ProposedRule"][];
+            /**
+             * @description The services, by name. A caller that its host's own files declare is only in the rules.
+             * @default {}
+             */
+            services?: {
+                [key: string]: components["schemas"]["ProposedService"];
+            };
+        };
         /**
          * @description How the outcome of a request changes.
          *
@@ -4070,6 +4314,22 @@ export interface components {
          * @enum {string}
          */
         GapCause: "unclean_stop" | "records_lost" | "rejected" | "disk_failure" | "not_reporting" | "old_agent" | "recovery";
+        /**
+         * @description Why a proposal does not cover something.
+         *
+         *     - `adopted_host_missing`: An adopted host does not report, so rules that it needs are missing.
+         *     - `not_observed`: A host does not observe everything.
+         *     - `unseen_job`: A job has not run.
+         *     - `outside_client`: Clients of a port are not in the fleet.
+         *     - `container`: A container calls a port.
+         *     - `needed_at_boot`: A port must work without the agent.
+         *     - `other_port`: A port cannot be told from its neighbors, or is in the mesh already.
+         *     - `unanswered`: A call did not reach a program of the host that it dialed.
+         *     - `outside_server`: A call went to an address that no observing host has.
+         *     - `udp`: A port takes UDP.
+         * @enum {string}
+         */
+        GapKind: "adopted_host_missing" | "not_observed" | "unseen_job" | "outside_client" | "container" | "needed_at_boot" | "other_port" | "unanswered" | "outside_server" | "udp";
         /** @description A request to raise one allowance until its period ends. */
         GrantQuotaRequest: {
             /** @description The additional amount. */
@@ -4250,6 +4510,70 @@ export interface components {
             instances?: {
                 [key: string]: string[];
             };
+        };
+        /** @description The plan of a host, as the servers store it. */
+        HostAdoption: {
+            /**
+             * @description The time of the last change. The servers set it.
+             * @default null
+             */
+            changed_at?: components["schemas"]["Millis"] | null;
+            /**
+             * @description If set, `plan` is a trial, and the host returns to this one after five minutes.
+             * @default null
+             */
+            fallback?: components["schemas"]["HostPlan"] | null;
+            /**
+             * @description The services that adoption has added to the node's policy. The servers set them.
+             * @default []
+             */
+            granted?: components["schemas"]["Name"][];
+            /**
+             * @description What the host is to do.
+             * @default {
+             *       "closed": [],
+             *       "enforced": [],
+             *       "instances": {},
+             *       "leaving": [],
+             *       "paused": []
+             *     }
+             */
+            plan?: components["schemas"]["HostPlan"];
+            /**
+             * @description The revision of the last change. A change must name the one that it replaces.
+             * @default null
+             */
+            revision?: components["schemas"]["Revision"] | null;
+        };
+        /** @description The adopted programs of one host, and how far the switch has come there. */
+        HostPlan: {
+            /**
+             * @description The local services whose port refuses direct connections.
+             * @default []
+             */
+            closed?: components["schemas"]["Name"][];
+            /**
+             * @description The local services whose audit has ended.
+             * @default []
+             */
+            enforced?: components["schemas"]["Name"][];
+            /**
+             * @description The host's instance of each service.
+             * @default {}
+             */
+            instances?: {
+                [key: string]: components["schemas"]["AdoptedInstance"];
+            };
+            /**
+             * @description The local services whose new calls go directly, so that they can be removed.
+             * @default []
+             */
+            leaving?: components["schemas"]["Name"][];
+            /**
+             * @description The services that the host calls directly, although they are transparent.
+             * @default []
+             */
+            paused?: components["schemas"]["Name"][];
         };
         /** @description The TCP sockets of a host, from which service dependencies can be inferred. */
         HostSockets: {
@@ -5152,6 +5476,8 @@ export interface components {
         NodeAttributes: {
             /** @description The addresses that the node has reported. It is absent while the servers cannot store any. */
             addresses?: components["schemas"]["HostAddresses"] | null;
+            /** @description What the node is to adopt. It is absent while the servers cannot store a plan. */
+            adoption?: components["schemas"]["HostAdoption"] | null;
             /** @description The attributes of the node's instances that have any, by instance. */
             attributes: {
                 [key: string]: components["schemas"]["RegisteredAttributes"];
@@ -5650,6 +5976,35 @@ export interface components {
             omitted: number;
             /** @description The problems, with causes before their symptoms. Empty if traffic works. */
             problems: components["schemas"]["TrafficProblem"][];
+        };
+        /** @description The calls of one service to another. */
+        ProposedRule: {
+            /**
+             * Format: uint64
+             * @description The number of connections.
+             */
+            connections: number;
+            /** @description The caller. */
+            from: components["schemas"]["Name"];
+            /** @description When the last one began. */
+            last_seen: components["schemas"]["Millis"];
+            /** @description The callee. */
+            to: components["schemas"]["Name"];
+        };
+        /** @description A program and its replicas. */
+        ProposedService: {
+            /**
+             * @description Its instance on each host.
+             * @default {}
+             */
+            instances?: {
+                [key: string]: components["schemas"]["AdoptedInstance"];
+            };
+            /**
+             * @description Whether a host has adopted it already.
+             * @default false
+             */
+            is_adopted?: boolean;
         };
         /**
          * @description The protocol a service speaks. Undeclared services are opaque TCP.
@@ -8455,6 +8810,97 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["SetAccessAnswer"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    Adoption: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Get each host's adoption plan and its progress */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["FleetAdoption"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    ChangeAdoption: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["AdoptionChange"];
+            };
+        };
+        responses: {
+            /** @description Replace the adoption plans of some hosts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Written"];
+                };
+            };
+            /** @description What was wrong */
+            default: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ApiError"];
+                };
+            };
+        };
+    };
+    AdoptionProposal: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Propose services and rules for the connections that hosts have observed */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["FleetProposal"];
                 };
             };
             /** @description What was wrong */

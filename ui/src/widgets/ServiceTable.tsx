@@ -7,6 +7,7 @@ import { Status } from '../components/Badge';
 import { Empty } from '../components/Notice';
 import { Table } from '../components/Table';
 import { NONE, plural } from '../lib/format';
+import { href } from '../lib/router';
 import { NO_TRAFFIC, URGENCY } from '../lib/traffic';
 import { ServiceLink } from './names';
 import { trafficColumns } from './trafficColumns';
@@ -82,7 +83,8 @@ export function ServiceTable({ services, topology, detailed = false, ...table }:
 export function NoServices() {
   return (
     <Empty icon="service" title="No services yet">
-      Register one on a host that has joined the mesh: <code>mesh service add web --port 8080</code>
+      See the <a href={href(['topology', 'observed'])}>observed connections</a> of your hosts, or
+      register a service on one: <code>mesh service add web --port 8080</code>
     </Empty>
   );
 }

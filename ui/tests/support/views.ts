@@ -4,6 +4,7 @@ export const VIEWS: Record<string, string | RegExp> = {
   topology: /Cause.?shipping.?Failing · /,
   'topology?from=batch&to=orders': 'deny.orders/no-batch',
   'topology?view=table': /gateway.*TCP connections.*postgres/,
+  'topology/observed': 'No host is observing',
   services: 'Degraded',
   'services/orders?by=subset': 'orders-3',
   'services/search/requests': 'Application',

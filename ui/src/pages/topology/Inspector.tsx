@@ -33,7 +33,7 @@ import {
   summarizeFlows,
 } from '../../widgets/flows';
 import { Share } from '../../widgets/trafficColumns';
-import type { Selection } from './GraphView';
+import type { Selection } from './GraphCanvas';
 import { contains } from './grouping';
 
 type Edge = Schema['TopologyEdge'];

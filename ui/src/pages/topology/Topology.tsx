@@ -1,11 +1,10 @@
-import { useMemo, useState } from 'preact/hooks';
+import { useMemo } from 'preact/hooks';
 import { useServiceHealth } from '../../api/health';
 import { useImports } from '../../api/peers';
 import { useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
 import { Status } from '../../components/Badge';
-import { Segments, submitting, useChoice } from '../../components/controls';
-import { Icon } from '../../components/Icon';
+import { Segments, useChoice } from '../../components/controls';
 import { Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
 import { Page } from '../../components/Page';
@@ -13,19 +12,27 @@ import { TimeRange, useRange } from '../../components/TimeRange';
 import { mesh } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { isService } from '../../lib/links';
-import { navigate, useParam, withParams } from '../../lib/router';
+import { useParam, useRoute } from '../../lib/router';
 import { EdgeTable } from '../../widgets/EdgeTable';
 import { ExchangeTables } from '../../widgets/ExchangeTables';
 import { ServiceSuggestions } from '../../widgets/names';
 import { NoServices } from '../../widgets/ServiceTable';
-import { GraphView, METRICS, type Selection } from './GraphView';
+import { FocusForm } from './FocusForm';
+import type { Selection } from './GraphCanvas';
+import { GraphView, METRICS } from './GraphView';
 import { Inspector } from './Inspector';
 import { buildGraph, edgesInFocus } from './model';
+import { Observed } from './Observed';
+import { TopologyTabs } from './TopologyTabs';
 import './topology.css';
 
 const VIEWS = { graph: 'Graph', table: 'Table' };
 
 export function Topology() {
+  return useRoute().path[1] === 'observed' ? <Observed /> : <MeshTraffic />;
+}
+
+function MeshTraffic() {
   const since = useRange('2m');
   const focus = useParam('focus');
   const view = useChoice('view', VIEWS, 'graph');
@@ -40,11 +47,13 @@ export function Topology() {
       description="Who calls whom. Select a connection to see its requests and the rules behind them."
       command={mesh('traffic edges', [isService(focus) && focus], { since })}
       actions={<TimeRange value={since} />}
+      tabs={<TopologyTabs current="Mesh traffic" />}
     >
       <div class={isInspecting ? 'with-aside inspecting' : undefined}>
         <div class="card">
           <div class="card-header">
             <FocusForm key={focus} focus={focus} />
+            <ServiceSuggestions />
             <div class="row push">
               {view === 'graph' && (
                 <Segments label="Labels" param="label" options={METRICS} value={metric} />
@@ -83,27 +92,6 @@ export function Topology() {
         <ExchangeTables service={isService(focus) ? focus : undefined} since={since} />
       )}
     </Page>
-  );
-}
-
-function FocusForm({ focus }: { focus: string }) {
-  const [text, setText] = useState(focus);
-  const url = (focus: string) => withParams({ focus, node: null, from: null, to: null });
-  return (
-    <form class="row" onSubmit={submitting(() => navigate(url(text.trim())))}>
-      <label class="filter">
-        <Icon name="search" />
-        <input
-          list="services"
-          aria-label="Focus on a service"
-          placeholder="Focus on a service"
-          value={text}
-          onInput={(event) => setText(event.currentTarget.value)}
-        />
-      </label>
-      {focus && <a href={url('')}>Show all</a>}
-      <ServiceSuggestions />
-    </form>
   );
 }
 

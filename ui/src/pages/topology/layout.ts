@@ -1,7 +1,7 @@
 // Lays out the graph in a worker, and only when its nodes or links change.
 
 import { useEffect, useState } from 'preact/hooks';
-import type { Graph } from './model';
+import type { Graph, LinkEnds, NodeGroup } from './model';
 
 export interface Point {
   x: number;
@@ -23,7 +23,10 @@ export interface Layout {
 }
 
 /** Returns the latest layout, which can be that of an earlier graph for a moment. */
-export function useLayout({ nodes, links }: Graph): Layout | 'failed' | undefined {
+export function useLayout({
+  nodes,
+  links,
+}: Graph<NodeGroup, LinkEnds>): Layout | 'failed' | undefined {
   const [layout, setLayout] = useState<Layout | 'failed'>();
   const request = JSON.stringify({
     nodes: nodes.map(({ id }) => id),

@@ -16,34 +16,41 @@ import {
 import { type Group, contains, group } from './grouping';
 
 type Edge = Schema['TopologyEdge'];
+type EdgeEnds = Pick<Edge, 'src' | 'dst'>;
 
 /** Limits that keep the picture readable and its layout fast. */
 const NODES_MAX = 30;
 const NEIGHBORS_MAX = 20;
 const LINKS_MAX = 50;
 
-export interface GraphNode extends Group {
+export interface NodeGroup extends Group {
+  /** Whether it is shown only because it talks to the focused services. */
+  isNeighbor: boolean;
+}
+
+export interface GraphNode extends NodeGroup {
   stats: Stats;
   /** The health of its least healthy member. */
   health: Health;
-  /** Whether it is shown only because it talks to the focused services. */
-  isNeighbor: boolean;
   /** The peer in which all of its members run. */
   peer?: string;
 }
 
-export interface GraphLink {
+export interface LinkEnds {
   from: string;
   to: string;
+}
+
+export interface GraphLink extends LinkEnds {
   edges: Edge[];
   stats: Stats;
   /** The tone of its least healthy edge, so that a busy healthy one does not hide a failing one. */
   tone: Tone;
 }
 
-export interface Graph {
-  nodes: GraphNode[];
-  links: GraphLink[];
+export interface Graph<N = GraphNode, L = GraphLink> {
+  nodes: N[];
+  links: L[];
   /** The number of links that were left out. They are the healthiest and quietest ones. */
   omitted: number;
 }
@@ -64,11 +71,8 @@ export function buildGraph(
   const edges = edgesInFocus(topology.edges, focus);
   const summaries = new Map(services.map((summary) => [summary.service, summary]));
   const inbound = new Map(topology.services.map(({ name, stats }) => [name, stats]));
-  const isFocused = (name: string) => !focus || contains(focus, name);
-  const ends = edges.flatMap(({ src, dst }) => [src, dst]);
-  const names = [...new Set([...[...summaries.keys()].filter(isFocused), ...ends])];
 
-  const toNode = ({ id, members }: Group, isNeighbor: boolean): GraphNode => {
+  const toNode = ({ id, members, isNeighbor }: NodeGroup): GraphNode => {
     const stats = members.map((name) => inbound.get(name) ?? NO_TRAFFIC);
     const health = members
       .map((name) => healthOf(name, summaries.get(name)))
@@ -77,14 +81,31 @@ export function buildGraph(
     const peer = peers.size === 1 ? [...peers][0] : undefined;
     return { id, members, stats: sumStats(stats), health, isNeighbor, peer };
   };
-  const neighbors = names.filter((name) => !isFocused(name));
-  const nodes = [
-    ...group(names.filter(isFocused), NODES_MAX).map((one) => toNode(one, false)),
-    ...group(neighbors, NEIGHBORS_MAX).map((one) => toNode(one, true)),
-  ];
+  const nodes = groupNodes([...summaries.keys()], edges, focus).map(toNode);
 
-  const links = linkNodes(nodes, edges);
+  const links = linkNodes(nodes, edges).map((link) => ({
+    ...link,
+    stats: sumStats(link.edges.map((edge) => edge.stats)),
+    tone: link.edges.map(edgeTone).reduce((a, b) => (URGENCY[b] < URGENCY[a] ? b : a)),
+  }));
   links.sort((a, b) => URGENCY[a.tone] - URGENCY[b.tone] || b.stats.calls - a.stats.calls);
+  return limitLinks(nodes, links);
+}
+
+/** Groups the services in `focus`, and separately the other ends of `edges`. */
+export function groupNodes(services: string[], edges: EdgeEnds[], focus: string): NodeGroup[] {
+  const isFocused = (name: string) => !focus || contains(focus, name);
+  const ends = edges.flatMap(({ src, dst }) => [src, dst]);
+  const names = [...new Set([...services.filter(isFocused), ...ends])];
+  const neighbors = names.filter((name) => !isFocused(name));
+  return [
+    ...group(names.filter(isFocused), NODES_MAX).map((node) => ({ ...node, isNeighbor: false })),
+    ...group(neighbors, NEIGHBORS_MAX).map((node) => ({ ...node, isNeighbor: true })),
+  ];
+}
+
+/** Returns a graph with the first of `links`, which are sorted by importance. */
+export function limitLinks<N, L extends LinkEnds>(nodes: N[], links: L[]): Graph<N, L> {
   // The order by name keeps the layout the same while rates change.
   const kept = links.slice(0, LINKS_MAX).sort((a, b) => linkId(a).localeCompare(linkId(b)));
   return { nodes, links: kept, omitted: links.length - kept.length };
@@ -94,13 +115,14 @@ function urgency({ tone, isCause }: Health): number {
   return URGENCY[tone] - (isCause ? 2 : 0);
 }
 
-export function linkId({ from, to }: { from: string; to: string }): string {
+export function linkId({ from, to }: LinkEnds): string {
   return `${from} ${to}`;
 }
 
-function linkNodes(nodes: GraphNode[], edges: Edge[]): GraphLink[] {
+/** Bundles the edges between each pair of nodes into one link. */
+export function linkNodes<E extends EdgeEnds>(nodes: Group[], edges: E[]) {
   const nodeOf = new Map(nodes.flatMap(({ id, members }) => members.map((name) => [name, id])));
-  const links = new Map<string, Pick<GraphLink, 'from' | 'to' | 'edges'>>();
+  const links = new Map<string, LinkEnds & { edges: E[] }>();
   for (const edge of edges) {
     const ends = { from: nodeOf.get(edge.src) ?? '', to: nodeOf.get(edge.dst) ?? '' };
     // Traffic inside a group appears when the group is opened.
@@ -109,11 +131,7 @@ function linkNodes(nodes: GraphNode[], edges: Edge[]): GraphLink[] {
     link.edges.push(edge);
     links.set(linkId(ends), link);
   }
-  return [...links.values()].map((link) => ({
-    ...link,
-    stats: sumStats(link.edges.map((edge) => edge.stats)),
-    tone: link.edges.map(edgeTone).reduce((a, b) => (URGENCY[b] < URGENCY[a] ? b : a)),
-  }));
+  return [...links.values()];
 }
 
 function edgeTone(edge: Edge): Tone {
