@@ -8,14 +8,20 @@
     backup_name: "mesh-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}.snap"
     backup_folder: "{{ mesh_backups | default(playbook_dir ~ '/backups') }}"
   tasks:
+    - name: Find a running server
+      ansible.builtin.import_tasks: tasks/running-server.yml
+
     - name: Create a temporary directory on the server
       ansible.builtin.tempfile:
         state: directory
+      delegate_to: "{{ server_host }}"
       check_mode: false
       register: backup_there
       changed_when: false
 
     - name: Fetch the backup
+      delegate_to: "{{ server_host }}"
+      environment: "{{ server_environment }}"
       block:
         - name: Save and verify the backup
           ansible.builtin.command: "mesh snapshot {{ item }} {{ backup_there.path }}/mesh.snap"

@@ -17,9 +17,13 @@
       ansible.builtin.include_tasks: tasks/node-name.yml
       when: mesh_group is defined
 
+    - name: Find a running server
+      ansible.builtin.import_tasks: tasks/running-server.yml
+
     - name: Check whether it is drained
       ansible.builtin.command: "mesh node show --output=json {{ mesh_own_name }}"
-      delegate_to: "{{ groups['meshd'] | first }}"
+      delegate_to: "{{ server_host }}"
+      environment: "{{ server_environment }}"
       check_mode: false
       changed_when: false
       register: drain_node
@@ -27,7 +31,8 @@
     - name: Drain the node
       ansible.builtin.command:
         argv: [mesh, node, drain, "--reason={{ mesh_reason | default('ansible') }}", "{{ mesh_own_name }}"]
-      delegate_to: "{{ groups['meshd'] | first }}"
+      delegate_to: "{{ server_host }}"
+      environment: "{{ server_environment }}"
       changed_when: true
       when:
         - mesh_drain | default(true) | bool
@@ -36,7 +41,8 @@
     - name: Undrain the node
       ansible.builtin.command:
         argv: [mesh, node, undrain, "{{ mesh_own_name }}"]
-      delegate_to: "{{ groups['meshd'] | first }}"
+      delegate_to: "{{ server_host }}"
+      environment: "{{ server_environment }}"
       changed_when: true
       when:
         - not (mesh_drain | default(true) | bool)
@@ -44,5 +50,6 @@
 
     - name: Wait until all agents have the change
       ansible.builtin.command: mesh wait
-      delegate_to: "{{ groups['meshd'] | first }}"
+      delegate_to: "{{ server_host }}"
+      environment: "{{ server_environment }}"
       changed_when: false
