@@ -1,5 +1,6 @@
 ---
 mesh_agent_settings: {}
+mesh_agent_adopt: false
 mesh_agent_names: true
 mesh_agent_containers: {}
 mesh_agent_services: "{{ mesh_node_services | default([]) }}"

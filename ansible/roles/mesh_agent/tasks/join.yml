@@ -1,8 +1,8 @@
 ---
 - name: Require at least one service
   ansible.builtin.assert:
-    that: mesh_agent_services | length > 0
-    fail_msg: "mesh_node_services of {{ inventory_hostname }} is empty: list the services that the node may host"
+    that: mesh_agent_services | length > 0 or mesh_agent_adopt | bool
+    fail_msg: "mesh_node_services of {{ inventory_hostname }} is empty: list the services that the node may host, or set mesh_agent_adopt"
     quiet: true
 
 - name: Create a join token

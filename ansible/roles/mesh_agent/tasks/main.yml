@@ -25,9 +25,13 @@
 
 - name: Update the node policy
   ansible.builtin.command:
-    argv: "{{ ['mesh', 'node', 'policy', mesh_own_name] + (mesh_agent_services | map('regex_replace', '^', '--service=') | list) }}"
+    argv: "{{ ['mesh', 'node', 'policy', mesh_own_name] + (mesh_agent_wanted | map('regex_replace', '^', '--service=') | list) }}"
   delegate_to: "{{ groups['meshd'] | first }}"
-  when: mesh_agent_node is not skipped and (mesh_agent_node.stdout | from_json).node.policy.services | sort != mesh_agent_services | sort
+  when: mesh_agent_node is not skipped and mesh_agent_allowed | sort != mesh_agent_wanted | sort
+  vars:
+    mesh_agent_allowed: "{{ (mesh_agent_node.stdout | from_json).node.policy.services | default([]) }}"
+    # An adoption adds its services to the node policy, and they must stay.
+    mesh_agent_wanted: "{{ mesh_agent_services | union(mesh_agent_allowed) if mesh_agent_adopt | bool else mesh_agent_services }}"
   changed_when: true
 
 - name: Install the units of pools
@@ -44,6 +48,16 @@
   loop: "{{ mesh_agent_host_files | dict2items }}"
   loop_control:
     label: "{{ item.key }}"
+
+# The role never deletes this file, because that would take the host's services off the mesh at once.
+- name: Opt in to adoption
+  ansible.builtin.copy:
+    content: ""
+    dest: /etc/mesh/adopt
+    owner: root
+    group: root
+    mode: "0644"
+  when: mesh_agent_adopt | bool
 
 - name: Join the mesh
   ansible.builtin.include_tasks: join.yml
