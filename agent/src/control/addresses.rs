@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use mesh_core::catalog::HostAddresses;
+use mesh_core::intercept::Net;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use tokio::io::Interest;
@@ -112,7 +113,10 @@ fn claims(host: &Host, advertised: IpAddr, own: &BTreeSet<IpAddr>) -> HostAddres
     let declared = listening().map(|instance| instance.address).filter(|ip| own.contains(ip));
     let mut claims = HostAddresses::default();
     for address in [advertised].into_iter().chain(declared).chain(own.iter().copied()) {
-        let is_wanted = HostAddresses::is_claimable(address) && address != DUMMY_ADDRESS;
+        // The routes to the aliases of names make those look like addresses of the host.
+        let is_wanted = HostAddresses::is_claimable(address)
+            && address != DUMMY_ADDRESS
+            && !Net::ALIASES.contains(address);
         if is_wanted && claims.host.len() < HostAddresses::HOST_MAX {
             claims.host.insert(address);
         }
@@ -148,8 +152,15 @@ mod tests {
              [instance.other]\nservice = \"d\"\nport = 82\n",
         );
         let set = |all: &[&str]| BTreeSet::from_iter(all.iter().map(|ip| ip.parse().unwrap()));
-        let own =
-            set(&["127.0.0.1", "10.0.0.1", "10.1.0.1", "fd00::1", "169.254.0.7", "192.0.0.8"]);
+        let own = set(&[
+            "127.0.0.1",
+            "10.0.0.1",
+            "10.1.0.1",
+            "fd00::1",
+            "169.254.0.7",
+            "192.0.0.8",
+            "240.64.0.1",
+        ]);
         let found = claims(&host, "10.0.0.1".parse().unwrap(), &own);
         let claimed = |id: &str| found.of(&id.parse().unwrap()).clone();
         assert_eq!(claimed("other"), set(&["10.0.0.1", "10.1.0.1", "fd00::1"]));
