@@ -5,6 +5,7 @@
 //! `error MESSAGE`, and that to a `HelperRequest` is a `HelperEvent`. An agent that runs as root
 //! serves itself.
 
+mod adoption;
 mod host_rules;
 mod programs;
 mod queue;
@@ -17,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use adoption::HostConsent;
 use mesh_core::intercept::MemberRules;
 use mesh_proxy::{FirewallRequest, HelperConnector};
 pub use serve::main;
@@ -44,7 +46,7 @@ pub(crate) fn connector(socket: PathBuf) -> HelperConnector {
     Arc::new(move || connect(&socket))
 }
 
-fn connect(socket: &Path) -> io::Result<StdStream> {
+pub(crate) fn connect(socket: &Path) -> io::Result<StdStream> {
     match StdStream::connect(socket) {
         Err(error)
             if error.kind() == io::ErrorKind::NotFound && rustix::process::geteuid().is_root() =>

@@ -9,6 +9,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests cover the released twins"))]
 
 mod accounts;
+mod adoption;
 mod api_clients;
 pub mod backoff;
 pub mod config;

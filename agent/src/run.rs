@@ -147,6 +147,7 @@ struct AgentParts {
     callers: Arc<Callers>,
     pools: Arc<Pools>,
     allowed_services: watch::Sender<AllowedServices>,
+    adoption: Arc<crate::adoption::Adoption>,
     names: Arc<NameTracker>,
     containers: Arc<Containers>,
     /// The names that containers have looked up.
@@ -197,6 +198,7 @@ impl AgentParts {
         crate::destinations::restore(&config.data_dir, &config_store);
         let clients = Arc::new(clients);
         Ok(Self {
+            adoption: Arc::new(crate::adoption::Adoption::new(&config.services_dir)),
             jwts: Arc::new(TokenStore::open(
                 &config.data_dir,
                 config_store.clone(),

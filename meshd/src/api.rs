@@ -6,6 +6,7 @@
 //! `error` maps all errors to statuses, and `openapi` describes the API.
 
 mod access;
+mod adoption;
 mod attempt_limit;
 mod audit;
 mod auth;

@@ -34,6 +34,8 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// The state from which queries are served.
 pub(crate) struct QueryContext {
+    pub(crate) adoption: Arc<crate::adoption::Adoption>,
+    pub(crate) old_processes: Arc<crate::hot_restart::OldProcesses>,
     pub(crate) usage: Arc<crate::usage::HostUsage>,
     pub(crate) admin: Arc<Admin>,
     pub(crate) viewer: Viewer,
@@ -52,6 +54,15 @@ pub(super) struct ActiveQueries {
     in_flight: BTreeMap<u64, AbortHandle>,
     parts: mpsc::Receiver<QueryResponseV1>,
     parts_tx: mpsc::Sender<QueryResponseV1>,
+}
+
+/// The response to `AgentQuery::Sockets`. Servers keep `adoption` from their clients.
+#[derive(Serialize)]
+struct SocketsResponse {
+    #[serde(flatten)]
+    sockets: HostSockets,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    adoption: Option<mesh_core::adoption::AdoptionReport>,
 }
 
 /// Sends the response to one query.
@@ -116,7 +127,10 @@ impl QueryContext {
         match question {
             AgentQuery::Proxy => responder.send_json(&self.viewer.view()).await,
             AgentQuery::Sockets => match tokio::task::spawn_blocking(sockets).await {
-                Ok(Ok(sockets)) => responder.send_json(&sockets).await,
+                Ok(Ok(sockets)) => {
+                    let adoption = self.adoption.report(&self.viewer, &self.old_processes).await;
+                    responder.send_json(&SocketsResponse { sockets, adoption }).await;
+                }
                 Ok(Err(reason)) => responder.send_part(ResponsePart::Failed(reason)).await,
                 // The task panicked, which is already logged.
                 Err(_) => {}

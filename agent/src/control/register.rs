@@ -131,6 +131,8 @@ fn unknown_health(declared: &Instance) -> HealthChange {
 
 /// The dependencies of the registration task.
 pub(crate) struct Registrar {
+    /// Receives what the node is to adopt.
+    pub(crate) adoption: Arc<crate::adoption::Adoption>,
     /// Receives whether the node is drained, which the health path of gateways reports.
     pub(crate) config_store: Arc<ConfigStore>,
     pub(crate) clients: Arc<ApiClients>,
@@ -293,7 +295,9 @@ impl Registrar {
 
     fn withdrawn_instances(&self) -> BTreeSet<InstanceId> {
         let (host, local) = (self.host.borrow(), self.config_store.destinations());
-        let all = host.instances.values().filter(|instance| local.is_withdrawn(&instance.service));
+        // An adopted port opens first.
+        let is_direct = |service| local.is_withdrawn(service) && !local.is_closed(service);
+        let all = host.instances.values().filter(|instance| is_direct(&instance.service));
         all.map(|instance| instance.id.clone()).collect()
     }
 
@@ -409,6 +413,7 @@ impl Registrar {
                 allowed = response.value.services.map_or(allowed, AllowedServices::Only);
                 self.config_store.set_node_drained(response.value.drained);
                 self.config_store.set_node_callees(&response.value.callees);
+                self.adoption.set_plan(response.value.adoption);
                 progress.acked_addresses = response.value.addresses;
                 response.value.attributes.into_iter().map(|(id, of)| (id, of.into())).collect()
             }

@@ -12,8 +12,12 @@ pub(super) enum ProgramError {
     Failed { program: &'static str, line: String },
     #[error("cannot use a netfilter queue: {0}")]
     Queue(io::Error),
-    #[error("cannot save the redirects for the next boot: {0}")]
+    #[error("cannot save the rules for the next boot: {0}")]
     Save(io::Error),
+    #[error("root has not let adoption close port {0}")]
+    NoConsent(u16),
+    #[error("nft lists the observer's table in an unknown format")]
+    Listing,
     #[error("the firewall helper does not understand the request")]
     Unknown,
 }

@@ -24,7 +24,11 @@ impl RedirectState {
         let is_new = self.applied.take().is_none_or(|applied| applied != fingerprint);
         let script = redirects.script(agent);
         // First, because `mesh-net-watch` restores a flushed table from the file.
-        let saved = if is_new { save((!redirects.is_empty()).then_some(&script)) } else { Ok(()) };
+        let saved = if is_new {
+            save(REDIRECT_FILE, (!redirects.is_empty()).then_some(&script))
+        } else {
+            Ok(())
+        };
         let listing = run("nft", &format!("list chain {REDIRECT_TABLE} after_nat"), "");
         let listing = listing.ok().filter(|listing| listing.contains(&fingerprint));
         if listing.is_none() {
@@ -43,8 +47,8 @@ impl RedirectState {
 
 /// Stores `script` for the next boot, or removes the stored one. An agent that serves itself has no
 /// unit that would load it.
-fn save(script: Option<&String>) -> Result<(), ProgramError> {
-    let path = Path::new(REDIRECT_FILE);
+pub(super) fn save(file: &str, script: Option<&String>) -> Result<(), ProgramError> {
+    let path = Path::new(file);
     if std::env::var_os("STATE_DIRECTORY").is_none_or(|dir| path.parent() != Some(dir.as_ref())) {
         return Ok(());
     }

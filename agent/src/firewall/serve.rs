@@ -19,6 +19,7 @@ use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
 use mesh_sys::sync::Unpoisoned;
 
+use super::adoption;
 use super::host_rules::conflicts;
 use super::programs::{ProgramError, run};
 use super::queue::HandshakeQueue;
@@ -101,6 +102,10 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream, agent: u32) -> io:
                             let _gone = send(HelperEvent::Conflict(call, rule));
                         }
                     }),
+                    HelperRequest::Observe => adoption::observe(agent).map(|counts| {
+                        let _gone = counts.map(|counts| send(HelperEvent::Observed(counts)));
+                    }),
+                    HelperRequest::ClosePorts(ports) => adoption::close_ports(&ports),
                     _ => Err(ProgramError::Unknown),
                 };
                 let _gone = send(HelperEvent::Done(result.map_err(|error| error.to_string())));

@@ -72,6 +72,23 @@ impl PlaintextFlows {
         fold(&mut flows, FLOWS_PER_REPORT_MAX);
     }
 
+    /// Adds the direct connections to the adopted `service`, by client.
+    pub(crate) fn add_adopted(
+        &self, service: &str, counts: BTreeMap<IpAddr, u64>, is_refused: impl Fn(IpAddr) -> bool,
+    ) {
+        let mut flows = self.flows.lock().unpoisoned();
+        // A zero count shows that the port is being watched.
+        flows.entry(Arc::new(flow("unknown".to_owned(), service.to_owned(), false))).or_default();
+        let mut counts = Vec::from_iter(counts.into_iter().filter(|(_, calls)| *calls > 0));
+        counts.sort_unstable_by_key(|(_, calls)| Reverse(*calls));
+        for (rank, (client, calls)) in counts.into_iter().enumerate() {
+            let src = if rank < PLAIN_SOURCES_MAX { client.to_string() } else { OTHER.to_owned() };
+            let key = Arc::new(flow(src, service.to_owned(), is_refused(client)));
+            flows.entry(key).or_default().add(&Sums { calls, ..Sums::default() });
+        }
+        fold(&mut flows, FLOWS_PER_REPORT_MAX);
+    }
+
     /// Takes the flows added since the previous call.
     pub(crate) fn take(&self) -> Flows {
         std::mem::take(&mut *self.flows.lock().unpoisoned())

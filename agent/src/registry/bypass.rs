@@ -59,10 +59,10 @@ impl BypassWatch {
         loop {
             let host = self.host.borrow().clone();
             let (relayed, started_at) = (self.relayed_hosts(), Instant::now());
-            let has_rules = host
-                .instances
-                .values()
-                .any(|instance| instance.plaintext.is_some() && instance.network().is_none());
+            let has_rules = host.instances.values().any(|instance| {
+                instance.plaintext.is_some() && instance.network().is_none()
+                    || self.config.destinations().is_closed(&instance.service)
+            });
             let (callers, file) = (Arc::clone(&self.callers), self.intercept_file.clone());
             let with_connections =
                 has_rules || !relayed.is_empty() || self.config.current().host_index().is_some();

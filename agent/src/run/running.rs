@@ -156,6 +156,8 @@ impl RunningAgent {
         let dns = parts.dns(&proxy, &channels, &metrics, listeners.clone());
         let settings = parts.config.description.clone();
         let query_context = QueryContext {
+            adoption: parts.adoption.clone(),
+            old_processes: parts.old_processes.clone(),
             usage: usage.clone(),
             recording: RecordingUploader::new(
                 proxy.viewer(),

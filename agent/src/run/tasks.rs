@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use super::sd_notify::notify_systemd;
 use super::{AgentParts, TaskChannels};
 use crate::admin::{self, Admin};
+use crate::adoption::{self, AdoptionDeps};
 use crate::app_metrics::AppMetrics;
 use crate::control::QueryContext;
 use crate::control::advertise::AdvertiseAddress;
@@ -253,6 +254,7 @@ impl AgentParts {
     ) -> TaskGroup {
         let (host, health) = (channels.host.subscribe(), channels.health.subscribe());
         let registrar = Registrar {
+            adoption: self.adoption.clone(),
             config_store: self.config_store.clone(),
             clients: self.clients.clone(),
             host: host.clone(),
@@ -307,6 +309,7 @@ impl AgentParts {
         });
         let (data_dir, config_store) = (self.config.data_dir.clone(), self.config_store.clone());
         group.spawn("destinations", |stop| crate::destinations::save(data_dir, config_store, stop));
+        group.spawn("adoption", |stop| adoption::run(self.adoption_deps(channels, files), stop));
         group.spawn("identity", |stop| identity::run(cert_manager, stop));
         group.spawn_until_stopped("jwts", self.jwts.clone().run());
         group.spawn("register", |stop| register::run(registrar, stop));
@@ -338,6 +341,19 @@ impl AgentParts {
             group.spawn("sources", |stop| crate::sources::run(node, sources, deps, stop));
         }
         group
+    }
+
+    fn adoption_deps(&self, channels: &TaskChannels, files: &HostFileHandles) -> AdoptionDeps {
+        AdoptionDeps {
+            adoption: self.adoption.clone(),
+            plaintext_flows: self.plaintext_flows.clone(),
+            data_dir: self.config.data_dir.clone(),
+            cgroup_root: self.callers.cgroup_root().map(Path::to_owned),
+            config_store: self.config_store.clone(),
+            host: channels.host.subscribe(),
+            commands: files.commands.clone(),
+            status_registry: self.status_registry.clone(),
+        }
     }
 
     fn pool_deps(&self, channels: &TaskChannels) -> ManagerDeps {

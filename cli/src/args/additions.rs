@@ -7,11 +7,12 @@ use clap::{ArgMatches, Args, Command, CommandFactory};
 use futures_util::future::LocalBoxFuture;
 
 use super::{Cli, spellings};
-use crate::commands::adopt::args::DurationArgs;
+use crate::commands::adopt::args::DiscoverArgs;
 use crate::commands::auth::{self, AuthArgs};
 use crate::commands::ca;
 use crate::commands::ca::args::{RenewArgs, RotateFlags};
 use crate::commands::containers::{self, ContainersArgs};
+use crate::commands::join::args::OptInArgs;
 use crate::commands::jwt::{self, BundleArgs, ExportArgs};
 use crate::commands::kek::{self, KekArgs};
 use crate::commands::kv::{self, KvArgs};
@@ -36,9 +37,10 @@ use crate::error::CliError;
 
 /// At most one entry for each command.
 pub(crate) const ADDITIONS: &[Addition] = &[
+    Addition { path: &["join"], args: OptInArgs::augment_args, run: None },
     Addition { path: &["leave"], args: LeaveForceArgs::augment_args, run: None },
     Addition { path: &["service", "drain"], args: LastInstanceArgs::augment_args, run: None },
-    Addition { path: &["service", "adopt"], args: AddedAdoptArgs::augment_args, run: None },
+    Addition { path: &["service", "adopt"], args: AddedAdoptArgs::add, run: None },
     Addition {
         path: &["service", "purge-usage"],
         args: PurgeArgs::augment_args,
@@ -46,7 +48,7 @@ pub(crate) const ADDITIONS: &[Addition] = &[
     },
     Addition {
         path: &["adopt"],
-        args: |command| ForceArgs::add(DurationArgs::augment_args(command), "MESH_ADOPT_FORCE"),
+        args: |command| ForceArgs::add(DiscoverArgs::augment_args(command), "MESH_ADOPT_FORCE"),
         run: None,
     },
     Addition {

@@ -1,6 +1,7 @@
 //! `mesh agent net`.
 
 pub(crate) mod args;
+mod deletions;
 pub(crate) mod outlast;
 mod run;
 mod standby;

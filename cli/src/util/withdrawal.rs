@@ -119,7 +119,8 @@ impl WithdrawalProgress {
     }
 }
 
-fn list(items: impl ExactSizeIterator<Item = String>) -> String {
+/// Puts each of the first `items` on a line of its own.
+pub(crate) fn list(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = (items.len() > LISTED_MAX).then(|| format!("and {} more", items.len() - LISTED_MAX));
     items.take(LISTED_MAX).chain(more).map(|item| format!("\n    {}", sanitize(&item))).collect()
 }

@@ -12,6 +12,7 @@ mod spec;
 use declare::{all_routes, body, json_route, published_name, released_routes, routes};
 pub use spec::{ApiRouteSpec, Body, ExtendedRoute, JsonRoute, RouteSpec};
 
+use crate::adoption::{AdoptionChange, FleetAdoption, FleetProposal};
 use crate::api::*;
 use crate::catalog::{HostAddresses, Instance, Node, NodePolicy};
 use crate::evidence::ExchangeReport;
@@ -151,6 +152,12 @@ routes! {
         SyncAttributes "PUT" "/v1/node/attributes" Node false Json(AttributeSyncRequest), Json(WriteResponse), "Add, update or remove instances of the calling node, with their further ports";
         OwnAttributes "GET" "/v1/node/attributes" Node true Empty, Json(NodeAttributes), "Get the further ports of the calling node's instances";
         ReportAddresses "PUT" "/v1/node/addresses" Node false Json(HostAddresses), Json(WriteResponse), "Replace the addresses that the calling node claims";
+        Adoption "GET" "/v1/adoption" Admin false Empty, Json(FleetAdoption),
+            "Get each host's adoption plan and its progress";
+        ChangeAdoption "POST" "/v1/adoption" Admin false Json(AdoptionChange), Json(WriteResponse),
+            "Replace the adoption plans of some hosts";
+        AdoptionProposal "GET" "/v1/adoption/proposal" Admin false Empty, Json(FleetProposal),
+            "Propose services and rules for the connections that hosts have observed";
         ReleaseNode "DELETE" "/v1/removed-nodes/{node}" Admin false Empty, Json(WriteResponse), "Let callers connect to the addresses of a removed node again";
         ReportConditions "PUT" "/v1/node/conditions" Node false Json(ConditionReport), Json(WriteResponse), "Replace the conditions that the calling node reports";
         RotateLoginKeys "POST" "/v1/sites/{site}/rotate-keys" WritePolicy false Empty, Json(WriteResponse), "Replace the login keys of a site, which ends all of its sessions";

@@ -152,6 +152,7 @@ features! {
     KvGetOrEmpty = (6, Ignores, "the verb get-or-empty"),
 
     Transparency = (7, Ignores, "transparent services and the addresses of hosts"),
+    Adoption = (7, Ignores, "the adoption of a fleet"),
     #[cfg(test)]
     SampleRestriction = (7, Denies, "a restriction that only tests have"),
     #[cfg(test)]

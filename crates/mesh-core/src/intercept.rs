@@ -6,11 +6,13 @@
 
 mod bound_sockets;
 mod cidr;
+mod closed_ports;
 mod forwarding;
 mod helper;
 mod host_firewall;
 mod members;
 mod nftables;
+mod observer;
 mod redirects;
 mod rules;
 mod stale_entries;
@@ -21,6 +23,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 pub(crate) use cidr::read_client_networks;
 pub use cidr::{InvalidNet, InvalidPorts, Net, Ports};
+pub use closed_ports::ClosedPorts;
 pub use forwarding::with_forwarding_rules;
 pub use helper::{
     HOLD_QUEUES, HOLD_SECONDS, HOLD_TTL, Handshake, HelperEvent, HelperRequest, hold_script,
@@ -31,6 +34,7 @@ pub use members::{MEMBER_TABLE, MemberRules};
 pub use nftables::{
     TABLE, bridge_port, register_unit_script, unit_set, units_of, virtual_ip_script,
 };
+pub use observer::{SynCount, SynCounts, SynSource};
 pub use redirects::{REDIRECT_FILE, REDIRECT_TABLE, Redirects};
 pub use rules::{Caller, Verdict};
 pub use stale_entries::with_stale_entry_rules;

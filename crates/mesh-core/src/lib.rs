@@ -49,6 +49,8 @@ pub mod hostfile;
 
 pub mod intercept;
 
+pub mod adoption;
+
 pub mod trust;
 
 pub mod secret;

@@ -85,6 +85,8 @@ pub struct StateExtensions {
     /// Each transparent service, with the callers that its rules allow.
     #[serde(skip_serializing_if = "OrdMap::is_empty")]
     pub(crate) transparent_callers: OrdMap<ServiceName, Arc<BTreeSet<Source>>>,
+    #[serde(skip_serializing_if = "OrdMap::is_empty")]
+    pub(crate) adoptions: OrdMap<NodeName, Arc<crate::adoption::HostAdoption>>,
     #[serde(skip)]
     pub(crate) policy_index: policy_index::PolicyIndex,
 }
@@ -117,7 +119,8 @@ impl StateExtensions {
         let has_addresses = !(self.host_addresses.is_empty() && self.removed_hosts.is_empty());
         let transparency = (has_addresses || !self.transparent_callers.is_empty())
             .then_some(Feature::Transparency);
-        Feature::newest(features.chain(others).chain(transparency))
+        let adoption = (!self.adoptions.is_empty()).then_some(Feature::Adoption);
+        Feature::newest(features.chain(others).chain(transparency).chain(adoption))
             .unwrap_or(Feature::StateExtensions)
     }
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod addresses;
+mod adoptions;
 mod agentless;
 mod apply;
 mod attributes;

@@ -47,6 +47,7 @@ pub(crate) use exchange::validate_link_request;
 use mesh_auth::Verified;
 use mesh_core::access::Reason;
 use mesh_core::access::{AccessRequest, Decision};
+use mesh_core::adoption::CallEventKind;
 use mesh_core::api::Condition;
 use mesh_core::inspect::Forward;
 use mesh_core::name::{InstanceId, ServiceName};
@@ -396,7 +397,10 @@ impl Worker {
             .map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
         let request = AccessRequest { caller: peer.id(), http };
         let context = policy_view.map(InboundRequest::context).unwrap_or_default();
-        let decision = rules.decide(&request, context);
+        let mut decision = rules.decide(&request, context);
+        if !decision.allowed || decision.reason == Reason::AuditOnly {
+            self.review_adopted_call(peer, service, &mut decision);
+        }
         recording::record(self, rules, &request, policy_view, !decision.allowed);
         if decision.allowed {
             credential?;
@@ -420,6 +424,29 @@ impl Worker {
             self.report_missing_rule(peer, service);
         }
         denied(&decision.reason.id())
+    }
+
+    /// Records a call to an adopted service that no rule allows. Calls through the mesh skip the
+    /// host's firewall, so audit mode admits only the hosts that the firewall has admitted.
+    fn review_adopted_call(&self, peer: &Peer, service: &ServiceName, decision: &mut Decision) {
+        let (store, host) =
+            (&self.shared.config, peer.address.map(|from| from.ip().to_canonical()));
+        let is_admitted = store.read(|config| {
+            let admitted = config.local.adopted.get(service)?;
+            Some(host.is_none_or(|host| admitted.contains(&host)))
+        });
+        let kind = match is_admitted {
+            None => return,
+            Some(true) if decision.allowed => CallEventKind::Audited,
+            Some(true) => CallEventKind::Denied,
+            Some(false) if decision.allowed => {
+                (decision.allowed, decision.reason) = (false, Reason::NoRule);
+                return;
+            }
+            Some(false) => return,
+        };
+        let at = host.map(|host| format!(" at {host}")).unwrap_or_default();
+        store.record_call(kind, service, format!("{}{at}", peer.name));
     }
 
     /// Returns whether `target` is one of the `member_ports` of its instance.

@@ -37,6 +37,12 @@ const TAP_DENIAL_WITHIN: Duration = Duration::from_secs(1);
 pub(super) async fn node(
     request: &ApiRequest, agent_query: AgentQuery,
 ) -> Result<HandlerResponse, Failure> {
+    Ok(HandlerResponse::of(node_document(request, agent_query).await?, JSON, None))
+}
+
+pub(super) async fn node_document(
+    request: &ApiRequest, agent_query: AgentQuery,
+) -> Result<bytes::Bytes, Failure> {
     let (node, state): (NodeName, _) = (request.name()?, request.server.node.state());
     check_node(&state, &node)?;
     let _permit = request
@@ -46,8 +52,7 @@ pub(super) async fn node(
         .acquire_permit(&request.principal)
         .map_err(|error| query_failure(&state, &node, &error))?;
     let response = query::fetch_document(&request.server.queries, &node, agent_query).await;
-    let bytes = response.map_err(|error| query_failure(&state, &node, &error))?;
-    Ok(HandlerResponse::of(bytes, JSON, None))
+    response.map_err(|error| query_failure(&state, &node, &error))
 }
 
 /// Asks a node's agent to start or end the maintenance of an instance. The request is recorded in

@@ -72,6 +72,7 @@ pub(super) fn attributes_on(state: &ClusterState, node: &NodeName) -> NodeAttrib
     all.services = state.nodes.get(node).map(|node| node.policy.services.clone());
     let addresses = || state.host_addresses(node).cloned().unwrap_or_default();
     all.addresses = state.supports(Feature::Transparency).then(addresses);
+    all.adoption = state.supports(Feature::Adoption).then(|| state.adoption_of(node));
     all.callees = state.callees_of_node(node);
     let entry = |instance: &Instance| {
         Some((instance.spec.id.clone(), state.attributes(instance)?.clone().into()))
@@ -231,6 +232,14 @@ pub(super) async fn set_address(request: &ApiRequest) -> Result<HandlerResponse,
 
 pub(super) async fn set_policy(request: &ApiRequest) -> Result<HandlerResponse, Failure> {
     let (node, policy): (NodeName, NodePolicy) = (request.name()?, request.json()?);
+    let adopted = request.server.node.cluster_state().adoption_of(&node).plan.instances;
+    if let Some(service) = adopted.keys().find(|service| !policy.allows(service)) {
+        let text = format!(
+            "{node} has adopted {service}, whose calls would fail: keep it in the list, or take it \
+             out of hosts.toml and adopt the fleet again"
+        );
+        return Err(Failure::field("services", text));
+    }
     write(request, CommandKind::SetNodePolicy1 { node, policy }).await
 }
 

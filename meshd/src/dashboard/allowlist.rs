@@ -33,6 +33,7 @@ fn is_allowed_read(route: &ApiRouteSpec) -> bool {
     use ApiRoute::{Bundle, Logins, OpenApi, Ready, SsoSessions, Tokens, UpstreamChains};
     let is_write = matches!(route.id, ApiRoute::DrainGroupHost | ApiRoute::SignOut);
     (route.permission == Permission::Read && !is_write)
+        || route.id == ApiRoute::AdoptionProposal
         || matches!(
             route.id,
             Ready | OpenApi | Bundle | Tokens | Logins | SsoSessions | UpstreamChains

@@ -121,9 +121,13 @@ class Host:
         with self.as_client(user):
             return socket.create_connection((host, port), timeout=60)
 
-    def join(self, binaries):
+    def join(self, binaries, adopt=False):
+        """With `adopt`, the host opts in to adoption, and may host no service yet."""
         token = self.home / "token"
-        self.mesh.mesh("token", "create", "--node", self.name, "--service", "*", "--out", token)
+        services = () if adopt else ("--service", "*")
+        self.mesh.mesh("token", "create", "--node", self.name, *services, "--out", token)
+        if adopt:
+            (self.home / "adopt").touch()
         (self.home / "services.d").mkdir()
         for directory in ("data", "run"):
             (self.home / directory).mkdir()
@@ -161,7 +165,9 @@ class Host:
         """Does what mesh-firewall.socket does."""
         listen = f"UNIX-LISTEN:/run/mesh-firewall.sock,fork,user={AGENT},mode=600"
         helper = f"EXEC:{self.mesh.binaries}/mesh-agent firewall,nofork"
-        self.start("helper", "socat", listen, helper, user=0)
+        self.start(
+            "helper", "env", f"MESH_FIREWALL_ETC={self.home}", "socat", listen, helper, user=0
+        )
 
     def start_agent(self):
         command = (self.home / "mesh-agent", "--config", self.home / "agent.toml")
@@ -267,11 +273,11 @@ class HostMesh(Cluster):
             config.write_text(f'\nleaf_ttl = "{self._leaf_ttl}"\n{config.read_text()}')
         super().start_server(*names, binaries=binaries)
 
-    def add_hosts(self, count, binaries=None):
+    def add_hosts(self, count, binaries=None, adopt=False):
         added = [Host(self, len(self.hosts) + 1 + offset) for offset in range(count)]
         self.hosts += added
         for host in added:
-            host.join(binaries or self.binaries)
+            host.join(binaries or self.binaries, adopt)
         return added
 
     def share(self, directory):

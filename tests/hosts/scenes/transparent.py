@@ -91,6 +91,8 @@ def first_and_last(fleet: Fleet) -> None:
         eventually("the redirects are restored", 15, is_redirected)
         lab.sh(CALLER, "systemctl restart shop")
         expect_ledger("last", "first")
+        restarts = lab.sh(CALLER, "systemctl show --value -p NRestarts mesh-net-watch").strip()
+        expect(restarts == "0", f"mesh-net-watch was restarted {restarts} times")
         eventually("mesh status is clean", 30, lambda: lab.mesh("status", CALLEE))
 
         lab.mesh("node leave --yes --max-wait 5s --force", CALLER)

@@ -11,7 +11,7 @@ use mesh_proxy::attest::SocketLister;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::args::{AdoptArgs, DurationArgs};
+use super::args::{AdoptArgs, DiscoverArgs};
 use super::clusters::{Member, OtherHosts, is_private, members};
 use super::observations::Observations;
 use super::propose::{Proposal, propose};
@@ -30,15 +30,23 @@ const NODES_MAX: usize = 1_000;
 /// Maximum number of other nodes that are searched for members of the same cluster.
 const NEIGHBORS_MAX: usize = 64;
 
-/// Observes the host's sockets, then writes or prints the proposal.
 pub(crate) async fn run(context: &Context, args: AdoptArgs) -> Result<(), CliError> {
+    match context.added_args()?.unwrap_or_default() {
+        DiscoverArgs { all: true, .. } => super::fleet::discover(context, args.out).await,
+        DiscoverArgs { duration, .. } => discover_host(context, args, duration).await,
+    }
+}
+
+/// Observes the host's sockets, then writes or prints the proposal.
+async fn discover_host(
+    context: &Context, args: AdoptArgs, duration: Option<Duration>,
+) -> Result<(), CliError> {
     let (mut known, nodes) = known_services(context).await;
     let mut others = OtherHosts::new();
     let mut source = match &args.host {
         Some(host) => SocketSource::Remote(host),
         None => SocketSource::Local(SocketLister::open()?),
     };
-    let duration = context.added_args::<DurationArgs>()?.and_then(|added| added.duration);
     let duration = duration.unwrap_or(Duration::from_secs(60 * u64::from(args.minutes)));
     let started = Instant::now();
     if !duration.is_zero() {

@@ -40,3 +40,11 @@ pub struct JoinArgs {
     #[arg(long, env = "MESH_JOIN_FORCE", value_parser = FalseyValueParser::new())]
     pub force: bool,
 }
+
+/// The `--adopt` of `mesh join`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct OptInArgs {
+    /// Record this host's connections, and let an admin put them on the mesh
+    #[arg(long, env = "MESH_JOIN_ADOPT", value_parser = FalseyValueParser::new())]
+    pub(crate) adopt: bool,
+}

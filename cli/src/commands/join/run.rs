@@ -71,11 +71,19 @@ fn plan(context: &Context, mut args: JoinArgs) -> Result<JoinPlan, CliError> {
 fn write(context: &Context, plan: JoinPlan) -> Result<(), CliError> {
     let JoinPlan { args, token, node, existing } = plan;
     write_files(&args, &token, &node, &existing)?;
-    names::note_missing_resolver();
+    // Adopted programs keep their addresses, and need no names.
+    let units = if context.added_args()?.is_some_and(|super::args::OptInArgs { adopt }| adopt) {
+        let file = args.config.with_file_name(mesh_core::adoption::OPT_IN_FILE);
+        std::fs::write(&file, "").map_err(|error| CliError::file("write", &file, error))?;
+        "mesh-agent"
+    } else {
+        names::note_missing_resolver();
+        "mesh-agent mesh-names"
+    };
     let value = serde_json::json!({ "node": node, "config": args.config });
     context.output.show(&value, || {
         format!(
-            "wrote {}: this host is node {node}\nnext: systemctl enable --now mesh-agent mesh-names",
+            "wrote {}: this host is node {node}\nnext: systemctl enable --now {units}",
             args.config.display()
         )
     })

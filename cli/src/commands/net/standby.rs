@@ -58,6 +58,8 @@ fn after_original(line: &str) -> String {
     let priority = match line.trim_start().split(' ').take(4).collect::<Vec<_>>()[..] {
         ["type", "nat", ..] | ["type", "filter", _, "prerouting"] => -109,
         ["type", "filter", _, "output"] => -299,
+        // The ports that adoption has closed.
+        ["type", "filter", ..] if line.contains(" priority 1001;") => 1002,
         ["type", "filter", ..] => 1,
         _ => return line.to_owned(),
     };

@@ -7,12 +7,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use mesh_core::intercept::{REDIRECT_FILE, REDIRECT_TABLE, TABLE};
+use mesh_core::intercept::{ClosedPorts, REDIRECT_FILE, REDIRECT_TABLE, TABLE};
 use mesh_net::files::write_atomic;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdout, Command};
-use tokio::time::{sleep, timeout};
+use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
+use super::deletions::RuleDeletions;
 use super::run::{load_virtual_ips, virtual_ip_ports};
 use super::standby;
 use crate::context::Context;
@@ -28,20 +29,21 @@ use crate::util::subprocess;
 /// How often everything is checked without an event from nftables.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The events of one change arrive within this time.
-const EVENTS_SETTLE: Duration = Duration::from_millis(20);
-
 const VIRTUAL_IP_TABLE: &str = "ip mesh_virtual_ips";
 
 /// Runs until this executable is replaced on disk, so that systemd starts the new version.
 pub(crate) async fn watch(context: &Context) -> Result<(), CliError> {
     let Some(Places { etc, state }) = context.added_args()? else { return Ok(()) };
-    let mut monitor = Monitor::start(Standby::default(), &state).await?;
+    let deletions = RuleDeletions::subscribe()
+        .map_err(|error| CliError::Refused(format!("cannot watch nftables: {error}")))?;
+    let mut owner = StandbyOwner::start(Standby::default(), &state).await?;
     let (mut rules, mut virtual_ips, mut last_errors) = (None::<String>, None, Vec::new());
     while !is_replaced() {
-        let redirects = saved_redirects().await;
+        let redirects = saved_script(REDIRECT_FILE).await;
+        let closed = saved_script(ClosedPorts::FILE).await;
         let results = [
-            heal_redirects(&redirects).await,
+            heal_saved(REDIRECT_TABLE, "outbound", REDIRECT_FILE).await,
+            heal_saved(ClosedPorts::TABLE, "closed", ClosedPorts::FILE).await,
             heal(TABLE, "mesh-net.service", &mut rules, async || reload_rules(&state).await).await,
             heal(VIRTUAL_IP_TABLE, "mesh-virtual-ips.service", &mut virtual_ips, async || {
                 reload_virtual_ips(&etc).await
@@ -54,16 +56,17 @@ pub(crate) async fn watch(context: &Context) -> Result<(), CliError> {
         errors.iter().filter(|error| !last_errors.contains(*error)).for_each(|error| note(error));
         last_errors = errors;
         if let (Some(rules), Some(virtual_ips)) = (&rules, &virtual_ips)
-            && let standby = Standby::of(rules, virtual_ips, &redirects)
-            && standby != monitor.standby
+            && let standby = Standby::of(rules, virtual_ips, &(redirects + &closed))
+            && standby != owner.standby
         {
             // Only one process can own the table. A flush in between is found by the next check.
-            let _: std::io::Result<()> = monitor.process.kill().await;
-            monitor = Monitor::start(standby, &state).await?;
+            let _: std::io::Result<()> = owner.process.kill().await;
+            owner = StandbyOwner::start(standby, &state).await?;
             continue;
         }
-        if timeout(CHECK_INTERVAL, monitor.next_change()).await == Ok(false) {
-            return Err(CliError::Refused("`nft monitor` has exited".to_owned()));
+        let _is_due = timeout(CHECK_INTERVAL, deletions.next()).await;
+        if !matches!(owner.process.try_wait(), Ok(None)) {
+            return Err(CliError::Refused("the nft of the standby table has exited".to_owned()));
         }
     }
     Ok(())
@@ -92,23 +95,26 @@ async fn heal(
 }
 
 /// Returns the script that the firewall helper has saved, or nothing.
-async fn saved_redirects() -> String {
-    tokio::fs::read_to_string(REDIRECT_FILE).await.unwrap_or_default()
+async fn saved_script(file: &str) -> String {
+    tokio::fs::read_to_string(file).await.unwrap_or_default()
 }
 
-/// Loads `script` if its table has no rules. The agent corrects any other difference.
-async fn heal_redirects(script: &str) -> Result<(), CliError> {
-    let list = format!("list chain {REDIRECT_TABLE} outbound");
-    if script.is_empty()
-        || subprocess::run("nft", &[&list], None).await?.stdout.contains("redirect to")
+/// Loads `file` if the `chain` of its `table` has no rules. The agent corrects the rest.
+async fn heal_saved(table: &str, chain: &str, file: &str) -> Result<(), CliError> {
+    let list = format!("list chain {table} {chain}");
+    if !Path::new(file).exists()
+        || subprocess::run("nft", &[&list], None).await?.stdout.contains(" return")
         || !is_active("mesh-redirects.service").await?
     {
         return Ok(());
     }
-    note(&format!(
-        "restoring the nftables table {REDIRECT_TABLE}, which another program had flushed"
-    ));
-    nft::load(script).await
+    // The helper removes the file before it deletes a table.
+    let script = saved_script(file).await;
+    if script.is_empty() {
+        return Ok(());
+    }
+    note(&format!("restoring the nftables table {table}, which another program had flushed"));
+    nft::load(&script).await
 }
 
 async fn reload_rules(state: &Path) -> Result<String, CliError> {
@@ -151,14 +157,13 @@ impl Standby {
     }
 }
 
-/// An `nft` process that reports changes, and owns the standby table.
-struct Monitor {
+/// An `nft` process that owns the standby table, and otherwise waits for input.
+struct StandbyOwner {
     standby: Standby,
     process: Child,
-    events: Lines<BufReader<ChildStdout>>,
 }
 
-impl Monitor {
+impl StandbyOwner {
     async fn start(standby: Standby, state: &Path) -> Result<Self, CliError> {
         let mut commands = String::new();
         // Before Linux 5.12 these fail, and `nft` goes on with its next command.
@@ -177,35 +182,10 @@ impl Monitor {
 
     async fn spawn(standby: Standby, commands: &str) -> std::io::Result<Self> {
         let mut command = Command::new("nft");
-        let mut process = command
-            .arg("-i")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
-        let (Some(input), Some(output)) = (&mut process.stdin, process.stdout.take()) else {
-            return Err(std::io::ErrorKind::BrokenPipe.into());
-        };
-        input.write_all(format!("{commands}monitor\n").as_bytes()).await?;
-        Ok(Self { standby, process, events: BufReader::new(output).lines() })
-    }
-
-    /// Waits until something is deleted from one of the watched tables. Returns `false` if `nft` has
-    /// exited. Cancel safe.
-    async fn next_change(&mut self) -> bool {
-        while let Ok(Some(event)) = self.events.next_line().await {
-            let mut words = event.split(' ');
-            if words.next() == Some("delete")
-                && matches!(words.nth(2), Some("mesh" | "mesh_virtual_ips" | "mesh_redirects"))
-            {
-                let rest = async { while let Ok(Some(_)) = self.events.next_line().await {} };
-                tokio::select! {
-                    () = rest => {}
-                    () = sleep(EVENTS_SETTLE) => {}
-                }
-                return true;
-            }
-        }
-        false
+        command.arg("-i").stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true);
+        let mut process = command.spawn()?;
+        let input = process.stdin.as_mut().ok_or(std::io::ErrorKind::BrokenPipe)?;
+        input.write_all(commands.as_bytes()).await?;
+        Ok(Self { standby, process })
     }
 }

@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use mesh_core::hostfile::{self, InstanceFile};
 use mesh_core::intercept::{HostFirewall, RuleEffect};
@@ -26,14 +25,12 @@ use templates::{
 use super::args::{AddedAdoptArgs, ServiceAdoptArgs};
 use super::registration::RegistrationCheck;
 use crate::agent_socket::{AgentRequest, HostServices, query_agent};
-use crate::commands::adopt::cluster_member;
+use crate::commands::adopt::{cluster_member, switch};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
 use crate::util::subprocess;
 use crate::util::withdrawal::Withdrawal;
-
-const UNDO_WAIT: Duration = Duration::from_secs(30);
 
 /// A file to write or remove.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -44,6 +41,10 @@ struct FileChange {
 
 /// Adopts a unit, or undoes its adoption.
 pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(), CliError> {
+    let added = context.added_args::<AddedAdoptArgs>()?.unwrap_or_default();
+    if let Some(directory) = &added.from {
+        return switch::run(context, directory, &args, &added).await;
+    }
     if let Some(name) = args.unit.strip_suffix(".socket") {
         return Err(CliError::Refused(format!(
             "{name}.socket has no process of its own\n  hint: start {name}.service and adopt it \
@@ -60,7 +61,6 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
     {
         return Err(CliError::Usage(error.to_string()));
     }
-    let added = context.added_args::<AddedAdoptArgs>()?.unwrap_or_default();
     let ((changes, instances), legacy) = match args.undo {
         true => ((generated_files(&unit, &args)?, Vec::new()), None),
         false => (plan(context, &unit, &args, &added.meta).await?, legacy_drop_in(&unit, &args)?),
@@ -109,7 +109,7 @@ async fn withdraw(
     let withdrawal = Withdrawal {
         socket,
         service: Some(service.to_string()),
-        max_wait: added.max_wait.unwrap_or(UNDO_WAIT),
+        max_wait: added.max_wait(),
         force: added.force,
     };
     if is_last && withdrawal.check().await? {

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::builder::{ArgPredicate, FalseyValueParser};
+use clap::{ArgGroup, Args, Command, Subcommand, ValueEnum};
 use mesh_core::name::{InstanceId, ServiceName};
 
 use crate::agent_socket::SocketArgs;
@@ -173,7 +173,7 @@ Examples:
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Add a systemd unit to the mesh, or remove it with --undo
+    /// Add a systemd unit or a whole fleet to the mesh, or remove it with --undo
     #[command(after_help = "\
 Writes a service file and a systemd drop-in, which starts the unit after the agent and drains it \
 before it stops. The unit keeps running.
@@ -181,7 +181,9 @@ before it stops. The unit keeps running.
 Examples:
   mesh service adopt nginx.service --dry-run
   mesh service adopt nginx.service --port 80
-  mesh service adopt nginx.service --undo")]
+  mesh service adopt nginx.service --undo
+  mesh service adopt --from fleet
+  mesh service adopt --from fleet --undo")]
     Adopt(Box<ServiceAdoptArgs>),
     /// Show a service's policy and its instances on all nodes
     #[command(after_help = "\
@@ -331,15 +333,42 @@ pub(crate) struct LastInstanceArgs {
 /// The further flags of `mesh service adopt`.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct AddedAdoptArgs {
-    /// With --undo, how long to wait for open connections to end [default: 30s]
-    #[arg(long, env = "MESH_SERVICE_ADOPT_MAX_WAIT", requires = "undo")]
+    /// Adopt the whole fleet, as proposed in this directory by `mesh service discover --all`
+    #[arg(long, env = "MESH_SERVICE_ADOPT_FROM", value_name = "DIR")]
+    #[arg(conflicts_with_all = ["unit", "port", "service", "meta", "services_dir", "units_dir"])]
+    pub(crate) from: Option<PathBuf>,
+    /// How long a fleet stays in audit mode [default: 1d]
+    #[arg(long, env = "MESH_SERVICE_ADOPT_AUDIT_FOR", conflicts_with_all = ["unit", "undo"])]
     #[arg(value_parser = parse_duration, value_name = "TIME")]
-    pub(crate) max_wait: Option<Duration>,
-    /// With --undo, remove the unit even if calls then fail, or are reset
-    #[arg(long, env = "MESH_SERVICE_ADOPT_FORCE", requires = "undo")]
+    pub(crate) audit_for: Option<Duration>,
+    /// How long to check a fleet's calls after each step, from 2s to 2m [default: 30s]
+    #[arg(long, env = "MESH_SERVICE_ADOPT_CHECK_FOR", conflicts_with_all = ["unit", "undo"])]
+    #[arg(value_parser = parse_duration, value_name = "TIME")]
+    pub(crate) check_for: Option<Duration>,
+    /// How long to wait for hosts, and for open connections to end [default: 30s]
+    #[arg(long, env = "MESH_SERVICE_ADOPT_MAX_WAIT", requires = "moves_calls")]
+    #[arg(value_parser = parse_duration, value_name = "TIME")]
+    max_wait: Option<Duration>,
+    /// Go on even if calls then fail, or are reset
+    #[arg(long, env = "MESH_SERVICE_ADOPT_FORCE", requires = "moves_calls")]
     #[arg(value_parser = FalseyValueParser::new())]
     pub(crate) force: bool,
     /// Metadata for selecting subsets, such as version=2
     #[arg(long, env = "MESH_SERVICE_ADOPT_META", value_delimiter = ',', value_parser = pair, value_name = "NAME=VALUE", conflicts_with = "undo")]
     pub(crate) meta: Vec<(String, String)>,
+}
+
+impl AddedAdoptArgs {
+    /// Adds the flags to `command`, whose unit `--from` replaces.
+    pub(crate) fn add(command: Command) -> Command {
+        let group = ArgGroup::new("moves_calls").args(["undo", "from"]).multiple(true);
+        Self::augment_args(command).group(group).mut_arg("unit", |unit| {
+            let unit = unit.required(false).required_unless_present("from");
+            unit.default_value_if("from", ArgPredicate::IsPresent, "")
+        })
+    }
+
+    pub(crate) fn max_wait(&self) -> Duration {
+        self.max_wait.unwrap_or(Duration::from_secs(30))
+    }
 }

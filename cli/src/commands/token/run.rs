@@ -191,7 +191,10 @@ fn purpose(args: &TokenCreateArgs) -> Result<TokenPurpose, CliError> {
         return Ok(TokenPurpose::Server { name: args.server.clone() });
     }
     if args.node.is_some() || args.any_node {
-        let policy = NodePolicy { services: require_services("a node")? };
+        if services.is_empty() {
+            note("without --service, the node hosts only what is adopted, or allowed later");
+        }
+        let policy = NodePolicy { services };
         return Ok(TokenPurpose::Node { name: args.node.clone(), policy });
     }
     Err(CliError::Usage(
@@ -269,7 +272,6 @@ mod tests {
         }
         for (words, want) in [
             ("", "what is the token for?"),
-            ("--node web-7", "a node needs --service"),
             ("--role operator", "an operator needs --service"),
             ("--role viewer --service web", "--service is for node tokens"),
             ("--server ctl-2 --service web", "--service is for node tokens"),

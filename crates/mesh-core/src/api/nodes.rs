@@ -62,6 +62,9 @@ pub struct NodeAttributes {
     /// The transparent services that have a rule for `node:NAME`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub callees: BTreeSet<crate::name::ServiceName>,
+    /// What the node is to adopt. It is absent while the servers cannot store a plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<crate::adoption::HostAdoption>,
 }
 
 /// The attributes of an instance in a response, which may have fields of a later release.

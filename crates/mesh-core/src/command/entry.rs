@@ -124,6 +124,8 @@ pub enum TableChange {
     JwtKeys(crate::jwt_issuer::JwtKeyChange),
     /// Changes the addresses of a host.
     Addresses(AddressChange),
+    /// Changes the plans of adopted hosts.
+    Adoption(crate::adoption::AdoptionChange),
 }
 
 /// See [`TableChange::Addresses`].
@@ -171,6 +173,7 @@ impl TableChange {
             Self::JwtKeys(_) => Feature::WorkloadJwts,
             Self::Agentless(_) => Feature::AgentlessNodes,
             Self::Addresses(_) => Feature::Transparency,
+            Self::Adoption(_) => Feature::Adoption,
             Self::SetUpstreamChain(_) => Feature::UpstreamCa,
             Self::Sso(change) => change.feature(),
             Self::LogOut(_) => Feature::ReportedLogouts,
@@ -202,7 +205,9 @@ impl TableChange {
                 matches!(by, Principal::Node(_) | Principal::Server(_))
                     || permits(by, Permission::WritePolicy)
             }
-            Self::Addresses(AddressChange::Release(_)) => permits(by, Permission::Admin),
+            Self::Addresses(AddressChange::Release(_)) | Self::Adoption(_) => {
+                permits(by, Permission::Admin)
+            }
             Self::Addresses(AddressChange::Report(node, _)) => {
                 matches!(by, Principal::Node(own) if own == node)
             }

@@ -135,6 +135,12 @@ impl TryFrom<String> for Net {
     }
 }
 
+impl From<IpAddr> for Net {
+    fn from(address: IpAddr) -> Self {
+        Self(address.into())
+    }
+}
+
 impl From<Net> for String {
     fn from(net: Net) -> Self {
         net.to_string()

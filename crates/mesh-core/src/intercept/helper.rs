@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{CarriedCall, MemberRules, Ports, Redirects, RuleConflict};
+use super::{CarriedCall, ClosedPorts, MemberRules, Ports, Redirects, RuleConflict, SynCounts};
 
 /// The netfilter queues of held handshakes. A new process takes one that no earlier one still has.
 pub const HOLD_QUEUES: std::ops::Range<u16> = 28_000..28_010;
@@ -56,6 +56,11 @@ pub enum HelperRequest {
     Redirect(Redirects),
     /// Looks for rules of the host's own firewall that conflict with these calls.
     CheckFirewall(BTreeSet<CarriedCall>),
+    /// Lists the new connections that the kernel has recorded. Recording starts if root has opted
+    /// in to adoption, and otherwise ends.
+    Observe,
+    /// Replaces the adopted ports that refuse direct connections, if root has opted in.
+    ClosePorts(ClosedPorts),
 }
 
 /// What the helper sends on a connection whose requests are [`HelperRequest`]s.
@@ -72,6 +77,8 @@ pub enum HelperEvent {
     Untracked(u64),
     /// A call conflicts with a rule of the host's own firewall.
     Conflict(CarriedCall, RuleConflict),
+    /// What the kernel has recorded.
+    Observed(SynCounts),
 }
 
 /// Returns the script for [`HelperRequest::Hold`]. Without a `queue`, it only marks the

@@ -174,6 +174,7 @@ tables! {
     super::jwt_keys::JwtKeys { jwt_keys } for Table: TableChange::JwtKeys(change) => change;
     super::host_addresses::ClaimedAddresses { host_addresses, removed_hosts }
         for Table: TableChange::Addresses(change) => change;
+    super::adoptions::Adoptions { adoptions } for Table: TableChange::Adoption(change) => change;
     super::transparency::TransparentCallers { transparent_callers };
 }
 

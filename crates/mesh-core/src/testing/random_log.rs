@@ -101,6 +101,7 @@ pub fn random_log(
                     11 if state.supports(Feature::Transparency) => {
                         tables::any_addresses(rng, &state)
                     }
+                    12 if state.supports(Feature::Adoption) => tables::any_adoption(rng, &state),
                     7 | 8 if state.supports(Feature::Peers) => peers::any_entry(rng, &state),
                     _ => LogEntry::Command(any_command(rng, &state, backup.as_ref()?)),
                 }

@@ -208,7 +208,9 @@ impl Worker {
             (None, network) => network.map(|key| AppRoute::Container(key.into())),
         };
         let mut dialer = AppDialer::plain(address, route, counted_port);
-        if dialer.route.is_none() && settings.preserves_source_address() {
+        let shows_caller = settings.preserves_source_address()
+            || listeners.is_some_and(|app| app.attributes.transparent) && self.is_adopted(instance);
+        if dialer.route.is_none() && shows_caller {
             dialer.source = self.source_route(instance, address, peer, settings)?;
             dialer.address = dialer.source.as_ref().map_or(address, |source| source.address);
         }
@@ -221,7 +223,7 @@ impl Worker {
         &self, instance: &HostedInstance, declared: SocketAddr, peer: Option<&VerifiedPeer>,
         settings: &ServiceConfig,
     ) -> Result<Option<Arc<SourceRoute>>, RequestError> {
-        let is_required = requires_source(settings);
+        let is_required = requires_source(settings) || self.is_adopted(instance);
         let key = (declared, self.shared.config.read(|config| config.snapshot.revision));
         if let Some(known) = peer.and_then(|peer| peer.source_route(key)) {
             return Ok(Some(known));
@@ -246,6 +248,11 @@ impl Worker {
         });
         peer.into_iter().for_each(|peer| peer.keep_source_route(&route));
         Ok(Some(route))
+    }
+
+    /// Root has not declared such an instance, so no policy may make the agent dial its loopback.
+    fn is_adopted(&self, instance: &HostedInstance) -> bool {
+        self.shared.config.read(|config| config.local.adopted.contains_key(&instance.service))
     }
 
     #[cold]

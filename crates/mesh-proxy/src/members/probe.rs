@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use mesh_core::adoption::CallEventKind;
 use mesh_core::intercept::{CarriedCall, Handshake, HelperRequest};
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_http::message::Fields;
@@ -16,7 +17,7 @@ use crate::http::headers;
 use crate::listener::transparent::addresses::AddressIndex;
 use crate::listener::transparent::name_of;
 use crate::outbound::Destination;
-use crate::outbound::held::{AGENT_WAIT, SILENT_AFTER, dial_held};
+use crate::outbound::held::{AGENT_WAIT, PATIENCE_MIN, SILENT_AFTER, dial_held};
 use crate::upstream::pool::{LinkKey, remaining};
 use crate::worker::Worker;
 
@@ -33,6 +34,29 @@ const HOLD_MAX: Duration = Duration::from_secs(120);
 /// mesh, until the caller gives up or the servers declare that host gone. The connection is made by
 /// `dialer`.
 pub(super) async fn decide(
+    worker: &Worker, dialer: &Arc<Worker>, index: &AddressIndex, handshake: Handshake,
+) -> HelperRequest {
+    let (started_at, Handshake { client, server, .. }) = (Instant::now(), handshake);
+    let record_failure = || {
+        let store = &worker.shared.config;
+        if let Some(to) = destination(&store.current(), index, server).and_then(|to| to.instance) {
+            store.record_call(CallEventKind::Failed, &to.service, to.node.to_string());
+        }
+    };
+    let mut deciding = std::pin::pin!(await_verdict(worker, dialer, index, handshake));
+    let Ok(verdict) = timeout(AGENT_WAIT, &mut deciding).await else {
+        record_failure();
+        return deciding.await;
+    };
+    let has_given_up = started_at.elapsed() >= PATIENCE_MIN
+        && !worker.shared.callers.is_connecting(client, server);
+    if has_given_up || matches!(verdict, HelperRequest::Refuse(_)) {
+        record_failure();
+    }
+    verdict
+}
+
+async fn await_verdict(
     worker: &Worker, dialer: &Arc<Worker>, index: &AddressIndex, handshake: Handshake,
 ) -> HelperRequest {
     let (started_at, Handshake { client, server, .. }) = (Instant::now(), handshake);

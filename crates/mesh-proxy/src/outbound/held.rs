@@ -28,7 +28,7 @@ use crate::worker::Worker;
 const CALLER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A `connect` that is given up after this time counts as failed.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
+pub(crate) const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
 /// How long the caller of a transparent service waits for an agent that does not listen. The
 /// application behind that agent may well be up, while the agent restarts.

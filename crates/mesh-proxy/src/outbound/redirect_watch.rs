@@ -45,6 +45,7 @@ impl RedirectWatch {
         let is_carried = move |config: &ProxyConfig| {
             is_redirected(config, &target, dialed)
                 && !config.local.is_leaving()
+                && !config.local.paused.contains(&target.service)
                 && !caller.as_ref().is_some_and(|caller| config.local.is_withdrawn(caller))
         };
         let follow = close_idle.clone().run_until_cancelled_owned(async move {

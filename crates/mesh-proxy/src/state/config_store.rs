@@ -3,6 +3,7 @@
 //! A single task (`control`) publishes updates, and readers never block. Components that must react
 //! to a change, such as the listeners and the connection registry, watch `ConfigStore::changed`.
 
+mod adoption;
 mod destinations;
 mod edges;
 mod egress;
@@ -120,6 +121,8 @@ pub struct ConfigStore {
     /// The upstreams that the services on this host declare, as pairs of caller and upstream.
     declared_upstreams: ArcSwap<BTreeSet<(ServiceName, ServiceName)>>,
     meters: Arc<super::meters::Meters>,
+    /// The calls that the agent has yet to report for an adoption.
+    call_events: Mutex<mesh_core::adoption::CallEvents>,
     pools: PoolGates,
     canaries: Canaries,
     pub(crate) failover: super::failover::FailoverState,
@@ -192,6 +195,7 @@ impl ConfigStore {
             is_unregistered: AtomicBool::new(false),
             app_listeners: ArcSwap::default(),
             declared_upstreams: ArcSwap::default(),
+            call_events: Mutex::default(),
             meters: Arc::default(),
             failover: Default::default(),
             pools: PoolGates::default(),

@@ -20,6 +20,13 @@ pub struct LocalDestinations {
     pub(crate) confirmed: BTreeMap<ServiceName, BTreeSet<IpAddr>>,
     /// Whether the firewall may have redirects of this agent.
     pub(crate) is_redirecting: bool,
+    /// The transparent services that this host still calls directly, during their adoption.
+    pub(crate) paused: BTreeSet<ServiceName>,
+    /// The local services that an admin has adopted, each with the clients that this host's
+    /// firewall has admitted to its port.
+    pub(crate) adopted: BTreeMap<ServiceName, BTreeSet<IpAddr>>,
+    /// Those whose port refuses direct connections.
+    pub(crate) closed: BTreeSet<ServiceName>,
     /// Whether nothing is redirected, because the host is leaving the mesh.
     #[serde(skip)]
     pub(crate) is_suspended: bool,
@@ -33,6 +40,11 @@ impl LocalDestinations {
     /// Returns whether new calls to and from the local `service` are to go directly.
     pub fn is_withdrawn(&self, service: &ServiceName) -> bool {
         self.withdrawals.keys().any(|leaving| leaving.as_ref().is_none_or(|name| name == service))
+    }
+
+    /// Returns whether the adopted `service` takes calls only through the mesh.
+    pub fn is_closed(&self, service: &ServiceName) -> bool {
+        self.closed.contains(service)
     }
 
     /// Returns whether this host is leaving the mesh, or has left it.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::fleet::any_node;
 use super::{HOSTED, HOSTS, Proposal};
+use crate::adoption::{AdoptedInstance, AdoptionChange, HostAdoption, HostPlan};
 use crate::catalog::ContainerPlatform::{Docker, Kubernetes, Nomad, Podman};
 use crate::catalog::{ConsulService, HostAddresses, InstanceAttributes, KeyHash, Liveness};
 use crate::command::{
@@ -106,6 +107,35 @@ pub(super) fn any_addresses(rng: &mut TestRng, state: &ClusterState) -> LogEntry
             TableChange::Addresses(change).proposed_by(agent(&node), None)
         }
     };
+    entry.set_time(START);
+    entry
+}
+
+pub(super) fn any_adoption(rng: &mut TestRng, state: &ClusterState) -> LogEntry {
+    let node = name(&any_node(rng, state));
+    let mut any_plan = || {
+        let services = BTreeSet::from_iter((0..rng.below(3)).map(|_| name(rng.pick(&HOSTED))));
+        let instance = AdoptedInstance {
+            unit: Some(name("cron.service")),
+            user: Some("root".to_owned()),
+            port: Some(80),
+            address: Some(name("10.9.0.1")),
+            except_from: [name("10.8.0.0/16")].into(),
+            public: true,
+        };
+        HostPlan {
+            instances: services.iter().cloned().map(|name| (name, instance.clone())).collect(),
+            paused: services.clone(),
+            enforced: services.clone(),
+            closed: services.clone(),
+            leaving: services,
+        }
+    };
+    let (plan, fallback) = (any_plan(), any_plan());
+    let fallback = (rng.below(2) == 0).then_some(fallback);
+    let stored = if rng.below(8) > 0 { state.adoption_of(&node) } else { HostAdoption::default() };
+    let hosts = [(node, HostAdoption { plan, fallback, ..stored })].into();
+    let mut entry = TableChange::Adoption(AdoptionChange { hosts }).proposed_by(admin(), None);
     entry.set_time(START);
     entry
 }

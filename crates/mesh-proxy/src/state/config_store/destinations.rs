@@ -71,7 +71,8 @@ impl ConfigStore {
         if local.is_leaving() {
             return BTreeSet::new();
         }
-        &self.called_by(|caller| !local.is_withdrawn(caller)) | &local.node_callees
+        let called = &self.called_by(|caller| !local.is_withdrawn(caller)) | &local.node_callees;
+        &called - &local.paused
     }
 
     /// Returns the callees and the declared upstreams of some local services.

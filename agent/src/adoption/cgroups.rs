@@ -1,0 +1,131 @@
+//! Remembers the path of each cgroup, because a short job's is gone before its calls are read.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use mesh_core::intercept::SynCounts;
+use mesh_sys::sync::Unpoisoned;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+
+/// The directory in which nft looks for the path of a cgroup.
+pub(super) const LISTED_ROOT: &str = "/sys/fs/cgroup";
+
+const CGROUPS_MAX: usize = 16_384;
+
+/// How often the whole tree is read, in case events were lost.
+const WALK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Longer than the kernel keeps a record of a connection.
+const KEPT_FOR: Duration = Duration::from_secs(200);
+
+/// The cgroups that exist or have just existed. State kind: *ephemeral*.
+#[derive(Debug)]
+pub(super) struct CgroupNames {
+    root: PathBuf,
+    inotify: OwnedFd,
+    /// By ID.
+    known: Mutex<BTreeMap<u64, Cgroup>>,
+}
+
+#[derive(Debug)]
+struct Cgroup {
+    directory: PathBuf,
+    watch: Option<i32>,
+    seen_at: Instant,
+}
+
+impl CgroupNames {
+    /// Follows the tree at `root` on a thread, which ends after the result is dropped.
+    pub(super) fn follow(root: &Path) -> io::Result<Arc<Self>> {
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        let names = Arc::new(Self { root: root.to_owned(), inotify, known: Mutex::default() });
+        names.add_tree(root);
+        let (weak, mut walked_at) = (Arc::downgrade(&names), Instant::now());
+        std::thread::Builder::new().name("cgroup-names".to_owned()).spawn(move || {
+            while let Some(names) = weak.upgrade() {
+                names.add_created();
+                if walked_at.elapsed() >= WALK_INTERVAL {
+                    names.add_tree(&names.root);
+                    names.forget_old();
+                    walked_at = Instant::now();
+                }
+            }
+        })?;
+        Ok(names)
+    }
+
+    /// Returns the path of the cgroup `id`, such as `/system.slice/web.service`.
+    pub(super) fn path_of(&self, id: u64) -> Option<String> {
+        self.relative(&self.known.lock().unpoisoned().get(&id)?.directory)
+    }
+
+    /// Like `path_of`, for a cgroup as nft prints it.
+    pub(super) fn path_of_listed(&self, listed: &str) -> Option<String> {
+        match listed.parse() {
+            Ok(id) => self.path_of(id),
+            Err(_) => self.relative(&Path::new(LISTED_ROOT).join(listed)),
+        }
+    }
+
+    /// Returns whether the unit `name` runs, or has just run.
+    pub(super) fn has_unit(&self, name: &str) -> bool {
+        self.known.lock().unpoisoned().values().any(|cgroup| cgroup.directory.ends_with(name))
+    }
+
+    fn relative(&self, directory: &Path) -> Option<String> {
+        Some(format!("/{}", directory.strip_prefix(&self.root).ok()?.to_str()?))
+    }
+
+    /// Waits up to ten seconds for new cgroups, and adds them.
+    fn add_created(&self) {
+        let limit = Timespec { tv_sec: 10, tv_nsec: 0 };
+        let _interrupted = poll(&mut [PollFd::new(&self.inotify, PollFlags::IN)], Some(&limit));
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
+        while let Ok(event) = events.next() {
+            let known = self.known.lock().unpoisoned();
+            let parent = known.values().find(|cgroup| cgroup.watch == Some(event.wd()));
+            let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
+            let created = parent.zip(name).map(|(parent, name)| parent.directory.join(name));
+            drop(known);
+            created.iter().for_each(|directory| self.add_tree(directory));
+        }
+    }
+
+    fn add_tree(&self, directory: &Path) {
+        let Ok(id) = fs::metadata(directory).map(|found| found.ino()) else { return };
+        let level = directory.components().count() - self.root.components().count();
+        let mut known = self.known.lock().unpoisoned();
+        if level > SynCounts::CGROUP_LEVELS
+            || known.len() >= CGROUPS_MAX && !known.contains_key(&id)
+        {
+            return;
+        }
+        let watch = inotify::add_watch(&self.inotify, directory, WatchFlags::CREATE).ok();
+        known
+            .insert(id, Cgroup { directory: directory.to_owned(), watch, seen_at: Instant::now() });
+        drop(known);
+        for child in fs::read_dir(directory).into_iter().flatten().flatten() {
+            if child.file_type().is_ok_and(|kind| kind.is_dir()) {
+                self.add_tree(&child.path());
+            }
+        }
+    }
+
+    /// The kernel keeps the watch of a removed cgroup.
+    fn forget_old(&self) {
+        let mut known = self.known.lock().unpoisoned();
+        for (_, old) in known.extract_if(.., |_, cgroup| cgroup.seen_at.elapsed() > KEPT_FOR) {
+            let _absent = old.watch.map(|watch| inotify::remove_watch(&self.inotify, watch));
+        }
+    }
+}

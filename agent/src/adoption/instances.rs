@@ -1,0 +1,77 @@
+//! Decides whether this host accepts an instance that an admin has planned for it.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use mesh_core::adoption::{AdoptedInstance, AdoptionReport, Observations, Owner, Seen};
+use mesh_core::intercept::{CarriedCall, HelperEvent, HelperRequest, RuleEffect};
+use mesh_core::name::ServiceName;
+use mesh_core::unit::UnitPath;
+
+use super::helper::HelperClient;
+use crate::firewall::HostConsent;
+use crate::registry::Instance;
+
+/// Returns the direct connections that have reached `instance`, by dialed address and client.
+pub(super) fn arrivals<'a>(
+    instance: &'a AdoptedInstance, observations: &'a Observations,
+) -> impl Iterator<Item = (SocketAddr, IpAddr, Seen)> + 'a {
+    let own = observations.admitted.iter().filter(|(server, _)| instance.listens_at(**server));
+    own.flat_map(|(server, clients)| clients.iter().map(|(client, seen)| (*server, *client, *seen)))
+}
+
+/// Returns whether the plan or root lets `client` connect to `instance` directly.
+pub(super) fn is_excepted(
+    instance: &AdoptedInstance, consent: Option<&HostConsent>, client: IpAddr,
+) -> bool {
+    let mut of_root = consent.iter().flat_map(|root| &root.except_from);
+    instance.excepts(client) || of_root.any(|net| net.contains(client))
+}
+
+/// Returns why root's own settings rule out `instance`, also if it is adopted already. Pure.
+pub(super) fn find_conflict(
+    service: &ServiceName, instance: &AdoptedInstance, declared: &[Arc<Instance>],
+    report: &AdoptionReport,
+) -> Option<String> {
+    let is_rival = |other: &&Arc<Instance>| {
+        let unit = other.unit.as_ref().and_then(|unit| unit.parse::<UnitPath>().ok());
+        let has_identity = instance.unit.is_some() || instance.user.is_some();
+        other.id.as_str() == service.as_str()
+            || other.service == *service
+            || has_identity && unit == instance.unit && other.user == instance.user
+    };
+    if let Some(rival) = declared.iter().find(is_rival) {
+        return Some(format!("{} declares it already", rival.source.display()));
+    }
+    let port = instance.port?;
+    let mut listeners = report.listeners.iter().filter(|(address, _)| address.port() == port);
+    listeners.find_map(|(_, owner)| match owner {
+        Owner::Reserved => Some(format!("port {port} is that of SSH or the mesh, or is excepted")),
+        Owner::Service(other) => Some(format!("port {port} belongs to the service {other}")),
+        _ => None,
+    })
+}
+
+/// Returns why the port of a new `instance` must not be adopted, or would not work then.
+pub(super) fn check_port(
+    instance: &AdoptedInstance, observations: &Observations, helper: &mut HelperClient,
+) -> Option<String> {
+    let port = instance.port?;
+    if arrivals(instance, observations).next().is_none() {
+        let at = instance.address.map(|address| format!(" of {address}")).unwrap_or_default();
+        return Some(format!("no other host has reached port {port}{at}, so it may be private"));
+    }
+    let moved =
+        arrivals(instance, observations).filter(|(_, client, _)| !instance.excepts(*client));
+    let calls = moved.map(|(server, client, _)| CarriedCall::inbound(client, server)).collect();
+    let events = match helper.ask(&HelperRequest::CheckFirewall(calls)) {
+        Ok(events) => events,
+        Err(error) => return Some(format!("the firewall helper failed: {error}")),
+    };
+    events.into_iter().find_map(|event| match event {
+        HelperEvent::Conflict(_, rule) if rule.is_certain && rule.effect != RuleEffect::Refuses => {
+            Some(format!("calls through the mesh arrive on lo, and would not pass {}", rule.text))
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,53 @@
+//! Finds the timers and cron entries whose calls an observation may not have seen yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mesh_core::adoption::cron_entries;
+
+const JOBS_MAX: usize = 256;
+const UNIT_DIRECTORIES: [&str; 2] = ["/etc/systemd/system", "/lib/systemd/system"];
+
+/// The jobs of the operating system, which call no host of a fleet.
+const HOUSEKEEPING: [&str; 8] =
+    ["apt-daily", "dnf-", "dpkg-", "e2scrub", "fstrim", "logrotate", "man-db", "systemd-"];
+
+/// Returns each enabled timer with the unit that it starts.
+pub(super) fn timers() -> BTreeMap<String, String> {
+    let links =
+        UNIT_DIRECTORIES.iter().flat_map(|dir| files(&format!("{dir}/timers.target.wants")));
+    let timer = |link: PathBuf| {
+        let name = link.file_name()?.to_str()?;
+        let (stem, text) = (name.strip_suffix(".timer")?, fs::read_to_string(&link).ok()?);
+        let unit = text.lines().filter_map(|line| line.trim().strip_prefix("Unit=")).next_back();
+        let unit = unit.map_or(format!("{stem}.service"), str::to_owned);
+        Some((name.to_owned(), unit))
+    };
+    links.filter_map(timer).collect()
+}
+
+/// Returns the jobs that may not have run within `observed_ms`, given the timers that have `run`.
+pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
+    let mut all = Vec::from_iter(timers().into_keys().filter(|timer| !run.contains(timer)));
+    for file in files("/etc/cron.d").chain(["/etc/crontab".into()]).filter(|file| file.exists()) {
+        let Ok(text) = fs::read_to_string(&file) else {
+            all.push(format!("{}, which only root can read", file.display()));
+            continue;
+        };
+        let entries = cron_entries(&text, observed_ms).into_iter();
+        all.extend(entries.map(|(line, times)| format!("{}:{line}, at {times}", file.display())));
+    }
+    if Path::new("/var/spool/cron").exists() {
+        all.push("any crontabs in /var/spool/cron, which only root can read".to_owned());
+    }
+    all.truncate(JOBS_MAX);
+    all
+}
+
+fn files(directory: &str) -> impl Iterator<Item = PathBuf> + use<> {
+    let all = fs::read_dir(directory).into_iter().flatten().flatten().filter(|file| {
+        !HOUSEKEEPING.iter().any(|start| file.file_name().to_string_lossy().starts_with(start))
+    });
+    all.take(JOBS_MAX).map(|file| file.path())
+}

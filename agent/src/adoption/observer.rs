@@ -1,0 +1,202 @@
+//! Turns the kernel's records and sockets into observations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mesh_core::adoption::{AdoptionReport, Observations, Owner, Seen};
+use mesh_core::intercept::{HelperEvent, HelperRequest, SynCounts, SynSource};
+use mesh_core::time::UnixMillis;
+use mesh_core::unit::UnitPath;
+use mesh_net::listeners::canonical;
+use mesh_sys::sock_diag::{Diag, Socket, TcpState};
+
+use super::cgroups::{CgroupNames, LISTED_ROOT};
+use super::helper::HelperClient;
+use crate::firewall::HostConsent;
+use crate::registry::Instance;
+
+/// UDP sockets from this port on are those of clients, as are those of DHCP.
+const EPHEMERAL_FIRST: u16 = 32_768;
+const DHCP_PORTS: [u16; 2] = [68, 546];
+
+/// How often the open connections are added. They may be older than the recording, as after a boot.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The reader of the kernel's records. State kind: *ephemeral*.
+#[derive(Debug, Default)]
+pub(super) struct Observer {
+    pub(super) cgroups: Option<Arc<CgroupNames>>,
+    /// The counts of the previous listing, and its time.
+    counts: BTreeMap<(SynSource, SocketAddr), u64>,
+    listed_at: Option<Instant>,
+    sampled_at: Option<Instant>,
+    /// The ports at which the agent's own connections look like those of other hosts.
+    pub(super) adopted_ports: BTreeSet<u16>,
+}
+
+/// What tells whose a socket is.
+struct Owners<'a> {
+    cgroups: Option<&'a CgroupNames>,
+    users: BTreeMap<String, u32>,
+    /// The instances that the host itself declares.
+    declared: &'a [Arc<Instance>],
+}
+
+impl Observer {
+    pub(super) fn new(cgroup_root: Option<&Path>) -> Self {
+        let cgroups = cgroup_root.map(CgroupNames::follow).transpose().unwrap_or_else(|error| {
+            tracing::error!("cannot watch cgroups, so adoption names callers by user: {error}");
+            None
+        });
+        Self { cgroups, ..Self::default() }
+    }
+
+    /// Fills in the addresses and listeners of `report`, and adds to its observations.
+    pub(super) fn observe(
+        &mut self, helper: &mut HelperClient, consent: Option<&HostConsent>,
+        declared: &[Arc<Instance>], report: &mut AdoptionReport,
+    ) -> io::Result<()> {
+        let (cgroups, listed_at) = (self.cgroups.clone(), self.listed_at.take());
+        let users = crate::accounts::user_ids();
+        let owners = Owners { cgroups: cgroups.as_deref(), users, declared };
+        let mut diag = Diag::open().map_err(io::Error::other)?;
+        let is_reachable = |socket: &Socket| !canonical(socket.local).ip().is_loopback();
+        report.addresses = crate::host_addresses::host_addresses();
+        report.addresses.retain(|address| !address.is_loopback());
+        let listening = diag.list(TcpState::LISTEN).map_err(io::Error::other)?;
+        for socket in listening.into_iter().filter(is_reachable) {
+            let is_protected = consent.is_some_and(|root| root.protects(socket.local.port()));
+            let owner = if is_protected { Owner::Reserved } else { owners.of_listener(&socket) };
+            report.listeners.insert(canonical(socket.local), owner);
+        }
+        let udp = diag.list_udp().unwrap_or_default().into_iter().filter(is_reachable);
+        report.udp_ports = udp.map(|socket| socket.local.port()).collect();
+        report.udp_ports.retain(|port| *port < EPHEMERAL_FIRST && !DHCP_PORTS.contains(port));
+
+        let Some(HelperEvent::Observed(counts)) = helper.ask(&HelperRequest::Observe)?.pop() else {
+            return Err(io::Error::other("the firewall helper does not find /etc/mesh/adopt"));
+        };
+        let ports = BTreeSet::from_iter(report.listeners.keys().map(SocketAddr::port));
+        self.add_counts(counts, &owners, &ports, &mut report.observations);
+        if self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL) {
+            let mut open = diag.list(TcpState::ESTABLISHED).map_err(io::Error::other)?;
+            open.retain(|socket| !self.adopted_ports.contains(&socket.local.port()));
+            add_open_connections(&open, &owners, &ports, report);
+            self.sampled_at = Some(Instant::now());
+        }
+        report.observations.observed_ms +=
+            listed_at.map_or(1, |at| at.elapsed().as_millis() as u64);
+        self.listed_at = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Arrivals count only at the listening `ports`, so that a port scan does not fill the table.
+    fn add_counts(
+        &mut self, counts: SynCounts, owners: &Owners<'_>, ports: &BTreeSet<u16>,
+        observations: &mut Observations,
+    ) {
+        let (before, now) = (std::mem::take(&mut self.counts), mesh_net::clock::now());
+        observations.has_overflowed |= counts.has_overflowed;
+        for entry in counts.entries {
+            let mut key = (entry.source.clone(), entry.server);
+            // nft prints a cgroup's path while that exists, and afterwards its ID.
+            if let SynSource::Process(_, Some(listed)) = &mut key.0
+                && let Ok(directory) = Path::new(LISTED_ROOT).join(&listed).metadata()
+            {
+                *listed = directory.ino().to_string();
+            }
+            // A lower count is that of a new entry.
+            let known = before.get(&key).copied().filter(|known| *known <= entry.count);
+            // The previous process has counted what this one finds at first.
+            let known = if self.sampled_at.is_none() { Some(entry.count) } else { known };
+            let last = UnixMillis(now.0.saturating_sub(1000 * entry.age_seconds));
+            let seen = Seen::new(entry.count - known.unwrap_or(0), last);
+            self.counts.insert(key, entry.count);
+            let owner = match entry.source {
+                SynSource::Client(client) => {
+                    if ports.contains(&entry.server.port()) {
+                        observations.add_admitted(entry.server, client, seen);
+                    }
+                    continue;
+                }
+                SynSource::Process(uid, listed) => {
+                    let names = owners.cgroups.zip(listed);
+                    let cgroup = names.and_then(|(names, listed)| names.path_of_listed(&listed));
+                    owners.of_caller(uid, cgroup.as_deref())
+                }
+                SynSource::Forwarded => Owner::Forwarded,
+                _ => Owner::Kernel,
+            };
+            observations.add_call(owner, entry.server, seen);
+        }
+        observations.expire(now, &self.adopted_ports);
+    }
+}
+
+fn add_open_connections(
+    open: &[Socket], owners: &Owners<'_>, ports: &BTreeSet<u16>, report: &mut AdoptionReport,
+) {
+    let seen = Seen::new(0, mesh_net::clock::now());
+    let is_local = |ip: IpAddr| ip.is_loopback() || report.addresses.contains(&ip);
+    for socket in open {
+        let (local, remote) = (canonical(socket.local), canonical(socket.remote));
+        if is_local(remote.ip()) || local.ip().is_loopback() || is_own(socket) {
+            continue;
+        } else if ports.contains(&local.port()) {
+            report.observations.add_admitted(local, remote.ip(), seen);
+        } else {
+            let owner = owners.of_caller(socket.info.uid, owners.cgroup_of(socket).as_deref());
+            report.observations.add_call(owner, remote, seen);
+        }
+    }
+}
+
+fn is_own(socket: &Socket) -> bool {
+    socket.info.uid == rustix::process::geteuid().as_raw()
+}
+
+impl Owners<'_> {
+    fn of_listener(&self, socket: &Socket) -> Owner {
+        let port = socket.local.port();
+        let mut all = self.declared.iter().filter(|instance| instance.network().is_none());
+        match all.find(|instance| instance.port == port || instance.attributes.has_port(port)) {
+            Some(instance) => Owner::Service(instance.service.clone()),
+            None if is_own(socket) => Owner::Reserved,
+            None => Owner::of(self.cgroup_of(socket).as_deref(), self.name(socket.info.uid), true),
+        }
+    }
+
+    fn of_caller(&self, uid: u32, cgroup: Option<&str>) -> Owner {
+        let is_user =
+            |user: &String| user.parse().ok().or(self.users.get(user).copied()) == Some(uid);
+        let holds = |unit: &String| {
+            unit.parse::<UnitPath>().is_ok_and(|unit| unit.holds(cgroup.unwrap_or_default()))
+        };
+        let matching = self.declared.iter().filter(|instance| {
+            (instance.unit.is_some() || instance.user.is_some())
+                && instance.unit.iter().all(holds)
+                && instance.user.iter().all(is_user)
+        });
+        match matching.max_by_key(|instance| (instance.unit.is_some(), instance.user.is_some())) {
+            Some(instance) => {
+                Owner::Service(instance.calls_as.as_ref().unwrap_or(&instance.service).clone())
+            }
+            None => Owner::of(cgroup, self.name(uid), false),
+        }
+    }
+
+    fn cgroup_of(&self, socket: &Socket) -> Option<String> {
+        self.cgroups?.path_of(socket.info.cgroup_id?)
+    }
+
+    /// A user of a directory service gets its number, which resolves without the network.
+    fn name(&self, uid: u32) -> String {
+        let found = self.users.iter().find(|(_, id)| **id == uid);
+        found.map_or_else(|| uid.to_string(), |(name, _)| name.clone())
+    }
+}

@@ -1,0 +1,186 @@
+//! Compares proposals for generated fleets with the calls that those fleets make.
+
+use std::net::{IpAddr, SocketAddr};
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::adoption::{Owner, Seen, audit_services, parse_hosts_file};
+use crate::testing::{START, name};
+
+/// A host, and one of its units. Unit N listens on port 8000 + N.
+type Unit = (u16, u16);
+
+#[derive(Default)]
+struct Fleet {
+    adoption: FleetAdoption,
+    reports: BTreeMap<NodeName, AdoptionReport>,
+}
+
+fn address(host: u16) -> IpAddr {
+    [10, 0, (host / 256) as u8, host as u8].into()
+}
+
+fn owner(unit: u16) -> Owner {
+    Owner::Unit(name(&format!("u{unit}.service")))
+}
+
+impl Fleet {
+    fn host(&mut self, host: u16) -> &mut AdoptionReport {
+        self.adoption.hosts.entry(name(&format!("h{host}"))).or_default();
+        let report = self.reports.entry(name(&format!("h{host}"))).or_default();
+        report.addresses.insert(address(host));
+        report
+    }
+
+    fn attempt(&mut self, host: u16, caller: Owner, to: Unit) {
+        let server = SocketAddr::new(address(to.0), 8000 + to.1);
+        self.host(host).observations.add_call(caller, server, Seen::new(1, START));
+    }
+
+    fn admit(&mut self, client: u16, to: Unit) {
+        let (report, port) = (self.host(to.0), 8000 + to.1);
+        report.listeners.insert(([0, 0, 0, 0], port).into(), owner(to.1));
+        let server = SocketAddr::new(address(to.0), port);
+        report.observations.add_admitted(server, address(client), Seen::new(1, START));
+    }
+
+    fn call(&mut self, from: Unit, to: Unit) {
+        self.attempt(from.0, owner(from.1), to);
+        self.admit(from.0, to);
+    }
+
+    fn propose(&self) -> FleetProposal {
+        propose(&self.adoption, &self.reports, [name("u9")].into())
+    }
+
+    /// Adopts what the proposal's file says.
+    fn adopt(&mut self) {
+        for (node, instances) in parse_hosts_file(&self.propose().hosts_file()).unwrap() {
+            self.adoption.hosts.get_mut(&node).unwrap().adoption.plan.instances = instances;
+        }
+    }
+}
+
+fn rules(proposal: &FleetProposal) -> Vec<String> {
+    proposal.rules.iter().map(|rule| format!("{} {}", rule.from, rule.to)).collect()
+}
+
+/// Returns the calls between hosts that the rules allow.
+fn allowed(proposal: &FleetProposal) -> BTreeSet<(Unit, Unit)> {
+    let number = |text: &str| text.trim_matches(|c: char| !c.is_numeric()).parse::<u16>().unwrap();
+    let mut all = BTreeSet::new();
+    for rule in &proposal.rules {
+        for (from, caller) in &proposal.services[&rule.from].instances {
+            for (to, callee) in &proposal.services[&rule.to].instances {
+                if let (Some(unit), Some(port), true) = (&caller.unit, callee.port, from != to) {
+                    let caller = (number(from.as_str()), number(unit.as_str()));
+                    all.insert((caller, (number(to.as_str()), port - 8000)));
+                }
+            }
+        }
+    }
+    all
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
+    /// Each tier is a unit on a set of hosts that calls a unit on another set.
+    #[test]
+    fn rules_allow_exactly_the_calls_that_were_seen(
+        tiers in prop::collection::vec((0..3_u16, 1..32_u16, 0..3_u16, 1..32_u16), 1..5),
+    ) {
+        let (mut fleet, mut seen) = (Fleet::default(), BTreeSet::new());
+        let hosts = |set: u16| (0..5).filter(move |host| set >> host & 1 == 1);
+        for (caller, callers, callee, callees) in tiers {
+            for from in hosts(callers) {
+                for to in hosts(callees).filter(|to| *to != from) {
+                    fleet.call((from, caller), (to, callee));
+                    seen.insert(((from, caller), (to, callee)));
+                }
+            }
+        }
+        let first = fleet.propose();
+        prop_assert_eq!(allowed(&first), seen);
+        let callees = first.rules.iter().map(|rule| rule.to.clone()).collect();
+        let audited = audit_services(&first.policy_file(), &callees, &callees).unwrap();
+        prop_assert!(!audited.contains("\"enforce\""));
+        crate::testing::file("policy.toml", &audited);
+        fleet.adopt();
+        let second = fleet.propose();
+        prop_assert_eq!(second.hosts_file(), first.hosts_file());
+        prop_assert_eq!(second.rules, first.rules);
+    }
+}
+
+#[test]
+fn replicas_and_clusters_share_a_service_and_strangers_do_not() {
+    let mut fleet = Fleet::default();
+    for (from, to) in [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)] {
+        fleet.call((from, 1), (to, 1));
+        fleet.call((0, 9), (to, 1));
+    }
+    fleet.call((4, 2), (5, 1));
+    assert_eq!(rules(&fleet.propose()), ["u1 u1", "u9-h0 u1", "u2 u1-h5"]);
+
+    fleet.adopt();
+    fleet.call((6, 2), (5, 1));
+    assert_eq!(fleet.propose().services["u2"].instances.len(), 2, "a new replica joins");
+}
+
+#[test]
+fn what_no_redirect_covers_is_excepted_or_left_out() {
+    let mut fleet = Fleet::default();
+    (1..=3).for_each(|unit| fleet.call((0, 0), (1, unit)));
+    fleet.admit(77, (1, 1));
+    fleet.attempt(0, Owner::Forwarded, (1, 1));
+    fleet.attempt(2, owner(0), (1, 1));
+    fleet.attempt(0, owner(0), (88, 1));
+    (100..117).for_each(|client| fleet.admit(client, (1, 2)));
+    fleet.attempt(0, Owner::Kernel, (1, 3));
+    let proposal = fleet.propose();
+    assert_eq!(rules(&proposal), ["u0 u1", "u0 u2"]);
+    let exceptions = |fleet: &Fleet| fleet.propose().services["u1"].instances["h1"].clone();
+    assert_eq!(exceptions(&fleet).except_from, [address(0).into(), address(77).into()].into());
+    assert!(proposal.services["u2"].instances["h1"].public);
+    use GapKind::{Container, NeededAtBoot, OutsideClient, OutsideServer, Unanswered};
+    assert_eq!(
+        Vec::from_iter(proposal.gaps.iter().map(|gap| gap.kind)),
+        [OutsideClient, OutsideClient, Container, NeededAtBoot, Unanswered, OutsideServer]
+    );
+
+    fleet.adopt();
+    fleet.admit(66, (1, 1));
+    fleet.call((77, 0), (1, 1));
+    assert_eq!(exceptions(&fleet).except_from, [address(0).into()].into());
+}
+
+#[test]
+fn proposal_for_500_hosts_stays_short() {
+    let mut fleet = Fleet::default();
+    for host in 0..500 {
+        let next = (host / 50 + 1) % 10;
+        (0..50).for_each(|to| fleet.call((host, 10 + host / 50), (50 * next + to, 10 + next)));
+        fleet.call((500, 1), (host, 2));
+    }
+    let proposal = fleet.propose();
+    assert_eq!((proposal.services.len(), proposal.rules.len()), (12, 11));
+}
+
+#[test]
+fn mistakes_in_the_files_are_named() {
+    let table = "[[instance]]\nservice = \"a\"\nnodes = [\"h\"]\n";
+    for (keys, message) in [
+        ("port = 1\ncheck = []", "unknown field `check`"),
+        ("", "a needs unit, user or port"),
+        ("user = 7\npublic = true", "a needs a port"),
+        (&format!("port = 1\n{table}port = 2"), "a has two instances on h"),
+    ] {
+        let error = parse_hosts_file(&format!("{table}{keys}")).unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+    }
+    let (callees, none) = ([name("a")].into(), BTreeSet::new());
+    let error = audit_services("service.a.protocol = \"tcp\"", &callees, &none).unwrap_err();
+    assert!(error.to_string().contains("[service.a]"), "{error}");
+}

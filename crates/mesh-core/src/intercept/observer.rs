@@ -1,0 +1,146 @@
+//! The nftables table that records a host's new TCP connections. It decides on no packet.
+//!
+//! The kernel counts each SYN in a set, so no connection is too short, and a reader that hangs
+//! delays nothing. Entries expire, and the reader takes the differences between two listings.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::nftables::{NOT_SYN, chain};
+
+/// Longer than a restart of the agent.
+const TIMEOUT_SECONDS: u64 = 60;
+const SET_SIZE: usize = 16_384;
+
+/// Who has opened a connection.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SynSource {
+    /// A process of this user, with its cgroup as nft prints it: a number, or a path below
+    /// `/sys/fs/cgroup`. Before Linux 5.13, the cgroup is unknown.
+    Process(u32, Option<String>),
+    /// The kernel.
+    Kernel,
+    /// A container or machine whose packets this host forwards.
+    Forwarded,
+    /// A client on another host, which this host's firewall has admitted.
+    Client(IpAddr),
+}
+
+/// One entry of the table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SynCount {
+    /// Who has connected.
+    pub source: SynSource,
+    /// The address that it has dialed.
+    pub server: SocketAddr,
+    /// The number of SYNs since the entry was made.
+    pub count: u64,
+    /// The seconds since the last one, rounded up.
+    pub age_seconds: u64,
+}
+
+/// The contents of the table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SynCounts {
+    /// The entries of all sets.
+    pub entries: Vec<SynCount>,
+    /// Whether a set has ever been full.
+    pub has_overflowed: bool,
+}
+
+impl SynCounts {
+    /// The name of the table.
+    pub const TABLE: &str = "inet mesh_observer";
+    /// How deep a cgroup is recorded.
+    pub const CGROUP_LEVELS: usize = 6;
+
+    /// Returns the script that creates the table. It ignores the user `agent`.
+    pub fn script(agent: u32, has_cgroups: bool) -> String {
+        let start = |hook: &str, priority: i32| {
+            let base = format!("type filter hook {hook} priority {priority}; policy accept;");
+            vec![base, "meta l4proto != tcp return".to_owned(), format!("{NOT_SYN} return")]
+        };
+        // Calls are recorded before any translation, and arrivals after every firewall.
+        let (mut output, mut input) = (start("output", -350), start("input", 1000));
+        let (mut forward, mut sets) = (start("forward", 1000), String::new());
+        output.extend(["oif lo return".to_owned(), format!("meta skuid {agent} return")]);
+        input.push("iif lo return".to_owned());
+        for ip in ["ip", "ip6"] {
+            let server = format!("{ip} daddr . tcp dport");
+            let mut record = |rules: &mut Vec<String>, name: &str, source: &str| {
+                if !sets.contains(&format!(" {name}_{ip} ")) {
+                    sets += &format!(
+                        "\tset {name}_{ip} {{ typeof {source}{server}; flags dynamic, timeout; \
+                         timeout {TIMEOUT_SECONDS}s; size {SET_SIZE}; }}\n"
+                    );
+                }
+                rules.push(format!("update @{name}_{ip} {{ {source}{server} counter }} return"));
+            };
+            // A rule does not match if the socket lacks a part of its key.
+            for level in (1..=Self::CGROUP_LEVELS).rev().filter(|_| has_cgroups) {
+                let source = format!("socket cgroupv2 level {level} . meta skuid . ");
+                record(&mut output, "unit", &source);
+            }
+            record(&mut output, "user", "meta skuid . ");
+            output.push(format!("{ip} version != 0 meta skuid != {agent} counter return"));
+            record(&mut output, "kernel", "");
+            record(&mut forward, "forwarded", "");
+            record(&mut input, "client", &format!("{ip} saddr . "));
+        }
+        let chains = [("calls", output), ("arrivals", input), ("routed", forward)];
+        let chains =
+            chains.map(|(name, rules)| chain(name, &[rules, vec!["counter".into()]].concat()));
+        format!("{}table {} {{\n{sets}{}}}\n", Self::removal(), Self::TABLE, chains.concat())
+    }
+
+    /// Returns the script that deletes the table, if it exists.
+    pub fn removal() -> String {
+        format!("table {0}\ndelete table {0}\n", Self::TABLE)
+    }
+
+    /// Reads `nft --json list table`. Returns `None` unless the table has its rules.
+    pub fn parse(listing: &str) -> Option<Self> {
+        let listing: Value = serde_json::from_str(listing).ok()?;
+        let objects = listing["nftables"].as_array()?;
+        let mut statements = objects.iter().flat_map(|object| items(&object["rule"]["expr"]));
+        statements.clone().next()?;
+        let has_overflowed = statements.any(|rule| rule["counter"]["packets"].as_u64() > Some(0));
+        let mut entries = Vec::new();
+        for set in objects.iter().map(|object| &object["set"]) {
+            let Some(name) = set["name"].as_str() else { continue };
+            entries
+                .extend(items(&set["elem"]).iter().filter_map(|entry| read(name, &entry["elem"])));
+        }
+        Some(Self { entries, has_overflowed })
+    }
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+fn read(set: &str, entry: &Value) -> Option<SynCount> {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let key = Vec::from_iter(items(&entry["val"]["concat"]).iter().map(text));
+    let (source, [address, port]) = key.split_last_chunk()?;
+    let source = match (set.split('_').next()?, source) {
+        ("unit", [cgroup, uid]) => SynSource::Process(uid.parse().ok()?, Some(cgroup.clone())),
+        ("user", [uid]) => SynSource::Process(uid.parse().ok()?, None),
+        ("kernel", []) => SynSource::Kernel,
+        ("forwarded", []) => SynSource::Forwarded,
+        ("client", [client]) => SynSource::Client(client.parse().ok()?),
+        _ => return None,
+    };
+    Some(SynCount {
+        source,
+        server: SocketAddr::new(address.parse().ok()?, port.parse().ok()?),
+        count: entry["counter"]["packets"].as_u64()?,
+        age_seconds: TIMEOUT_SECONDS.saturating_sub(entry["expires"].as_u64().unwrap_or(0)),
+    })
+}
