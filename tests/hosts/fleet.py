@@ -305,7 +305,7 @@ class Fleet:
 
     def logs(self, lines: int = 60) -> None:
         """What the daemons of each host said last, for whoever reads of a failure."""
-        for host in HOSTS:
+        for host in re.findall(r"^(\S+) ansible_host=", self.lab("inventory").stdout, re.MULTILINE):
             folder = self.home / "logs"
             folder.mkdir(exist_ok=True)
             units = "-u meshd -u mesh-agent -u nginx -u shop -u talk -u mesh-net -u mesh-names -u 'postgresql@*'"

@@ -1,5 +1,6 @@
 """What happens to a fleet, in the order in which it does. Each scene leaves the mesh well."""
 
+from scenes.adoption import caller_rebooted, first_server_down, fleet_adopted, fleet_joined, fleet_removed, running_fleet
 from scenes.container_features import bridge_recipe, container_failures, container_features
 from scenes.containers import docker, podman
 from scenes.elastic import host_group, pools
@@ -35,13 +36,14 @@ SCENES = [
 LONG = [repackaged, typed, playbooks, *CONTAINERS, *SCENES[SCENES.index(again) :]]
 # The scenes of --released.
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
+ADOPTION = [running_fleet, fleet_joined, first_server_down, fleet_adopted, caller_rebooted, fleet_removed]
 # Scenes on hosts of their own, which go on beside the others.
 BESIDE = [typed, newcomer, single_host, first_and_last, docker, *CONTAINERS]
 PACKAGES = [packages, repackaged, deb_packages, next_packages, rpm_packages]
 # Scenes that do not use the five hosts, which therefore need no repair after a failure.
 WITHOUT_FLEET = [*PACKAGES, playbooks, *BESIDE, pools, host_group, lintian]
 # Scenes without which no other has anything to go by.
-GROUND = [*PACKAGES, released, bootstrap, set_up, adopted, calls, intercepting]
+GROUND = [*PACKAGES, released, bootstrap, set_up, adopted, calls, intercepting, *ADOPTION]
 
 # The shortest way from the packages to five hosts whose calls are under way.
 FLEET = [set_up, adopted, calls, intercepting]
@@ -54,6 +56,7 @@ GROUPS = {
     "playbooks": [deb_packages, *FLEET, again, no_other_mesh, operate, back_in],
     "faults": [deb_packages, *FLEET, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off],
     "removal": [deb_packages, rpm_packages, *FLEET, rules_at_boot, without_servers, purge, by_rpm],
+    "adoption": [deb_packages, *ADOPTION],
     "pools": [pools],
     "host-group": [host_group],
     **{scene.__name__.replace("_", "-"): [deb_packages, scene] for scene in CONTAINERS},
