@@ -6,6 +6,7 @@
 //! serves itself.
 
 mod adoption;
+mod conntrack;
 mod host_rules;
 mod programs;
 mod queue;

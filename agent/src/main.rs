@@ -21,7 +21,8 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == "units") {
         return mesh_agent::starter::main(&std::env::args_os().skip(2).collect::<Vec<_>>());
     }
-    if std::env::args_os().skip(1).eq(["firewall"]) {
+    let is_command = |words: &[&str]| std::env::args_os().skip(1).eq(words.iter().copied());
+    if is_command(&["firewall"]) || is_command(&["firewall", "forget"]) {
         return mesh_agent::firewall::main();
     }
     let (listeners, predecessor) = match hot_restart::role() {

@@ -20,6 +20,7 @@ use mesh_sys::fd_pass::recv_fds;
 use mesh_sys::sync::Unpoisoned;
 
 use super::adoption;
+use super::conntrack::forget_translations;
 use super::host_rules::conflicts;
 use super::programs::{ProgramError, run};
 use super::queue::HandshakeQueue;
@@ -30,7 +31,13 @@ const REQUEST_BYTES_MAX: u64 = 8 << 20;
 const MESSAGE_CHARS_MAX: usize = 400;
 
 /// Runs `mesh-agent firewall`: serves the requests on standard input, which is a Unix socket.
+/// Before the package removes the rules, it runs `mesh-agent firewall forget`.
 pub fn main() -> ExitCode {
+    if std::env::args_os().skip(1).eq(["firewall", "forget"]) {
+        let Err(error) = forget_translations() else { return ExitCode::SUCCESS };
+        let _ = writeln!(io::stderr(), "cannot delete the agent's conntrack entries: {error}");
+        return ExitCode::FAILURE;
+    }
     let Ok(agent) = rustix::net::sockopt::socket_peercred(io::stdin()) else {
         let _ = writeln!(io::stderr(), "mesh-agent firewall is started by mesh-firewall.socket");
         return ExitCode::from(2);
