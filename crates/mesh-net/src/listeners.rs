@@ -158,16 +158,17 @@ impl Listeners {
         }
     }
 
+    /// Listens on exactly `address`. A socket that is not inherited ignores all packets, so that
+    /// clients repeat their SYN, until `mesh_sys::tcp_info::drop_incoming` ends that.
+    ///
+    /// # Errors
+    /// Returns the kernel's error.
+    pub fn tcp_silent(&self, address: SocketAddr) -> io::Result<Listening<TcpListener>> {
+        self.listen(ListenAddress::Tcp(address), || new_tcp_listener(address, true))
+    }
+
     fn tcp_exactly(&self, address: SocketAddr) -> io::Result<Listening<TcpListener>> {
-        self.listen(ListenAddress::Tcp(address), || {
-            let socket = new_socket(address, SocketType::STREAM)?;
-            // Allow binding while an earlier process's connections are in TIME_WAIT. A live
-            // listener on the port still prevents it.
-            sockopt::set_socket_reuseaddr(&socket, true)?;
-            bind(&socket, &address)?;
-            listen(&socket, BACKLOG)?;
-            Ok(socket)
-        })
+        self.listen(ListenAddress::Tcp(address), || new_tcp_listener(address, false))
     }
 
     /// Binds a datagram socket to `address`.
@@ -443,6 +444,19 @@ fn retry_until_free(make: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedF
             result => return result,
         }
     }
+}
+
+fn new_tcp_listener(address: SocketAddr, is_silent: bool) -> io::Result<OwnedFd> {
+    let socket = new_socket(address, SocketType::STREAM)?;
+    // Allow binding while an earlier process's connections are in TIME_WAIT. A live listener on the
+    // port still prevents it.
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    if is_silent {
+        mesh_sys::tcp_info::drop_incoming(&socket, true)?;
+    }
+    bind(&socket, &address)?;
+    listen(&socket, BACKLOG)?;
+    Ok(socket)
 }
 
 fn new_socket(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {

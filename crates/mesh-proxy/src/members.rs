@@ -73,8 +73,10 @@ pub(crate) fn holds_handshakes(config: &ConfigStore) -> bool {
 pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperConnector) {
     let worker = &workers[0];
     let mut changed = worker.shared.config.changed();
+    let prepared = &worker.shared.caller_listeners.prepared;
     loop {
         if !holds_handshakes(&worker.shared.config) {
+            prepared.holds.cancel();
             if changed.changed().await.is_err() {
                 return;
             }
@@ -86,6 +88,7 @@ pub(crate) async fn hold_handshakes(workers: Arc<[Arc<Worker>]>, helper: HelperC
             let fix = remedy::start_helper();
             let fault = Condition::warning("handshakes_not_held", None, message, fix.into());
             worker.shared.members.report("handshakes", 3 * RETRY_PAUSE, fault);
+            prepared.holds.cancel();
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -113,7 +116,10 @@ async fn run_session(workers: &[Arc<Worker>], helper: &HelperConnector) -> io::R
                     let decision = probe::decide(&workers[0], &workers[turn], &index, handshake);
                     decisions.push(queues.in_turn(handshake.server, decision));
                 }
-                HelperEvent::Done(result) => is_waiting = result.map(|()| false).map_err(io::Error::other)?,
+                HelperEvent::Done(result) => {
+                    is_waiting = result.map(|()| false).map_err(io::Error::other)?;
+                    workers[0].shared.caller_listeners.prepared.holds.cancel();
+                }
                 _ => {}
             },
             Some(verdict) = decisions.next() => session.send(&verdict).await?,

@@ -131,9 +131,9 @@ pub async fn start_with_auth(
     };
     let inbound = open(deps.inbound, "connections from other agents", "inbound")?;
     let http = deps.http.map(|address| open(address, "local HTTP requests", "http")).transpose()?;
-    let open_transparent = |transparent_listener| {
-        transparent::TransparentListener::open(transparent_listener, &deps.listeners)
-    };
+    let is_silent = deps.live.destinations().is_redirecting && !deps.listeners.has_predecessor();
+    let open_transparent =
+        |settings| transparent::TransparentListener::open(settings, &deps.listeners, is_silent);
     let transparent_listener = deps.redirected.map(open_transparent).transpose()?;
     let datacenter = deps.live.load().host.datacenter.clone();
     let config_changed = deps.live.changed();

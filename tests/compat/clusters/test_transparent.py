@@ -3,7 +3,9 @@
 test_tcp_differential.py compares single connections with direct ones.
 """
 
+import os
 import re
+import signal
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -74,6 +76,37 @@ def test_caller_waits_for_an_agent_that_is_down(hosts):
         assert greeting(client, "h1", PORT + 1) == "ConnectionRefusedError"
         client.start_agent()
         assert waiting.result() == "h1 10.77.0.3"
+
+
+def test_first_calls_of_a_boot_wait_for_the_helper(hosts):
+    first, _, client = hosts
+    client.mesh.allow("log", ["web"])
+    first.declare("log", "port = 7010\nports = [7011]\npublic = true", intercept=False)
+    client.wait_for_redirects((first.address, 7010), (first.address, 7011))
+
+    def send():
+        with client.connect("h1", 7011) as connection:
+            connection.sendall(b"first")
+
+    with network_of(first.pid):
+        collector = socket.create_server(("", 7011))
+    helper = client.processes.pid(f"{client.name}-helper")
+    client.kill("agent")
+    client.run("nft", "delete table inet mesh_handshakes", user=0)
+    with collector, ThreadPoolExecutor(2) as pool:
+        os.kill(helper, signal.SIGSTOP)
+        try:
+            client.start_agent()
+            sending, refused = pool.submit(send), pool.submit(greeting, client, "h1", 7010)
+            time.sleep(2)
+        finally:
+            os.kill(helper, signal.SIGCONT)
+        assert refused.result() == "ConnectionRefusedError"
+        sending.result()
+        collector.settimeout(60)
+        with collector.accept()[0] as accepted:
+            assert accepted.recv(10) == b"first"
+    (first.home / "services.d/log.toml").unlink()
 
 
 def test_floating_address_reaches_its_holder(hosts):

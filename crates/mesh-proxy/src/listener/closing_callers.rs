@@ -31,7 +31,11 @@ pub(crate) async fn filter_listeners(worker: Arc<Worker>, helper: HelperConnecto
             () = listeners.changed.notified() => sleep(SETTLE).await,
             () = sleep(RETRY_PAUSE), if has_failed => {}
         }
+        let may_filter = listeners.may_filter();
         let result = attach_filters(&worker, &helper).await;
+        if may_filter {
+            listeners.prepared.filters.cancel();
+        }
         if let (Err(error), false) = (&result, has_failed) {
             tracing::info!(%error, "without the firewall helper, a caller that closes at once is identified only within 40 ms");
         }
@@ -66,6 +70,7 @@ async fn attach_filters(worker: &Worker, helper: &HelperConnector) -> io::Result
 /// Has the SYNs of the services' users stamped, on a kernel that forgets those.
 pub(crate) async fn stamp_users(worker: Arc<Worker>, helper: HelperConnector) {
     let mut last = (BTreeSet::new(), Instant::now());
+    let prepared = &worker.shared.caller_listeners.prepared;
     while !kernel_keeps_users() {
         let rules = worker.shared.callers.rules();
         let known = |uid| if let Uid::Known(uid) = uid { Some(uid) } else { None };
@@ -81,6 +86,8 @@ pub(crate) async fn stamp_users(worker: Arc<Worker>, helper: HelperConnector) {
             }
             last = (users, Instant::now());
         }
+        prepared.stamps.cancel();
         sleep(USERS_INTERVAL).await;
     }
+    prepared.stamps.cancel();
 }

@@ -4,6 +4,7 @@
 
 pub(crate) mod addresses;
 mod external_host;
+mod first_calls;
 mod own_connection;
 mod server_name;
 
@@ -67,6 +68,7 @@ pub(crate) struct TransparentListener {
     listeners: Vec<Listening<TcpListener>>,
     /// The port of the first listener.
     first_port: u16,
+    is_silent: bool,
 }
 
 /// The state shared by all redirected connections.
@@ -85,12 +87,12 @@ pub(crate) struct TransparentShared {
 
 impl TransparentListener {
     /// Listens on the configured port and those after it, `intercept::PORTS` in total, and on the
-    /// same ports of ::1 if the host has IPv6.
+    /// same ports of ::1 if the host has IPv6. If it `is_silent`, callers wait for the helper.
     ///
     /// # Errors
     /// Returns `ProxyError::Bind` if a port cannot be bound.
     pub(crate) fn open(
-        settings: TransparentSettings, sockets: &Listeners,
+        settings: TransparentSettings, sockets: &Listeners, is_silent: bool,
     ) -> Result<Self, ProxyError> {
         let address = settings.address;
         let ports = intercept::ports_from(address.port()).unwrap_or(Ports::USUAL);
@@ -98,7 +100,7 @@ impl TransparentListener {
         for ip in [address.ip(), Ipv6Addr::LOCALHOST.into()] {
             for port in ports.iter() {
                 let address = SocketAddr::new(ip, port);
-                match sockets.tcp(address) {
+                match if is_silent { sockets.tcp_silent(address) } else { sockets.tcp(address) } {
                     Ok(listener) => listeners.push(listener),
                     // Otherwise another program could read the traffic that is redirected to this
                     // port.
@@ -113,7 +115,7 @@ impl TransparentListener {
                 }
             }
         }
-        Ok(Self { listeners, first_port: ports.first() })
+        Ok(Self { listeners, first_port: ports.first(), is_silent })
     }
 
     /// Serves connections until the proxy shuts down. The caller must keep the returned listeners
@@ -140,6 +142,7 @@ impl TransparentListener {
             let stop = &workers[0].shared.closing;
             accept_callers(workers, acceptors, (listener, true), stop, serve)?;
         }
+        first_calls::admit(&workers[0], &self.listeners, self.is_silent)?;
         Ok(self.listeners)
     }
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use mesh_sys::sync::Unpoisoned;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::attest::release_fin;
 
@@ -17,6 +18,16 @@ pub(crate) struct CallerListeners {
     /// such process can accept.
     may_filter: AtomicBool,
     pub(crate) changed: Notify,
+    pub(crate) prepared: Preparations,
+}
+
+/// What the firewall helper does for callers. Each token is cancelled once that work has been done,
+/// has failed, or is not needed.
+#[derive(Debug, Default)]
+pub(crate) struct Preparations {
+    pub(crate) filters: CancellationToken,
+    pub(crate) stamps: CancellationToken,
+    pub(crate) holds: CancellationToken,
 }
 
 impl CallerListeners {

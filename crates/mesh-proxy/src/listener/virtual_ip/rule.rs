@@ -3,13 +3,14 @@
 //! so it probes with a connection instead.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 
 /// The timeout for testing whether nftables redirects virtual IP traffic to the agent.
@@ -50,7 +51,8 @@ impl PortProbes {
 
 async fn reaches_agent(port: u16) -> bool {
     let mut reply = [0; PROBE_REPLY.len()];
-    let read = async { TcpStream::connect((PROBE_IP, port)).await?.read_exact(&mut reply).await };
+    let read =
+        async { connect(SocketAddrV4::new(PROBE_IP, port)).await?.read_exact(&mut reply).await };
     matches!(timeout(REDIRECT_PROBE_TIMEOUT, read).await, Ok(Ok(_))) && reply == *PROBE_REPLY
 }
 
@@ -62,7 +64,13 @@ pub(super) fn rule_probe_address(first_port: u16) -> SocketAddrV4 {
 
 /// Returns whether the rule is active.
 pub(super) async fn is_rule_active(probe_address: SocketAddrV4) -> bool {
-    let result =
-        timeout(REDIRECT_PROBE_TIMEOUT, TcpStream::connect(SocketAddr::V4(probe_address))).await;
+    let result = timeout(REDIRECT_PROBE_TIMEOUT, connect(probe_address)).await;
     result.is_ok_and(|connected| connected.is_ok())
+}
+
+/// With the highest TTL, a probe also reaches a listener that is still silent.
+async fn connect(address: SocketAddrV4) -> io::Result<TcpStream> {
+    let socket = TcpSocket::new_v4()?;
+    rustix::net::sockopt::set_ip_ttl(&socket, u8::MAX.into())?;
+    socket.connect(address.into()).await
 }
