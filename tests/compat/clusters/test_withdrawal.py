@@ -203,6 +203,50 @@ def test_connection_from_before_a_reload_is_reset_only_by_force(hosts):
     wait_until_gone(server, "old")
 
 
+def test_caller_does_not_leave_while_its_second_address_is_barred(hosts):
+    server, _ = hosts
+    (client,) = server.mesh.add_hosts(1)
+    client.add_address("10.77.0.77/24")
+    client.declare("web", f"user = {CLIENT}", intercept=False)
+    serve(server, client, "paths", 7240)
+    with (
+        client.as_client(),
+        socket.create_connection((server.address, 7240), 60, ("10.77.0.77", 0)) as connection,
+    ):
+        assert connection.recv(100) == b"h1 10.77.0.77\n"
+    rule = "type filter hook input priority 0; iif eth0 ip saddr 10.77.0.77 tcp dport 7240 drop;"
+    server.run("nft", f"table inet own {{ chain input {{ {rule} }}; }}", user=0)
+    assert "open that port to 10.77.0.77" in refusal(client, leave(client))
+
+
+@pytest.mark.parametrize("network", ["10.79.0.{}/24", "fd79::{}/64"])
+def test_caller_can_use_any_source_port_after_the_rules_are_removed(hosts, network):
+    server, client = server_and_client = hosts[0].mesh.add_hosts(2)
+    for host in server_and_client:
+        host.add_address(network.format(host.name[1:]))
+    address, service = network.format(server.name[1:])[:-3], f"ports-{server.name}"
+    server.mesh.allow(service, ["web"])
+    answer = ("TCP6-LISTEN:7250,fork,reuseaddr,ipv6only=0", "SYSTEM:echo $SOCAT_PEERPORT")
+    server.start(service, "socat", *answer, port=7250)
+    client.declare("web", f"user = {CLIENT}", intercept=False)
+    adopt(server, service, "port = 7250\npublic = true")
+    client.wait_for_redirects((address, 7250))
+    with client.connect(address, 7250) as connection:
+        port = int(connection.makefile().read())
+
+    # The host's own firewall keeps conntrack running.
+    rule = "type filter hook input priority 0; ct state established accept;"
+    for host in server_and_client:
+        host.kill("agent")
+        host.run(host.home / "mesh-agent", "firewall", "forget", user=0)
+        host.run("nft", f"add table inet own {{ chain input {{ {rule} }}; }}", user=0)
+        for table in host.output("nft", "list", "tables", user=0).splitlines():
+            if "mesh" in table:
+                host.run("nft", f"delete {table}", user=0)
+    with client.as_client(), socket.create_connection((address, 7250), 30, ("", port)) as direct:
+        assert int(direct.recv(100)) == port
+
+
 def test_neither_end_of_a_strict_port_leaves_unforced(hosts):
     server, client = hosts
     server.mesh.allow("vault", ["web"])

@@ -1,17 +1,19 @@
 //! Socket requests that move the calls of a service, or of the whole host, off the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::intercept::Plaintext;
 use mesh_core::name::ServiceName;
 use mesh_core::why::{WhyCaller, WhyHttp, WhyQuery};
-use mesh_net::local_app::probe_port;
+use mesh_net::local_app::probe_port_with;
 use mesh_net::telemetry::Chain;
 use mesh_proxy::Withdrawal;
 use serde::Serialize;
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 use super::SocketService;
@@ -19,8 +21,8 @@ use super::SocketService;
 /// Long enough for a lost SYN to be repeated.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many instances of each callee are probed.
-const PROBES_PER_SERVICE_MAX: usize = 8;
+/// How many paths to each callee are probed.
+const PROBES_PER_SERVICE_MAX: usize = 32;
 
 /// The response to `CheckWithdrawal`.
 #[derive(Debug, Serialize)]
@@ -53,7 +55,7 @@ impl SocketService {
         let (closed, denied, open) = tokio::join!(probes, rules, self.open_connections(service));
         let mut check = WithdrawalCheck {
             is_needed: claimed.len() + shared.len() + direct.len() + open.len() > 0,
-            obstacles: closed.into_iter().chain(denied).flatten().collect(),
+            obstacles: closed.into_iter().flatten().chain(denied.into_iter().flatten()).collect(),
             warnings: BTreeSet::new(),
         };
         for instance in self.host.borrow().instances.values() {
@@ -110,15 +112,29 @@ impl SocketService {
     }
 }
 
-/// Returns an obstacle if one of a callee's `instances` takes no direct connection. The agent's own
-/// connections are never redirected.
-async fn check_direct_calls(instances: &[(ServiceName, SocketAddr)]) -> Option<String> {
-    let probed = instances.iter().take(PROBES_PER_SERVICE_MAX);
-    let probes = probed.map(|(_, address)| timeout(PROBE_TIMEOUT, probe_port(*address)));
-    let failed = join_all(probes).await.iter().position(|result| !matches!(result, Ok(Ok(()))))?;
-    let (callee, address) = instances.get(failed)?;
-    Some(format!(
-        "{callee} takes no direct calls at {address}; open that port to this host, with \
-         `except_from` if it is strict, or in the firewall"
-    ))
+/// Returns an obstacle for each of the `paths` to a callee that takes no direct connection.
+async fn check_direct_calls(paths: &[(ServiceName, SocketAddr, Option<IpAddr>)]) -> Vec<String> {
+    let checks =
+        paths.iter().take(PROBES_PER_SERVICE_MAX).map(async |(callee, address, source)| {
+            let is_open =
+                matches!(timeout(PROBE_TIMEOUT, probe(*address, *source)).await, Ok(Ok(())));
+            let client = source.map_or("this host".to_owned(), |source| source.to_string());
+            (!is_open).then(|| {
+                format!(
+                    "{callee} takes no direct calls at {address}; open that port to {client}, with \
+                 `except_from` if it is strict, or in the firewall"
+                )
+            })
+        });
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// The agent's own connections are never redirected.
+async fn probe(address: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    match source.map_or(Ok(()), |source| socket.bind((source, 0).into())) {
+        // The host no longer has that address.
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Ok(()),
+        _ => probe_port_with(socket, address).await,
+    }
 }

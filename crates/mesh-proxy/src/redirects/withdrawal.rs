@@ -5,10 +5,11 @@
 //! lapses unless it is renewed, so an interrupted command leaves no call in plaintext.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use mesh_core::name::ServiceName;
+use mesh_sys::sync::Unpoisoned;
 
 use crate::state::config_store::ConfigStore;
 
@@ -16,6 +17,8 @@ const LEASE: Duration = Duration::from_secs(20);
 
 /// Each renewal publishes a new config, so the ones in between are skipped.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
+
+const PATHS_MAX: usize = 16_384;
 
 /// The withdrawal of one local service, or of the whole host.
 #[derive(Clone, Copy, Debug)]
@@ -72,14 +75,20 @@ impl<'a> Withdrawal<'a> {
         &self.callees() & &(&of_others | &self.store.destinations().node_callees)
     }
 
-    /// Returns one address of each healthy instance that is called directly afterwards.
-    pub fn direct_addresses(self) -> Vec<(ServiceName, SocketAddr)> {
+    /// Returns the main address of each healthy instance that is called directly afterwards, and
+    /// each address at which it has been called, with the source address of such a call.
+    pub fn direct_addresses(self) -> Vec<(ServiceName, SocketAddr, Option<IpAddr>)> {
         let (config, mut all) = (self.store.current(), Vec::new());
+        let used = self.store.used_paths.lock().unpoisoned().clone();
         for callee in self.callees().difference(&self.shared_callees()) {
             for endpoint in config.endpoints_of(callee).filter(|endpoint| endpoint.state.usable()) {
                 let confirmed = config.confirmed_addresses(callee, endpoint).into_iter();
-                let best = confirmed.max_by_key(|ip| *ip == endpoint.address.ip());
-                all.extend(best.map(|ip| (callee.clone(), (ip, endpoint.port).into())));
+                let addresses = confirmed.map(|ip| SocketAddr::new(ip, endpoint.port));
+                let addresses = Vec::from_iter(addresses);
+                let main = addresses.iter().max_by_key(|at| at.ip() == endpoint.address.ip());
+                all.extend(main.map(|at| (callee.clone(), *at, None)));
+                let paths = used.iter().filter(|(at, _)| addresses.contains(at));
+                all.extend(paths.map(|(at, source)| (callee.clone(), *at, Some(*source))));
             }
         }
         all
@@ -99,6 +108,14 @@ impl<'a> Withdrawal<'a> {
 
     fn covers(self, service: &ServiceName) -> bool {
         self.service.is_none_or(|leaving| leaving == service)
+    }
+}
+
+/// Remembers a redirected call, because a firewall may admit only some of the host's addresses.
+pub(crate) fn note_path(store: &ConfigStore, source: IpAddr, destination: SocketAddr) {
+    let mut paths = store.used_paths.lock().unpoisoned();
+    if paths.len() < PATHS_MAX {
+        paths.insert((destination, source));
     }
 }
 

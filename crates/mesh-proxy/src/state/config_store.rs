@@ -123,6 +123,8 @@ pub struct ConfigStore {
     meters: Arc<super::meters::Meters>,
     /// The calls that the agent has yet to report for an adoption.
     call_events: Mutex<mesh_core::adoption::CallEvents>,
+    /// The destinations of redirected calls, each with a source address that has been used.
+    pub(crate) used_paths: Mutex<BTreeSet<(std::net::SocketAddr, std::net::IpAddr)>>,
     pools: PoolGates,
     canaries: Canaries,
     pub(crate) failover: super::failover::FailoverState,
@@ -196,6 +198,7 @@ impl ConfigStore {
             app_listeners: ArcSwap::default(),
             declared_upstreams: ArcSwap::default(),
             call_events: Mutex::default(),
+            used_paths: Mutex::default(),
             meters: Arc::default(),
             failover: Default::default(),
             pools: PoolGates::default(),
