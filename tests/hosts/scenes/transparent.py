@@ -99,15 +99,16 @@ def first_and_last(fleet: Fleet) -> None:
         expect(not is_redirected(), "the host has left, and still redirects")
 
 
-def join(fleet: Fleet, lab: Fleet) -> None:
+def join(fleet: Fleet, lab: Fleet, adopt: bool = False) -> None:
     install(fleet, lab, CALLEE, "mesh", "meshd", "mesh-agent")
     install(fleet, lab, CALLER, "mesh", "mesh-agent")
     lab.mesh(f"server init --api-address {CALLEE}:7300 --raft-address {CALLEE}:7301", CALLEE)
     lab.sh(CALLEE, "systemctl enable --now meshd")
     for host, service in ((CALLEE, "ledger"), (CALLER, "shop")):
         token = f"/root/{host}.token"
-        lab.mesh(f"token create --node {host} --service {service} --out {token}", CALLEE)
+        services, flag = ("", "--adopt") if adopt else (f"--service {service}", "")
+        lab.mesh(f"token create --node {host} {services} --out {token}", CALLEE)
         (lab.home / "token").write_text(lab.sh(CALLEE, f"cat {token}"))
         lab.lab("push", host, str(lab.home / "token"), token)
-        lab.sh(host, f"chmod 600 {token}; mesh join {CALLEE}:7300 --token-file {token}")
+        lab.sh(host, f"chmod 600 {token}; mesh join {CALLEE}:7300 --token-file {token} {flag}")
         lab.sh(host, "systemctl enable --now mesh-agent")
