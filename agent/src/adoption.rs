@@ -9,6 +9,7 @@ mod instances;
 mod jobs;
 mod observer;
 mod round;
+mod sandboxes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -77,6 +78,7 @@ impl Adoption {
         self.wake.notify_one();
         reports.changed().await.ok()?;
         let mut report = AdoptionReport::clone(&reports.borrow());
+        report.sandboxes = sandboxes::ip_filters(&report).await;
         for service in &plan.leaving {
             let in_old = old.redirected_connections(Some(service)).await;
             let ends = format!("of {service}, from before the agent's reload");

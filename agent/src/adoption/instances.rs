@@ -47,6 +47,7 @@ pub(super) fn find_conflict(
     let mut listeners = report.listeners.iter().filter(|(address, _)| address.port() == port);
     listeners.find_map(|(_, owner)| match owner {
         Owner::Reserved => Some(format!("port {port} is that of SSH or the mesh, or is excepted")),
+        Owner::Forwarded => Some(format!("port {port} is a container's; attach that instead")),
         Owner::Service(other) => Some(format!("port {port} belongs to the service {other}")),
         _ => None,
     })

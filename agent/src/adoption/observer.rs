@@ -13,6 +13,7 @@ use mesh_core::intercept::{HelperEvent, HelperRequest, SynCounts, SynSource};
 use mesh_core::time::UnixMillis;
 use mesh_core::unit::UnitPath;
 use mesh_net::listeners::canonical;
+use mesh_proxy::state::config_store::ConfigStore;
 use mesh_sys::sock_diag::{Diag, Socket, TcpState};
 
 use super::cgroups::{CgroupNames, LISTED_ROOT};
@@ -27,6 +28,17 @@ const DHCP_PORTS: [u16; 2] = [68, 546];
 /// How often the open connections are added. They may be older than the recording, as after a boot.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(600);
 
+/// The state of a connection that a listener has answered.
+const SYN_RECEIVED: TcpState = TcpState(3);
+
+/// A redirected SYN arrives at once, and a busy listener gets it again after a second.
+const LOST_AFTER: Duration = Duration::from_millis(1_500);
+
+/// The sets are listed one after the other, so the ages of one SYN in two of them can differ.
+const LISTING_SECONDS: u64 = 10;
+/// An older entry may have expired from another set during the listing.
+const COMPARED_SECONDS: u64 = 45;
+
 /// The reader of the kernel's records. State kind: *ephemeral*.
 #[derive(Debug, Default)]
 pub(super) struct Observer {
@@ -37,11 +49,17 @@ pub(super) struct Observer {
     sampled_at: Option<Instant>,
     /// The ports at which the agent's own connections look like those of other hosts.
     pub(super) adopted_ports: BTreeSet<u16>,
+    /// The listed addresses that are or were those of services. Their SYNs go to the agent instead
+    /// of passing the firewall.
+    carried: BTreeSet<SocketAddr>,
+    /// By cookie, since when the SYNs of a socket have reached no local listener.
+    unanswered: BTreeMap<u64, Instant>,
 }
 
 /// What tells whose a socket is.
 struct Owners<'a> {
     cgroups: Option<&'a CgroupNames>,
+    store: &'a ConfigStore,
     users: BTreeMap<String, u32>,
     /// The instances that the host itself declares.
     declared: &'a [Arc<Instance>],
@@ -59,11 +77,11 @@ impl Observer {
     /// Fills in the addresses and listeners of `report`, and adds to its observations.
     pub(super) fn observe(
         &mut self, helper: &mut HelperClient, consent: Option<&HostConsent>,
-        declared: &[Arc<Instance>], report: &mut AdoptionReport,
+        declared: &[Arc<Instance>], store: &ConfigStore, report: &mut AdoptionReport,
     ) -> io::Result<()> {
         let (cgroups, listed_at) = (self.cgroups.clone(), self.listed_at.take());
         let users = crate::accounts::user_ids();
-        let owners = Owners { cgroups: cgroups.as_deref(), users, declared };
+        let mut owners = Owners { cgroups: cgroups.as_deref(), store, users, declared };
         let mut diag = Diag::open().map_err(io::Error::other)?;
         let is_reachable = |socket: &Socket| !canonical(socket.local).ip().is_loopback();
         report.addresses = crate::host_addresses::host_addresses();
@@ -82,6 +100,9 @@ impl Observer {
             return Err(io::Error::other("the firewall helper does not find /etc/mesh/adopt"));
         };
         let ports = BTreeSet::from_iter(report.listeners.keys().map(SocketAddr::port));
+        // A unit that was named for its long connections would lack the rules of its short ones.
+        owners.cgroups = owners.cgroups.filter(|_| counts.has_cgroups);
+        let refused = refused_clients(&counts);
         self.add_counts(counts, &owners, &ports, &mut report.observations);
         if self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL) {
             let mut open = diag.list(TcpState::ESTABLISHED).map_err(io::Error::other)?;
@@ -89,10 +110,29 @@ impl Observer {
             add_open_connections(&open, &owners, &ports, report);
             self.sampled_at = Some(Instant::now());
         }
+        for (server, client) in refused {
+            report.observations.admitted.get_mut(&server).and_then(|all| all.remove(&client));
+        }
         report.observations.observed_ms +=
             listed_at.map_or(1, |at| at.elapsed().as_millis() as u64);
         self.listed_at = Some(Instant::now());
         Ok(())
+    }
+
+    /// Returns the addresses to which a process keeps sending SYNs that the agent does not get. For
+    /// a redirected address, nothing else would notice that.
+    pub(super) fn lost_calls(&mut self) -> BTreeSet<SocketAddr> {
+        let list = |state| Diag::open().ok().and_then(|mut diag| diag.list(state).ok());
+        let (before, mut lost) = (std::mem::take(&mut self.unanswered), BTreeSet::new());
+        let sending = list(TcpState::SYN_SENT).unwrap_or_default();
+        let received = if sending.is_empty() { None } else { list(SYN_RECEIVED) };
+        let clients = BTreeSet::from_iter(received.iter().flatten().map(|got| got.remote.port()));
+        for socket in sending.iter().filter(|socket| !clients.contains(&socket.local.port())) {
+            let since = before.get(&socket.info.cookie).copied().unwrap_or_else(Instant::now);
+            self.unanswered.insert(socket.info.cookie, since);
+            lost.extend((since.elapsed() >= LOST_AFTER).then(|| canonical(socket.remote)));
+        }
+        lost
     }
 
     /// Arrivals count only at the listening `ports`, so that a port scan does not fill the table.
@@ -102,6 +142,9 @@ impl Observer {
     ) {
         let (before, now) = (std::mem::take(&mut self.counts), mesh_net::clock::now());
         observations.has_overflowed |= counts.has_overflowed;
+        let passed = counts.entries.iter().map(|entry| (entry.source.clone(), entry.server));
+        let passed =
+            BTreeSet::from_iter(passed.filter(|key| matches!(key.0, SynSource::Passed(_))));
         for entry in counts.entries {
             let mut key = (entry.source.clone(), entry.server);
             // nft prints a cgroup's path while that exists, and afterwards its ID.
@@ -124,18 +167,55 @@ impl Observer {
                     }
                     continue;
                 }
+                SynSource::Passed(_) | SynSource::Offered(_) => continue,
+                SynSource::Process(uid, _)
+                    if !passed.contains(&(SynSource::Passed(uid), entry.server))
+                        && !self.is_carried(owners.store, entry.server) =>
+                {
+                    // The sets are listed one after the other, while entries come and go.
+                    if seen.count == 0 || counts.has_overflowed {
+                        continue;
+                    }
+                    Owner::Blocked
+                }
                 SynSource::Process(uid, listed) => {
                     let names = owners.cgroups.zip(listed);
-                    let cgroup = names.and_then(|(names, listed)| names.path_of_listed(&listed));
-                    owners.of_caller(uid, cgroup.as_deref())
+                    match names.map(|(names, listed)| names.path_of_listed(&listed)) {
+                        // The unit ended before this process began. Its user must not get its rules.
+                        Some(None) if seen.count == 0 => continue,
+                        cgroup => owners.of_caller(uid, cgroup.flatten().as_deref()),
+                    }
                 }
                 SynSource::Forwarded => Owner::Forwarded,
                 _ => Owner::Kernel,
             };
             observations.add_call(owner, entry.server, seen);
         }
+        self.carried = &self.carried & &self.counts.keys().map(|(_, server)| *server).collect();
         observations.expire(now, &self.adopted_ports);
     }
+
+    fn is_carried(&mut self, store: &ConfigStore, server: SocketAddr) -> bool {
+        self.carried.contains(&server)
+            || mesh_proxy::service_at(store, server).is_some() && self.carried.insert(server)
+    }
+}
+
+/// Returns the clients whose latest SYN the firewall has refused. It may have admitted earlier ones
+/// only because it was being reloaded or stopped. Pure.
+fn refused_clients(counts: &SynCounts) -> Vec<(SocketAddr, IpAddr)> {
+    let (mut offered, mut admitted) = (BTreeMap::new(), BTreeMap::new());
+    for entry in counts.entries.iter().filter(|_| !counts.has_overflowed) {
+        match entry.source {
+            SynSource::Offered(client) => offered.insert((entry.server, client), entry.age_seconds),
+            SynSource::Client(client) => admitted.insert((entry.server, client), entry.age_seconds),
+            _ => None,
+        };
+    }
+    offered.retain(|key, age| {
+        *age < COMPARED_SECONDS && admitted.get(key).is_none_or(|old| *old > *age + LISTING_SECONDS)
+    });
+    offered.into_keys().collect()
 }
 
 fn add_open_connections(

@@ -30,7 +30,7 @@ use crate::registry::{HostCommand, Instance};
 
 const FILE_NAME: &str = "adoption";
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// How often observations are saved. A change of the plan is saved at once.
+/// How often observations are saved. A new call or plan is saved at once.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long status shows a refused client, and how many it shows.
@@ -128,7 +128,13 @@ impl Adopter {
         report.observations = self.stored.observations.clone();
         observer.adopted_ports =
             self.stored.added.values().filter_map(|added| added.port).collect();
-        let observed = observer.observe(&mut self.helper, consent, &declared, &mut report);
+        let observed = observer.observe(
+            &mut self.helper,
+            consent,
+            &declared,
+            &self.deps.config_store,
+            &mut report,
+        );
         report.error = observed.err().map(|error| format!("nothing is recorded: {error}"));
         let has_run = |unit: &str| observer.cgroups.iter().any(|names| names.has_unit(unit));
         let run = jobs::timers().into_iter().filter(|(_, unit)| has_run(unit));
@@ -136,6 +142,11 @@ impl Adopter {
         report.unseen_jobs = jobs::unseen(&self.stored.timers_run, report.observations.observed_ms);
         if report.error.is_none() {
             self.count_plaintext(consent, &report.observations);
+        }
+        // The next process could not name a job that has ended by then.
+        let count = |all: &Observations| all.calls.values().map(BTreeMap::len).sum::<usize>();
+        if count(&report.observations) > count(&self.stored.observations) {
+            self.saved_at = None;
         }
         self.stored.observations = report.observations.clone();
         report
@@ -195,8 +206,12 @@ impl Adopter {
             }
         }
         for (service, instance) in &wanted {
-            let is_declared = self.deps.host.borrow().instances.contains_key(service.as_str());
-            let text = instance.service_file(service);
+            // Status would otherwise advise to bind the port to loopback.
+            let mut declared = instance.clone();
+            declared.public = instance.port.is_some() && !self.stored.closed.contains_key(service);
+            let known = self.deps.host.borrow().instances.get(service.as_str()).cloned();
+            let is_declared = known.is_some_and(|known| known.public == declared.public);
+            let text = declared.service_file(service);
             if (!is_declared || before.get(service) != Some(instance))
                 && let Some(Err(error)) = self.command(|reply| HostCommand::Add { text, reply })
             {
@@ -242,7 +257,11 @@ impl Adopter {
                 wanted.get(service)
             {
                 ports.insert(*port, instance.address, &instance.except_from);
-                let since = self.stored.closed.get(service).copied().unwrap_or_else(now);
+                // The earlier calls of a client that has lost its exception were not refused.
+                let old = self.stored.added.get(service);
+                let is_same = old.is_some_and(|old| old.except_from == instance.except_from);
+                let since = self.stored.closed.get(service).filter(|_| is_same);
+                let since = since.copied().unwrap_or_else(now);
                 closed.insert(service.clone(), since);
             }
         }
@@ -279,7 +298,8 @@ impl Adopter {
         for (server, seen) in report.observations.calls.values().flatten() {
             *dialed.entry(*server).or_default() += seen.count;
         }
-        self.stored.events.merge(store.report_adoption(&dialed, progress));
+        let lost = self.observer.as_mut().map(Observer::lost_calls).unwrap_or_default();
+        self.stored.events.merge(store.report_adoption(&dialed, &lost, progress));
         let mut events = self.stored.events.clone();
         progress.revision = self.stored.adoption.revision;
         progress.pending.extend(report.error.clone());
@@ -332,6 +352,21 @@ impl Adopter {
         let faults = stalled.chain(ignored).map(|(cause, fix)| {
             Condition::warning("adoption_failed", None, cause.clone(), fix.into())
         });
-        faults.chain(refused).collect()
+        let open = self.stored.added.iter().filter(|(service, instance)| {
+            instance.port.is_some()
+                && !instance.public
+                && !self.stored.closed.contains_key(*service)
+        });
+        let open = Vec::from_iter(open.map(|(service, _)| service.as_str())).join(", ");
+        let unfinished = (!open.is_empty()).then(|| {
+            let message = format!("these adopted services still take plaintext: {open}");
+            Condition::warning(
+                "adoption_unfinished",
+                None,
+                message,
+                remedy::finish_adoption().into(),
+            )
+        });
+        faults.chain(unfinished).chain(refused).collect()
     }
 }

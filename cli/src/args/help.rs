@@ -67,7 +67,9 @@ pub(super) fn describe(root: Command) -> Command {
 fn name_values(command: Command) -> Command {
     let name = |arg: Arg| {
         let long = arg.get_long().filter(|_| arg.get_action().takes_values()).unwrap_or_default();
-        match VALUE_NAMES.iter().find(|(_, flags)| flags.contains(&long)) {
+        // That of `mesh service adopt --from`.
+        let is_directory = arg.get_value_names().is_some_and(|names| names == ["DIR"]);
+        match VALUE_NAMES.iter().find(|(_, flags)| flags.contains(&long) && !is_directory) {
             Some((name, _)) => arg.value_name(*name),
             None => arg,
         }

@@ -312,8 +312,8 @@ fn root_help_lists_every_command_once_on_one_screen() {
 /// Two flags with one name and different kinds of values cannot mean the same.
 #[test]
 fn flags_with_one_name_take_one_kind_of_value() {
-    // Where output goes, and the keys to group by.
-    let varying = ["--out", "--by"];
+    // Where output goes, where a call or a proposal comes from, and the keys to group by.
+    let varying = ["--out", "--from", "--by"];
     let mut seen = BTreeMap::new();
     for (path, command) in all_commands(&visible_commands(), &[]) {
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {

@@ -15,7 +15,7 @@ pub use proposal::{CoverageGap, FleetProposal, GapKind, ProposedRule, ProposedSe
 pub use schedules::cron_entries;
 pub use status::{
     AdoptingHost, AdoptionProgress, AdoptionReport, CallEvent, CallEventKind, CallEvents,
-    FleetAdoption,
+    FleetAdoption, IpFilter,
 };
 
 /// The file in `/etc/mesh` by which root lets a host be observed and adopted. It has no contents.

@@ -92,8 +92,8 @@ remedies! {
     cover_address(address, service)
         "if {address} has moved, register {service} on the host that holds it now; to call it in \
          plaintext instead, add it to `except` in intercept.toml on the caller's host";
-    adopt_caller(node)
-        "if the call is wanted, discover and adopt the fleet again; {node} needs /etc/mesh/adopt";
+    adopt_caller() "if the call is wanted, discover and adopt the fleet again, with that host";
+    finish_adoption() "let the adoption of the fleet finish, or undo it";
     correct_proposal() "correct hosts.toml or that host, and adopt the fleet again";
     allow_caller(caller, service)
         "if the call is wanted, add \"{caller}\" to `from` in [[allow.{service}]]";

@@ -475,9 +475,14 @@ impl Worker {
         let from = peer.address.map(|address| format!(" at {}", address.ip())).unwrap_or_default();
         let message =
             format!("{caller}{from} was denied a call to {service}, because no rule allows it");
-        let fix = remedy::allow_caller(caller, service).into();
+        // An adopted caller gets another name, so nothing shows that its denials have ended.
+        let is_adopted = self.shared.config.destinations().adopted.contains_key(service);
+        let (fix, shown_for) = match is_adopted {
+            true => (remedy::adopt_caller().into(), SHOWN_FOR / 3),
+            false => (remedy::allow_caller(caller, service).into(), SHOWN_FOR),
+        };
         let condition = Condition::warning("call_denied", Some(service.clone()), message, fix);
-        self.shared.members.report(&subject, SHOWN_FOR, condition.about(caller));
+        self.shared.members.report(&subject, shown_for, condition.about(caller));
     }
 }
 

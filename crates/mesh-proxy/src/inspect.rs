@@ -61,6 +61,7 @@ fn is_remedied(config: &ProxyConfig, condition: &Condition) -> bool {
             service.pins_addresses() && condition.fix == remedy::make_transparent(name).to_string()
         }
         "removed_host" => caller.is_some_and(|node| !service.removed_hosts.contains_key(node)),
+        "call_denied" if service.rules().is_none() => true,
         "call_denied" => caller.zip(service.rules()).is_some_and(|(caller, rules)| {
             let mut sources = rules.rules.iter().flat_map(|rule| &rule.from);
             rules.mode == AccessMode::Audit || sources.any(|source| source.to_string() == caller)

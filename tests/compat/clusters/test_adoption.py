@@ -10,10 +10,10 @@ import time
 import pytest
 
 from harness.forms import by_form
+from harness.hosts import AGENT
 from harness.programs import REFUSED, Program, adopting_mesh, slice_directory
 
 ADOPT = ("service", "adopt", "--from", "fleet")
-QUICKLY = ("--audit-for", "2s", "--check-for", "2s")
 STRANGER = 999
 
 
@@ -40,10 +40,10 @@ def discover(mesh):
     return proposal
 
 
-def switch(mesh, *flags, until=None, at=None, code=0):
+def switch(mesh, *flags, until=None, at=None, code=0, check_for="2s"):
     """Returns the command's messages. It is killed at the message `until`, and `at` maps further
     messages to what happens then."""
-    flags = flags if "--undo" in flags else (*QUICKLY, *flags)
+    flags = flags if "--undo" in flags else ("--audit-for", "2s", "--check-for", check_for, *flags)
     flags = flags if "--max-wait" in flags else ("--max-wait", "90s", *flags)
     options = {"cwd": mesh.home, "env": mesh.processes.env, "text": True}
     messages, actions = "", dict(at or {})
@@ -67,6 +67,11 @@ def firewall(host, *rules):
         f"table inet own; flush table inet own; table inet own {{ chain input {{ {chain} }}; }}",
         user=0,
     )
+
+
+def filter_calls(host, rule):
+    chain = f"chain output {{ type filter hook output priority 10; {rule}; }};"
+    host.run("nft", f"table inet odd {{ {chain} }}", user=0)
 
 
 def from_outside(server):
@@ -140,7 +145,7 @@ def check_generated_fleet(mesh, seed, interrupt):
     }
     assert len(adopted) >= 3
     assert from_outside(known_outside) != REFUSED
-    assert not mesh.query(*ADOPT, *QUICKLY)["changed"]
+    assert not mesh.query(*ADOPT)["changed"]
     for program in programs:
         remote = [server for server in adopted if servers[server] is not program.host]
         expected = {server: before.get(program, {}).get(server, REFUSED) for server in remote}
@@ -184,12 +189,19 @@ def test_proposal_has_short_jobs_and_hosts_refuse_what_root_has_not_exposed(mesh
     Program(web.host, "backup.service", 1004).call(server)
     discover(mesh)
     (slice_directory() / "backup.service").rmdir()
+    web.host.restart_agent()
+    join(mesh, 0)
     database.listen(8001, "127.0.0.1")
     database.listen(8002)
     firewall(database.host, "tcp dport 8002 reject with tcp reset")
     Program(database.host, "ssh.service", 1005).listen(2222)
     web.call(*(f"{database.host.address}:{port}" for port in (8001, 8002, 2222)))
+    database.listen(8003)
+    filter_calls(web.host, "meta skuid 1006 reject with tcp reset")
+    for caller in (web, Program(web.host, "barred.service", 1006)):
+        caller.call(f"{database.host.address}:8003")
     proposal = discover(mesh)
+    assert "8003, because the firewall of h2 blocks" in json.dumps(proposal["gaps"])
     rules = {rule["from"]: rule["connections"] for rule in proposal["rules"]}
     assert rules.pop("web") > 0 and rules == {"backup": 1, "cron-1003": 1}
     assert not web.host.redirected(), "observing changes no traffic"
@@ -208,6 +220,20 @@ def test_proposal_has_short_jobs_and_hosts_refuse_what_root_has_not_exposed(mesh
         assert message in switch(mesh, code=1)
         assert not database.host.status()["instances"]
     assert len(web.replies()) == 1
+
+
+@pytest.mark.slow
+def test_call_that_passed_while_the_firewall_was_reloaded_gets_no_rule(mesh):
+    database, _, server = shop(mesh)
+    intruder = Program(*join(mesh, 1), "intruder.service", 1003, [server])
+    intruder.keep_calling()
+
+    def callers():
+        return {rule["from"] for rule in mesh.query("service", "discover", "--all")["rules"]}
+
+    assert callers() == {"web", "intruder"}
+    firewall(database.host, f"ip saddr {intruder.host.address} tcp dport 8000 reject with tcp reset")
+    mesh.processes.wait_until("the refused caller has no rule", lambda: callers() == {"web"})
 
 
 @pytest.mark.slow
@@ -245,7 +271,7 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
     switch(mesh)
     assert job.call(server)[server] != REFUSED
     assert outsider.call(server)[server] == REFUSED
-    mesh.wait_for_status("adopt the fleet again; h3")
+    mesh.wait_for_status("h3 (10.77.0.3) connects to db on h1")
 
     # A new unit keeps trying, at an address that nobody has dialed directly.
     database.host.add_address("10.77.0.101/24")
@@ -253,11 +279,21 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
     late = Program(web.host, "late.service", 1004, ["10.77.0.101:8000"])
     late.keep_calling()
     assert late.replies() == {(*late.callees, REFUSED)}
+    database.listen(8001)
+    web.call(f"{database.host.address}:8001")
     discover(mesh)
+
+    def wait_for_instance():
+        mesh.processes.wait_until("it is added", lambda: len(database.host.status()["instances"]) > 1)
+
+    switch(mesh, until="1/5", at={"1/5": wait_for_instance})
     switch(mesh)
     assert REFUSED not in late.call(*late.callees).values()
     assert outsider.call(server)[server] != REFUSED
 
+    for file in (mesh.home / "fleet").iterdir():
+        file.write_text(file.read_text().replace('"web"', '"shop"'))
+    assert "web on h2" in switch(mesh, code=1)
     narrowed = mesh.mesh("node", "policy", "h1", "--service", "other", "--yes", check=False)
     assert "h1 has adopted db" in narrowed.stderr
 
@@ -272,14 +308,20 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
 def test_failing_redirect_is_taken_back_and_root_can_opt_out(mesh):
     database, web, server = shop(mesh)
     discover(mesh)
-    # The agent cannot evaluate this rule in advance.
-    rule = "type filter hook output priority 10; meta skuid 3 tcp dport 8000 reject with tcp reset;"
-    database.host.run("nft", f"table inet odd {{ chain output {{ {rule} }}; }}", user=0)
-    stopped = switch(mesh, code=1)
-    assert "a call from h2 to db on h1 failed" in stopped and "taken back" in stopped
-    mesh.processes.wait_until("calls work again", lambda: web.call(server)[server] != REFUSED)
+    # Neither rule shows in advance, and the second keeps the call from reaching any agent.
+    for host, rule in [
+        (database.host, f"meta skuid {AGENT} tcp dport 8000 reject with tcp reset"),
+        (web.host, f"meta skuid {web.user} ip daddr 127.0.0.1 drop"),
+    ]:
+        filter_calls(host, rule)
+        stopped = switch(mesh, check_for="10s", code=1)
+        assert "a call from h2 to db on h1 failed" in stopped and "taken back" in stopped
+        mesh.processes.wait_until("calls go directly", lambda: not web.host.redirected())
+        assert web.call(server)[server] != REFUSED
+        host.run("nft", "delete table inet odd", user=0)
+    mesh.wait_for_status("these adopted services still take plaintext: db")
+    web.host.kill(web.name)
 
-    database.host.run("nft", "delete table inet odd", user=0)
     switch(mesh)
     mesh.processes.kill("meshd")
     for host in mesh.hosts:

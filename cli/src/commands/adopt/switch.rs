@@ -16,7 +16,7 @@ use mesh_core::adoption::{AdoptedInstance, audit_services, parse_hosts_file};
 use mesh_core::name::{NodeName, ServiceName};
 use serde_json::json;
 
-use self::hosts::Fleet;
+use self::hosts::{Fleet, Plans};
 use super::fleet::{HOSTS_FILE, POLICY_FILE};
 use crate::commands::service::args::{AddedAdoptArgs, ServiceAdoptArgs};
 use crate::context::Context;
@@ -93,6 +93,31 @@ impl ReviewedProposal {
     fn policy(&self, audited: &BTreeSet<ServiceName>) -> Result<String, CliError> {
         audit_services(&self.policy, &self.callees, audited)
             .map_err(|error| CliError::file("use", Path::new(POLICY_FILE), error))
+    }
+
+    /// Returns whether the adopted instance `old` can stay registered.
+    fn keeps(&self, node: &NodeName, service: &ServiceName, old: &AdoptedInstance) -> bool {
+        let new = self.instance(node, service);
+        new.is_some_and(|new| {
+            old.port.is_none() || (new.port, new.address) == (old.port, old.address)
+        })
+    }
+
+    /// Returns the callers that would be removed and added again while rules are enforced.
+    fn replaced_callers(&self, plans: &Plans) -> Vec<String> {
+        let (mut found, is_enforced) =
+            (Vec::new(), plans.values().any(|plan| !plan.enforced.is_empty()));
+        for (node, plan) in plans.iter().filter(|_| is_enforced) {
+            for (service, old) in &plan.instances {
+                let mut new = self.hosts.get(node).into_iter().flat_map(BTreeMap::values);
+                let returns = (old.unit.is_some() || old.user.is_some())
+                    && new.any(|new| new.unit == old.unit && new.user == old.user);
+                if returns && !self.keeps(node, service, old) {
+                    found.push(format!("{service} on {node}"));
+                }
+            }
+        }
+        found
     }
 
     fn instance(&self, node: &NodeName, service: &ServiceName) -> Option<&AdoptedInstance> {

@@ -118,7 +118,9 @@ pub fn parse_hosts_file(
         let InstanceTable { service, nodes, unit, user, port, address, except_from, public } =
             table;
         let fail = |cause: &str| Err(ProposalFileError(format!("service {service} {cause}")));
-        if port.is_none() && unit.is_none() && user.is_none() {
+        if nodes.is_empty() {
+            return fail("has no nodes; name one, or delete the table");
+        } else if port.is_none() && unit.is_none() && user.is_none() {
             return fail("needs unit, user or port");
         } else if port.is_none() && (address.is_some() || public || !except_from.is_empty()) {
             return fail("needs a port for address, except_from or public");

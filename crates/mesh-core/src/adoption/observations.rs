@@ -17,8 +17,13 @@ const PEERS_EACH_MAX: usize = 4_096;
 const ENTRIES_MAX: usize = 32_768;
 /// Longer than a quarter, so that the rules of rare jobs stay in later proposals.
 const KEPT_MS: u64 = 100 * 86_400_000;
+/// A blocked call keeps a port out of the proposal for this long.
+const BLOCKED_MS: u64 = 86_400_000;
 
 const SCHEDULERS: [&str; 5] = ["cron", "crond", "cronie", "anacron", "atd"];
+
+/// Their listeners stand for published ports, whose packets a closed port would not stop.
+const ENGINES: [&str; 3] = ["docker", "podman", "snap.docker.dockerd"];
 
 /// Whose a socket is, in the terms by which the agent can identify a caller.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,6 +44,8 @@ pub enum Owner {
     Forwarded,
     /// The kernel, or the process behind a mount.
     Kernel,
+    /// Any process whose call the host's own firewall has refused, or sent elsewhere.
+    Blocked,
 }
 
 impl Owner {
@@ -53,6 +60,8 @@ impl Owner {
         let is_ssh = ["ssh", "sshd", "dropbear"].contains(&template);
         if stem == "meshd" || stem == "mesh-agent" || is_ssh && is_listener {
             return Self::Reserved;
+        } else if is_listener && (ENGINES.contains(&stem) || stem.starts_with("libpod-conmon")) {
+            return Self::Forwarded;
         }
         // These get a new name each time: transient units, and one per accepted connection.
         let is_transient = stem.starts_with("run-") || stem.contains(':');
@@ -118,9 +127,12 @@ impl Observations {
     /// Forgets what has not been seen for 100 days, except for the clients of the `adopted` ports,
     /// which no longer connect directly.
     pub fn expire(&mut self, now: UnixMillis, adopted: &BTreeSet<u16>) {
-        self.calls.retain(|_, servers| keep_recent(servers, now));
-        self.admitted
-            .retain(|at, clients| adopted.contains(&at.port()) || keep_recent(clients, now));
+        self.calls.retain(|owner, servers| {
+            keep_recent(servers, now, if *owner == Owner::Blocked { BLOCKED_MS } else { KEPT_MS })
+        });
+        self.admitted.retain(|at, clients| {
+            adopted.contains(&at.port()) || keep_recent(clients, now, KEPT_MS)
+        });
     }
 }
 
@@ -139,8 +151,8 @@ fn insert<K: Ord, P: Ord>(
 }
 
 /// Returns whether any peer is left.
-fn keep_recent<P: Ord>(peers: &mut BTreeMap<P, Seen>, now: UnixMillis) -> bool {
-    peers.retain(|_, seen| now.since(seen.last) < KEPT_MS);
+fn keep_recent<P: Ord>(peers: &mut BTreeMap<P, Seen>, now: UnixMillis, kept_ms: u64) -> bool {
+    peers.retain(|_, seen| now.since(seen.last) < kept_ms);
     !peers.is_empty()
 }
 
@@ -188,6 +200,7 @@ mod tests {
         for (cgroup, owner) in cases {
             assert_eq!(Owner::of(Some(cgroup), user(), false), owner, "{cgroup}");
         }
+        assert_eq!(Owner::of(Some("/system.slice/docker.service"), user(), true), Owner::Forwarded);
         assert_eq!(Owner::of(None, user(), false), Owner::User(user()));
         assert_eq!(Owner::of(Some("/system.slice/ssh.socket"), user(), true), Owner::Reserved);
     }

@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::observations::pairs;
 use super::{HostAdoption, Observations, Owner, Seen};
+use crate::intercept::Net;
 use crate::name::{NodeName, ServiceName};
 use crate::revision::Revision;
 use crate::time::UnixMillis;
+use crate::unit::UnitPath;
 
 const EVENTS_MAX: usize = 1_024;
 
@@ -24,6 +26,8 @@ pub struct AdoptionReport {
     pub addresses: BTreeSet<IpAddr>,
     /// The TCP listeners that are not on loopback.
     pub listeners: BTreeMap<SocketAddr, Owner>,
+    /// The units that systemd keeps from some addresses.
+    pub sandboxes: BTreeMap<UnitPath, IpFilter>,
     /// The UDP ports that are not on loopback.
     pub udp_ports: BTreeSet<u16>,
     /// The timers and cron entries whose calls may be missing.
@@ -32,6 +36,26 @@ pub struct AdoptionReport {
     pub error: Option<String>,
     /// How far the host has come with its plan.
     pub progress: AdoptionProgress,
+}
+
+/// `IPAddressAllow=` and `IPAddressDeny=` of a unit and its slices.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IpFilter {
+    allow: Vec<Net>,
+    deny: Vec<Net>,
+}
+
+impl IpFilter {
+    /// Returns the filter, unless it denies nothing.
+    pub fn new(allow: Vec<Net>, deny: Vec<Net>) -> Option<Self> {
+        (!deny.is_empty()).then_some(Self { allow, deny })
+    }
+
+    /// Returns whether the unit cannot talk to `peer`.
+    pub fn denies(&self, peer: IpAddr) -> bool {
+        let is_in = |nets: &[Net]| nets.iter().any(|net| net.contains(peer));
+        is_in(&self.deny) && !is_in(&self.allow)
+    }
 }
 
 /// How far a host has come with its plan.

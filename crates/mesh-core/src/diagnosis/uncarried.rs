@@ -51,7 +51,7 @@ pub(super) fn refused_hosts(
     let problem = |host: RefusedHost<'_>| {
         let fix = match state.is_transparent(host.service) {
             true if state.adoption_of(host.callee).plan.closed.contains(host.service) => {
-                remedy::adopt_caller(host.caller)
+                remedy::adopt_caller()
             }
             true => remedy::allow_host(host.caller, host.service),
             false => remedy::redirect_service(host.service, host.caller),

@@ -22,10 +22,14 @@ pub enum SynSource {
     /// A process of this user, with its cgroup as nft prints it: a number, or a path below
     /// `/sys/fs/cgroup`. Before Linux 5.13, the cgroup is unknown.
     Process(u32, Option<String>),
+    /// A process of this user, whose SYN has passed this host's firewall. It is listed twice.
+    Passed(u32),
     /// The kernel.
     Kernel,
     /// A container or machine whose packets this host forwards.
     Forwarded,
+    /// A client on another host, whose SYN has yet to pass this host's firewall.
+    Offered(IpAddr),
     /// A client on another host, which this host's firewall has admitted.
     Client(IpAddr),
 }
@@ -52,6 +56,8 @@ pub struct SynCounts {
     pub entries: Vec<SynCount>,
     /// Whether a set has ever been full.
     pub has_overflowed: bool,
+    /// Whether the kernel records cgroups.
+    pub has_cgroups: bool,
 }
 
 impl SynCounts {
@@ -69,7 +75,11 @@ impl SynCounts {
         // Calls are recorded before any translation, and arrivals after every firewall.
         let (mut output, mut input) = (start("output", -350), start("input", 1000));
         let (mut forward, mut sets) = (start("forward", 1000), String::new());
-        output.extend(["oif lo return".to_owned(), format!("meta skuid {agent} return")]);
+        let (mut sent, mut offered) = (start("output", 1000), start("prerouting", -350));
+        offered.extend(["iif lo return".to_owned(), "fib daddr type != local return".to_owned()]);
+        for rules in [&mut output, &mut sent] {
+            rules.extend(["oif lo return".to_owned(), format!("meta skuid {agent} return")]);
+        }
         input.push("iif lo return".to_owned());
         for ip in ["ip", "ip6"] {
             let server = format!("{ip} daddr . tcp dport");
@@ -90,12 +100,22 @@ impl SynCounts {
             record(&mut output, "user", "meta skuid . ");
             output.push(format!("{ip} version != 0 meta skuid != {agent} counter return"));
             record(&mut output, "kernel", "");
+            record(&mut sent, "passed", "meta skuid . ");
             record(&mut forward, "forwarded", "");
+            record(&mut offered, "offered", &format!("{ip} saddr . "));
             record(&mut input, "client", &format!("{ip} saddr . "));
         }
-        let chains = [("calls", output), ("arrivals", input), ("routed", forward)];
-        let chains =
-            chains.map(|(name, rules)| chain(name, &[rules, vec!["counter".into()]].concat()));
+        // These count what a full set has not taken.
+        [&mut output, &mut input, &mut forward]
+            .into_iter()
+            .for_each(|all| all.push("counter".into()));
+        let chains = [
+            chain("calls", &output),
+            chain("sent", &sent),
+            chain("offers", &offered),
+            chain("arrivals", &input),
+            chain("routed", &forward),
+        ];
         format!("{}table {} {{\n{sets}{}}}\n", Self::removal(), Self::TABLE, chains.concat())
     }
 
@@ -111,13 +131,14 @@ impl SynCounts {
         let mut statements = objects.iter().flat_map(|object| items(&object["rule"]["expr"]));
         statements.clone().next()?;
         let has_overflowed = statements.any(|rule| rule["counter"]["packets"].as_u64() > Some(0));
-        let mut entries = Vec::new();
+        let (mut entries, mut has_cgroups) = (Vec::new(), false);
         for set in objects.iter().map(|object| &object["set"]) {
             let Some(name) = set["name"].as_str() else { continue };
+            has_cgroups |= name.starts_with("unit_");
             entries
                 .extend(items(&set["elem"]).iter().filter_map(|entry| read(name, &entry["elem"])));
         }
-        Some(Self { entries, has_overflowed })
+        Some(Self { entries, has_overflowed, has_cgroups })
     }
 }
 
@@ -132,8 +153,10 @@ fn read(set: &str, entry: &Value) -> Option<SynCount> {
     let source = match (set.split('_').next()?, source) {
         ("unit", [cgroup, uid]) => SynSource::Process(uid.parse().ok()?, Some(cgroup.clone())),
         ("user", [uid]) => SynSource::Process(uid.parse().ok()?, None),
+        ("passed", [uid]) => SynSource::Passed(uid.parse().ok()?),
         ("kernel", []) => SynSource::Kernel,
         ("forwarded", []) => SynSource::Forwarded,
+        ("offered", [client]) => SynSource::Offered(client.parse().ok()?),
         ("client", [client]) => SynSource::Client(client.parse().ok()?),
         _ => return None,
     };

@@ -25,6 +25,8 @@ pub(super) async fn undo(fleet: &mut Fleet) -> Result<(), CliError> {
     let plans = fleet.plans();
     let services = BTreeSet::from_iter(plans.values().flat_map(|plan| plan.instances.keys()));
     if !services.is_empty() {
+        // No port opens unless all hosts can go on afterwards.
+        change(fleet, |_, _| ()).await?;
         note("opening the ports");
         let open = |_: &_, plan: &mut HostPlan| (plan.closed, plan.enforced) = Default::default();
         change(fleet, open).await?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mesh_core::adoption::CallEventKind::{Audited, Denied, Failed, Plaintext};
-use mesh_core::adoption::{AdoptedInstance, HostPlan};
+use mesh_core::adoption::HostPlan;
 use mesh_core::api::{ApplyRequest, ApplyResponse, RollbackRequest, ScopedApplyRequest};
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_net::client::ReadOptions;
@@ -24,21 +24,24 @@ const AUDIT_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The most hosts or services that one step changes. The first step changes one, and each doubles.
 const BATCH_MAX: usize = 64;
 
-const FAILURE_HINT: &str = "`mesh status` names the cause; remove it, and run this again";
+const FAILURE_HINT: &str = "see `mesh status`; both ends need loopback, in their firewall and \
+                            in IPAddressAllow=";
 const RULE_HINT: &str = "for wanted calls, add rules or except_from, or discover the fleet again; \
-                         then run this again, with --force to refuse the others";
+                         a socket that is bound to an interface always needs except_from; then run \
+                         this again, with --force to refuse the others";
 
 pub(super) async fn adopt(
     fleet: &mut Fleet, proposal: &ReviewedProposal, audit_for: Duration,
 ) -> Result<(), CliError> {
     validate(fleet, proposal).await?;
-    let is_kept = |node: &_, service: &_, old: &AdoptedInstance| {
-        let new = proposal.instance(node, service);
-        new.is_some_and(|new| {
-            old.port.is_none() || (new.port, new.address) == (old.port, old.address)
-        })
-    };
-    removal::remove(fleet, is_kept).await?;
+    // An interrupted step is taken back and repeated, except for new instances, which may have
+    // connections by now.
+    let hosts = fleet.state.hosts.iter().map(|(node, host)| (node, &host.adoption));
+    let grown =
+        hosts.filter(|(_, host)| host.plan.instances.len() > host.confirmed_plan().instances.len());
+    let grown = grown.map(|(node, host)| (node.clone(), host.plan.clone())).collect();
+    fleet.store(&grown, false).await?;
+    removal::remove(fleet, |node, service, old| proposal.keeps(node, service, old)).await?;
     let enforced = BTreeSet::from_iter(fleet.plans().into_values().flat_map(|plan| plan.enforced));
     let audited = &proposal.callees - &enforced;
     register(fleet, proposal, &audited).await?;
@@ -62,9 +65,15 @@ pub(super) async fn validate(
     });
     let hint = "correct that, or take those hosts out of hosts.toml";
     stop("nothing was changed, because of these hosts", absent.collect(), hint)?;
+    let hint = "keep its name and port, or undo the adoption first; with --force, its calls fail \
+                until it is registered again";
+    let cause = "nothing was changed, because these callers would lose their identity for a while";
+    fleet.stop_unless_forced(cause, proposal.replaced_callers(&fleet.plans()), hint)?;
     // Hosts would stop redirecting such a service, and its policy would be replaced.
-    let plans = fleet.plans();
-    let is_ours = |name: &_| plans.values().any(|plan| plan.instances.contains_key(name));
+    let is_ours = |name: &_| {
+        let mut all = fleet.state.hosts.values().map(|host| &host.adoption);
+        all.any(|host| host.plan.instances.contains_key(name) || host.granted.contains(name))
+    };
     let services = fleet.client.services(ReadOptions::consistent()).await?.value;
     let running =
         services.iter().filter(|service| service.instances > 0).map(|found| &found.service);

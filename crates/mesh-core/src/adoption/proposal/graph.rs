@@ -14,6 +14,9 @@ const BOOT_PORTS: [u16; 13] = [53, 88, 111, 389, 445, 464, 636, 853, 2049, 3260,
 /// A port with more outside clients than this is public.
 const EXCEPTIONS_MAX: usize = 16;
 
+/// A host that redirects a service keeps its exception for this long after a direct connection.
+const EXCEPTION_KEPT_MS: u64 = 8 * 86_400_000;
+
 /// What may become one instance.
 pub(super) struct Program<'a> {
     pub(super) node: &'a NodeName,
@@ -45,6 +48,7 @@ struct Call<'a> {
     node: &'a NodeName,
     report: &'a AdoptionReport,
     owner: &'a Owner,
+    server: IpAddr,
     seen: Seen,
 }
 
@@ -67,7 +71,7 @@ impl<'a> CallGraph<'a> {
         for (node, report) in reports {
             for (owner, servers) in &report.observations.calls {
                 for (server, seen) in servers.iter().filter(|_| *owner != Owner::Reserved) {
-                    let call = Call { node, report, owner, seen: *seen };
+                    let call = Call { node, report, owner, server: server.ip(), seen: *seen };
                     calls.entry(*server).or_default().push(call);
                 }
             }
@@ -81,7 +85,7 @@ impl<'a> CallGraph<'a> {
             }
         }
         for (callee, calls) in edges {
-            for call in calls {
+            for call in calls.into_iter().filter(|call| *call.owner != Owner::Blocked) {
                 let caller = graph.add_caller(call);
                 call.seen.add_to(&mut graph.calls, (caller, callee));
             }
@@ -144,7 +148,8 @@ impl<'a> CallGraph<'a> {
             let service = adopted.and_then(|position| self.programs[position].service);
             let address = match adopted {
                 Some(position) => self.programs[position].instance.address,
-                None => (owners.len() > 1).then(|| server.ip()),
+                None => (owners.len() > 1 || depends_on_address(report, *server, calls))
+                    .then(|| server.ip()),
             };
             let arrivals = all.entry((server.port(), address)).or_default();
             let (mut direct, mut forwarding) = (BTreeSet::from_iter(clients.keys()), Vec::new());
@@ -160,10 +165,14 @@ impl<'a> CallGraph<'a> {
                 if *call.owner == Owner::Forwarded {
                     self.note(GapKind::Container, call.node, format!("calls to {server}"));
                     forwarding.extend(sources);
-                } else {
-                    sources.for_each(|source| _ = direct.remove(source));
-                    arrivals.calls.push(*call);
+                    continue;
                 }
+                // No redirect moves a socket that is bound to an interface.
+                let is_recent = |ip: &&IpAddr| {
+                    has_rule && call.seen.last.since(clients[*ip].last) < EXCEPTION_KEPT_MS
+                };
+                sources.filter(|ip| !is_recent(ip)).for_each(|ip| _ = direct.remove(ip));
+                arrivals.calls.push(*call);
             }
             arrivals.direct.extend(direct.into_iter().chain(forwarding));
         }
@@ -179,14 +188,7 @@ impl<'a> CallGraph<'a> {
         let is_same =
             |other: &AdoptedInstance| (other.port, other.address) == (Some(port), address);
         if let Some(position) = self.find_adopted(node, is_same) {
-            // A client that a closed port has refused must not become an exception. One whose host
-            // has joined needs none.
-            let joined =
-                Vec::from_iter(arrivals.calls.iter().flat_map(|call| &call.report.addresses));
-            self.programs[position].instance.except_from.retain(|net| {
-                let is_covered = |ip: &&IpAddr| net.contains(**ip) && !arrivals.direct.contains(ip);
-                !(net.is_one_address() && joined.iter().any(is_covered))
-            });
+            self.review_exceptions(position, port, arrivals);
             return Some(position);
         }
         let is_there = |ip: IpAddr| ip.is_unspecified() || address.is_none_or(|own| own == ip);
@@ -200,8 +202,12 @@ impl<'a> CallGraph<'a> {
         let is_mounted = arrivals.calls.iter().any(|call| *call.owner == Owner::Kernel);
         let gap = match owner {
             Owner::Reserved => return None,
+            Owner::Forwarded => Some((GapKind::OtherPort, format!("{what}, which is published"))),
             Owner::Service(_) => Some((GapKind::OtherPort, format!("{what}, in the mesh already"))),
             _ if is_mounted || BOOT_PORTS.contains(&port) => Some((GapKind::NeededAtBoot, what)),
+            _ if let Some(cause) = find_filter(report, owner, arrivals) => {
+                Some((GapKind::OtherPort, format!("{what}, because {cause}")))
+            }
             _ if arrivals.direct.is_empty() => None,
             _ => Some((GapKind::OutsideClient, format!("{what}, from {clients}"))),
         };
@@ -224,19 +230,44 @@ impl<'a> CallGraph<'a> {
         Some(position)
     }
 
+    /// A client that a closed port has refused must not become an exception. One whose host has
+    /// joined needs none.
+    fn review_exceptions(&mut self, adopted: usize, port: u16, arrivals: &Arrivals<'_>) {
+        let joined = Vec::from_iter(arrivals.calls.iter().flat_map(|call| &call.report.addresses));
+        let Program { node, instance, label, .. } = &mut self.programs[adopted];
+        instance.except_from.retain(|net| {
+            let is_covered = |ip: &&IpAddr| net.contains(**ip) && !arrivals.direct.contains(ip);
+            !(net.is_one_address() && joined.iter().any(is_covered))
+        });
+        let clients = match instance.public {
+            true => "any address".to_owned(),
+            false => some_of(instance.except_from.iter()),
+        };
+        if !clients.is_empty() {
+            let (node, subject) = (*node, format!("{label} on port {port}, from {clients}"));
+            self.note(GapKind::OutsideClient, node, subject);
+        }
+    }
+
     fn add_caller(&mut self, Call { node, owner, .. }: Call<'a>) -> usize {
         let (unit, user) = match owner.clone() {
             Owner::Unit(unit) => (Some(unit), None),
             Owner::Cron(unit, user) => (Some(unit), Some(user)),
             Owner::User(user) => (None, Some(user)),
             Owner::Kernel => (None, Some("root".to_owned())),
-            Owner::Service(_) | Owner::Reserved | Owner::Forwarded => (None, None),
+            Owner::Service(_) | Owner::Reserved | Owner::Forwarded | Owner::Blocked => (None, None),
         };
         let is_same = |other: &AdoptedInstance| {
             (unit.is_some() || user.is_some()) && other.unit == unit && other.user == user
         };
-        if let Some(position) = self.find_adopted(node, is_same) {
-            return position;
+        // An operator can put a slice in place of a template's instances.
+        let is_within = |other: &AdoptedInstance| {
+            let units = other.unit.as_ref().zip(unit.as_ref());
+            other.user == user && units.is_some_and(|(slice, unit)| slice.holds(unit.as_str()))
+        };
+        if let Some(found) = self.find_adopted(node, is_same).or(self.find_adopted(node, is_within))
+        {
+            return found;
         }
         let known = self.callers.get(&(node, owner)).copied();
         let position =
@@ -291,6 +322,48 @@ impl<'a> CallGraph<'a> {
     }
 }
 
+/// Returns whether a client that reaches the port of `server` at one address of its host was
+/// refused at another. The mesh would carry both calls, unless each address is an instance.
+fn depends_on_address(
+    report: &AdoptionReport, server: SocketAddr, calls: &CallsByServer<'_>,
+) -> bool {
+    let own = || report.addresses.iter().map(|ip| SocketAddr::new(*ip, server.port()));
+    let is_admitted = |call: &Call<'_>, at: SocketAddr| {
+        let clients = report.observations.admitted.get(&at);
+        clients.is_some_and(|all| call.report.addresses.iter().any(|ip| all.contains_key(ip)))
+    };
+    own().any(|at| {
+        let mut refused =
+            calls.get(&at).into_iter().flatten().filter(|call| !is_admitted(call, at));
+        refused.any(|call| own().any(|other| is_admitted(call, other)))
+    })
+}
+
+/// Returns a filter at either end that a redirect would skip, or that would stop it.
+fn find_filter(report: &AdoptionReport, owner: &Owner, arrivals: &Arrivals<'_>) -> Option<String> {
+    let check = |call: &Call<'_>| {
+        if *call.owner == Owner::Blocked {
+            return Some(format!("the firewall of {} blocks some calls to it", call.node));
+        }
+        let of_caller = check_sandbox(call.report, call.owner, &[call.server].into());
+        let of_caller = of_caller.map(|cause| format!("{cause} on {}", call.node));
+        of_caller.or_else(|| check_sandbox(report, owner, &call.report.addresses))
+    };
+    arrivals.calls.iter().find_map(check)
+}
+
+/// Returns why the unit of `owner` cannot talk to a `peer` through the mesh.
+fn check_sandbox(
+    report: &AdoptionReport, owner: &Owner, peer: &BTreeSet<IpAddr>,
+) -> Option<String> {
+    let (Owner::Unit(unit) | Owner::Cron(unit, _)) = owner else { return None };
+    let (filter, label) = (report.sandboxes.get(unit)?, owner_label(owner));
+    if peer.iter().all(|address| filter.denies(*address)) {
+        return Some(format!("IPAddressDeny= of {label} blocks some calls"));
+    }
+    filter.denies([127, 0, 0, 1].into()).then(|| format!("{label} needs IPAddressAllow=localhost"))
+}
+
 fn listeners(report: &AdoptionReport, port: u16) -> impl Iterator<Item = (IpAddr, &Owner)> {
     let all = report.listeners.iter().filter(move |(address, _)| address.port() == port);
     all.map(|(address, owner)| (address.ip(), owner))
@@ -316,6 +389,7 @@ fn owner_label(owner: &Owner) -> String {
         Owner::User(user) => format!("user-{user}"),
         Owner::Service(service) => service.to_string(),
         Owner::Forwarded => "container".to_owned(),
+        Owner::Blocked => "blocked".to_owned(),
         Owner::Reserved | Owner::Kernel => "kernel".to_owned(),
     };
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric());

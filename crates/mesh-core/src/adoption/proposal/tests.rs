@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use proptest::prelude::*;
 
 use super::*;
-use crate::adoption::{Owner, Seen, audit_services, parse_hosts_file};
+use crate::adoption::{IpFilter, Owner, Seen, audit_services, parse_hosts_file};
 use crate::testing::{START, name};
 
 /// A host, and one of its units. Unit N listens on port 8000 + N.
@@ -154,6 +154,39 @@ fn what_no_redirect_covers_is_excepted_or_left_out() {
     fleet.admit(66, (1, 1));
     fleet.call((77, 0), (1, 1));
     assert_eq!(exceptions(&fleet).except_from, [address(0).into()].into());
+    assert!(fleet.propose().policy_file().contains("u1 on port 8001, from 10.0.0.0"));
+
+    fleet.host(77).progress.callees.insert(name("u1"), 1);
+    assert_eq!(exceptions(&fleet).except_from.len(), 2, "it redirects, and still calls directly");
+}
+
+#[test]
+fn adopted_slice_covers_new_instances_of_its_template() {
+    let (mut fleet, worker) = (Fleet::default(), |unit: &str| Owner::Unit(name(unit)));
+    fleet.attempt(0, worker("worker@1.service"), (1, 1));
+    fleet.admit(0, (1, 1));
+    fleet.adopt();
+    let plan = &mut fleet.adoption.hosts.get_mut("h0").unwrap().adoption.plan;
+    plan.instances.get_mut("worker-1").unwrap().unit = Some(name("system-worker.slice"));
+    fleet.attempt(0, worker("worker@2.service"), (1, 1));
+    assert_eq!(rules(&fleet.propose()), ["worker-1 u1"]);
+}
+
+#[test]
+fn no_rule_overrides_a_filter_that_tells_calls_apart() {
+    let mut fleet = Fleet::default();
+    (1..=4).for_each(|unit| fleet.call((0, 0), (1, unit)));
+    fleet.attempt(0, Owner::Blocked, (1, 1));
+    let only = |allowed: &str| IpFilter::new(vec![name(allowed)], vec![name("0.0.0.0/0")]).unwrap();
+    fleet.host(1).sandboxes.insert(name("u2.service"), only("127.0.0.0/8"));
+    fleet.call((2, 5), (1, 3));
+    fleet.host(2).sandboxes.insert(name("u5.service"), only("10.0.0.0/8"));
+    fleet.host(1).addresses.insert(address(33));
+    fleet.attempt(0, owner(0), (33, 4));
+    let proposal = fleet.propose();
+    assert_eq!(rules(&proposal), ["u0 u4"]);
+    assert_eq!(proposal.services["u4"].instances["h1"].address, Some(address(1)));
+    assert!(proposal.policy_file().contains("u5 needs IPAddressAllow=localhost on h2"));
 }
 
 #[test]

@@ -25,9 +25,10 @@ impl ConfigStore {
     }
 
     /// Adds to `progress` what this host knows of its callees, given the number of connections to
-    /// each `dialed` address. Returns the events since the last call.
+    /// each `dialed` address, and those whose SYNs are `lost`. Returns the new events.
     pub fn report_adoption(
-        &self, dialed: &BTreeMap<SocketAddr, u64>, progress: &mut AdoptionProgress,
+        &self, dialed: &BTreeMap<SocketAddr, u64>, lost: &BTreeSet<SocketAddr>,
+        progress: &mut AdoptionProgress,
     ) -> CallEvents {
         let config = self.current();
         for service in self.callees() {
@@ -41,6 +42,14 @@ impl ConfigStore {
                         let agent = SocketAddr::new(ip, endpoint.address.port());
                         let all = progress.unreachable.entry(service.clone()).or_default();
                         all.push(format!("{} at {agent}", endpoint.node));
+                    } else if lost.contains(&(ip, endpoint.port).into())
+                        && !config.local.paused.contains(&service)
+                    {
+                        self.record_call(
+                            CallEventKind::Failed,
+                            &service,
+                            endpoint.node.to_string(),
+                        );
                     }
                 }
             }
