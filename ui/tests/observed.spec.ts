@@ -22,6 +22,7 @@ const call = (from: string, to: string, connections: number) => ({
   from,
   to,
   connections,
+  is_new: false,
   last_seen: Date.parse(LAST_SEEN),
 });
 const WEB = { unit: 'system.slice/web.service', port: 443, public: true };

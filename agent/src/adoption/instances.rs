@@ -1,5 +1,6 @@
 //! Decides whether this host accepts an instance that an admin has planned for it.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -75,4 +76,31 @@ pub(super) fn check_port(
         }
         _ => None,
     })
+}
+
+/// Returns the ports, apart from the `adopted` ones, at which the firewall would refuse one of
+/// their clients at another address of this host.
+pub(super) fn find_ports_by_address(
+    report: &AdoptionReport, adopted: &BTreeSet<u16>, helper: &mut HelperClient,
+) -> BTreeSet<u16> {
+    const CLIENTS_MAX: usize = 8;
+    let mut calls = BTreeSet::new();
+    let listeners = report.listeners.iter().filter(|(_, owner)| **owner != Owner::Reserved);
+    let ports = &BTreeSet::from_iter(listeners.map(|(address, _)| address.port())) - adopted;
+    let admitted = report.observations.admitted.iter();
+    for (server, clients) in admitted.filter(|(server, _)| ports.contains(&server.port())) {
+        let is_other = |ip: &&IpAddr| ip.is_ipv4() == server.is_ipv4() && **ip != server.ip();
+        for other in report.addresses.iter().filter(is_other) {
+            let call = |client: &_| CarriedCall::inbound(*client, (*other, server.port()).into());
+            calls.extend(clients.keys().take(CLIENTS_MAX).map(call));
+        }
+    }
+    let events = (!calls.is_empty()).then(|| helper.ask(&HelperRequest::CheckFirewall(calls)));
+    let port = |event| match event {
+        HelperEvent::Conflict(call, rule) if rule.is_certain => {
+            (rule.effect == RuleEffect::Refuses).then(|| call.server.port())
+        }
+        _ => None,
+    };
+    events.and_then(Result::ok).into_iter().flatten().filter_map(port).collect()
 }

@@ -110,8 +110,8 @@ impl Observer {
             add_open_connections(&open, &owners, &ports, report);
             self.sampled_at = Some(Instant::now());
         }
-        for (server, client) in refused {
-            report.observations.admitted.get_mut(&server).and_then(|all| all.remove(&client));
+        for (server, client) in refused.into_iter().filter(|(at, _)| ports.contains(&at.port())) {
+            report.observations.add_refused(server, client, Seen::new(0, mesh_net::clock::now()));
         }
         report.observations.observed_ms +=
             listed_at.map_or(1, |at| at.elapsed().as_millis() as u64);
@@ -181,7 +181,7 @@ impl Observer {
                 SynSource::Process(uid, listed) => {
                     let names = owners.cgroups.zip(listed);
                     match names.map(|(names, listed)| names.path_of_listed(&listed)) {
-                        // The unit ended before this process began. Its user must not get its rules.
+                        // The unit ended before this process began. Its user gets no rule for it.
                         Some(None) if seen.count == 0 => continue,
                         cgroup => owners.of_caller(uid, cgroup.flatten().as_deref()),
                     }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::helper::HelperClient;
-use super::instances::{arrivals, check_port, find_conflict, is_excepted};
+use super::instances::{arrivals, check_port, find_conflict, find_ports_by_address, is_excepted};
 use super::observer::Observer;
 use super::{AdoptionDeps, jobs};
 use crate::firewall::HostConsent;
@@ -105,6 +105,7 @@ impl Adopter {
         }
         let plan = self.stored.adoption.active_plan(now()).clone();
         let consent = HostConsent::read(&self.deps.adoption.etc);
+        let is_awaited = self.deps.adoption.report.receiver_count() > 0;
         let mut report = self.observe(consent.as_ref());
         self.apply(&plan, consent.as_ref(), &mut report);
         self.add_progress(&plan, consent.as_ref(), &mut report);
@@ -117,7 +118,11 @@ impl Adopter {
             self.save();
         }
         self.deps.status_registry.report_all("adoption", conditions);
-        self.deps.adoption.report.send_replace(Arc::new(report));
+        if is_awaited {
+            let adopted = self.stored.added.values().filter_map(|added| added.port).collect();
+            report.ports_by_address = find_ports_by_address(&report, &adopted, &mut self.helper);
+            self.deps.adoption.report.send_replace(Arc::new(report));
+        }
         self
     }
 
@@ -279,7 +284,7 @@ impl Adopter {
         let clients = |instance| arrivals(instance, observations).map(|found| found.1).collect();
         let adopted = added.iter().map(|(service, instance)| (service.clone(), clients(instance)));
         let closed = closed.keys().cloned().collect();
-        self.deps.config_store.set_adoption(&plan.paused, &adopted.collect(), &closed);
+        self.deps.config_store.set_adoption(plan, &adopted.collect(), &closed);
     }
 
     /// Returns the reply to a command, or `None` if the agent is stopping.

@@ -64,8 +64,9 @@ fn classify(host: &Host, advertised: IpAddr) -> ExposurePlan {
         let address = SocketAddr::new(declared.address, port);
         let port = |address| ExposedPort { instance: id.clone(), address };
         if !address.ip().is_loopback() {
-            let list =
-                if strict.contains(&address.port()) { &mut plan.to_try } else { &mut plan.exposed };
+            // Adoption closes the ports of transparent instances without that key.
+            let may_be_closed = strict.contains(&address.port()) || declared.attributes.transparent;
+            let list = if may_be_closed { &mut plan.to_try } else { &mut plan.exposed };
             list.push(port(address));
             continue;
         }

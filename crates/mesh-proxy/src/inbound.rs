@@ -433,6 +433,9 @@ impl Worker {
             (&self.shared.config, peer.address.map(|from| from.ip().to_canonical()));
         let is_admitted = store.read(|config| {
             let admitted = config.local.adopted.get(service)?;
+            if decision.reason == Reason::NoRule && config.local.auditing.contains(service) {
+                (decision.allowed, decision.reason) = (true, Reason::AuditOnly);
+            }
             Some(host.is_none_or(|host| admitted.contains(&host)))
         });
         let kind = match is_admitted {

@@ -54,7 +54,9 @@ pub(super) async fn proposal(request: &ApiRequest) -> Result<HandlerResponse, Fa
     let fleet = gather(request, &state, Some(&mut reports)).await?;
     let taken = state.service_names().into_iter().collect();
     let proposing = tokio::task::spawn_blocking(move || propose(&fleet, &reports, taken));
-    HandlerResponse::json(&proposing.await.map_err(unavailable)?, state.revision)
+    let mut proposal = proposing.await.map_err(unavailable)?;
+    state.mark_new_rules(&mut proposal);
+    HandlerResponse::json(&proposal, state.revision)
 }
 
 /// Asks every agent for its report, and keeps the whole of each in `reports` if that is given.

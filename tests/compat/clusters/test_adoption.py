@@ -43,7 +43,8 @@ def discover(mesh):
 def switch(mesh, *flags, until=None, at=None, code=0, check_for="2s"):
     """Returns the command's messages. It is killed at the message `until`, and `at` maps further
     messages to what happens then."""
-    flags = flags if "--undo" in flags else ("--audit-for", "2s", "--check-for", check_for, *flags)
+    times = ("--audit-for", "1h" if until == "3/5" else "2s", "--check-for", check_for)
+    flags = flags if "--undo" in flags else (*times, *flags)
     flags = flags if "--max-wait" in flags else ("--max-wait", "90s", *flags)
     options = {"cwd": mesh.home, "env": mesh.processes.env, "text": True}
     messages, actions = "", dict(at or {})
@@ -223,6 +224,58 @@ def test_proposal_has_short_jobs_and_hosts_refuse_what_root_has_not_exposed(mesh
 
 
 @pytest.mark.slow
+def test_firewall_that_tells_addresses_apart_keeps_its_effect(mesh):
+    database, web, server = shop(mesh)
+    database.host.add_address("10.77.0.101/24")
+    web.host.add_address("10.77.0.102/24")
+    database.listen(8001)
+    firewall(
+        database.host,
+        f"ip daddr {database.host.address} tcp dport 8000 accept",
+        f"ip saddr {web.host.address} tcp dport 8001 accept",
+        "tcp dport { 8000, 8001 } reject with tcp reset",
+    )
+    second = f"{database.host.address}:8001"
+    guest = Program(web.host, "guest.service", 1003)
+    assert web.call(second)[second] != REFUSED
+    assert set(guest.call(f"{second},bind=10.77.0.102").values()) == {REFUSED}
+    assert "admits h2, but not from 10.77.0.102" in json.dumps(discover(mesh)["gaps"])
+    switch(mesh)
+    assert from_outside(server) == REFUSED
+    assert set(web.call("10.77.0.101:8000").values()) == {REFUSED}
+    assert set(guest.call(f"{second},bind=10.77.0.102").values()) == {REFUSED}
+    assert len(web.replies()) == 1
+    mesh.processes.wait_until(
+        "no port counts as exposed",
+        lambda: "without the agent" not in mesh.mesh("status", check=False).stdout,
+    )
+
+
+@pytest.mark.slow
+def test_new_replica_has_an_audit_of_its_own(mesh):
+    _, web, server = shop(mesh)
+    discover(mesh)
+    switch(mesh)
+    replica = Program(*join(mesh, 1), "db.service", 1001)
+    replica.listen(8000)
+    second = f"{replica.host.address}:8000"
+    reply = web.call(second)
+    assert len(discover(mesh)["services"]["db"]["instances"]) == 2
+    job = Program(web.host, "monthly.service", 1003)
+    switch(mesh, until="3/5")
+    assert job.call(second, server) == reply | {server: REFUSED}
+    assert f"no rule allows node:h2 at {web.host.address} to call db on h3" in switch(mesh, code=1)
+    discover(mesh)
+    assert '"monthly", # Review: no rule' in (mesh.home / "fleet/policy.toml").read_text()
+    assert '"web", # Review' not in (mesh.home / "fleet/policy.toml").read_text()
+    switch(mesh)
+    assert job.call(second) == reply
+    assert Program(web.host, "other.service", 1004).call(second) == {second: REFUSED}
+    assert from_outside(second) == REFUSED
+    assert len(web.replies()) == 1
+
+
+@pytest.mark.slow
 def test_call_that_passed_while_the_firewall_was_reloaded_gets_no_rule(mesh):
     database, _, server = shop(mesh)
     intruder = Program(*join(mesh, 1), "intruder.service", 1003, [server])
@@ -232,7 +285,9 @@ def test_call_that_passed_while_the_firewall_was_reloaded_gets_no_rule(mesh):
         return {rule["from"] for rule in mesh.query("service", "discover", "--all")["rules"]}
 
     assert callers() == {"web", "intruder"}
-    firewall(database.host, f"ip saddr {intruder.host.address} tcp dport 8000 reject with tcp reset")
+    firewall(
+        database.host, f"ip saddr {intruder.host.address} tcp dport 8000 reject with tcp reset"
+    )
     mesh.processes.wait_until("the refused caller has no rule", lambda: callers() == {"web"})
 
 
@@ -284,7 +339,9 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
     discover(mesh)
 
     def wait_for_instance():
-        mesh.processes.wait_until("it is added", lambda: len(database.host.status()["instances"]) > 1)
+        mesh.processes.wait_until(
+            "it is added", lambda: len(database.host.status()["instances"]) > 1
+        )
 
     switch(mesh, until="1/5", at={"1/5": wait_for_instance})
     switch(mesh)

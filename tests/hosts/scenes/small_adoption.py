@@ -40,7 +40,9 @@ def two_hosts_adopted(fleet: Fleet) -> None:
 
     with fleet.own_hosts("small", CALLEE, CALLER) as lab:
         lab.sh(CALLEE, SERVERS)
-        eventually("the servers listen", 30, lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[01]") == "2\n")
+        eventually(
+            "the servers listen", 30, lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[01]") == "2\n"
+        )
         lab.sh(CALLER, CLIENT)
         join(fleet, lab, adopt=True)
         eventually("both calls are observed", 60, is_observed)

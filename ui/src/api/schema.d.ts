@@ -5986,6 +5986,8 @@ export interface components {
             connections: number;
             /** @description The caller. */
             from: components["schemas"]["Name"];
+            /** @description Whether the callee is adopted, and no rule allows the caller yet. */
+            is_new: boolean;
             /** @description When the last one began. */
             last_seen: components["schemas"]["Millis"];
             /** @description The callee. */

@@ -43,7 +43,8 @@ impl FleetProposal {
             let callers = String::from_iter(rules.map(|rule| {
                 let (from, count, last) = (&rule.from, rule.connections, rule.last_seen);
                 let noun = if count == 1 { "connection" } else { "connections" };
-                format!("    \"{from}\", # {count} {noun}, last at {last}\n")
+                let mark = if rule.is_new { "Review: no rule allows it yet; " } else { "" };
+                format!("    \"{from}\", # {mark}{count} {noun}, last at {last}\n")
             }));
             if !callers.is_empty() {
                 text += &format!("\n[[allow.{name}]]\nname = \"observed\"\nfrom = [\n{callers}]\n");

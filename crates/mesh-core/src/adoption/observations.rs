@@ -111,6 +111,8 @@ pub struct Observations {
     pub calls: BTreeMap<Owner, BTreeMap<SocketAddr, Seen>>,
     /// By local address and client, the direct connections that the host's firewall has admitted.
     pub admitted: BTreeMap<SocketAddr, BTreeMap<IpAddr, Seen>>,
+    /// Likewise, the clients whose latest connection it has refused.
+    pub refused: BTreeMap<SocketAddr, BTreeMap<IpAddr, Seen>>,
 }
 
 impl Observations {
@@ -122,6 +124,13 @@ impl Observations {
     /// Adds direct connections of `client` to the local address `server`.
     pub fn add_admitted(&mut self, server: SocketAddr, client: IpAddr, seen: Seen) {
         self.has_overflowed |= !insert(&mut self.admitted, SERVERS_MAX, server, client, seen);
+        self.refused.get_mut(&server).and_then(|all| all.remove(&client));
+    }
+
+    /// Notes that the firewall now refuses `client` at the local address `server`.
+    pub fn add_refused(&mut self, server: SocketAddr, client: IpAddr, seen: Seen) {
+        self.has_overflowed |= !insert(&mut self.refused, SERVERS_MAX, server, client, seen);
+        self.admitted.get_mut(&server).and_then(|all| all.remove(&client));
     }
 
     /// Forgets what has not been seen for 100 days, except for the clients of the `adopted` ports,
@@ -130,6 +139,7 @@ impl Observations {
         self.calls.retain(|owner, servers| {
             keep_recent(servers, now, if *owner == Owner::Blocked { BLOCKED_MS } else { KEPT_MS })
         });
+        self.refused.retain(|_, clients| keep_recent(clients, now, KEPT_MS));
         self.admitted.retain(|at, clients| {
             adopted.contains(&at.port()) || keep_recent(clients, now, KEPT_MS)
         });

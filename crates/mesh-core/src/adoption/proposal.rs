@@ -58,6 +58,8 @@ pub struct ProposedRule {
     pub connections: u64,
     /// When the last one began.
     pub last_seen: UnixMillis,
+    /// Whether the callee is adopted, and no rule allows the caller yet.
+    pub is_new: bool,
 }
 
 /// Something that stays outside the mesh, or that the observation may have missed.
@@ -147,6 +149,7 @@ pub fn propose(
         to: to.clone(),
         connections: seen.count,
         last_seen: seen.last,
+        is_new: false,
     });
     let gaps = graph.gaps.into_iter().map(|((kind, subject), nodes)| CoverageGap {
         kind,

@@ -28,6 +28,8 @@ pub struct AdoptionReport {
     pub listeners: BTreeMap<SocketAddr, Owner>,
     /// The units that systemd keeps from some addresses.
     pub sandboxes: BTreeMap<UnitPath, IpFilter>,
+    /// The ports at which the firewall would refuse a client at another address of the host.
+    pub ports_by_address: BTreeSet<u16>,
     /// The UDP ports that are not on loopback.
     pub udp_ports: BTreeSet<u16>,
     /// The timers and cron entries whose calls may be missing.

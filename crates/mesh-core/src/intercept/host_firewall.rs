@@ -279,6 +279,9 @@ impl<'a> Walk<'a> {
             is_for_port |= matches!(condition, Condition::Port(_)) && !is_negated;
             if matches!(condition, Condition::Source(_)) {
                 (has_source, is_other_source) = (true, is_other_source || holds == Some(false));
+            } else if matches!(condition, Condition::Destination(_)) && self.call.is_inbound {
+                // A rule for another address of the host tells calls apart too.
+                is_other_source |= holds == Some(false);
             } else if holds == Some(false) {
                 return None;
             }
@@ -289,7 +292,9 @@ impl<'a> Walk<'a> {
             true => !is_other_source && (has_source || is_open || !is_closure),
             false => is_other_source || is_open,
         };
-        if is_for_port && is_special {
+        let other_family = if self.call.server.is_ipv4() { "ip6 " } else { "ip " };
+        let is_worse = self.special.is_some() && rule.text.contains(other_family);
+        if is_for_port && is_special && !is_worse {
             self.special = Some((chain, rule.text));
         }
         self.is_certain &= is_other_source || !is_open || stops && !is_for_port;
@@ -463,6 +468,7 @@ mod tests {
             ("input", "accept", "ip saddr != 10.9.0.0/16 tcp dport { 25, 465 } reject", true),
             ("input", "accept", "iifname \"eth*\" ip saddr 10.0.0.0/8 tcp dport 20-30 drop", true),
             ("input", "drop", "meta l4proto tcp ip saddr 10.0.0.1 tcp dport 25 accept", true),
+            ("input", "drop", "ip daddr 10.0.0.4 tcp dport 25 accept", true),
             ("input", "drop", "ip saddr @relays tcp dport 25 accept", false),
             ("prerouting", "accept", "tcp dport 25 redirect to :2525", true),
             ("output", "accept", "tcp dport 25 reject comment \"do not accept\"", true),

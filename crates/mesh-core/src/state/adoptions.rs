@@ -8,7 +8,7 @@ use super::audit_format::{entry_body, list};
 use super::diff::diff_map;
 use super::table::{Applied, Context, Finished, Table};
 use super::{ChangeVisitor, ClusterState, StateExtensions};
-use crate::adoption::{AdoptionChange, HostAdoption, HostPlan};
+use crate::adoption::{AdoptionChange, FleetProposal, HostAdoption, HostPlan};
 use crate::catalog::ServiceGlob;
 use crate::command::{CommandKind, Rejected};
 use crate::limits::INSTANCES_PER_NODE_MAX;
@@ -20,6 +20,14 @@ impl ClusterState {
     /// Returns the plan of `node`, which is empty unless it is adopted.
     pub fn adoption_of(&self, node: &NodeName) -> HostAdoption {
         self.extensions.adoptions.get(node).map(|found| (**found).clone()).unwrap_or_default()
+    }
+
+    /// Marks the calls in `proposal` that would gain access to an adopted service.
+    pub fn mark_new_rules(&self, proposal: &mut FleetProposal) {
+        for rule in &mut proposal.rules {
+            let is_adopted = proposal.services.get(&rule.to).is_some_and(|to| to.is_adopted);
+            rule.is_new = is_adopted && !self.has_allow_rule(&rule.from, &rule.to);
+        }
     }
 
     fn put_adoption(&mut self, node: &NodeName, new: &HostAdoption) -> Result<(), Rejected> {

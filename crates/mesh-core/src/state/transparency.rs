@@ -109,6 +109,11 @@ impl ClusterState {
         after.services.keys().filter_map(warning).collect()
     }
 
+    /// Returns whether an allow rule of `service` names `caller`.
+    pub(crate) fn has_allow_rule(&self, caller: &ServiceName, service: &ServiceName) -> bool {
+        self.allowed_callers(service).iter().any(|source| names_service(source, caller))
+    }
+
     fn callees(&self, is_caller: impl Fn(&Source) -> bool) -> BTreeSet<ServiceName> {
         let all = self.extensions.transparent_callers.iter();
         let allowing = all.filter(|(_, sources)| sources.iter().any(&is_caller));

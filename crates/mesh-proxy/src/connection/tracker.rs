@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 use http::Method;
 use mesh_auth::Verified;
-use mesh_core::access::{AccessRequest, HttpRequest, RequestContext};
+use mesh_core::access::{AccessRequest, HttpRequest, Reason, RequestContext};
 use mesh_core::identity::SpiffeId;
 use mesh_core::inspect::{Forward, Inspector};
 use mesh_core::name::{InstanceId, ServiceName};
@@ -499,7 +499,9 @@ fn allows(
     let headers = request.map(InboundRequest::headers);
     let http = request.zip(headers.as_deref()).map(|(request, headers)| request.request(headers));
     let request = AccessRequest { caller, http };
-    rules.decide(&request, context).allowed
+    let decision = rules.decide(&request, context);
+    (decision.allowed
+        || decision.reason == Reason::NoRule && config.local.auditing.contains(service))
         && (!requires_user || rules.allow_as_user(&request, context))
 }
 

@@ -18,7 +18,6 @@ use crate::listener::transparent::addresses::AddressIndex;
 use crate::listener::transparent::name_of;
 use crate::outbound::Destination;
 use crate::outbound::held::{AGENT_WAIT, PATIENCE_MIN, SILENT_AFTER, dial_held};
-use crate::redirects::withdrawal::note_path;
 use crate::upstream::pool::{LinkKey, remaining};
 use crate::worker::Worker;
 
@@ -94,7 +93,7 @@ async fn await_verdict(
             if let Some(service) = &by_address {
                 let call = CarriedCall::outbound(client.ip(), server);
                 worker.shared.members.note_carried(call, service, true);
-                note_path(&worker.shared.config, client.ip(), server);
+                worker.shared.config.note_path(client.ip(), server);
             }
             return HelperRequest::Accept(handshake);
         } else if by_address.is_some()

@@ -18,8 +18,6 @@ const LEASE: Duration = Duration::from_secs(20);
 /// Each renewal publishes a new config, so the ones in between are skipped.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
 
-const PATHS_MAX: usize = 16_384;
-
 /// The withdrawal of one local service, or of the whole host.
 #[derive(Clone, Copy, Debug)]
 pub struct Withdrawal<'a> {
@@ -81,7 +79,9 @@ impl<'a> Withdrawal<'a> {
         let (config, mut all) = (self.store.current(), Vec::new());
         let used = self.store.used_paths.lock().unpoisoned().clone();
         for callee in self.callees().difference(&self.shared_callees()) {
-            for endpoint in config.endpoints_of(callee).filter(|endpoint| endpoint.state.usable()) {
+            let remote =
+                config.endpoints_of(callee).filter(|far| far.node != config.snapshot.host.node);
+            for endpoint in remote.filter(|endpoint| endpoint.state.usable()) {
                 let confirmed = config.confirmed_addresses(callee, endpoint).into_iter();
                 let addresses = confirmed.map(|ip| SocketAddr::new(ip, endpoint.port));
                 let addresses = Vec::from_iter(addresses);
@@ -108,14 +108,6 @@ impl<'a> Withdrawal<'a> {
 
     fn covers(self, service: &ServiceName) -> bool {
         self.service.is_none_or(|leaving| leaving == service)
-    }
-}
-
-/// Remembers a redirected call, because a firewall may admit only some of the host's addresses.
-pub(crate) fn note_path(store: &ConfigStore, source: IpAddr, destination: SocketAddr) {
-    let mut paths = store.used_paths.lock().unpoisoned();
-    if paths.len() < PATHS_MAX {
-        paths.insert((destination, source));
     }
 }
 

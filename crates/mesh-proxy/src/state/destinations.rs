@@ -25,6 +25,8 @@ pub struct LocalDestinations {
     /// The local services that an admin has adopted, each with the clients that this host's
     /// firewall has admitted to its port.
     pub(crate) adopted: BTreeMap<ServiceName, BTreeSet<IpAddr>>,
+    /// Those whose audit on this host has not ended, even if their other instances enforce rules.
+    pub(crate) auditing: BTreeSet<ServiceName>,
     /// Those whose port refuses direct connections.
     pub(crate) closed: BTreeSet<ServiceName>,
     /// Whether nothing is redirected, because the host is leaving the mesh.

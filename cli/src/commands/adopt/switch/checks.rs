@@ -77,11 +77,14 @@ pub(super) fn calls(
     fleet: &FleetAdoption, kinds: &[CallEventKind], services: &BTreeSet<ServiceName>,
     period: Duration,
 ) -> Vec<String> {
+    // The age of a direct call is rounded up to seconds, which must not hide one that was refused.
+    let period = period + Duration::from_secs((kinds == [CallEventKind::Plaintext]).into());
     let mut found = Vec::new();
     for (node, progress) in reports(fleet) {
         for CallEvent { kind, service, peer, age_ms, .. } in &progress.events {
             let is_recent = Duration::from_millis(*age_ms) < period;
-            if !is_recent || !kinds.contains(kind) || !services.contains(service) {
+            let is_checked = kinds.contains(kind) && services.contains(service);
+            if !is_recent || !is_checked || is_past(&fleet.hosts[node], service, kinds) {
                 continue;
             }
             let callee = fleet.hosts.get(peer.as_str()).and_then(|host| host.progress.as_ref());
@@ -101,6 +104,22 @@ pub(super) fn calls(
         }
     }
     found
+}
+
+/// Returns whether the instance on `host` has passed the step that checks these `kinds`. The calls
+/// that it refuses must not hold up a new replica.
+fn is_past(host: &AdoptingHost, service: &ServiceName, kinds: &[CallEventKind]) -> bool {
+    let (confirmed, tried) = (host.adoption.confirmed_plan(), &host.adoption.plan);
+    match kinds {
+        [CallEventKind::Audited, ..] | [CallEventKind::Denied] => {
+            confirmed.enforced.contains(service)
+        }
+        [CallEventKind::Plaintext] => {
+            confirmed.closed.contains(service)
+                && confirmed.instances.get(service) == tried.instances.get(service)
+        }
+        _ => false,
+    }
 }
 
 /// Returns the connections of leaving services that are still open through the mesh.

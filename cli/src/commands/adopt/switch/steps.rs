@@ -27,8 +27,8 @@ const BATCH_MAX: usize = 64;
 const FAILURE_HINT: &str = "see `mesh status`; both ends need loopback, in their firewall and \
                             in IPAddressAllow=";
 const RULE_HINT: &str = "for wanted calls, add rules or except_from, or discover the fleet again; \
-                         a socket that is bound to an interface always needs except_from; then run \
-                         this again, with --force to refuse the others";
+                         sockets that are bound to an interface and translated ports need \
+                         except_from; then run this again, with --force to refuse the others";
 
 pub(super) async fn adopt(
     fleet: &mut Fleet, proposal: &ReviewedProposal, audit_for: Duration,
@@ -46,10 +46,13 @@ pub(super) async fn adopt(
     let audited = &proposal.callees - &enforced;
     register(fleet, proposal, &audited).await?;
     redirect(fleet).await?;
-    if !audited.is_empty() {
-        audit(fleet, &audited, audit_for).await?;
+    // A new replica of an enforced service may have callers of its own.
+    let unproven = fleet.plans().into_values().flat_map(|plan| &callees_of(&plan) - &plan.enforced);
+    let unproven = BTreeSet::from_iter(unproven);
+    if !unproven.is_empty() {
+        audit(fleet, &unproven, audit_for).await?;
+        enforce(fleet, proposal, &unproven).await?;
     }
-    enforce(fleet, proposal, &audited).await?;
     close(fleet, proposal).await?;
     fleet.settle().await
 }
@@ -89,9 +92,7 @@ async fn register(
     note("1/5 registering the services, and testing the paths between the hosts");
     let (before, started_at) = (fleet.plans(), Instant::now());
     let earlier = fleet.state.clone();
-    let instances = before.values().flat_map(|plan| &plan.instances);
-    let listening = instances.filter(|(_, instance)| instance.port.is_some());
-    let new = &proposal.callees - &listening.map(|(service, _)| service.clone()).collect();
+    let new = &proposal.callees - &before.values().flat_map(callees_of).collect();
     let observing = BTreeSet::from_iter(checks::reports(&fleet.state).map(|host| host.0.clone()));
     let pause = |node: &_, plan: &mut HostPlan| {
         plan.paused.extend(new.iter().filter(|_| observing.contains(node)).cloned());
@@ -117,7 +118,8 @@ async fn register(
     let carried = &(&reports.collect() | &proposal.callees) - &new;
     let known = &checks::calls(&earlier, &[Denied, Failed], &carried, KNOWN_FAILURES);
     let check = CallCheck { kinds: &[Denied, Failed], services: &carried, known, hint: RULE_HINT };
-    let result = match (fleet.edited(declare).is_empty(), &applied) {
+    let is_declared = fleet.edited(declare).is_empty();
+    let result = match (is_declared, &applied) {
         (false, _) => fleet.try_change(declare, check).await,
         (true, Some(_)) => restart_audit(fleet).await.and(fleet.watch(started_at, check).await),
         (true, None) => fleet.settle().await,
@@ -125,7 +127,9 @@ async fn register(
     roll_back_on_error(fleet, result, applied.filter(|_| new != proposal.callees)).await?;
     let broken = fleet.wait_for(checks::broken_paths).await?;
     let hint = "open that TCP port to the calling hosts in every firewall, and run this again";
-    stop("stopped before any of these calls was moved", broken, hint)
+    stop("stopped before any of these calls was moved", broken, hint)?;
+    // Until now, the callers of a new replica may have connected directly.
+    if is_declared { Ok(()) } else { restart_audit(fleet).await }
 }
 
 /// The audit counts from the last change of a plan. Calls before a remedy must not fail it.
@@ -176,18 +180,17 @@ async fn audit(
 async fn enforce(
     fleet: &mut Fleet, proposal: &ReviewedProposal, services: &BTreeSet<ServiceName>,
 ) -> Result<(), CliError> {
-    if !services.is_empty() {
-        note("4/5 enforcing the rules");
-        let started_at = Instant::now();
-        let applied = apply_policy(fleet, proposal.policy(&BTreeSet::new())?, false).await?;
-        let check = CallCheck { kinds: &[Denied], services, known: &[], hint: RULE_HINT };
-        let result = fleet.watch(started_at, check).await;
-        roll_back_on_error(fleet, result, applied).await?;
-    }
-    let mark = |_: &_, plan: &mut HostPlan| {
-        plan.enforced = &plan.instances.keys().cloned().collect() & &proposal.callees;
-    };
-    fleet.change(mark).await
+    note("4/5 enforcing the rules");
+    let applied = apply_policy(fleet, proposal.policy(&BTreeSet::new())?, false).await?;
+    let check = CallCheck { kinds: &[Denied], services, known: &[], hint: RULE_HINT };
+    let result = fleet.try_change(|_, plan| plan.enforced = callees_of(plan), check).await;
+    roll_back_on_error(fleet, result, applied).await
+}
+
+/// Returns the services of `plan` that have a port.
+fn callees_of(plan: &HostPlan) -> BTreeSet<ServiceName> {
+    let listening = plan.instances.iter().filter(|(_, instance)| instance.port.is_some());
+    listening.map(|(service, _)| service.clone()).collect()
 }
 
 async fn close(fleet: &mut Fleet, proposal: &ReviewedProposal) -> Result<(), CliError> {

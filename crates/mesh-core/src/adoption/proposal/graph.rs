@@ -48,7 +48,7 @@ struct Call<'a> {
     node: &'a NodeName,
     report: &'a AdoptionReport,
     owner: &'a Owner,
-    server: IpAddr,
+    server: SocketAddr,
     seen: Seen,
 }
 
@@ -71,7 +71,7 @@ impl<'a> CallGraph<'a> {
         for (node, report) in reports {
             for (owner, servers) in &report.observations.calls {
                 for (server, seen) in servers.iter().filter(|_| *owner != Owner::Reserved) {
-                    let call = Call { node, report, owner, server: server.ip(), seen: *seen };
+                    let call = Call { node, report, owner, server: *server, seen: *seen };
                     calls.entry(*server).or_default().push(call);
                 }
             }
@@ -323,7 +323,8 @@ impl<'a> CallGraph<'a> {
 }
 
 /// Returns whether a client that reaches the port of `server` at one address of its host was
-/// refused at another. The mesh would carry both calls, unless each address is an instance.
+/// or would be refused at another. The mesh would carry both calls, unless each address is an
+/// instance.
 fn depends_on_address(
     report: &AdoptionReport, server: SocketAddr, calls: &CallsByServer<'_>,
 ) -> bool {
@@ -332,11 +333,12 @@ fn depends_on_address(
         let clients = report.observations.admitted.get(&at);
         clients.is_some_and(|all| call.report.addresses.iter().any(|ip| all.contains_key(ip)))
     };
-    own().any(|at| {
-        let mut refused =
-            calls.get(&at).into_iter().flatten().filter(|call| !is_admitted(call, at));
-        refused.any(|call| own().any(|other| is_admitted(call, other)))
-    })
+    report.ports_by_address.contains(&server.port())
+        || own().any(|at| {
+            let mut refused =
+                calls.get(&at).into_iter().flatten().filter(|call| !is_admitted(call, at));
+            refused.any(|call| own().any(|other| is_admitted(call, other)))
+        })
 }
 
 /// Returns a filter at either end that a redirect would skip, or that would stop it.
@@ -345,7 +347,13 @@ fn find_filter(report: &AdoptionReport, owner: &Owner, arrivals: &Arrivals<'_>) 
         if *call.owner == Owner::Blocked {
             return Some(format!("the firewall of {} blocks some calls to it", call.node));
         }
-        let of_caller = check_sandbox(call.report, call.owner, &[call.server].into());
+        // Nothing tells which of the host's programs use the address that is admitted.
+        let refused = report.observations.refused.get(&call.server);
+        let is_refused = |ip: &&IpAddr| refused.is_some_and(|all| all.contains_key(ip));
+        if let Some(ip) = call.report.addresses.iter().find(is_refused) {
+            return Some(format!("its firewall admits {}, but not from {ip}", call.node));
+        }
+        let of_caller = check_sandbox(call.report, call.owner, &[call.server.ip()].into());
         let of_caller = of_caller.map(|cause| format!("{cause} on {}", call.node));
         of_caller.or_else(|| check_sandbox(report, owner, &call.report.addresses))
     };

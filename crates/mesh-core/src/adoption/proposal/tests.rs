@@ -175,7 +175,10 @@ fn adopted_slice_covers_new_instances_of_its_template() {
 #[test]
 fn no_rule_overrides_a_filter_that_tells_calls_apart() {
     let mut fleet = Fleet::default();
-    (1..=4).for_each(|unit| fleet.call((0, 0), (1, unit)));
+    (1..=5).for_each(|unit| fleet.call((0, 0), (1, unit)));
+    fleet.host(0).addresses.insert(address(44));
+    let refusing = &mut fleet.host(1).observations;
+    refusing.add_refused((address(1), 8005).into(), address(44), Seen::new(1, START));
     fleet.attempt(0, Owner::Blocked, (1, 1));
     let only = |allowed: &str| IpFilter::new(vec![name(allowed)], vec![name("0.0.0.0/0")]).unwrap();
     fleet.host(1).sandboxes.insert(name("u2.service"), only("127.0.0.0/8"));

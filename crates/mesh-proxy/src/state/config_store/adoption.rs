@@ -3,22 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use mesh_core::adoption::{AdoptionProgress, CallEventKind, CallEvents};
+use mesh_core::adoption::{AdoptionProgress, CallEventKind, CallEvents, HostPlan};
 use mesh_core::name::ServiceName;
 use mesh_sys::sync::Unpoisoned;
 
 use super::ConfigStore;
 
 impl ConfigStore {
-    /// Publishes the callees that are not redirected yet, and the local services that are `adopted`
+    /// Publishes the `plan` of this host, and the local services that are `adopted`
     /// with the clients that the firewall has admitted to each. The ports of `closed` refuse
     /// direct connections.
     pub fn set_adoption(
-        &self, paused: &BTreeSet<ServiceName>, adopted: &BTreeMap<ServiceName, BTreeSet<IpAddr>>,
+        &self, plan: &HostPlan, adopted: &BTreeMap<ServiceName, BTreeSet<IpAddr>>,
         closed: &BTreeSet<ServiceName>,
     ) {
         self.update_destinations(|local| {
-            local.paused.clone_from(paused);
+            local.paused.clone_from(&plan.paused);
+            local.auditing = &(&adopted.keys().cloned().collect() - &plan.enforced) - closed;
             local.adopted.clone_from(adopted);
             local.closed.clone_from(closed);
         });
@@ -56,6 +57,15 @@ impl ConfigStore {
             progress.callees.insert(service, endpoints.count() as u64);
         }
         std::mem::take(&mut *self.call_events.lock().unpoisoned())
+    }
+
+    /// Remembers a redirected call, because a firewall may admit only some of the host's addresses.
+    pub(crate) fn note_path(&self, source: IpAddr, destination: SocketAddr) {
+        const PATHS_MAX: usize = 16_384;
+        let mut paths = self.used_paths.lock().unpoisoned();
+        if paths.len() < PATHS_MAX {
+            paths.insert((destination, source));
+        }
     }
 
     #[cold]
