@@ -41,6 +41,8 @@ struct Cgroup {
     directory: PathBuf,
     watch: Option<i32>,
     seen_at: Instant,
+    /// Whether it was created after the first walk.
+    is_new: bool,
 }
 
 impl CgroupNames {
@@ -49,6 +51,7 @@ impl CgroupNames {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let names = Arc::new(Self { root: root.to_owned(), inotify, known: Mutex::default() });
         names.add_tree(root);
+        names.known.lock().unpoisoned().values_mut().for_each(|cgroup| cgroup.is_new = false);
         let (weak, mut walked_at) = (Arc::downgrade(&names), Instant::now());
         std::thread::Builder::new().name("cgroup-names".to_owned()).spawn(move || {
             while let Some(names) = weak.upgrade() {
@@ -76,9 +79,10 @@ impl CgroupNames {
         }
     }
 
-    /// Returns whether the unit `name` runs, or has just run.
-    pub(super) fn has_unit(&self, name: &str) -> bool {
-        self.known.lock().unpoisoned().values().any(|cgroup| cgroup.directory.ends_with(name))
+    /// Returns whether the unit `name` has started since `follow`, and runs or has just run.
+    pub(super) fn has_started(&self, name: &str) -> bool {
+        let known = self.known.lock().unpoisoned();
+        known.values().any(|cgroup| cgroup.is_new && cgroup.directory.ends_with(name))
     }
 
     fn relative(&self, directory: &Path) -> Option<String> {
@@ -111,8 +115,8 @@ impl CgroupNames {
             return;
         }
         let watch = inotify::add_watch(&self.inotify, directory, WatchFlags::CREATE).ok();
-        known
-            .insert(id, Cgroup { directory: directory.to_owned(), watch, seen_at: Instant::now() });
+        let (is_new, seen_at) = (known.get(&id).is_none_or(|old| old.is_new), Instant::now());
+        known.insert(id, Cgroup { directory: directory.to_owned(), watch, seen_at, is_new });
         drop(known);
         for child in fs::read_dir(directory).into_iter().flatten().flatten() {
             if child.file_type().is_ok_and(|kind| kind.is_dir()) {

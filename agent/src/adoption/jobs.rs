@@ -1,4 +1,4 @@
-//! Finds the timers and cron entries whose calls an observation may not have seen yet.
+//! Finds the timers, cron entries and units whose calls an observation may not have seen yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,8 +13,28 @@ const UNIT_DIRECTORIES: [&str; 2] = ["/etc/systemd/system", "/lib/systemd/system
 const HOUSEKEEPING: [&str; 8] =
     ["apt-daily", "dnf-", "dpkg-", "e2scrub", "fstrim", "logrotate", "man-db", "systemd-"];
 
-/// Returns each enabled timer with the unit that it starts.
-pub(super) fn timers() -> BTreeMap<String, String> {
+/// The settings of a unit that runs a command only when it starts or stops.
+const RARE_COMMANDS: [&str; 4] = ["Type=oneshot", "ExecStartPre=", "ExecStartPost=", "ExecStop"];
+
+/// Returns each job that systemd runs, with the unit that it starts.
+pub(super) fn units() -> BTreeMap<String, String> {
+    let boot_job = |link: PathBuf| {
+        let name = link.file_name()?.to_str()?;
+        // Only local units count. Those of packages check a file or send a signal at those times.
+        let text = fs::read_to_string(Path::new(UNIT_DIRECTORIES[0]).join(name)).ok()?;
+        let job = || (format!("{name}, at its start and stop"), name.to_owned());
+        has_rare_command(&text).then(job)
+    };
+    let enabled = files(&format!("{}/multi-user.target.wants", UNIT_DIRECTORIES[0]));
+    enabled.filter_map(boot_job).chain(timers()).collect()
+}
+
+fn has_rare_command(unit_file: &str) -> bool {
+    let is_rare = |line: &str| RARE_COMMANDS.iter().any(|start| line.trim().starts_with(start));
+    unit_file.lines().any(is_rare)
+}
+
+fn timers() -> BTreeMap<String, String> {
     let links =
         UNIT_DIRECTORIES.iter().flat_map(|dir| files(&format!("{dir}/timers.target.wants")));
     let timer = |link: PathBuf| {
@@ -27,9 +47,9 @@ pub(super) fn timers() -> BTreeMap<String, String> {
     links.filter_map(timer).collect()
 }
 
-/// Returns the jobs that may not have run within `observed_ms`, given the timers that have `run`.
+/// Returns the jobs that may not have run within `observed_ms`, given the `units` that have `run`.
 pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
-    let mut all = Vec::from_iter(timers().into_keys().filter(|timer| !run.contains(timer)));
+    let mut all = Vec::from_iter(units().into_keys().filter(|job| !run.contains(job)));
     for file in files("/etc/cron.d").chain(["/etc/crontab".into()]).filter(|file| file.exists()) {
         let Ok(text) = fs::read_to_string(&file) else {
             all.push(format!("{}, which only root can read", file.display()));

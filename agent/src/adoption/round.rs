@@ -48,7 +48,7 @@ struct Stored {
     closed: BTreeMap<ServiceName, UnixMillis>,
     observations: Observations,
     events: CallEvents,
-    timers_run: BTreeSet<String>,
+    jobs_run: BTreeSet<String>,
 }
 
 pub(super) struct Adopter {
@@ -141,10 +141,10 @@ impl Adopter {
             &mut report,
         );
         report.error = observed.err().map(|error| format!("nothing is recorded: {error}"));
-        let has_run = |unit: &str| observer.cgroups.iter().any(|names| names.has_unit(unit));
-        let run = jobs::timers().into_iter().filter(|(_, unit)| has_run(unit));
-        self.stored.timers_run.extend(run.map(|(timer, _)| timer));
-        report.unseen_jobs = jobs::unseen(&self.stored.timers_run, report.observations.observed_ms);
+        let has_run = |unit: &str| observer.cgroups.iter().any(|names| names.has_started(unit));
+        let run = jobs::units().into_iter().filter(|(_, unit)| has_run(unit));
+        self.stored.jobs_run.extend(run.map(|(job, _)| job));
+        report.unseen_jobs = jobs::unseen(&self.stored.jobs_run, report.observations.observed_ms);
         if report.error.is_none() {
             self.count_plaintext(consent, &report.observations);
         }

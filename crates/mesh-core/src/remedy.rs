@@ -87,8 +87,9 @@ remedies! {
         "set transparent = true in [service.{service}], so that `connect` fails instead";
     resend_data(service) "repair {service}, and have its callers send the data again";
     except_address(address)
-        "add {address} to `except` in intercept.toml there, and run `mesh agent intercept apply`, \
-         so that `connect` fails instead";
+        "unless a service of the mesh holds that address now, add {address} to `except` in \
+         intercept.toml there, and run `mesh agent intercept apply`, so that `connect` fails \
+         instead";
     cover_address(address, service)
         "if {address} has moved, register {service} on the host that holds it now; to call it in \
          plaintext instead, add it to `except` in intercept.toml on the caller's host";

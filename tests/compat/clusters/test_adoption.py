@@ -252,6 +252,31 @@ def test_firewall_that_tells_addresses_apart_keeps_its_effect(mesh):
 
 
 @pytest.mark.slow
+def test_holders_of_a_floating_address_share_a_service(mesh):
+    database, web, _ = shop(mesh)
+    holder, (standby,) = database.host, join(mesh, 1)
+    Program(standby, "db.service", 1001).listen(8000)
+    portal, floating = Program(web.host, "portal.service", 1003), "10.77.0.100:8000"
+    holder.add_address("10.77.0.100/32")
+
+    def fail_over():
+        nonlocal holder, standby
+        assert portal.call(floating)[floating].startswith(holder.name)
+        holder.run("ip", "address", "delete", "10.77.0.100/32", "dev", "eth0", user=0)
+        standby.add_address("10.77.0.100/32")
+        web.host.run("ip", "neighbor", "flush", "all", user=0)
+        holder, standby = standby, holder
+        for _ in range(20):
+            assert portal.call(floating)[floating].startswith(holder.name)
+
+    fail_over()
+    discover(mesh)
+    switch(mesh)
+    for _ in range(3):
+        fail_over()
+
+
+@pytest.mark.slow
 def test_new_replica_has_an_audit_of_its_own(mesh):
     _, web, server = shop(mesh)
     discover(mesh)

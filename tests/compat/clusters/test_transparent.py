@@ -138,6 +138,22 @@ def test_floating_address_reaches_its_holder(hosts):
     assert greetings(client, FLOATING) == {"h2 10.77.0.3"}
 
 
+def test_no_call_fails_after_a_floating_address_has_moved(hosts):
+    first, second, client = hosts
+    floating, (holder, standby) = "10.77.0.140", (first, second)
+    holder.add_address(f"{floating}/32")
+    client.wait_for_redirects((floating, PORT))
+    for _ in range(4):
+        assert greeting(client, floating) == f"{holder.name} {client.address}"
+        holder.run("ip", "address", "delete", f"{floating}/32", "dev", "eth0", user=0)
+        standby.add_address(f"{floating}/32")
+        client.run("ip", "neighbor", "flush", "all", user=0)
+        holder, standby = standby, holder
+        until = time.monotonic() + 2
+        while time.monotonic() < until:
+            assert greeting(client, floating) == f"{holder.name} {client.address}"
+
+
 def test_standby_of_a_floating_address_gets_no_calls_to_the_name(hosts):
     first, second, client = hosts
     floating, port = "10.77.0.120", 7020

@@ -19,6 +19,12 @@ chmod +x /usr/local/bin/call
 systemd-run --quiet --unit=shop --uid=daemon -p StandardOutput=append:/root/calls sh -c \\
     '{{ socat -u TCP:{CALLEE}:7000 -; echo closed; }} & while sleep 0.5; do call; done'
 """
+BOOT_JOB = """
+printf '[Service]\\nType=oneshot\\nExecStart=sleep 1\\n[Install]\\nWantedBy=multi-user.target\\n' \\
+    >/etc/systemd/system/hello.service
+systemctl enable --now hello
+"""
+DISCOVER = "cd; mesh service discover --all --out fleet --force; cat fleet/*"
 ADOPT = "cd; mesh service adopt --from fleet --max-wait 5m"
 
 
@@ -43,10 +49,12 @@ def two_hosts_adopted(fleet: Fleet) -> None:
         eventually(
             "the servers listen", 30, lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[01]") == "2\n"
         )
-        lab.sh(CALLER, CLIENT)
+        lab.sh(CALLER, CLIENT + BOOT_JOB)
         join(fleet, lab, adopt=True)
         eventually("both calls are observed", 60, is_observed)
-        print(lab.sh(CALLEE, "cd; mesh service discover --all --out fleet; cat fleet/*"))
+        expect("hello.service" in lab.sh(CALLEE, DISCOVER), "the job of a boot is not named")
+        lab.sh(CALLER, "systemctl restart hello")
+        expect("hello.service" not in lab.sh(CALLEE, DISCOVER), "a job that has run is named")
         lab.sh(CALLEE, f"{ADOPT} --audit-for 10s --check-for 5s", timeout=600)
         expect_calls(stranger="failed")
         lab.sh(CALLEE, f"{ADOPT} --undo", timeout=600)

@@ -27,6 +27,8 @@ pub(super) struct Program<'a> {
     pub(super) service: Option<&'a ServiceName>,
     /// Whether one of its host's own files declares it.
     pub(super) is_declared: bool,
+    /// The addresses at which other hosts have called it.
+    pub(super) dialed: BTreeSet<SocketAddr>,
 }
 
 /// The programs of a fleet, and the calls between them.
@@ -88,6 +90,7 @@ impl<'a> CallGraph<'a> {
             for call in calls.into_iter().filter(|call| *call.owner != Owner::Blocked) {
                 let caller = graph.add_caller(call);
                 call.seen.add_to(&mut graph.calls, (caller, callee));
+                graph.programs[callee].dialed.insert(call.server);
             }
         }
         graph.note_other_calls(reports, &calls, &answered);
@@ -313,7 +316,8 @@ impl<'a> CallGraph<'a> {
     fn add_program(
         &mut self, node: &'a NodeName, instance: AdoptedInstance, label: String,
     ) -> usize {
-        self.programs.push(Program { node, instance, label, service: None, is_declared: false });
+        let (service, is_declared, dialed) = (None, false, BTreeSet::new());
+        self.programs.push(Program { node, instance, label, service, is_declared, dialed });
         self.programs.len() - 1
     }
 

@@ -1,7 +1,8 @@
 //! Decides which programs are replicas of one service, and names the services.
 //!
 //! An equal unit name is not enough: PostgreSQL for production and for staging have the same one,
-//! and one service would open each to the other's callers.
+//! and one service would open each to the other's callers. The holders of a floating address always
+//! share a service, because calls would otherwise fail for seconds after each move.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,19 +24,25 @@ pub(super) fn name_programs(
 ) -> Vec<ServiceName> {
     let (mut groups, programs) = (Groups::new(graph), graph.programs.iter().enumerate());
     let (mut by_name, mut by_label) = (BTreeMap::new(), BTreeMap::<_, Vec<usize>>::new());
+    let mut holders = BTreeMap::new();
     for (position, program) in programs.clone() {
         let Some(service) = program.service else { continue };
         let group = *by_name.entry(service).or_insert(position);
         groups.move_to(position, group);
+        holders.extend(program.dialed.iter().map(|address| (address, group)));
         if group == position && !program.is_declared {
             by_label.entry(&program.label).or_default().push(group);
         }
     }
     for (position, program) in programs.filter(|(_, program)| program.service.is_none()) {
         let similar = by_label.entry(&program.label).or_default();
-        if !similar.iter().any(|group| groups.try_join(position, *group)) {
+        let mut sharing = program.dialed.iter().filter_map(|address| holders.get(address).copied());
+        if let Some(group) = sharing.find(|group| groups.has_room(position, *group)) {
+            groups.move_to(position, group);
+        } else if !similar.iter().any(|group| groups.try_join(position, *group)) {
             similar.push(position);
         }
+        holders.extend(program.dialed.iter().map(|address| (address, groups.group_of[position])));
     }
     taken.extend(by_name.keys().copied().cloned());
     let mut names = BTreeMap::new();
@@ -89,11 +96,15 @@ impl<'a> Groups<'a> {
         self.group_of[program] = group;
     }
 
+    /// A service has one instance on each host.
+    fn has_room(&self, program: usize, group: usize) -> bool {
+        let programs = &self.graph.programs;
+        self.members[group].iter().all(|member| programs[*member].node != programs[program].node)
+    }
+
     /// Adds `program` to `group`, unless the rules would then allow a call that was not seen.
     fn try_join(&mut self, program: usize, group: usize) -> bool {
-        let programs = &self.graph.programs;
-        if self.members[group].iter().any(|member| programs[*member].node == programs[program].node)
-        {
+        if !self.has_room(program, group) {
             return false;
         }
         // Every rule of the group has a call of at least one of any two members, and a rule that is
