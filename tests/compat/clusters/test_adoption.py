@@ -347,6 +347,8 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
     stopped = switch(mesh, code=1, at={"5/5": call_while_closing})
     assert f"{mesh.address} calls db on h1 directly" in stopped and "taken back" in stopped
     assert from_outside(server) == "h1"
+    # Hosts record times in seconds, so that call would count as one of the next step.
+    time.sleep(3)
 
     switch(mesh)
     assert job.call(server)[server] != REFUSED
