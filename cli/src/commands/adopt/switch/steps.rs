@@ -34,7 +34,7 @@ pub(super) async fn adopt(
     fleet: &mut Fleet, proposal: &ReviewedProposal, audit_for: Duration,
 ) -> Result<(), CliError> {
     validate(fleet, proposal).await?;
-    // An interrupted step is taken back and repeated, except for new instances, which may have
+    // An interrupted step is rolled back and repeated. New instances stay, because they may have
     // connections by now.
     let hosts = fleet.state.hosts.iter().map(|(node, host)| (node, &host.adoption));
     let grown =
