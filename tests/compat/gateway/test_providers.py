@@ -243,12 +243,9 @@ def mocks(cluster, processes, proxy):
         for name in ("okta", "signed"):
             token = mocks[name].api_token("alice")
             wait_for_status(cluster, "gw", f"https://{name}.test", 200, "--oauth2-bearer", token)
-        browser = Browser(cluster, "gw")
+        # Only a page starts a login, for which the gateway must have created the site's keys.
         for name in recipes:
-            processes.wait_until(
-                f"the gateway has created the login keys of {name}",
-                lambda name=name: "no login keys" not in browser.get(f"https://{name}.test/").text,
-            )
+            wait_for_status(cluster, "gw", f"https://{name}.test", 302, "-H", "accept: text/html")
         yield mocks
 
 
