@@ -115,7 +115,7 @@ start() {   # boot host $1 and wait until systemd has finished starting
     while :; do   # nspawn ends with 133 when the host asked for a reboot
       setsid systemd-nspawn --quiet -D "$d/root" --boot --register=no --keep-unit --machine="$LAB_ID-$h" --hostname="$h" --uuid="$(cat "$d/uuid")" \
         --network-namespace-path="/run/netns/$LAB_ID-$h" --capability=CAP_NET_ADMIN,CAP_BPF,CAP_PERFMON,CAP_IPC_LOCK \
-        --system-call-filter='bpf perf_event_open add_key keyctl' --resolv-conf=off --timezone=off --link-journal=no --console=passive "${args[@]}" &
+        --system-call-filter='bpf perf_event_open add_key keyctl' --resolv-conf=off --timezone=off --link-journal=no --console=read-only "${args[@]}" &
       echo $! >"$d/pid"; wait $!; [ $? = 133 ] || break; done ) </dev/null >>"$d/console.log" 2>&1 &
   local began=$SECONDS; while [ $((SECONDS - began)) -lt "${LAB_TIMEOUT:-120}" ]; do alive "$h" && enter "$h" systemctl is-system-running --wait >"$d/state" 2>/dev/null || true
     grep -qE 'running|degraded' "$d/state" 2>/dev/null && return 0; [ ! -s "$d/pid" ] || kill -0 "$(cat "$d/pid")" 2>/dev/null || break; sleep 0.1; done
