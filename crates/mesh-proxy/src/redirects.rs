@@ -101,16 +101,15 @@ fn redirected_addresses(
     let mut all = BTreeSet::new();
     for service in called.iter().filter(|service| config.service(service).is_redirected()) {
         all.extend(removed_addresses(config.service(service)));
-        if !config.local.confirmed.contains_key(service) {
-            continue;
-        }
         for endpoint in config.endpoints_of(service) {
             let ports = config.host_ports(service, endpoint);
             for ip in config.confirmed_addresses(service, endpoint) {
                 all.extend(ports.iter().map(|(first, last)| (ip, *first, *last)));
             }
         }
-        all.extend(name_addresses(config, service));
+        if config.local.confirmed.contains_key(service) {
+            all.extend(name_addresses(config, service));
+        }
     }
     all
 }

@@ -154,6 +154,35 @@ def test_no_call_fails_after_a_floating_address_has_moved(hosts):
             assert greeting(client, floating) == f"{holder.name} {client.address}"
 
 
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_floating_address_may_move_to_another_service(hosts, is_dead):
+    first, second, client = hosts
+    floating, port = f"10.77.0.{150 + is_dead}", 7030 + is_dead
+    first.add_address(f"{floating}/32")
+    for server in (first, second):
+        client.mesh.allow(f"{server.name}-{port}", ["web"])
+        greet(server, port)
+        server.drop_plaintext(port, verdict="reject with tcp reset")
+        server.declare(f"{server.name}-{port}", f"port = {port}\npublic = true", intercept=False)
+    client.wait_for_redirects((floating, port), (second.address, port))
+
+    holder, standby = first, second
+    for _ in range(1 if is_dead else 4):
+        assert greeting(client, floating, port) == f"{holder.name} {client.address}"
+        if is_dead:
+            holder.kill("agent")
+        holder.run("ip", "address", "delete", f"{floating}/32", "dev", "eth0", user=0)
+        standby.add_address(f"{floating}/32")
+        client.run("ip", "neighbor", "flush", "all", user=0)
+        holder, standby = standby, holder
+        until = time.monotonic() + 2
+        while time.monotonic() < until:
+            assert greeting(client, floating, port) == f"{holder.name} {client.address}"
+    if is_dead:
+        first.start_agent()
+        client.mesh.wait_for_healthy("db", 2)
+
+
 def test_standby_of_a_floating_address_gets_no_calls_to_the_name(hosts):
     first, second, client = hosts
     floating, port = "10.77.0.120", 7020

@@ -208,9 +208,9 @@ class Host:
     def add_address(self, network):
         self.run("ip", "address", "add", network, "dev", "eth0", "nodad", user=0)
 
-    def drop_plaintext(self, port):
+    def drop_plaintext(self, port, verdict="drop"):
         """Lets only the agent reach a port, so that a call which arrives has used the mesh."""
-        rule = f"type filter hook input priority 0; iif eth0 tcp dport {port} drop;"
+        rule = f"type filter hook input priority 0; iif eth0 tcp dport {port} {verdict};"
         self.run("nft", f"table inet wall {{ chain port{port} {{ {rule} }}; }}", user=0)
 
     def redirected(self):

@@ -1,5 +1,6 @@
 //! Finds out whether a connection that a caller is opening would reach a member.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use mesh_core::adoption::CallEventKind;
 use mesh_core::intercept::{CarriedCall, Handshake, HelperRequest};
+use mesh_core::name::ServiceName;
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_http::message::Fields;
 use mesh_link::{Code, LinkError, Target, TcpOpen};
@@ -85,7 +87,12 @@ async fn await_verdict(
             verdict = is_any_open(worker, &to, &members, waits_for_agent).await;
         }
         if verdict == Some(true) {
-            verdict = dial_held(dialer, handshake, to).await;
+            let moved = await_move(worker, index, server, to.service.clone());
+            verdict = tokio::select! {
+                biased;
+                verdict = dial_held(dialer, handshake, to) => verdict,
+                () = moved => continue,
+            };
         }
         let is_gone =
             !asks_first && members.iter().all(|member| member.state == EndpointState::Gone);
@@ -107,6 +114,19 @@ async fn await_verdict(
         sleep(RETRY_PAUSE).await;
     }
     HelperRequest::Accept(handshake)
+}
+
+/// Waits until `address`, which may float, stands for another service than `former`.
+async fn await_move(
+    worker: &Worker, index: &AddressIndex, address: SocketAddr, former: ServiceName,
+) {
+    loop {
+        sleep(RETRY_PAUSE).await;
+        let present = destination(&worker.shared.config.current(), index, address);
+        if present.is_some_and(|to| to.service != former) {
+            return;
+        }
+    }
 }
 
 /// Returns whether one of `members` listens, or `None` if only silent ones might.

@@ -116,7 +116,7 @@ async fn dial_and_serve(worker: Arc<Worker>, mut held: HeldCall, verdict: onesho
         dialed = Box::pin(dial(&worker, &held)) => dialed,
         () = gives_up => {
             // A caller that leaves sooner may only have been probing.
-            if started_at.elapsed() >= PATIENCE_MIN {
+            if started_at.elapsed() >= PATIENCE_MIN && !is_waiting() {
                 let service = &held.destination.service;
                 stream::record_abandoned(&worker, &held.source, service, started_at);
             }

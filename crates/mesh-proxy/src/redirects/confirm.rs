@@ -50,6 +50,7 @@ struct Claimant {
     port: u16,
     /// Whether this is its advertised address, and it is expected to respond there.
     is_expected: bool,
+    is_advertised: bool,
 }
 
 /// The progress of a claim that is not confirmed yet.
@@ -108,8 +109,10 @@ fn update_claims(worker: &Worker, open: &mut BTreeMap<Claim, Attempts>, newly: &
     let (config, called) = (store.current(), store.called_services());
     let mut claims = claims(&config, &called);
     store.update_destinations(|local| {
-        for (service, ip) in newly {
+        for claim @ (service, ip) in newly {
             local.confirmed.entry(service.clone()).or_default().insert(*ip);
+            let further = claims.get(claim).filter(|claimant| !claimant.is_advertised);
+            local.holders.extend(further.map(|claimant| (*ip, claimant.node.clone())));
         }
         local.confirmed.retain(|service, addresses| {
             // Its configuration may be on the way.
@@ -117,6 +120,9 @@ fn update_claims(worker: &Worker, open: &mut BTreeMap<Claim, Attempts>, newly: &
             addresses.retain(|ip| is_awaited || claims.contains_key(&(service.clone(), *ip)));
             !addresses.is_empty()
         });
+        let claimed = claims.keys().map(|(_, ip)| ip).chain(local.confirmed.values().flatten());
+        let claimed = BTreeSet::from_iter(claimed);
+        local.holders.retain(|ip, _| claimed.contains(ip));
     });
     let local = store.destinations();
     claims.retain(|(service, ip), claimant| {
@@ -158,9 +164,10 @@ fn claims(config: &ProxyConfig, called: &BTreeSet<ServiceName>) -> BTreeMap<Clai
             endpoints.filter(|endpoint| !config.host_ports(service, endpoint).is_empty())
         {
             for ip in config.claimed_addresses(service, endpoint) {
-                let is_expected = ip == endpoint.address.ip() && endpoint.state.usable();
+                let is_advertised = ip == endpoint.address.ip();
+                let is_expected = is_advertised && endpoint.state.usable();
                 let (node, port) = (endpoint.node.clone(), endpoint.address.port());
-                let claimant = Claimant { node, port, is_expected };
+                let claimant = Claimant { node, port, is_expected, is_advertised };
                 let first = all.entry((service.clone(), ip)).or_insert_with(|| claimant.clone());
                 if claimant.is_expected || first.node == snapshot.host.node {
                     *first = claimant;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
-use mesh_core::name::ServiceName;
+use mesh_core::name::{NodeName, ServiceName};
 use serde::{Deserialize, Serialize};
 
 /// The part of the redirects that does not come with the servers' configuration.
@@ -18,6 +18,9 @@ pub struct LocalDestinations {
     pub(crate) node_callees: BTreeSet<ServiceName>,
     /// The addresses at which an agent has presented the certificate of each service.
     pub(crate) confirmed: BTreeMap<ServiceName, BTreeSet<IpAddr>>,
+    /// The host at which each address was confirmed last, unless it is that host's advertised one.
+    /// Such an address may float.
+    pub(crate) holders: BTreeMap<IpAddr, NodeName>,
     /// Whether the firewall may have redirects of this agent.
     pub(crate) is_redirecting: bool,
     /// The transparent services that this host still calls directly, during their adoption.

@@ -1,8 +1,8 @@
 //! Decides which programs are replicas of one service, and names the services.
 //!
 //! An equal unit name is not enough: PostgreSQL for production and for staging have the same one,
-//! and one service would open each to the other's callers. The holders of a floating address always
-//! share a service, because calls would otherwise fail for seconds after each move.
+//! and one service would open each to the other's callers. New holders of a floating address do
+//! share a service, because each gets the other's callers at a move.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -81,8 +81,8 @@ impl AddressIndex {
 
 /// Builds the map. In order of precedence, it contains the addresses in this host's files, the
 /// services' virtual IPs, the addresses that instances listen on, and external services that policy
-/// specifies by IP address. If two instances share an address, a usable one wins, then the first by
-/// name.
+/// specifies by IP address. If two instances share an address, a usable one wins, then the one
+/// whose host holds the address, then the first by name.
 fn build_index(config: &ProxyConfig) -> Destinations {
     let (snapshot, mut found) = (&config.snapshot, HashMap::new());
     let mut add = |ip: IpAddr, port, destination: Destination| {
@@ -100,6 +100,9 @@ fn build_index(config: &ProxyConfig) -> Destinations {
             add(ip.into(), dialed, Destination { port, ..service.clone().into() });
         }
     }
+    // A host that has died goes on claiming its floating address for a while.
+    let is_elsewhere = |ip, node| config.local.holders.get(&ip).is_some_and(|at| at != node);
+    let mut former = Vec::new();
     for usable in [true, false] {
         for (service, endpoints) in
             snapshot.endpoints.iter().filter(|(name, _)| !snapshot.is_import(name))
@@ -110,11 +113,16 @@ fn build_index(config: &ProxyConfig) -> Destinations {
                         instance_ports(config, (service, &one.node, &one.instance), one.port);
                     for (dialed, destination) in ports {
                         let port = path.map_or(destination.port, |_| dialed);
-                        add(ip, dialed, Destination { path, port, ..destination });
+                        let destination = Destination { path, port, ..destination };
+                        match is_elsewhere(ip, &one.node) {
+                            true => former.push((ip, dialed, destination)),
+                            false => add(ip, dialed, destination),
+                        }
                     }
                 }
             }
         }
+        former.drain(..).for_each(|(ip, port, destination)| add(ip, port, destination));
     }
     for one in snapshot.hosted.values().filter(|one| !one.address.ip().is_loopback()) {
         let ports = instance_ports(

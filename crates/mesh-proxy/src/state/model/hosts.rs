@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use mesh_core::catalog::HostAddresses;
-use mesh_core::name::ServiceName;
+use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::resource::Endpoint;
 
 use super::ProxyConfig;
@@ -30,14 +30,27 @@ impl ProxyConfig {
     }
 
     /// Returns those of the claimed addresses at which an agent has shown the service's
-    /// certificate.
+    /// certificate, and those that have just moved to it from another service.
     pub(crate) fn confirmed_addresses(
         &self, service: &ServiceName, endpoint: &Endpoint,
     ) -> Vec<IpAddr> {
-        let Some(confirmed) = self.local.confirmed.get(service) else { return Vec::new() };
+        let confirmed = self.local.confirmed.get(service);
         let mut all = self.claimed_addresses(service, endpoint);
-        all.retain(|address| confirmed.contains(address));
+        all.retain(|address| {
+            confirmed.is_some_and(|confirmed| confirmed.contains(address))
+                || self.has_moved(*address, &endpoint.node)
+        });
         all
+    }
+
+    /// Returns whether `address` was confirmed at another host than `claimant`, which has given it
+    /// up. Its calls then stay redirected, instead of meeting a closed port.
+    fn has_moved(&self, address: IpAddr, claimant: &NodeName) -> bool {
+        let holder = self.local.holders.get(&address).filter(|holder| *holder != claimant);
+        holder.is_some_and(|holder| {
+            let mut claims = self.services().filter_map(|(_, of)| of.addresses.get(holder));
+            !claims.any(|claims| claims.host.contains(&address))
+        })
     }
 
     /// Returns the addresses that mean `endpoint` to a connection that reaches the agent: the
