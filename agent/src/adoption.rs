@@ -3,7 +3,6 @@
 //! Nothing happens unless root has opted in, and everything is undone if root opts out. The plan
 //! and the observations are stored, so that they outlast a restart without servers.
 
-mod cgroups;
 mod helper;
 mod instances;
 mod jobs;
@@ -20,7 +19,7 @@ use mesh_proxy::Viewer;
 use mesh_proxy::state::config_store::ConfigStore;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::round::Adopter;
@@ -32,6 +31,9 @@ use crate::status::StatusRegistry;
 
 /// How often the kernel's records are read, and the plan is compared with the host.
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long the agent waits for the last listing when it stops.
+const LAST_ROUND_MAX: Duration = Duration::from_secs(3);
 
 /// Connects the task of adoption to the rest of the agent.
 #[derive(Debug)]
@@ -93,19 +95,28 @@ impl Adoption {
 pub(crate) async fn run(deps: AdoptionDeps, stop: CancellationToken) {
     let (adoption, mut config) = (Arc::clone(&deps.adoption), deps.config_store.changed());
     let mut running = spawn_blocking(move || Adopter::open(deps).run_round());
-    while let Some(finished) = stop.run_until_cancelled(&mut running).await {
+    let idle = loop {
+        let Some(finished) = stop.run_until_cancelled(&mut running).await else { break None };
         // A panic has been logged, and so reported.
-        let Ok(mut adopter) = finished else { return stop.cancelled().await };
+        let Ok(adopter) = finished else { return stop.cancelled().await };
         let withdrawn = adopter.withdrawn();
         let is_withdrawal_changed =
             async { while adopter.withdrawn() == withdrawn && config.changed().await.is_ok() {} };
         // Cancel safe: a notification that is lost causes the same round.
         tokio::select! {
-            () = stop.cancelled() => return drop(spawn_blocking(move || adopter.save()).await),
+            () = stop.cancelled() => break Some(adopter),
             () = adoption.wake.notified() => {}
             () = is_withdrawal_changed => {}
             () = sleep(ROUND_INTERVAL) => {}
         }
         running = spawn_blocking(move || adopter.run_round());
-    }
+    };
+    let close = async {
+        let adopter = match idle {
+            Some(adopter) => adopter,
+            None => running.await?,
+        };
+        spawn_blocking(move || adopter.close()).await
+    };
+    let _late = timeout(LAST_ROUND_MAX, close).await;
 }

@@ -6,6 +6,7 @@
 //! serves itself.
 
 mod adoption;
+mod boot;
 mod conntrack;
 mod host_rules;
 mod programs;

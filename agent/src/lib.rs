@@ -12,6 +12,7 @@ mod accounts;
 mod adoption;
 mod api_clients;
 pub mod backoff;
+mod cgroup_names;
 pub mod config;
 mod consul;
 pub mod containers;

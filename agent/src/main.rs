@@ -22,7 +22,8 @@ fn main() -> ExitCode {
         return mesh_agent::starter::main(&std::env::args_os().skip(2).collect::<Vec<_>>());
     }
     let is_command = |words: &[&str]| std::env::args_os().skip(1).eq(words.iter().copied());
-    if is_command(&["firewall"]) || is_command(&["firewall", "forget"]) {
+    let is_firewall = |verb| is_command(&["firewall", verb]);
+    if is_command(&["firewall"]) || is_firewall("forget") || is_firewall("observe-boot") {
         return mesh_agent::firewall::main();
     }
     let (listeners, predecessor) = match hot_restart::role() {

@@ -16,8 +16,8 @@ use mesh_net::listeners::canonical;
 use mesh_proxy::state::config_store::ConfigStore;
 use mesh_sys::sock_diag::{Diag, Socket, TcpState};
 
-use super::cgroups::{CgroupNames, LISTED_ROOT};
 use super::helper::HelperClient;
+use crate::cgroup_names::{CgroupNames, LISTED_ROOT};
 use crate::firewall::HostConsent;
 use crate::registry::Instance;
 
@@ -25,7 +25,7 @@ use crate::registry::Instance;
 const EPHEMERAL_FIRST: u16 = 32_768;
 const DHCP_PORTS: [u16; 2] = [68, 546];
 
-/// How often the open connections are added. They may be older than the recording, as after a boot.
+/// How often the open connections are added. They may be older than the recording.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The state of a connection that a listener has answered.
@@ -67,7 +67,8 @@ struct Owners<'a> {
 
 impl Observer {
     pub(super) fn new(cgroup_root: Option<&Path>) -> Self {
-        let cgroups = cgroup_root.map(CgroupNames::follow).transpose().unwrap_or_else(|error| {
+        let cgroups = cgroup_root.map(|root| CgroupNames::follow(root, None)).transpose();
+        let cgroups = cgroups.unwrap_or_else(|error| {
             tracing::error!("cannot watch cgroups, so adoption names callers by user: {error}");
             None
         });
@@ -99,6 +100,9 @@ impl Observer {
         let Some(HelperEvent::Observed(counts)) = helper.ask(&HelperRequest::Observe)?.pop() else {
             return Err(io::Error::other("the firewall helper does not find /etc/mesh/adopt"));
         };
+        if let Some(names) = owners.cgroups.filter(|_| counts.is_of_boot) {
+            names.add_boot_log();
+        }
         let ports = BTreeSet::from_iter(report.listeners.keys().map(SocketAddr::port));
         // A unit that was named for its long connections would lack the rules of its short ones.
         owners.cgroups = owners.cgroups.filter(|_| counts.has_cgroups);
@@ -156,10 +160,11 @@ impl Observer {
             // A lower count is that of a new entry.
             let known = before.get(&key).copied().filter(|known| *known <= entry.count);
             // The previous process has counted what this one finds at first.
-            let known = if self.sampled_at.is_none() { Some(entry.count) } else { known };
+            let is_counted = self.sampled_at.is_none() && !counts.is_of_boot;
+            let known = if is_counted { Some(entry.count) } else { known };
             let last = UnixMillis(now.0.saturating_sub(1000 * entry.age_seconds));
             let seen = Seen::new(entry.count - known.unwrap_or(0), last);
-            self.counts.insert(key, entry.count);
+            self.counts.extend((!counts.is_of_boot).then_some((key, entry.count)));
             let owner = match entry.source {
                 SynSource::Client(client) => {
                     if ports.contains(&entry.server.port()) {

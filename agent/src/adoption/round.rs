@@ -75,7 +75,16 @@ impl Adopter {
         Self { deps, stored, saved_at: None, observer: None, helper: HelperClient::default() }
     }
 
-    pub(super) fn save(&mut self) {
+    /// Saves the calls since the last round too, which at shutdown are the last calls of all units.
+    pub(super) fn close(mut self) {
+        self.save();
+        if self.observer.is_some() {
+            self.observe(HostConsent::read(&self.deps.adoption.etc).as_ref());
+            self.save();
+        }
+    }
+
+    fn save(&mut self) {
         let path = self.deps.data_dir.join(FILE_NAME);
         self.saved_at = Some(Instant::now());
         if self.stored == Stored::default() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mesh_core::adoption::OPT_IN_FILE;
-use mesh_core::intercept::{self, ClosedPorts, Net, Ports, SynCounts};
+use mesh_core::intercept::{self, ClosedPorts, Net, Ports, SynCounts, SynTable};
 
 use super::programs::{ProgramError, run};
 use super::redirects::save;
@@ -69,21 +69,37 @@ fn etc() -> PathBuf {
     std::env::var_os("MESH_FIREWALL_ETC").map_or_else(|| "/etc/mesh".into(), PathBuf::from)
 }
 
-/// Returns what the kernel has recorded, or `None` without root's consent.
+/// Returns what the kernel has recorded, or `None` without root's consent. The first result after a
+/// boot has the calls of that boot.
 pub(super) fn observe(agent: u32) -> Result<Option<SynCounts>, ProgramError> {
     if !HostConsent::is_given(&etc()) {
-        return run("nft", "-f -", &SynCounts::removal()).map(|_| None);
+        return remove_table(SynTable::Boot).and(remove_table(SynTable::Current)).map(|()| None);
     }
-    let list = || run("nft", &format!("--json list table {}", SynCounts::TABLE), "");
-    if let Some(counts) = list().ok().and_then(|listing| SynCounts::parse(&listing)) {
+    if let Ok(counts) = list_table(SynTable::Current) {
         return Ok(Some(counts));
     }
+    // Both tables exist for a moment, so that no call is missed.
+    let empty = create_table(SynTable::Current, agent)?;
+    let Ok(of_boot) = list_table(SynTable::Boot) else { return Ok(Some(empty)) };
+    remove_table(SynTable::Boot).map(|()| Some(of_boot))
+}
+
+fn list_table(table: SynTable) -> Result<SynCounts, ProgramError> {
+    let listing = run("nft", &format!("--json list table {}", table.name()), "")?;
+    table.parse(&listing).ok_or(ProgramError::Listing)
+}
+
+pub(super) fn create_table(table: SynTable, agent: u32) -> Result<SynCounts, ProgramError> {
     // Older kernels and releases of nftables cannot put a cgroup into a set.
     let create = |has_cgroups| {
-        run("nft", "-f -", &SynCounts::script(agent, has_cgroups))?;
-        SynCounts::parse(&list()?).ok_or(ProgramError::Listing)
+        run("nft", "-f -", &table.script(agent, has_cgroups))?;
+        list_table(table)
     };
-    create(true).or_else(|_| create(false)).map(Some)
+    create(true).or_else(|_| create(false))
+}
+
+pub(super) fn remove_table(table: SynTable) -> Result<(), ProgramError> {
+    run("nft", "-f -", &table.removal()).map(drop)
 }
 
 /// Puts the closed `ports` in place, unless they are.

@@ -19,23 +19,28 @@ use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
 use mesh_sys::sync::Unpoisoned;
 
-use super::adoption;
 use super::conntrack::forget_translations;
 use super::host_rules::conflicts;
 use super::programs::{ProgramError, run};
 use super::queue::HandshakeQueue;
 use super::redirects::RedirectState;
+use super::{adoption, boot};
 
 /// Room for a request with the most entries, in IPv6.
 const REQUEST_BYTES_MAX: u64 = 8 << 20;
 const MESSAGE_CHARS_MAX: usize = 400;
 
 /// Runs `mesh-agent firewall`: serves the requests on standard input, which is a Unix socket.
-/// Before the package removes the rules, it runs `mesh-agent firewall forget`.
+/// Before the package removes the rules, it runs `mesh-agent firewall forget`, and
+/// `mesh-boot-observer.service` runs `mesh-agent firewall observe-boot`.
 pub fn main() -> ExitCode {
     if std::env::args_os().skip(1).eq(["firewall", "forget"]) {
         let Err(error) = forget_translations() else { return ExitCode::SUCCESS };
         let _ = writeln!(io::stderr(), "cannot delete the agent's conntrack entries: {error}");
+        return ExitCode::FAILURE;
+    } else if std::env::args_os().skip(1).eq(["firewall", "observe-boot"]) {
+        let Err(error) = boot::observe() else { return ExitCode::SUCCESS };
+        let _ = writeln!(io::stderr(), "cannot observe the calls of this boot: {error}");
         return ExitCode::FAILURE;
     }
     let Ok(agent) = rustix::net::sockopt::socket_peercred(io::stdin()) else {

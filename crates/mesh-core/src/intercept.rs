@@ -34,7 +34,7 @@ pub use members::{MEMBER_TABLE, MemberRules};
 pub use nftables::{
     TABLE, bridge_port, register_unit_script, unit_set, units_of, virtual_ip_script,
 };
-pub use observer::{SynCount, SynCounts, SynSource};
+pub use observer::{SynCount, SynCounts, SynSource, SynTable};
 pub use redirects::{REDIRECT_FILE, REDIRECT_TABLE, Redirects};
 pub use rules::{Caller, Verdict};
 pub use stale_entries::with_stale_entry_rules;

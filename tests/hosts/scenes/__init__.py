@@ -18,7 +18,7 @@ from scenes.orchestrators import kubernetes, nomad
 from scenes.released import rebooted, released, released_rules, upgraded
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
 from scenes.single_host import single_host
-from scenes.small_adoption import two_hosts_adopted
+from scenes.small_adoption import boot_observed, two_hosts_adopted
 from scenes.sparing import intercepted, intercepting, locked_out
 from scenes.transparent import first_and_last
 from scenes.typed import typed
@@ -42,7 +42,7 @@ ADOPTION = [running_fleet, fleet_joined, first_server_down, fleet_adopted, calle
 BESIDE = [typed, newcomer, single_host, first_and_last, docker, *CONTAINERS]
 PACKAGES = [packages, repackaged, deb_packages, next_packages, rpm_packages]
 # Scenes that do not use the five hosts, which therefore need no repair after a failure.
-WITHOUT_FLEET = [*PACKAGES, playbooks, *BESIDE, two_hosts_adopted, pools, host_group, lintian]
+WITHOUT_FLEET = [*PACKAGES, playbooks, *BESIDE, two_hosts_adopted, boot_observed, pools, host_group, lintian]
 # Scenes without which no other has anything to go by.
 GROUND = [*PACKAGES, released, bootstrap, set_up, adopted, calls, intercepting, *ADOPTION]
 
@@ -57,7 +57,7 @@ GROUPS = {
     "playbooks": [deb_packages, *FLEET, again, no_other_mesh, operate, back_in],
     "faults": [deb_packages, *FLEET, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off],
     "removal": [deb_packages, rpm_packages, *FLEET, rules_at_boot, without_servers, purge, by_rpm],
-    "adoption": [deb_packages, two_hosts_adopted, *ADOPTION],
+    "adoption": [deb_packages, two_hosts_adopted, boot_observed, *ADOPTION],
     "pools": [pools],
     "host-group": [host_group],
     **{scene.__name__.replace("_", "-"): [deb_packages, scene] for scene in CONTAINERS},

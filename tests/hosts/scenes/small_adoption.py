@@ -2,7 +2,7 @@
 
 from fleet import Fleet, eventually, expect
 
-from scenes.transparent import CALLEE, CALLER, join
+from scenes.transparent import CALLEE, CALLER, LATE_AGENT, join
 
 SERVERS = """
 for port in 7000 7001; do
@@ -23,6 +23,21 @@ BOOT_JOB = """
 printf '[Service]\\nType=oneshot\\nExecStart=sleep 1\\n[Install]\\nWantedBy=multi-user.target\\n' \\
     >/etc/systemd/system/hello.service
 systemctl enable --now hello
+"""
+# These call only while their host boots or shuts down, and have ended before a late agent starts.
+RARE_CALLERS = f"""
+cat >/usr/local/bin/call <<'END'
+#!/bin/sh
+echo $1 | socat -t 60 - TCP:{CALLEE}:$1 >>/root/calls || echo failed >>/root/calls
+END
+chmod +x /usr/local/bin/call; cd /etc/systemd/system; : >/root/calls
+unit() {{
+    printf '[Unit]\\nWants=network-online.target\\nAfter=network-online.target\\n' >$1.service
+    printf "[Service]\\nType=oneshot\\n$2\\n[Install]\\nWantedBy=multi-user.target\\n" >>$1.service
+}}
+unit hello 'ExecStart=sleep 1\\nExecStart=call 7000'
+unit goodbye 'RemainAfterExit=yes\\nExecStop=sleep 2\\nExecStop=call 7001'
+systemctl enable hello; systemctl enable --now goodbye
 """
 DISCOVER = "cd; mesh service discover --all --out fleet --force; cat fleet/*"
 ADOPT = "cd; mesh service adopt --from fleet --max-wait 5m"
@@ -59,3 +74,35 @@ def two_hosts_adopted(fleet: Fleet) -> None:
         expect_calls(stranger="failed")
         lab.sh(CALLEE, f"{ADOPT} --undo", timeout=600)
         expect_calls(stranger="ok")
+
+
+def boot_observed(fleet: Fleet) -> None:
+    """Calls that only a boot and a shutdown make get rules, and work after the adoption."""
+
+    def reboot() -> None:
+        lab.sh(CALLER, ": >/root/calls")
+        lab.lab("stop", CALLER)
+        lab.lab("start", CALLER)
+        eventually("both units call", 60, lambda: len(calls()) >= 2)
+        expect(calls() == ["7001", "7000"], f"the calls were {calls()}")
+
+    def calls() -> list[str]:
+        return lab.sh(CALLER, "cat /root/calls").split()
+
+    def proposal() -> dict:
+        return lab.asked("service discover --all", host=CALLEE)
+
+    with fleet.own_hosts("rare", CALLEE, CALLER) as lab:
+        lab.sh(CALLEE, SERVERS)
+        lab.sh(CALLER, RARE_CALLERS + LATE_AGENT)
+        join(fleet, lab, adopt=True)
+        eventually("both hosts observe", 60, lambda: proposal()["hosts"] == 2)
+        reboot()
+        eventually("both hosts observe again", 60, lambda: proposal()["hosts"] == 2)
+        found = proposal()
+        rules = {(rule["from"], rule["to"]) for rule in found["rules"]}
+        expect(rules == {("hello", "echo-7000"), ("goodbye", "echo-7001")}, f"proposed: {found}")
+        expect("hello.service," not in lab.sh(CALLEE, DISCOVER), "a job that has run is named")
+        expect("boot" not in lab.sh(CALLER, "nft list tables"), "the boot's table remains")
+        lab.sh(CALLEE, f"{ADOPT} --audit-for 2s --check-for 2s", timeout=600)
+        reboot()

@@ -48,7 +48,10 @@ service = "shop"
 unit = "shop.service"
 END
 """
+IS_UP = "systemctl is-active shop; systemctl is-active mesh-agent"
+# A host of the lab keeps its network namespace, and would so keep its rules over a reboot.
 LATE_AGENT = """
+systemctl enable nftables
 mkdir -p /etc/systemd/system/mesh-agent.service.d; cd /etc/systemd/system/mesh-agent.service.d
 printf '[Service]\\nExecStartPre=/bin/sleep 4\\n' >late.conf
 """
@@ -82,7 +85,7 @@ def first_and_last(fleet: Fleet) -> None:
 
         lab.sh(CALLER, "systemctl --no-block reboot", check=False)
         expect_ledger("last", "first")
-        eventually("the host is up", 30, lambda: lab.sh(CALLER, "systemctl is-active shop"))
+        eventually("the host is up", 30, lambda: lab.sh(CALLER, IS_UP))
         lab.lab("stop", CALLER)
         lab.lab("start", CALLER)
         expect_ledger("last", "first")

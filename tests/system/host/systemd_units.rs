@@ -40,6 +40,7 @@ fn units_are_valid_and_least_privileged() {
                     | "mesh-virtual-ips.service"
                     | "mesh-net-watch.service"
                     | "mesh-redirects.service"
+                    | "mesh-boot-observer.service"
             );
             let most = match name {
                 "mesh-containers.service" => CONTAINERS_EXPOSURE_MAX,
@@ -64,6 +65,7 @@ fn units_are_valid_and_least_privileged() {
                 | "mesh-net-watch.service"
                 | "mesh-net-count.service"
                 | "mesh-redirects.service"
+                | "mesh-boot-observer.service"
                 | "mesh-firewall@.service"
                 | "mesh-virtual-ips.service" => "CAP_NET_ADMIN",
                 _ => "",

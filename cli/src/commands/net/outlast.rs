@@ -1,13 +1,15 @@
 //! `mesh agent net outlast`: keeps the agent running at shutdown until its callers have stopped.
 //!
 //! Any process of a host may be redirected to the agent, so no unit knows that it must stop first.
-//! Without the agent, its last calls would wait until systemd kills it.
+//! Without the agent, its last calls would wait until systemd kills it. Adoption must observe those
+//! calls too.
 
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use mesh_core::adoption::OPT_IN_FILE;
 use mesh_core::intercept::REDIRECT_FILE;
 use tokio::time::{Instant, sleep};
 
@@ -32,11 +34,12 @@ pub(crate) struct OutlastArgs {
     socket: SocketArgs,
 }
 
-/// Returns at once unless this host redirects transparent services and is shutting down.
+/// Returns at once unless this host is shutting down, and redirects or observes calls.
 pub(crate) async fn outlast(context: &Context) -> Result<(), CliError> {
     let Some(OutlastArgs { socket }) = context.added_args()? else { return Ok(()) };
     let deadline = Instant::now() + WAIT_MAX;
-    if !Path::new(REDIRECT_FILE).exists()
+    let has_opted_in = Path::new("/etc/mesh").join(OPT_IN_FILE).exists();
+    if !has_opted_in && !Path::new(REDIRECT_FILE).exists()
         || systemctl(&["is-system-running"], deadline).await != "stopping"
     {
         return Ok(());

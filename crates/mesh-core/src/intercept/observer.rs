@@ -4,14 +4,13 @@
 //! delays nothing. Entries expire, and the reader takes the differences between two listings.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::nftables::{NOT_SYN, chain};
 
-/// Longer than a restart of the agent.
-const TIMEOUT_SECONDS: u64 = 60;
 const SET_SIZE: usize = 16_384;
 
 /// Who has opened a connection.
@@ -58,16 +57,40 @@ pub struct SynCounts {
     pub has_overflowed: bool,
     /// Whether the kernel records cgroups.
     pub has_cgroups: bool,
+    /// Whether this is the only listing of `SynTable::Boot`.
+    pub is_of_boot: bool,
 }
 
-impl SynCounts {
-    /// The name of the table.
-    pub const TABLE: &str = "inet mesh_observer";
+/// A table that records connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SynTable {
+    /// The one that the agent keeps reading.
+    Current,
+    /// The one that records from the start of a boot until the agent reads it.
+    Boot,
+}
+
+impl SynTable {
     /// How deep a cgroup is recorded.
     pub const CGROUP_LEVELS: usize = 6;
 
+    /// Returns the family and the name of the table.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Current => "inet mesh_observer",
+            Self::Boot => "inet mesh_boot_observer",
+        }
+    }
+
+    /// Returns how long an entry lasts, which is longer than a restart of the agent, or a boot.
+    pub fn timeout(self) -> Duration {
+        Duration::from_secs(if self == Self::Boot { 900 } else { 60 })
+    }
+
     /// Returns the script that creates the table. It ignores the user `agent`.
-    pub fn script(agent: u32, has_cgroups: bool) -> String {
+    pub fn script(self, agent: u32, has_cgroups: bool) -> String {
+        let timeout = self.timeout().as_secs();
         let start = |hook: &str, priority: i32| {
             let base = format!("type filter hook {hook} priority {priority}; policy accept;");
             vec![base, "meta l4proto != tcp return".to_owned(), format!("{NOT_SYN} return")]
@@ -87,7 +110,7 @@ impl SynCounts {
                 if !sets.contains(&format!(" {name}_{ip} ")) {
                     sets += &format!(
                         "\tset {name}_{ip} {{ typeof {source}{server}; flags dynamic, timeout; \
-                         timeout {TIMEOUT_SECONDS}s; size {SET_SIZE}; }}\n"
+                         timeout {timeout}s; size {SET_SIZE}; }}\n"
                     );
                 }
                 rules.push(format!("update @{name}_{ip} {{ {source}{server} counter }} return"));
@@ -116,16 +139,16 @@ impl SynCounts {
             chain("arrivals", &input),
             chain("routed", &forward),
         ];
-        format!("{}table {} {{\n{sets}{}}}\n", Self::removal(), Self::TABLE, chains.concat())
+        format!("{}table {} {{\n{sets}{}}}\n", self.removal(), self.name(), chains.concat())
     }
 
     /// Returns the script that deletes the table, if it exists.
-    pub fn removal() -> String {
-        format!("table {0}\ndelete table {0}\n", Self::TABLE)
+    pub fn removal(self) -> String {
+        format!("table {0}\ndelete table {0}\n", self.name())
     }
 
     /// Reads `nft --json list table`. Returns `None` unless the table has its rules.
-    pub fn parse(listing: &str) -> Option<Self> {
+    pub fn parse(self, listing: &str) -> Option<SynCounts> {
         let listing: Value = serde_json::from_str(listing).ok()?;
         let objects = listing["nftables"].as_array()?;
         let mut statements = objects.iter().flat_map(|object| items(&object["rule"]["expr"]));
@@ -135,10 +158,10 @@ impl SynCounts {
         for set in objects.iter().map(|object| &object["set"]) {
             let Some(name) = set["name"].as_str() else { continue };
             has_cgroups |= name.starts_with("unit_");
-            entries
-                .extend(items(&set["elem"]).iter().filter_map(|entry| read(name, &entry["elem"])));
+            let all = items(&set["elem"]).iter();
+            entries.extend(all.filter_map(|entry| read(name, &entry["elem"], self.timeout())));
         }
-        Some(Self { entries, has_overflowed, has_cgroups })
+        Some(SynCounts { entries, has_overflowed, has_cgroups, is_of_boot: self == Self::Boot })
     }
 }
 
@@ -146,7 +169,7 @@ fn items(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-fn read(set: &str, entry: &Value) -> Option<SynCount> {
+fn read(set: &str, entry: &Value, timeout: Duration) -> Option<SynCount> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let key = Vec::from_iter(items(&entry["val"]["concat"]).iter().map(text));
     let (source, [address, port]) = key.split_last_chunk()?;
@@ -164,6 +187,6 @@ fn read(set: &str, entry: &Value) -> Option<SynCount> {
         source,
         server: SocketAddr::new(address.parse().ok()?, port.parse().ok()?),
         count: entry["counter"]["packets"].as_u64()?,
-        age_seconds: TIMEOUT_SECONDS.saturating_sub(entry["expires"].as_u64().unwrap_or(0)),
+        age_seconds: timeout.as_secs().saturating_sub(entry["expires"].as_u64().unwrap_or(0)),
     })
 }

@@ -2,22 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fs::File;
+use std::io::Write;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use mesh_core::intercept::SynCounts;
+use mesh_core::intercept::SynTable;
 use mesh_sys::sync::Unpoisoned;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 /// The directory in which nft looks for the path of a cgroup.
-pub(super) const LISTED_ROOT: &str = "/sys/fs/cgroup";
+pub(crate) const LISTED_ROOT: &str = "/sys/fs/cgroup";
+
+/// The cgroups that were created during the boot, each as a line with its ID and its directory.
+pub(crate) const BOOT_LOG: &str = "/run/mesh-boot-observer/cgroups";
 
 const CGROUPS_MAX: usize = 16_384;
 
@@ -29,11 +34,12 @@ const KEPT_FOR: Duration = Duration::from_secs(200);
 
 /// The cgroups that exist or have just existed. State kind: *ephemeral*.
 #[derive(Debug)]
-pub(super) struct CgroupNames {
+pub(crate) struct CgroupNames {
     root: PathBuf,
     inotify: OwnedFd,
     /// By ID.
     known: Mutex<BTreeMap<u64, Cgroup>>,
+    log: OnceLock<File>,
 }
 
 #[derive(Debug)]
@@ -46,12 +52,15 @@ struct Cgroup {
 }
 
 impl CgroupNames {
-    /// Follows the tree at `root` on a thread, which ends after the result is dropped.
-    pub(super) fn follow(root: &Path) -> io::Result<Arc<Self>> {
+    /// Follows the tree at `root` on a thread, which ends after the result is dropped. Each new
+    /// cgroup is written to `log`.
+    pub(crate) fn follow(root: &Path, log: Option<File>) -> io::Result<Arc<Self>> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        let names = Arc::new(Self { root: root.to_owned(), inotify, known: Mutex::default() });
+        let (known, no_log) = (Mutex::default(), OnceLock::new());
+        let names = Arc::new(Self { root: root.to_owned(), inotify, known, log: no_log });
         names.add_tree(root);
         names.known.lock().unpoisoned().values_mut().for_each(|cgroup| cgroup.is_new = false);
+        let _set = log.map(|log| names.log.set(log));
         let (weak, mut walked_at) = (Arc::downgrade(&names), Instant::now());
         std::thread::Builder::new().name("cgroup-names".to_owned()).spawn(move || {
             while let Some(names) = weak.upgrade() {
@@ -66,21 +75,33 @@ impl CgroupNames {
         Ok(names)
     }
 
+    /// Adds the cgroups that were created during the boot, before this process began.
+    pub(crate) fn add_boot_log(&self) {
+        let text = fs::read_to_string(BOOT_LOG).unwrap_or_default();
+        let mut known = self.known.lock().unpoisoned();
+        for (id, directory) in text.lines().filter_map(|line| line.split_once(' ')) {
+            let Some(id) = id.parse().ok().filter(|_| known.len() < CGROUPS_MAX) else { continue };
+            let (directory, seen_at) = (directory.into(), Instant::now());
+            let ended = Cgroup { directory, watch: None, seen_at, is_new: true };
+            known.entry(id).or_insert(ended).is_new = true;
+        }
+    }
+
     /// Returns the path of the cgroup `id`, such as `/system.slice/web.service`.
-    pub(super) fn path_of(&self, id: u64) -> Option<String> {
+    pub(crate) fn path_of(&self, id: u64) -> Option<String> {
         self.relative(&self.known.lock().unpoisoned().get(&id)?.directory)
     }
 
     /// Like `path_of`, for a cgroup as nft prints it.
-    pub(super) fn path_of_listed(&self, listed: &str) -> Option<String> {
+    pub(crate) fn path_of_listed(&self, listed: &str) -> Option<String> {
         match listed.parse() {
             Ok(id) => self.path_of(id),
             Err(_) => self.relative(&Path::new(LISTED_ROOT).join(listed)),
         }
     }
 
-    /// Returns whether the unit `name` has started since `follow`, and runs or has just run.
-    pub(super) fn has_started(&self, name: &str) -> bool {
+    /// Returns whether the unit `name` has started since `follow` or during the boot, and runs or has just run.
+    pub(crate) fn has_started(&self, name: &str) -> bool {
         let known = self.known.lock().unpoisoned();
         known.values().any(|cgroup| cgroup.is_new && cgroup.directory.ends_with(name))
     }
@@ -109,15 +130,19 @@ impl CgroupNames {
         let Ok(id) = fs::metadata(directory).map(|found| found.ino()) else { return };
         let level = directory.components().count() - self.root.components().count();
         let mut known = self.known.lock().unpoisoned();
-        if level > SynCounts::CGROUP_LEVELS
-            || known.len() >= CGROUPS_MAX && !known.contains_key(&id)
+        if level > SynTable::CGROUP_LEVELS || known.len() >= CGROUPS_MAX && !known.contains_key(&id)
         {
             return;
         }
         let watch = inotify::add_watch(&self.inotify, directory, WatchFlags::CREATE).ok();
         let (is_new, seen_at) = (known.get(&id).is_none_or(|old| old.is_new), Instant::now());
-        known.insert(id, Cgroup { directory: directory.to_owned(), watch, seen_at, is_new });
+        let cgroup = Cgroup { directory: directory.to_owned(), watch, seen_at, is_new };
+        let is_first = known.insert(id, cgroup).is_none();
         drop(known);
+        if let Some(mut log) = self.log.get().filter(|_| is_first) {
+            // Without the line, adoption names the caller by its user.
+            let _full = log.write_all(format!("{id} {}\n", directory.display()).as_bytes());
+        }
         for child in fs::read_dir(directory).into_iter().flatten().flatten() {
             if child.file_type().is_ok_and(|kind| kind.is_dir()) {
                 self.add_tree(&child.path());
