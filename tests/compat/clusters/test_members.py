@@ -10,7 +10,7 @@ from harness.servers import APPS
 
 def greet(host, port, options=""):
     """Starts a server that tells its host, its port and the address of its caller."""
-    reply = f"SYSTEM:echo {host.name} {port} $SOCAT_PEERADDR"
+    reply = f"SYSTEM:echo {host.name} {port} $SOCAT_PEERADDR,nofork"
     host.start(
         f"greeter-{port}", "socat", f"TCP-LISTEN:{port},fork,reuseaddr{options}", reply, port=port
     )

@@ -115,7 +115,7 @@ def test_floating_address_reaches_its_holder(hosts):
     client.mesh.allow("pages", ["web"], protocol="http")
     for server in (first, second):
         reply = f"HTTP/1.0 200 OK\r\n\r\n{server.name}"
-        answer = f"SYSTEM:sed -n '/^.$/q'; cat {server.write('reply', reply)}"
+        answer = f"SYSTEM:sed -n '/^.$/q'; cat {server.write('reply', reply)},nofork"
         server.start("pages", "socat", "TCP-LISTEN:7080,fork,reuseaddr", answer, port=7080)
         server.declare("pages", "port = 7080\npublic = true", intercept=False)
     client.wait_for_redirects((FLOATING, PORT), (FLOATING, 7080), (second.address, 7080))

@@ -226,7 +226,7 @@ def test_caller_can_use_any_source_port_after_the_rules_are_removed(hosts, netwo
         host.add_address(network.format(host.name[1:]))
     address, service = network.format(server.name[1:])[:-3], f"ports-{server.name}"
     server.mesh.allow(service, ["web"])
-    answer = ("TCP6-LISTEN:7250,fork,reuseaddr,ipv6only=0", "SYSTEM:echo $SOCAT_PEERPORT")
+    answer = ("TCP6-LISTEN:7250,fork,reuseaddr,ipv6only=0", "SYSTEM:echo $SOCAT_PEERPORT,nofork")
     server.start(service, "socat", *answer, port=7250)
     client.declare("web", f"user = {CLIENT}", intercept=False)
     adopt(server, service, "port = 7250\npublic = true")

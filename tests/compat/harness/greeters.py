@@ -12,7 +12,8 @@ PORT = 7000
 def greet(host, port=PORT, options=""):
     """Starts a server that tells its host and the address of its caller."""
     listen = f"TCP-LISTEN:{port},fork,reuseaddr{options}"
-    answer = f"SYSTEM:echo {host.name} $SOCAT_PEERADDR"
+    # Without `nofork`, socat drops the output of a command that ends before the relay begins.
+    answer = f"SYSTEM:echo {host.name} $SOCAT_PEERADDR,nofork"
     host.start(f"greeter-{port}", "socat", listen, answer, port=port)
 
 

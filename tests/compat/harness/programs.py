@@ -40,7 +40,7 @@ class Program:
         listen = (
             f"TCP6-LISTEN:{port},ipv6only=0" if bind is None else f"TCP-LISTEN:{port},bind={bind}"
         )
-        answer = answer or f"SYSTEM:echo {self.host.name} $SOCAT_PEERADDR"
+        answer = answer or f"SYSTEM:echo {self.host.name} $SOCAT_PEERADDR,nofork"
         command = self.command("socat", f"{listen},fork,reuseaddr,backlog=64", answer)
         self.host.start(f"listener-{port}-{bind}", *command, user=0)
         filter = f"sport = {port}" + (f" and src {bind}" if bind else "")

@@ -9,7 +9,7 @@ cat >/usr/local/bin/ledger <<'END'
 read -r word; echo "$word $SOCAT_PEERADDR" >>/root/ledger; echo kept
 END
 chmod +x /usr/local/bin/ledger; touch /root/ledger
-systemd-run --quiet --unit=ledger socat TCP-LISTEN:7000,fork,reuseaddr EXEC:/usr/local/bin/ledger
+systemd-run --quiet --unit=ledger socat TCP-LISTEN:7000,fork,reuseaddr EXEC:ledger,nofork
 mesh service adopt ledger.service --port 7000
 echo 'plaintext = "strict"' >/tmp/key
 sed -i '/^port *=/r /tmp/key' /etc/mesh/services.d/ledger.toml
