@@ -4,11 +4,11 @@
 //! and the observations are stored, so that they outlast a restart without servers.
 
 mod helper;
+mod host_setup;
 mod instances;
 mod jobs;
 mod observer;
 mod round;
-mod sandboxes;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl Adoption {
         self.wake.notify_one();
         reports.changed().await.ok()?;
         let mut report = AdoptionReport::clone(&reports.borrow());
-        report.sandboxes = sandboxes::ip_filters(&report).await;
+        host_setup::add_to(&mut report).await;
         for service in &plan.leaving {
             let in_old = old.redirected_connections(Some(service)).await;
             let ends = format!("of {service}, from before the agent's reload");

@@ -100,7 +100,8 @@ impl CgroupNames {
         }
     }
 
-    /// Returns whether the unit `name` has started since `follow` or during the boot, and runs or has just run.
+    /// Returns whether the unit `name` has started since `follow` or during the boot, and runs or
+    /// has just run.
     pub(crate) fn has_started(&self, name: &str) -> bool {
         let known = self.known.lock().unpoisoned();
         known.values().any(|cgroup| cgroup.is_new && cgroup.directory.ends_with(name))

@@ -25,7 +25,7 @@ pub(super) fn units() -> BTreeMap<String, String> {
         let job = || (format!("{name}, at its start and stop"), name.to_owned());
         has_rare_command(&text).then(job)
     };
-    let enabled = files(&format!("{}/multi-user.target.wants", UNIT_DIRECTORIES[0]));
+    let enabled = files(format!("{}/multi-user.target.wants", UNIT_DIRECTORIES[0]));
     enabled.filter_map(boot_job).chain(timers()).collect()
 }
 
@@ -34,9 +34,24 @@ fn has_rare_command(unit_file: &str) -> bool {
     unit_file.lines().any(is_rare)
 }
 
+/// Returns the local units that systemd may run before the observation starts, or after it ends.
+fn unobserved_units() -> BTreeSet<String> {
+    let is_wants = |directory: &PathBuf| {
+        directory.extension().is_some_and(|kind| kind == "wants" || kind == "requires")
+    };
+    let links = files(UNIT_DIRECTORIES[0]).filter(is_wants).flat_map(files);
+    let unobserved = |link: PathBuf| {
+        let name = link.file_name()?.to_str().filter(|name| name.ends_with(".service"))?;
+        let text = fs::read_to_string(Path::new(UNIT_DIRECTORIES[0]).join(name)).ok()?;
+        let value = |line: &str| Some(line.trim().strip_prefix("DefaultDependencies=")?.to_owned());
+        let is_unordered = ["no", "false", "off", "0"].contains(&&*text.lines().find_map(value)?);
+        is_unordered.then(|| format!("{name}, which can run while no agent observes or proxies"))
+    };
+    links.filter_map(unobserved).collect()
+}
+
 fn timers() -> BTreeMap<String, String> {
-    let links =
-        UNIT_DIRECTORIES.iter().flat_map(|dir| files(&format!("{dir}/timers.target.wants")));
+    let links = UNIT_DIRECTORIES.iter().flat_map(|dir| files(format!("{dir}/timers.target.wants")));
     let timer = |link: PathBuf| {
         let name = link.file_name()?.to_str()?;
         let (stem, text) = (name.strip_suffix(".timer")?, fs::read_to_string(&link).ok()?);
@@ -50,6 +65,7 @@ fn timers() -> BTreeMap<String, String> {
 /// Returns the jobs that may not have run within `observed_ms`, given the `units` that have `run`.
 pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
     let mut all = Vec::from_iter(units().into_keys().filter(|job| !run.contains(job)));
+    all.extend(unobserved_units());
     for file in files("/etc/cron.d").chain(["/etc/crontab".into()]).filter(|file| file.exists()) {
         let Ok(text) = fs::read_to_string(&file) else {
             all.push(format!("{}, which only root can read", file.display()));
@@ -65,7 +81,7 @@ pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
     all
 }
 
-fn files(directory: &str) -> impl Iterator<Item = PathBuf> + use<> {
+fn files(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     let all = fs::read_dir(directory).into_iter().flatten().flatten().filter(|file| {
         !HOUSEKEEPING.iter().any(|start| file.file_name().to_string_lossy().starts_with(start))
     });

@@ -252,11 +252,14 @@ def test_firewall_that_tells_addresses_apart_keeps_its_effect(mesh):
 
 
 @pytest.mark.slow
-def test_holders_of_a_floating_address_share_a_service(mesh):
-    database, web, _ = shop(mesh)
-    holder, (standby,) = database.host, join(mesh, 1)
-    Program(standby, "db.service", 1001).listen(8000)
-    portal, floating = Program(web.host, "portal.service", 1003), "10.77.0.100:8000"
+@pytest.mark.parametrize("is_standby_stopped", [False, True])
+def test_holders_of_a_floating_address_share_a_service(mesh, is_standby_stopped):
+    holder, standby, client = join(mesh, 3)
+    for host in [holder] if is_standby_stopped else [holder, standby]:
+        Program(host, "db.service", 1001).listen(8000)
+    if not is_standby_stopped:
+        Program(client, "web.service", 1002).call(f"{holder.address}:8000")
+    portal, floating = Program(client, "portal.service", 1003), "10.77.0.100:8000"
     holder.add_address("10.77.0.100/32")
 
     def fail_over():
@@ -264,16 +267,22 @@ def test_holders_of_a_floating_address_share_a_service(mesh):
         assert portal.call(floating)[floating].startswith(holder.name)
         holder.run("ip", "address", "delete", "10.77.0.100/32", "dev", "eth0", user=0)
         standby.add_address("10.77.0.100/32")
-        web.host.run("ip", "neighbor", "flush", "all", user=0)
+        if is_standby_stopped:
+            holder.kill("listener-8000-None")
+            Program(standby, "db.service", 1001).listen(8000)
+        client.run("ip", "neighbor", "flush", "all", user=0)
         holder, standby = standby, holder
         for _ in range(20):
             assert portal.call(floating)[floating].startswith(holder.name)
 
+    portal.call(floating)
+    assert "a failover of 10.77.0.100" in json.dumps(discover(mesh)["gaps"])
     fail_over()
-    discover(mesh)
+    assert "a failover" not in json.dumps(discover(mesh)["gaps"])
     switch(mesh)
     for _ in range(3):
         fail_over()
+        assert from_outside(f"{holder.address}:8000") == REFUSED
 
 
 @pytest.mark.slow
@@ -345,7 +354,7 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
 
     switch(mesh, until="4/5", at={"1/5": lose_server})
     stopped = switch(mesh, code=1, at={"5/5": call_while_closing})
-    assert f"{mesh.address} calls db on h1 directly" in stopped and "taken back" in stopped
+    assert f"{mesh.address} calls db on h1 directly" in stopped and "rolled back" in stopped
     assert from_outside(server) == "h1"
     # Hosts record times in seconds, so that call would count as one of the next step.
     time.sleep(3)
@@ -389,7 +398,7 @@ def test_each_step_stops_for_what_would_break_and_goes_on_after_the_remedy(mesh)
 
 
 @pytest.mark.slow
-def test_failing_redirect_is_taken_back_and_root_can_opt_out(mesh):
+def test_failing_redirect_is_rolled_back_and_root_can_opt_out(mesh):
     database, web, server = shop(mesh)
     discover(mesh)
     # Neither rule shows in advance, and the second keeps the call from reaching any agent.
@@ -399,7 +408,7 @@ def test_failing_redirect_is_taken_back_and_root_can_opt_out(mesh):
     ]:
         filter_calls(host, rule)
         stopped = switch(mesh, check_for="10s", code=1)
-        assert "a call from h2 to db on h1 failed" in stopped and "taken back" in stopped
+        assert "a call from h2 to db on h1 failed" in stopped and "rolled back" in stopped
         mesh.processes.wait_until("calls go directly", lambda: not web.host.redirected())
         assert web.call(server)[server] != REFUSED
         host.run("nft", "delete table inet odd", user=0)

@@ -5,7 +5,7 @@ from fleet import Fleet, eventually, expect
 from scenes.transparent import CALLEE, CALLER, LATE_AGENT, join
 
 SERVERS = """
-for port in 7000 7001; do
+for port in 7000 7001 7002; do
     systemd-run --quiet --unit=echo-$port socat TCP-LISTEN:$port,fork,reuseaddr PIPE
 done
 """
@@ -37,6 +37,11 @@ unit() {{
 }}
 unit hello 'ExecStart=sleep 1\\nExecStart=call 7000'
 unit goodbye 'RemainAfterExit=yes\\nExecStop=sleep 2\\nExecStop=call 7001'
+# The agent waits for the first of these units, and the second runs after the agent has stopped.
+printf '[Unit]\\nAfter=network.target sysinit.target\\nBefore=network-online.target\\n' >early.service
+printf '[Service]\\nType=oneshot\\nExecStart=call 7002\\n' >>early.service
+printf '[Unit]\\nDefaultDependencies=no\\n[Service]\\nExecStart=true\\n' >late.service
+systemctl add-wants network-online.target early; systemctl add-wants final.target late
 systemctl enable hello; systemctl enable --now goodbye
 """
 DISCOVER = "cd; mesh service discover --all --out fleet --force; cat fleet/*"
@@ -62,7 +67,7 @@ def two_hosts_adopted(fleet: Fleet) -> None:
     with fleet.own_hosts("small", CALLEE, CALLER) as lab:
         lab.sh(CALLEE, SERVERS)
         eventually(
-            "the servers listen", 30, lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[01]") == "2\n"
+            "the servers listen", 30, lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[012]") == "3\n"
         )
         lab.sh(CALLER, CLIENT + BOOT_JOB)
         join(fleet, lab, adopt=True)
@@ -83,8 +88,8 @@ def boot_observed(fleet: Fleet) -> None:
         lab.sh(CALLER, ": >/root/calls")
         lab.lab("stop", CALLER)
         lab.lab("start", CALLER)
-        eventually("both units call", 60, lambda: len(calls()) >= 2)
-        expect(calls() == ["7001", "7000"], f"the calls were {calls()}")
+        eventually("all units call", 60, lambda: len(calls()) >= 3)
+        expect(calls() == ["7001", "7002", "7000"], f"the calls were {calls()}")
 
     def calls() -> list[str]:
         return lab.sh(CALLER, "cat /root/calls").split()
@@ -102,7 +107,9 @@ def boot_observed(fleet: Fleet) -> None:
         found = proposal()
         rules = {(rule["from"], rule["to"]) for rule in found["rules"]}
         expect(rules == {("hello", "echo-7000"), ("goodbye", "echo-7001")}, f"proposed: {found}")
-        expect("hello.service," not in lab.sh(CALLEE, DISCOVER), "a job that has run is named")
+        files = lab.sh(CALLEE, DISCOVER)
+        expect("hello.service," not in files, "a job that has run is named")
+        expect("port 7002, for early on" in files and "late.service," in files, f"wrote: {files}")
         expect("boot" not in lab.sh(CALLER, "nft list tables"), "the boot's table remains")
         lab.sh(CALLEE, f"{ADOPT} --audit-for 2s --check-for 2s", timeout=600)
         reboot()

@@ -24,10 +24,14 @@ pub struct AdoptionReport {
     pub observations: Observations,
     /// The host's addresses.
     pub addresses: BTreeSet<IpAddr>,
+    /// Those of the addresses that were added to an interface as floating addresses are.
+    pub secondary_addresses: BTreeSet<IpAddr>,
     /// The TCP listeners that are not on loopback.
     pub listeners: BTreeMap<SocketAddr, Owner>,
     /// The units that systemd keeps from some addresses.
     pub sandboxes: BTreeMap<UnitPath, IpFilter>,
+    /// The callers that can run before the agent starts, or after it has stopped.
+    pub early_units: BTreeSet<UnitPath>,
     /// The ports at which the firewall would refuse a client at another address of the host.
     pub ports_by_address: BTreeSet<u16>,
     /// The UDP ports that are not on loopback.

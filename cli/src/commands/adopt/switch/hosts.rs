@@ -128,7 +128,7 @@ impl Fleet {
         if let Err(error) = self.watch(started_at, check).await {
             self.store(&self.edited(|_, _| ()), false).await?;
             self.wait_for(|fleet| checks::unsettled(fleet, false)).await?;
-            note("this step was taken back, and the earlier ones stay");
+            note("this step was rolled back, and the earlier ones stay");
             return Err(error);
         }
         self.store(&plans, false).await

@@ -42,6 +42,8 @@ pub(super) struct CallGraph<'a> {
     callers: BTreeMap<(&'a NodeName, &'a Owner), usize>,
     /// The programs that are adopted already.
     adopted: BTreeMap<&'a NodeName, Vec<usize>>,
+    /// By the address that was dialed, the hosts that have admitted calls there.
+    holders: BTreeMap<SocketAddr, Vec<&'a AdoptionReport>>,
 }
 
 /// A call as its own host has seen it.
@@ -77,6 +79,9 @@ impl<'a> CallGraph<'a> {
                     calls.entry(*server).or_default().push(call);
                 }
             }
+            for server in report.observations.admitted.keys() {
+                graph.holders.entry(*server).or_default().push(report);
+            }
         }
         // Listeners come first, so that a program which also calls is one service.
         let (mut answered, mut edges) = (BTreeSet::new(), Vec::new());
@@ -94,6 +99,7 @@ impl<'a> CallGraph<'a> {
             }
         }
         graph.note_other_calls(reports, &calls, &answered);
+        graph.note_unseen_failovers(reports);
         graph
     }
 
@@ -196,18 +202,26 @@ impl<'a> CallGraph<'a> {
         }
         let is_there = |ip: IpAddr| ip.is_unspecified() || address.is_none_or(|own| own == ip);
         let listener = listeners(report, port).filter(|(ip, _)| is_there(*ip));
-        let Some((_, owner)) = listener.min_by_key(|(ip, _)| ip.is_unspecified()) else {
+        let owner = listener.min_by_key(|(ip, _)| ip.is_unspecified()).map(|(_, owner)| owner);
+        let Some(owner) = owner.or_else(|| self.find_active_holder(arrivals)) else {
             self.note(GapKind::OtherPort, node, format!("port {port}, where nothing listens now"));
             return None;
         };
         let mut label = owner_label(owner);
         let (what, clients) = (format!("{label} on port {port}"), some_of(arrivals.direct.iter()));
         let is_mounted = arrivals.calls.iter().any(|call| *call.owner == Owner::Kernel);
+        let early = arrivals.calls.iter().find(
+            |call| matches!(call.owner, Owner::Unit(unit) if call.report.early_units.contains(unit)),
+        );
         let gap = match owner {
             Owner::Reserved => return None,
             Owner::Forwarded => Some((GapKind::OtherPort, format!("{what}, which is published"))),
             Owner::Service(_) => Some((GapKind::OtherPort, format!("{what}, in the mesh already"))),
             _ if is_mounted || BOOT_PORTS.contains(&port) => Some((GapKind::NeededAtBoot, what)),
+            _ if let Some(Call { owner, node, .. }) = early => Some((
+                GapKind::NeededAtBoot,
+                format!("{what}, for {} on {node}", owner_label(owner)),
+            )),
             _ if let Some(cause) = find_filter(report, owner, arrivals) => {
                 Some((GapKind::OtherPort, format!("{what}, because {cause}")))
             }
@@ -231,6 +245,32 @@ impl<'a> CallGraph<'a> {
         let position = self.add_program(node, instance, label);
         self.callers.entry((node, owner)).or_insert(position);
         Some(position)
+    }
+
+    /// Returns the listener on the present holder of a floating address at which a standby has
+    /// taken calls. Cluster managers stop the program on the standby.
+    fn find_active_holder(&self, arrivals: &Arrivals<'_>) -> Option<&'a Owner> {
+        arrivals.calls.iter().find_map(|Call { server, .. }| {
+            let mut holders = self.holders.get(server)?.iter();
+            let active = holders.find(|report| report.addresses.contains(&server.ip()))?;
+            let mut all = listeners(active, server.port());
+            Some(all.find(|(ip, _)| ip.is_unspecified() || *ip == server.ip())?.1)
+        })
+    }
+
+    /// A standby gets no instance and no rules before it has taken calls.
+    fn note_unseen_failovers(&mut self, reports: &BTreeMap<NodeName, AdoptionReport>) {
+        let mut unseen = Vec::new();
+        for Program { node, dialed, .. } in &self.programs {
+            let is_unseen = |server: &&SocketAddr| {
+                reports.get(*node).is_some_and(|at| at.secondary_addresses.contains(&server.ip()))
+                    && self.holders.get(server).is_none_or(|holders| holders.len() == 1)
+            };
+            unseen.extend(dialed.iter().filter(is_unseen).map(|server| (*node, server.ip())));
+        }
+        for (node, ip) in unseen {
+            self.note(GapKind::UnseenJob, node, format!("a failover of {ip}, if it floats"));
+        }
     }
 
     /// A client that a closed port has refused must not become an exception. One whose host has

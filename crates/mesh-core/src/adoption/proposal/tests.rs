@@ -193,6 +193,40 @@ fn no_rule_overrides_a_filter_that_tells_calls_apart() {
 }
 
 #[test]
+fn port_stays_outside_for_a_caller_that_runs_without_the_agent() {
+    let mut fleet = Fleet::default();
+    [(1, 1), (2, 1), (2, 2)].iter().for_each(|(from, to)| fleet.call((0, *from), (1, 2 + to)));
+    fleet.host(0).early_units.insert(name("u1.service"));
+    let proposal = fleet.propose();
+    assert_eq!(rules(&proposal), ["u2 u4"]);
+    assert!(proposal.policy_file().contains("u3 on port 8003, for u1 on h0"));
+}
+
+#[test]
+fn stopped_standby_is_an_instance_once_a_failover_was_seen() {
+    let (mut fleet, floating) = (Fleet::default(), SocketAddr::new(address(50), 8001));
+    let hold = |fleet: &mut Fleet, host| {
+        fleet.attempt(0, owner(0), (50, 1));
+        let report = fleet.host(host);
+        report.addresses.insert(floating.ip());
+        report.secondary_addresses.insert(floating.ip());
+        report.listeners.insert(floating, owner(1));
+        report.observations.add_admitted(floating, address(0), Seen::new(1, START));
+    };
+    hold(&mut fleet, 1);
+    assert!(fleet.propose().policy_file().contains("a failover of 10.0.0.50"));
+
+    let standby = fleet.host(1);
+    standby.listeners.clear();
+    standby.secondary_addresses.clear();
+    standby.addresses.remove(&floating.ip());
+    hold(&mut fleet, 2);
+    let proposal = fleet.propose();
+    assert_eq!(allowed(&proposal), [((0, 0), (1, 1)), ((0, 0), (2, 1))].into());
+    assert_eq!((rules(&proposal), proposal.gaps), (vec!["u0 u1".to_owned()], vec![]));
+}
+
+#[test]
 fn proposal_for_500_hosts_stays_short() {
     let mut fleet = Fleet::default();
     for host in 0..500 {
