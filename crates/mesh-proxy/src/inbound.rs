@@ -163,16 +163,10 @@ impl Worker {
         }
         let annotations = self.prepare_headers(context, &mut request.fields);
         let trace = InboundTrace::start(self, service, &mut request.fields, annotations.trace);
-
-        // Authenticate the end user.
         let authentication = self.authenticate(service, &mut request.fields).await;
         let user = (authentication.user.clone(), annotations.requires_user);
         let policy_view = Arc::new(self.build_policy_view(context, &request, canonical, user));
-        let size = declared_size(&request.body, &policy_view);
-        if size != Some(0) {
-            request.body =
-                request.body.with_byte_counter(ByteCounter::Request(Arc::clone(&policy_view)));
-        }
+        let size = count_request_body(&mut request.body, &policy_view);
 
         // Authorize.
         let (registration, config) = self.register_request(context, &policy_view);
@@ -202,9 +196,7 @@ impl Worker {
             Err(error) => (Err(error), None),
             Ok((destination, rate_limit)) => {
                 let params = checks.send_params(&annotations, &request.fields, usage.as_ref());
-                let declared = checks.declared_protocol();
-                let sent =
-                    self.forward_to_app(destination, &params, declared, request, &registration);
+                let sent = self.forward_to_app(destination, &params, request, &registration);
                 (sent.await, rate_limit)
             }
         };
@@ -216,16 +208,12 @@ impl Worker {
         let mut response = match outcome {
             Ok(Sent::Answered(response)) => {
                 let (tracking, charges) = ((telemetry, policy_view), (rate_limit.as_ref(), usage));
-                let response =
-                    self.relay_response(response, context, registration, tracking, charges);
-                Ok(InboundResponse::Http(response))
+                Ok(self.relay_response(response, context, registration, tracking, charges))
             }
             Ok(Sent::Switched(response)) => {
                 let rule = authz_result.map(|decision| decision.reason.id()).unwrap_or_default();
                 let accounting = (rule, telemetry.flow_counters);
-                let response =
-                    self.relay_upgrade(response, context, registration, accounting, usage);
-                Ok(InboundResponse::Upgraded(response))
+                Ok(self.relay_upgrade(response, context, registration, accounting, usage))
             }
             Err(error) => checks.reject(error, rate_limit.as_ref(), usage.as_ref()),
         };
@@ -295,10 +283,11 @@ impl Worker {
     /// Forwards an authorized request to `destination`, and aborts it if it loses its authorization.
     async fn forward_to_app(
         self: &Arc<Self>, destination: LocalTarget<'_>, params: &AppSendParams<'_>,
-        declared: Protocol, mut request: Request<ProxyBody>, registration: &Registration,
+        mut request: Request<ProxyBody>, registration: &Registration,
     ) -> Result<Sent<AppConnection>, RequestError> {
         let service = params.context.service;
-        let is_http2 = matches!(declared, Protocol::Http2 | Protocol::Grpc);
+        let declared = params.settings.rules().and_then(|rules| rules.protocol);
+        let is_http2 = matches!(declared, Some(Protocol::Http2 | Protocol::Grpc));
         if is_http2 {
             grpc::set_te_trailers(&mut request.fields);
         } else {
@@ -587,9 +576,14 @@ fn align_with_policy_view(
     Ok(())
 }
 
-/// Returns the size of a request's `body`, if its headers declare one.
-fn declared_size(body: &ProxyBody, policy_view: &InboundRequest) -> Option<u64> {
-    if body.is_end() { Some(0) } else { declared_length(&policy_view.fields) }
+/// Lets `policy_view` count the bytes of a request's `body`. Returns its size, if it declares one.
+fn count_request_body(body: &mut ProxyBody, policy_view: &Arc<InboundRequest>) -> Option<u64> {
+    let size = if body.is_end() { Some(0) } else { declared_length(&policy_view.fields) };
+    if size != Some(0) {
+        let counter = ByteCounter::Request(Arc::clone(policy_view));
+        *body = std::mem::replace(body, ProxyBody::empty()).with_byte_counter(counter);
+    }
+    size
 }
 
 /// Drops fields that an application could mistake for a header that the policy of `inspector`

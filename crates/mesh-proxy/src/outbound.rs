@@ -3,6 +3,7 @@
 //! The caller's agent never grants access. It only determines who is calling, which service, and
 //! which endpoint.
 
+mod attempt;
 mod attempt_log;
 pub(crate) mod bridge;
 pub(crate) mod by_name;
@@ -18,6 +19,7 @@ mod http_proxy;
 pub(crate) mod instance;
 mod metered;
 mod mirror;
+mod normalized;
 mod not_http;
 mod recorder;
 mod recording;
@@ -29,6 +31,7 @@ mod request_info;
 mod retry;
 mod reverse_rewrite;
 pub(crate) mod route_actions;
+mod routing;
 mod send;
 pub(crate) mod site;
 mod sticky;
@@ -103,6 +106,17 @@ pub(crate) enum TargetMode {
     Instance(Arc<instance::InstanceTarget>),
     /// The service that the Host header names.
     ByHost,
+}
+
+impl TargetMode {
+    /// Returns the service that every request of a connection goes to, unless the host decides.
+    fn fixed_service(&self) -> Option<&ServiceName> {
+        match self {
+            Self::Fixed(service) => Some(service),
+            Self::Instance(target) => Some(&target.service),
+            Self::ByHost => None,
+        }
+    }
 }
 
 /// What the client of a local HTTP connection has dialed.
@@ -449,21 +463,16 @@ impl LocalConnection {
     }
 
     fn record_cut(&self, cut: Cut) {
-        let dst = match &self.target_mode {
-            TargetMode::Fixed(service) => service.as_str(),
-            TargetMode::Instance(target) => target.service.as_str(),
-            TargetMode::ByHost => "unknown",
-        };
+        let dst = self.target_mode.fixed_service().map_or("unknown", ServiceName::as_str);
         let ends = (caller_name(&self.source), dst);
         self.worker.connections.cuts.record(Side::Outbound.as_str(), ends, cut, 1);
     }
 
     /// Returns the highest limits among the services that this connection may call.
     fn limits(&self) -> HttpLimits {
-        self.worker.shared.config.read(|config| match &self.target_mode {
-            TargetMode::Fixed(service) => config.service(service).http_limits(),
-            TargetMode::Instance(target) => config.service(&target.service).http_limits(),
-            TargetMode::ByHost => config.highest_limits,
+        self.worker.shared.config.read(|config| match self.target_mode.fixed_service() {
+            Some(service) => config.service(service).http_limits(),
+            None => config.highest_limits,
         })
     }
 }

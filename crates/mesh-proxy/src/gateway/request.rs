@@ -260,12 +260,8 @@ impl SiteService {
             let stream_since =
                 || expiry::is_stream(response.status, &response.fields).then(clock::now);
             let session = user.session.map(|session| (session, stream_since()));
-            Box::pin(self.client.access_withdrawn(
-                site.name.clone(),
-                origin.address,
-                session,
-                user.password,
-            )) as _
+            let (name, address) = (site.name.clone(), origin.address);
+            Box::pin(self.client.access_withdrawn(name, address, session, user.password)) as _
         });
         let gzip = accepts_gzip
             .and_then(|is_accepted| GzipStream::start(&mut response, is_accepted).map(Box::new));

@@ -137,11 +137,6 @@ impl<'a> AdmissionChecks<'a> {
         }
     }
 
-    /// Returns the protocol that the service declares.
-    pub(super) fn declared_protocol(&self) -> Protocol {
-        self.settings.rules().and_then(|rules| rules.protocol).unwrap_or_default()
-    }
-
     /// Returns which application connections the request with these `fields` may use.
     pub(super) fn send_params(
         &self, annotations: &Annotations, fields: &Fields, usage: Option<&'a AdmittedUsage>,

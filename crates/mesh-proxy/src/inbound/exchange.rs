@@ -44,24 +44,9 @@ impl Worker {
     ) {
         let Incoming { open, mut body, mut responder } = incoming;
         let Open::Http(head) = open else { return };
-        if let Some(closed) = head.fields.get(headers::CONNECTION_CLOSED) {
-            if let Some(connection_id) = headers::connection_id(closed) {
-                self.release_bound_connections(
-                    (&peer.uri, Some(peer)),
-                    connection_id,
-                    service,
-                    &head.target,
-                );
-            }
-            return respond(responder, Response::new(StatusCode::NO_CONTENT, ProxyBody::empty()))
-                .await;
-        }
-        if let Some(outcome) = head.fields.get(headers::OUTCOME) {
-            if let Some((id, status)) = headers::outcome(outcome) {
-                self.shared.config.meters().settle(id, status);
-            }
-            return respond(responder, Response::new(StatusCode::NO_CONTENT, ProxyBody::empty()))
-                .await;
+        if self.take_notice(&head, peer, service) {
+            let response = Response::new(StatusCode::NO_CONTENT, ProxyBody::empty());
+            return respond(responder, response).await;
         }
         // After the body of an upgrade request, the stream stays open for the new protocol.
         let (body, upgraded_body) = if head.upgrade.is_empty() {
@@ -113,6 +98,21 @@ impl Worker {
             // The application saw nothing, so the caller's agent may try another instance.
             Err(error) => responder.reset(error.link_code()),
         }
+    }
+
+    /// Acts on a message of the caller's agent. Returns `false` if `head` is that of a request.
+    fn take_notice(&self, head: &RequestHead, peer: &Peer, service: &ServiceName) -> bool {
+        if let Some(closed) = head.fields.get(headers::CONNECTION_CLOSED) {
+            if let Some(id) = headers::connection_id(closed) {
+                self.release_bound_connections((&peer.uri, Some(peer)), id, service, &head.target);
+            }
+            return true;
+        }
+        let outcome = head.fields.get(headers::OUTCOME);
+        if let Some((id, status)) = outcome.and_then(headers::outcome) {
+            self.shared.config.meters().settle(id, status);
+        }
+        outcome.is_some()
     }
 }
 

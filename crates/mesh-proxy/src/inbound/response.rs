@@ -8,15 +8,14 @@ use mesh_http::{RecvBody, Uploading};
 use mesh_telemetry::flow_table::FlowCounters;
 use tokio::time::Instant;
 
-use super::InboundContext;
 use super::metering::AdmittedUsage;
 use super::recorder::ResponseTelemetry;
+use super::{InboundContext, InboundResponse};
 use crate::body::ProxyBody;
 use crate::connection::peer::PeerTransport;
 use crate::connection::tracker::{InboundRequest, Registration};
 use crate::error::RateLimitStatus;
 use crate::http::{grpc, headers};
-use crate::tcp::tunnel::AppStream;
 use crate::telemetry::flow::ByteCounter;
 use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
@@ -28,7 +27,7 @@ impl Worker {
         registration: Registration,
         (telemetry, policy_view): (ResponseTelemetry, Arc<InboundRequest>),
         (rate_limit, usage): (Option<&RateLimitStatus>, Option<AdmittedUsage>),
-    ) -> Response<ProxyBody> {
+    ) -> InboundResponse {
         let ResponseTelemetry { flow_counters, tracker, grpc_status, app_time } = telemetry;
         if let Some(upload) = response.body.uploading() {
             self.finish_upload(upload, registration.duplicate());
@@ -45,7 +44,7 @@ impl Worker {
         if let Some(usage) = usage {
             usage.count_response(&mut response);
         }
-        response
+        InboundResponse::Http(response)
     }
 
     /// Prepares a 101 response, and turns the application's connection into a stream. `accounting`
@@ -54,13 +53,13 @@ impl Worker {
         &self, response: Response<Raw<AppConnection>>, context: &InboundContext<'_>,
         registration: Registration, accounting: (String, Option<Arc<FlowCounters>>),
         usage: Option<AdmittedUsage>,
-    ) -> Response<AppStream> {
+    ) -> InboundResponse {
         let ends = (context.peer, context.service);
         let mut response = response
             .map(|app| self.new_app_stream((app, Instant::now()), registration, ends, accounting));
         response.body.usage = usage.map(|usage| usage.into_stream("1xx"));
         headers::switching_from_app(&mut response.fields);
-        response
+        InboundResponse::Upgraded(response)
     }
 
     /// Sends the `upload` of a request body after the response has started, for as long as the

@@ -17,13 +17,14 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::dialer::{AppDialer, DialTarget};
-use super::metering::UsageSubject;
+use super::metering::{AdmittedUsage, UsageSubject};
 use super::target::LocalTarget;
-use super::{APPLICATION, Traffic, proxy_protocol};
+use super::{APPLICATION, Traffic, pool_gate, proxy_protocol};
 use crate::connection::peer::{Peer, PeerTransport};
 use crate::connection::tracker::{AuthzCheck, InstancePick, Registration};
 use crate::error::RequestError;
 use crate::http::headers;
+use crate::state::model::ProxyConfig;
 use crate::state::shares::Role;
 use crate::tcp::hints::DialHints;
 use crate::tcp::tunnel::AppStream;
@@ -50,6 +51,90 @@ async fn connect(
         app.write_all(&header).await.map_err(|source| SendError::Connect { address, source })?;
     }
     Ok(app)
+}
+
+/// An inbound TCP connection, and the configuration that all of its checks use.
+#[derive(Clone, Copy)]
+struct InboundConnection<'a> {
+    worker: &'a Arc<Worker>,
+    config: &'a Arc<ProxyConfig>,
+    registration: &'a Registration,
+    peer: &'a Peer,
+    service: &'a ServiceName,
+    target: &'a Target,
+    hints: DialHints,
+}
+
+struct AdmittedConnection {
+    app: AppConnection,
+    /// Why the rules allow it.
+    reason: Reason,
+    usage: Option<AdmittedUsage>,
+}
+
+impl InboundConnection<'_> {
+    /// Evaluates the rules, charges the rate limits and quotas, and connects to the application.
+    async fn open(&self, traffic: Traffic<'_>) -> Result<AdmittedConnection, RequestError> {
+        let Self { worker, config, registration, peer, service, target, hints } = *self;
+        let (snapshot, settings) = (&*config.snapshot, config.service(service));
+        let limits = (snapshot, snapshot.rules(service));
+        let decision = worker.authorize(settings, peer, service, traffic, Ok(()))?;
+        let account = worker.shared.shares.host.account(Role::Callee, service.as_str());
+        worker.seat_callee(account, &peer.name, settings, registration)?;
+        let destination =
+            worker.resolve_open_target(config, service, target, hints.is_for_member)?;
+        let rate_limit = worker.charge_rate_limits(limits, peer, None)?;
+        let subject = settings.metering.as_ref().map(|metering| UsageSubject {
+            metering,
+            snapshot,
+            service,
+            peer,
+            http: None,
+            is_retry: false,
+            request_id: None,
+            secret_headers: &[],
+        });
+        let usage = subject.map(|subject| subject.admit(worker)).transpose()?;
+        let app = match destination {
+            LocalTarget::Instance(instance) => {
+                let address = match worker.shared.config.pools().get(&instance.id) {
+                    None => instance.address,
+                    Some(gate) => Box::pin(pool_gate::pass(gate, instance, registration)).await?,
+                };
+                self.dial(DialTarget { instance, address, port: target.port }).await
+            }
+            LocalTarget::External(external, name) => {
+                Box::pin(worker.dial_external(config, service, (external, name, hints), peer)).await
+            }
+        };
+        if app.is_err() && rate_limit.is_some() {
+            worker.refund_rate_limits(limits, peer, None);
+        }
+        Ok(AdmittedConnection { app: app?, reason: decision.reason, usage })
+    }
+
+    async fn dial(&self, dialed: DialTarget<'_>) -> Result<AppConnection, RequestError> {
+        let (settings, hints) = (self.config.service(self.service), self.hints);
+        let mut dialer = self.worker.app_dialer(dialed, Some(self.peer), settings)?;
+        self.registration.close.set_port(dialer.counted_port);
+        (dialer.is_privileged, dialer.is_by_address) = (hints.is_privileged, hints.is_for_member);
+        let app = connect(dialer, settings.proxy_protocol.then_some(self.peer)).await;
+        app.map(AppConnection::Plain)
+            .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
+    }
+
+    fn record_refusal(&self, error: &RequestError, started_at: Instant) {
+        let Self { worker, config, peer, service, .. } = *self;
+        let outcome =
+            InboundOutcome { status: None, error: Some(error), reason: None, is_external: false };
+        let flow = || Flow::inbound(peer, service.as_str(), None, &outcome, &config.snapshot);
+        worker.recorder.observe(&RequestRecord {
+            error: Some(error),
+            duration: started_at.elapsed(),
+            flow: (!error.is_not_sent()).then(flow),
+            ..RequestRecord::new(Side::Inbound, (&peer.name, service.as_str()), "refused")
+        });
+    }
 }
 
 impl Worker {
@@ -97,100 +182,32 @@ impl Worker {
         let check = AuthzCheck::Tcp { peer: Arc::clone(peer), service: service.clone(), pick };
         let (registration, config) = self.register_and_load(check);
         registration.close.set_by_address(is_for_member);
-        let (snapshot, settings) = (&*config.snapshot, config.service(service));
-        let app_stream = async {
-            let access = snapshot.rules(service);
-            let decision = self.authorize(settings, peer, service, traffic, Ok(()))?;
-            let account = self.shared.shares.host.account(Role::Callee, service.as_str());
-            self.seat_callee(account, &peer.name, settings, &registration)?;
-            let destination = self.resolve_open_target(&config, service, target, is_for_member)?;
-            let rate_limit = self.charge_rate_limits((snapshot, access), peer, None)?;
-            let usage = settings.metering.as_ref().map(|metering| {
-                UsageSubject {
-                    metering,
-                    snapshot,
-                    service,
-                    peer,
-                    http: None,
-                    is_retry: false,
-                    request_id: None,
-                    secret_headers: &[],
-                }
-                .admit(self)
-            });
-            let usage = usage.transpose()?;
-            let app = match destination {
-                LocalTarget::Instance(instance) => {
-                    let address = match self.shared.config.pools().get(&instance.id) {
-                        None => instance.address,
-                        Some(gate) => {
-                            Box::pin(super::pool_gate::pass(gate, instance, &registration)).await?
-                        }
-                    };
-                    let dialed = DialTarget { instance, address, port: target.port };
-                    async {
-                        let mut dialer = self.app_dialer(dialed, Some(peer), settings)?;
-                        registration.close.set_port(dialer.counted_port);
-                        (dialer.is_privileged, dialer.is_by_address) =
-                            (hints.is_privileged, is_for_member);
-                        let app = connect(dialer, settings.proxy_protocol.then_some(peer)).await;
-                        app.map(AppConnection::Plain)
-                            .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))
-                    }
-                    .await
-                }
-                LocalTarget::External(external, address_name) => {
-                    Box::pin(self.dial_external(
-                        &config,
-                        service,
-                        (external, address_name, hints),
-                        peer,
-                    ))
-                    .await
-                }
-            };
-            if app.is_err() && rate_limit.is_some() {
-                self.refund_rate_limits((snapshot, access), peer, None);
-            }
-            Ok((app?, decision.reason, usage))
+        let connection = InboundConnection {
+            worker: self,
+            config: &config,
+            registration: &registration,
+            peer,
+            service,
+            target,
+            hints,
         };
-        match app_stream.await {
-            Ok((app, reason, usage)) => {
-                let is_external = snapshot.outside(service).is_some();
-                let reason = Some(&reason);
-                let outcome = InboundOutcome { status: None, error: None, reason, is_external };
-                let flow = Flow::inbound(peer, service.as_str(), None, &outcome, snapshot);
-                let flow_counters = self.recorder.cache.count_flow(&flow, started_at.elapsed());
-                let accounting = (reason.map(Reason::id).unwrap_or_default(), Some(flow_counters));
-                let mut app_stream = self.new_app_stream(
-                    (Raw::new(app), started_at),
-                    registration,
-                    (peer, service),
-                    accounting,
-                );
-                app_stream.usage = usage.map(|usage| usage.into_stream("tcp"));
-                app_stream.verdict_and_wire = Some(flow.verdict_and_wire());
-                Ok(app_stream)
-            }
+        let AdmittedConnection { app, reason, usage } = match connection.open(traffic).await {
+            Ok(admitted) => admitted,
             Err(error) => {
-                let refused = Some(&error);
-                let outcome = InboundOutcome {
-                    status: None,
-                    error: refused,
-                    reason: None,
-                    is_external: false,
-                };
-                let flow = || Flow::inbound(peer, service.as_str(), None, &outcome, snapshot);
-                let flow = (!error.is_not_sent()).then(flow);
-                self.recorder.observe(&RequestRecord {
-                    error: Some(&error),
-                    duration: started_at.elapsed(),
-                    flow,
-                    ..RequestRecord::new(Side::Inbound, (&peer.name, service.as_str()), "refused")
-                });
-                Err(error)
+                connection.record_refusal(&error, started_at);
+                return Err(error);
             }
-        }
+        };
+        let is_external = config.snapshot.outside(service).is_some();
+        let outcome =
+            InboundOutcome { status: None, error: None, reason: Some(&reason), is_external };
+        let flow = Flow::inbound(peer, service.as_str(), None, &outcome, &config.snapshot);
+        let flow_counters = self.recorder.cache.count_flow(&flow, started_at.elapsed());
+        let (app, accounting) = ((Raw::new(app), started_at), (reason.id(), Some(flow_counters)));
+        let mut app_stream = self.new_app_stream(app, registration, (peer, service), accounting);
+        app_stream.usage = usage.map(|usage| usage.into_stream("tcp"));
+        app_stream.verdict_and_wire = Some(flow.verdict_and_wire());
+        Ok(app_stream)
     }
 
     /// Wraps a connection to `app` that `rule` allowed and that started at `started_at`. `flow_counters` counts

@@ -1,16 +1,47 @@
 //! Records the attempts of a request and their timings, for logs, traces and the slow-request list.
 
+use std::fmt;
 use std::time::Duration;
 
+use mesh_core::name::{InstanceId, NodeName, ServiceName};
 use mesh_core::query::Stages;
+use mesh_core::resource::Endpoint;
+use mesh_telemetry::access_log::{LogValue, put_short};
 use mesh_telemetry::trace::RetryEvent;
 use mesh_traffic::retry::Outcome;
 use tokio::time::Instant;
 
-use super::exchange::AttemptedEndpoint;
 use crate::error::RequestError;
 use crate::telemetry::flags::RequestFlags;
 use crate::upstream::endpoints::AttemptTimings;
+
+/// The endpoint that was tried last.
+#[derive(Debug)]
+pub(super) struct AttemptedEndpoint(pub(super) NodeName, pub(super) InstanceId);
+
+impl AttemptedEndpoint {
+    pub(super) fn of(endpoint: &Endpoint) -> Self {
+        Self(endpoint.node.clone(), endpoint.instance.clone())
+    }
+}
+
+impl LogValue for AttemptedEndpoint {
+    fn append_to(&self, line: &mut String) {
+        [self.0.as_str(), "/", self.1.as_str()].into_iter().for_each(|part| put_short(line, part));
+    }
+
+    fn is_verbatim(&self) -> bool {
+        true
+    }
+}
+
+impl fmt::Display for AttemptedEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0.as_str())?;
+        f.write_str("/")?;
+        f.write_str(self.1.as_str())
+    }
+}
 
 /// The attempts of one request.
 #[derive(Debug, Default)]
@@ -24,7 +55,7 @@ pub(super) struct AttemptLog {
     /// Whether the last attempt went to a peer, whose flows this mesh does not get.
     pub(super) is_of_peer: bool,
     /// The service that was called, if a standby has responded.
-    pub(super) failover_from: Option<mesh_core::name::ServiceName>,
+    pub(super) failover_from: Option<ServiceName>,
     /// The attempts that were retried. Policy limits their number.
     retries: Vec<(Instant, Outcome, AttemptedEndpoint)>,
 }

@@ -8,8 +8,8 @@ use mesh_http::message::{Fields, Response};
 use mesh_traffic::balance::split_mix;
 
 use super::CallerIdentity;
-use super::exchange::RouteDecision;
-use super::send::outcome_of;
+use super::attempt::outcome_of;
+use super::routing::RouteDecision;
 use super::sticky::SessionAffinity;
 use crate::body::ProxyBody;
 use crate::error::{ERROR_HEADER, RequestError};

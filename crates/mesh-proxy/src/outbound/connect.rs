@@ -25,7 +25,7 @@ use super::{CallerIdentity, backend_routes, failover, fallback, link_identity, r
 use crate::egress_target::EgressTarget;
 use crate::error::RequestError;
 use crate::exchanges::{ExchangeLabels, TurnTimer};
-use crate::outbound::exchange::FIRST_USES;
+use crate::outbound::routing::FIRST_USES;
 use crate::state::canaries::GateProbe;
 use crate::state::members::HostPath;
 use crate::state::model::RouteTable;
@@ -342,7 +342,7 @@ fn is_policy_rejection(error: &RequestError) -> bool {
 async fn connect_with_retries(
     worker: &Arc<Worker>, source: &CallerIdentity, decision: &TcpRouteDecision,
 ) -> Result<EstablishedStream, RequestError> {
-    let TcpRouteDecision { snapshot, service, subset, connect_timeout, .. } = decision;
+    let TcpRouteDecision { snapshot, service, subset, .. } = decision;
     let callee_routes = decision.backend_routes();
     let external = match callee_routes.filter(|routes| routes.outside.is_some()) {
         // Boxed, so that connections within the mesh do not carry this future's state.
@@ -363,119 +363,138 @@ async fn connect_with_retries(
         .and_then(|(all, address)| all.endpoints.iter().find(|one| one.address == address));
     let may_choose = decision.instance.is_none() && dialed.is_none();
     let policy = decision.resilience().retry.as_deref().filter(|_| may_choose);
-    let outlier = decision.backend_resilience().and_then(|policy| policy.outlier.as_deref());
-    let max_attempts = policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1);
+    let is_external = external.is_some();
+    let attempts = Attempts { worker, source, decision, pick_params, dialed, policy, is_external };
     if let Some(policy) = policy {
         worker.shared.resilience.get_or_create(service).budget.earn(policy.budget_percent);
     }
-    let mut tried = Vec::new();
-    let pick = |tried: &[&Endpoint]| {
-        worker.pick(
-            &pick_params,
-            &[tried, &worker.excluded_endpoints(&pick_params, decision.port)].concat(),
-        )
-    };
-    let (mut last_error, mut previous_outcome) = (None, None);
-    for number in 0..max_attempts {
-        if let Some(outcome) = previous_outcome {
-            let budget = &worker.shared.resilience.get_or_create(service).budget;
-            if policy.is_none() && number == 1 {
-                budget.earn(Retry::BUDGET_PERCENT);
-            }
-            let (number, all_refuse) = (number - 1, worker.all_refusing(&pick_params));
-            let tried = retry::RetryCandidate {
-                number,
-                outcome,
-                is_whole: true,
-                may_repeat: false,
-                all_refuse,
-            };
-            if !retry::retry_cost(policy, tried).is_some_and(|cost| budget.pay(cost)) {
-                break;
-            }
+    let (mut tried, mut last_error, mut previous) = (Vec::new(), None, None);
+    for number in 0..policy.map_or(NOT_SENT_ATTEMPTS_MAX, |policy| policy.attempts + 1) {
+        if previous.is_some_and(|outcome| !attempts.pay_for_retry(number - 1, outcome)) {
+            break;
         }
-        let mut endpoint = match (&decision.instance, dialed) {
-            (Some(target), _) => target
-                .pick(worker, &pick_params, decision.hints.is_for_member)
-                .filter(|_| number == 0),
-            (None, Some(_)) => dialed.filter(|_| number == 0),
-            (None, None) => pick(&tried),
-        };
+        let mut endpoint = attempts.pick(number, &tried);
         if let (None, Some(policy)) = (endpoint, policy) {
             // All endpoints have been tried. Back off, then allow them again.
             let pause = retry::backoff_ms(policy, number, worker.balancer.draw());
             sleep(Duration::from_millis(pause)).await;
             tried.clear();
-            endpoint = pick(&tried);
+            endpoint = attempts.pick(number, &tried);
         }
         let Some(endpoint) = endpoint else { break };
-        if let Some(outcome) = previous_outcome {
+        if let Some(outcome) = previous {
             worker.shared.resilience.metrics.retried(service, outcome);
         }
-        let attempt = outlier
-            .map(|policy| worker.shared.resilience.get_or_create(service).begin(endpoint, *policy));
+        let (error, outcome) = match attempts.connect(number, endpoint).await {
+            Ok(established) => return Ok(established),
+            Err(failure) => failure,
+        };
+        (last_error, previous) = (Some(error), outcome);
+        if previous.is_none() {
+            break;
+        }
+        tried.push(endpoint);
+    }
+    Err(last_error.unwrap_or_else(no_endpoint))
+}
+
+/// What the attempts of one connection share. They are numbered from zero.
+struct Attempts<'a> {
+    worker: &'a Arc<Worker>,
+    source: &'a CallerIdentity,
+    decision: &'a TcpRouteDecision,
+    pick_params: PickParams<'a>,
+    /// The address of an external service that the client has dialed.
+    dialed: Option<&'a Endpoint>,
+    /// `None` also if the client has chosen the endpoint.
+    policy: Option<&'a Retry>,
+    is_external: bool,
+}
+
+impl<'a> Attempts<'a> {
+    /// Charges the retry budget after the attempt `number`. Returns whether a retry is allowed.
+    fn pay_for_retry(&self, number: u32, outcome: Outcome) -> bool {
+        let budget = &self.worker.shared.resilience.get_or_create(&self.decision.service).budget;
+        if self.policy.is_none() && number == 0 {
+            budget.earn(Retry::BUDGET_PERCENT);
+        }
+        let all_refuse = self.worker.all_refusing(&self.pick_params);
+        let failed = retry::RetryCandidate {
+            number,
+            outcome,
+            is_whole: true,
+            may_repeat: false,
+            all_refuse,
+        };
+        retry::retry_cost(self.policy, failed).is_some_and(|cost| budget.pay(cost))
+    }
+
+    fn pick(&self, number: u32, tried: &[&Endpoint]) -> Option<&'a Endpoint> {
+        let Self { worker, decision, pick_params, .. } = self;
+        match (&decision.instance, self.dialed) {
+            (Some(target), _) => target
+                .pick(worker, pick_params, decision.hints.is_for_member)
+                .filter(|_| number == 0),
+            (None, Some(dialed)) => (number == 0).then_some(dialed),
+            (None, None) => {
+                let excluded = worker.excluded_endpoints(pick_params, decision.port);
+                worker.pick(pick_params, &[tried, &excluded].concat())
+            }
+        }
+    }
+
+    /// Like `connect_to`, and records what the result tells about `endpoint`.
+    async fn connect(
+        &self, number: u32, endpoint: &Endpoint,
+    ) -> Result<EstablishedStream, (RequestError, Option<Outcome>)> {
+        let Self { worker, source, decision, .. } = *self;
+        let service = &decision.service;
+        let resilience = || worker.shared.resilience.get_or_create(service);
+        let outlier = decision.backend_resilience().and_then(|policy| policy.outlier.as_deref());
+        let attempt = outlier.map(|policy| resilience().begin(endpoint, *policy));
         let mut in_flight = worker.balancer.begin(service, endpoint);
         let gate = in_flight.set_gate_probe(decision.gate_probe.as_ref(), endpoint);
-        let outcome =
-            connect_to(worker, source, decision, endpoint, Instant::now() + *connect_timeout).await;
-        let health_outcome = outcome_of(outcome.as_ref().err().map(|(error, _)| error));
+        let deadline = Instant::now() + decision.connect_timeout;
+        let connected = connect_to(worker, source, decision, endpoint, deadline).await;
+        let outcome = outcome_of(connected.as_ref().err().map(|(error, _)| error));
         let series = worker.recorder.exchanges.series(ExchangeLabels {
             endpoint: Some(endpoint),
             ..ExchangeLabels::of_connection(&source.name, service.as_str())
         });
         // How quickly an endpoint's rules reject a connection says nothing about its latency.
-        if outcome.is_ok() {
+        if connected.is_ok() {
             in_flight.done(true);
             worker.record_reached(endpoint);
-        } else if health_outcome == Some(Outcome::Unseen) {
+        } else if outcome == Some(Outcome::Unseen) {
             in_flight.record_not_sent();
             series.record(AttemptOutcome::Unreachable);
-        } else if health_outcome.is_some() {
+            worker.avoid_unreachable(&in_flight, endpoint, self.is_external);
+        } else if outcome.is_some() {
             in_flight.count_denied();
             series.record(AttemptOutcome::Denied);
         } else {
             in_flight.count_failed();
         }
-        if outcome.is_err() && health_outcome == Some(Outcome::Unseen) {
-            worker.avoid_unreachable(&in_flight, endpoint, external.is_some());
+        if let (Some(attempt), Some(outcome)) = (attempt, outcome) {
+            attempt.finish(outcome);
         }
-        if let (Some(attempt), Some(health_outcome)) = (attempt, health_outcome) {
-            attempt.finish(health_outcome);
+        let (stream, mut flags) = (connected?, RequestFlags::default());
+        if number > 0 {
+            flags.add(RequestFlags::RETRIED);
         }
-        match outcome {
-            Ok(stream) => {
-                let endpoint = format!("{}/{}", endpoint.node, endpoint.instance);
-                let mut flags = RequestFlags::default();
-                if number > 0 {
-                    flags.add(RequestFlags::RETRIED);
-                }
-                if outlier.is_some()
-                    && worker.shared.resilience.get_or_create(service).has_ejections()
-                {
-                    flags.add(RequestFlags::EJECTED);
-                }
-                let (permit, fallback_service) = (None, None);
-                return Ok(EstablishedStream {
-                    stream,
-                    endpoint,
-                    in_flight,
-                    turns: TurnTimer::open(series, gate),
-                    permit,
-                    flags,
-                    fallback_service,
-                });
-            }
-            Err((error, retry_outcome)) => {
-                last_error = Some(error);
-                tried.push(endpoint);
-                if retry_outcome.is_none() {
-                    break;
-                }
-                previous_outcome = retry_outcome;
-            }
+        if outlier.is_some() && resilience().has_ejections() {
+            flags.add(RequestFlags::EJECTED);
         }
+        Ok(EstablishedStream {
+            stream,
+            endpoint: format!("{}/{}", endpoint.node, endpoint.instance),
+            in_flight,
+            turns: TurnTimer::open(series, gate),
+            permit: None,
+            flags,
+            fallback_service: None,
+        })
     }
-    Err(last_error.unwrap_or_else(no_endpoint))
 }
 
 /// Connects to one endpoint. The error includes the attempt's outcome if another endpoint may be

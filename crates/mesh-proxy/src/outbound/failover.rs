@@ -8,10 +8,10 @@ use mesh_link::RequestHead;
 use mesh_traffic::balance::{split_mix, unit};
 
 use super::CallerIdentity;
-use super::attempt_log::AttemptLog;
-use super::exchange::RouteDecision;
 use super::fallback::{self, fallback_decision};
+use super::request_info::RequestInfo;
 use super::retry::{OutboundRequest, RetryableBody};
+use super::routing::RouteDecision;
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::headers;
@@ -58,12 +58,11 @@ pub(super) fn may_move_on(error: &RequestError) -> bool {
 
 /// Sends `request` to each of `sites` in turn. If none takes it, returns the error of its own service.
 pub(super) async fn send(
-    (request, key): (&OutboundRequest<'_>, Option<u64>), sites: Vec<ServiceName>,
-    (head, body): (&mut RequestHead, &mut RetryableBody),
-    (recorded_service, attempts): (&mut Option<ServiceName>, &mut AttemptLog),
+    request: &OutboundRequest<'_>, sites: Vec<ServiceName>, head: &mut RequestHead,
+    body: &mut RetryableBody, info: &mut RequestInfo,
 ) -> Result<Response<ProxyBody>, RequestError> {
     let OutboundRequest { worker, source, decision, client, .. } = request;
-    let mut own_error = None;
+    let (attempts, key, mut own_error) = (&mut info.attempts, request.affinity_key, None);
     body.keep_if_short();
     for site in sites {
         let is_own = site == decision.service;
@@ -112,7 +111,7 @@ pub(super) async fn send(
                     worker.shared.resilience.metrics.fell_back(&decision.service, REASON);
                     attempts.flags.add(RequestFlags::FALLBACK);
                     attempts.failover_from = Some(decision.service.clone());
-                    *recorded_service = Some(site);
+                    info.service = Some(site);
                 }
                 return sent;
             }

@@ -11,9 +11,10 @@ use mesh_http::message::Response;
 use mesh_link::RequestHead;
 
 use super::attempt_log::AttemptLog;
-use super::exchange::RouteDecision;
+use super::request_info::RequestInfo;
 use super::retry::{OutboundRequest, RetryableBody};
 use super::route_actions::direct_response;
+use super::routing::RouteDecision;
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::grpc;
@@ -36,8 +37,7 @@ pub(super) fn applies_to(error: &RequestError) -> bool {
 /// never falls back itself.
 pub(super) async fn fallback_response(
     request: &OutboundRequest<'_>, error: &RequestError, head: &mut RequestHead,
-    body: &mut RetryableBody,
-    (recorded_service, attempts): (&mut Option<ServiceName>, &mut AttemptLog),
+    body: &mut RetryableBody, info: &mut RequestInfo,
 ) -> Option<Result<Response<ProxyBody>, RequestError>> {
     let OutboundRequest { worker, source, decision, client, .. } = request;
     let is_grpc = grpc::is_grpc_content_type(&head.fields);
@@ -60,7 +60,7 @@ pub(super) async fn fallback_response(
         }
         Fallback::Service(fallback_service) => {
             worker.shared.resilience.metrics.fell_back(&decision.service, error.code());
-            *recorded_service = Some(fallback_service.clone());
+            info.service = Some(fallback_service.clone());
             let sent = async {
                 let snapshot_and_routes = worker.wait_for_routes(fallback_service).await?;
                 check_protocol(
@@ -78,7 +78,7 @@ pub(super) async fn fallback_response(
                 let mut fallback_request =
                     OutboundRequest::new(worker, source, &decision, None, *client);
                 fallback_request.deadline = request.deadline;
-                fallback_request.send(head, body, attempts).await
+                fallback_request.send(head, body, &mut info.attempts).await
             };
             Some(sent.await)
         }
@@ -93,13 +93,13 @@ pub(super) fn has_moved(OutboundRequest { worker, decision, .. }: &OutboundReque
 
 /// Sends `request` to the instances of a service that `has_moved`.
 pub(super) async fn send_to_moved(
-    request: &OutboundRequest<'_>, key: Option<u64>, head: &mut RequestHead,
-    body: &mut RetryableBody, attempts: &mut AttemptLog,
+    request: &OutboundRequest<'_>, head: &mut RequestHead, body: &mut RetryableBody,
+    attempts: &mut AttemptLog,
 ) -> Result<Response<ProxyBody>, RequestError> {
     let OutboundRequest { worker, source, decision, client, .. } = request;
     let routes = worker.wait_for_routes(&decision.service).await?;
     let decision = fallback_decision(decision, &decision.service, routes);
-    let mut again = OutboundRequest::new(worker, source, &decision, key, *client);
+    let mut again = OutboundRequest::new(worker, source, &decision, request.affinity_key, *client);
     again.deadline = request.deadline;
     again.send(head, body, attempts).await
 }

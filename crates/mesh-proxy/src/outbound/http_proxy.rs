@@ -14,6 +14,7 @@ use mesh_http::message::{Request, Response, Target, name};
 use mesh_http::{Interim, Upstream};
 use mesh_sys::sync::Unpoisoned;
 
+use super::normalized::NormalizedRequest;
 use super::request_info::RequestInfo;
 use super::{CallerIdentity, Destination, LocalConnection, stream, tunnel};
 use crate::body::ProxyBody;
@@ -65,14 +66,13 @@ pub(super) async fn find(
 }
 
 impl LocalConnection {
-    /// Sends the request in `info` to `host` of the TCP `service`.
+    /// Sends the request `sent` to `host` of the TCP `service`.
     pub(super) async fn send_in_stream(
-        &self, service: ServiceName, host: Box<HostPattern>, body: ProxyBody,
-        interim: &dyn Interim, info: &mut RequestInfo,
+        &self, service: ServiceName, host: Box<HostPattern>, sent: &NormalizedRequest,
+        body: ProxyBody, interim: &dyn Interim, info: &mut RequestInfo,
     ) -> Result<Response<ProxyBody>, RequestError> {
         let to = &*self.last_stream.client_for(service, host);
         let name = to.host.to_string();
-        let sent = info.normalized.as_ref().ok_or_else(|| RequestError::NoHost(name.clone()))?;
         let mut fields = sent.head.fields.clone();
         headers::from_caller(&mut fields);
         fields.set(name::HOST, sent.head.authority.as_deref().unwrap_or_default().as_bytes());

@@ -13,9 +13,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 use super::CallerIdentity;
-use super::exchange::RouteDecision;
+use super::attempt::AttemptDeadline;
 use super::retry::{ClientContext, OutboundRequest, permit_error};
-use super::send::AttemptDeadline;
+use super::routing::RouteDecision;
 use crate::body::ProxyBody;
 use crate::body::tee::{MirrorChunk, MirrorTee};
 use crate::error::RequestError;

@@ -10,7 +10,7 @@ use mesh_http::message::Response;
 use mesh_telemetry::access_log::{ByteCounts, LogValue};
 use tokio::time::Instant;
 
-use super::exchange::NormalizedRequest;
+use super::normalized::NormalizedRequest;
 use super::request_info::RequestInfo;
 use super::{CallerIdentity, TargetMode, caller_name};
 use crate::body::ProxyBody;
@@ -33,6 +33,8 @@ pub(super) struct OutboundRecorder<'a> {
     pub(super) source: &'a Result<CallerIdentity, RequestError>,
     pub(super) target_mode: &'a TargetMode,
     pub(super) info: RequestInfo,
+    /// `None` unless the request is valid.
+    pub(super) request: Option<NormalizedRequest>,
     /// The site and its logged-in user, for the client of a gateway.
     pub(super) site: Option<(&'a str, &'a str)>,
     /// The request body size, as declared in the headers.
@@ -52,15 +54,12 @@ impl OutboundRecorder<'_> {
         if let Err(error) = source {
             worker.report_refused_caller(error);
         }
-        let info = &mut self.info;
+        let (info, request) = (&mut self.info, self.request.as_ref());
         info.flags.add(info.attempts.flags);
         if info.fallback_cause.is_some() {
             info.flags.add(RequestFlags::FALLBACK);
         }
-        let code = match outcome {
-            Ok(response) => response.status,
-            Err(error) => error.status(),
-        };
+        let code = outcome.as_ref().map_or_else(RequestError::status, |response| response.status);
         let dst = info.service.as_ref().map_or("unknown", ServiceName::as_str);
         let answer = outcome.as_ref().ok();
         let received =
@@ -68,12 +67,10 @@ impl OutboundRecorder<'_> {
         let grpc_status = answer.filter(|_| is_grpc).and_then(|answer| {
             worker.recorder.metrics.grpc().track(Side::Outbound, (caller_name(source), dst), answer)
         });
+        let request_line = (info.method.as_str(), request.map_or("", NormalizedRequest::path));
         let now = Instant::now();
         let record = RequestRecord {
-            request: Some((
-                info.method.as_ref().map_or("", Method::as_str),
-                info.normalized.as_ref().map_or("", NormalizedRequest::path),
-            )),
+            request: Some(request_line),
             upstream: info.attempts.upstream.as_ref().map(|upstream| -> &dyn LogValue { upstream }),
             error: outcome
                 .as_ref()
@@ -82,13 +79,15 @@ impl OutboundRecorder<'_> {
             duration: now.saturating_duration_since(started_at),
             ended_at: Some(now),
             bytes: ByteCounts { sent: request_size, received },
-            flow: flow_of(caller_name(source), target_mode, info, outcome),
+            flow: flow_of(caller_name(source), target_mode, request_line, info, outcome),
             trace: Some(info.trace.trace),
             route: info.route.as_ref().map(|route| -> &dyn fmt::Display { route }),
             grpc: outcome.as_ref().err().filter(|_| is_grpc).map(grpc::status),
             is_deferred: grpc_status.is_some(),
-            client: self.site.zip(info.normalized.as_ref()).map(|((site, user), request)| {
-                ClientSource { site, user, fields: &request.head.fields }
+            client: self.site.zip(request).map(|((site, user), request)| ClientSource {
+                site,
+                user,
+                fields: &request.head.fields,
             }),
             ..RequestRecord::new(Side::Outbound, (caller_name(source), dst), code.as_str())
         };
@@ -104,22 +103,14 @@ impl OutboundRecorder<'_> {
             };
             worker.recorder.exchanges.count_error(labels, error);
         }
-        let grpc_status = grpc_status.map(|grpc_status| {
-            grpc_status.with_deferred_record(DeferredRecord::new(
-                &worker.recorder,
-                &record,
-                info.flags,
-            ))
-        });
-        worker.recorder.record_exemplar(
-            &record,
-            info.span.map_or(info.trace, |span| info.trace.child_of(span)),
-        );
+        let deferred = || DeferredRecord::new(&worker.recorder, &record, info.flags);
+        let grpc_status = grpc_status.map(|status| status.with_deferred_record(deferred()));
+        let context = info.span.map_or(info.trace, |span| info.trace.child_of(span));
+        worker.recorder.record_exemplar(&record, context);
         let times = (started_at, record.duration);
-        let tracker = source
-            .as_ref()
-            .ok()
-            .and_then(|source| info.track_response(worker, &source.name, times, outcome));
+        let tracker = source.as_ref().ok().zip(request).and_then(|(source, request)| {
+            info.track_response(worker, &source.name, request, times, outcome)
+        });
         (tracker, grpc_status)
     }
 }
@@ -135,15 +126,10 @@ impl Drop for OutboundRecorder<'_> {
 /// Returns the request's flow if no callee's agent has counted it, because it was rejected here,
 /// got a direct response, used a fallback, or went to a peer.
 fn flow_of<'a>(
-    src: &'a str, target_mode: &'a TargetMode, info: &'a RequestInfo,
+    src: &'a str, target_mode: &'a TargetMode, request: (&'a str, &'a str), info: &'a RequestInfo,
     outcome: &'a Result<Response<ProxyBody>, RequestError>,
 ) -> Option<Flow<'a>> {
-    let fixed_service = match target_mode {
-        TargetMode::Fixed(service) => Some(service),
-        TargetMode::Instance(target) => Some(&target.service),
-        TargetMode::ByHost => None,
-    };
-    let service = info.service.as_ref().or(fixed_service);
+    let service = info.service.as_ref().or(target_mode.fixed_service());
     let (service, status, error) = match (outcome, &info.fallback_cause) {
         (_, Some((service, error))) => (Some(service), error.status(), Some(error)),
         // The callee's agent rejected a CONNECT tunnel, and has counted it.
@@ -165,8 +151,6 @@ fn flow_of<'a>(
         (Ok(_), None) => return None,
     };
     let dst = service.map_or("unknown", ServiceName::as_str);
-    let method = info.method.as_ref().map_or("", Method::as_str);
-    let request = (method, info.normalized.as_ref().map_or("", NormalizedRequest::path));
     let flow = Flow::outbound((src, dst), Some(request), Some(status), error);
     Some(if error.is_none() && info.attempts.is_of_peer { flow.over_link() } else { flow })
 }

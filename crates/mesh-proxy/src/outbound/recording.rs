@@ -5,7 +5,7 @@ use mesh_core::recording::{DecisionStage, ObservedRequest};
 use mesh_telemetry::kind_table::KindSample;
 
 use super::CallerIdentity;
-use super::exchange::NormalizedRequest;
+use super::normalized::NormalizedRequest;
 use crate::state::model::RouteTable;
 use crate::worker::Worker;
 

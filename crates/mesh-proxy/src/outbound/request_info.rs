@@ -9,8 +9,8 @@ use mesh_http::message::Response;
 use mesh_telemetry::trace::{SpanId, TraceContext};
 use tokio::time::Instant;
 
-use super::attempt_log::AttemptLog;
-use super::exchange::{AttemptedEndpoint, NormalizedRequest};
+use super::attempt_log::{AttemptLog, AttemptedEndpoint};
+use super::normalized::NormalizedRequest;
 use super::route_actions::MatchedRouteActions;
 use crate::body::{BodyFailure, ProxyBody, body_may_take_long};
 use crate::error::RequestError;
@@ -30,8 +30,7 @@ pub(super) struct RequestInfo {
     /// The route that matched.
     pub(super) route: Option<RouteRef>,
     pub(super) service: Option<ServiceName>,
-    pub(super) method: Option<Method>,
-    pub(super) normalized: Option<NormalizedRequest>,
+    pub(super) method: Method,
     pub(super) attempts: AttemptLog,
     /// The service and error that a fallback replaced.
     pub(super) fallback_cause: Option<(ServiceName, RequestError)>,
@@ -44,14 +43,13 @@ pub(super) struct RequestInfo {
 
 impl RequestInfo {
     /// Creates the record for a request that has just arrived.
-    pub(super) fn new(trace: TraceContext) -> Self {
+    pub(super) fn new(method: Method, trace: TraceContext) -> Self {
         Self {
             trace,
             span: None,
             route: None,
             service: None,
-            method: None,
-            normalized: None,
+            method,
             attempts: AttemptLog::default(),
             fallback_cause: None,
             actions: None,
@@ -63,7 +61,7 @@ impl RequestInfo {
     /// Tracks a request from `src` to the end of its response if it is traced or may be slow. Moves
     /// the collected facts into the tracker.
     pub(super) fn track_response(
-        &mut self, worker: &Arc<Worker>, src: &str,
+        &mut self, worker: &Arc<Worker>, src: &str, normalized: &NormalizedRequest,
         (started_at, time_to_headers): (Instant, Duration),
         outcome: &Result<Response<ProxyBody>, RequestError>,
     ) -> Option<Box<ResponseTracker>> {
@@ -74,7 +72,6 @@ impl RequestInfo {
         if self.span.is_none() && !response.is_some_and(body_may_take_long) && !is_slow() {
             return None;
         }
-        let normalized = self.normalized.as_ref()?;
         let timings = response.and_then(|response| response.body.times());
         let error = error.or(self.fallback_cause.as_ref().map(|(_, reason)| reason));
         // The breakdown depends on whether a delay was injected.

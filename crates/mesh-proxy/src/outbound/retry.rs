@@ -17,9 +17,9 @@ use mesh_traffic::retry::Outcome;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::CallerIdentity;
-use super::attempt_log::AttemptLog;
-use super::exchange::{AttemptedEndpoint, RouteDecision};
-use super::send::{AttemptDeadline, FailedAttempt, outcome_of};
+use super::attempt::{AttemptDeadline, FailedAttempt, outcome_of};
+use super::attempt_log::{AttemptLog, AttemptedEndpoint};
+use super::routing::RouteDecision;
 use crate::body::{ProxyBody, Replay};
 use crate::error::RequestError;
 use crate::http::grpc::Pushback;
@@ -65,7 +65,7 @@ pub(super) struct OutboundRequest<'a> {
     pub(super) source: &'a CallerIdentity,
     pub(super) decision: &'a RouteDecision,
     /// The session affinity key, if any.
-    affinity_key: Option<u64>,
+    pub(super) affinity_key: Option<u64>,
     pub(super) client: ClientContext<'a>,
     /// The service's resilience state, if policy needs it.
     resilience_state: Option<Arc<ServiceResilience>>,
@@ -259,13 +259,12 @@ impl<'a> OutboundRequest<'a> {
         &self, head: &mut RequestHead, retryable_body: &mut RetryableBody,
         attempts: &mut AttemptLog,
     ) -> Result<Response<ProxyBody>, RequestError> {
-        let external = match self.decision.backend_routes().filter(|it| it.outside.is_some()) {
+        let mut external = None;
+        if let Some(routes) = self.decision.backend_routes().filter(|it| it.outside.is_some()) {
             // Boxed, so that requests within the mesh do not carry this future's state.
-            Some(routes) => {
-                Some(Box::pin(self.resolve_external_endpoints(routes, retryable_body)).await?)
-            }
-            None => None,
-        };
+            external =
+                Some(Box::pin(self.resolve_external_endpoints(routes, retryable_body)).await?);
+        }
         let pick_params = &self.pick_params(external.as_ref())?;
         self.prepare_retries(pick_params, retryable_body, attempts);
         let upload = self.plan_upload(head, retryable_body);
@@ -273,15 +272,11 @@ impl<'a> OutboundRequest<'a> {
         let (mut last_error, mut retryable_response) = (None, None);
         let mut metered = self.tag_if_metered(head);
         for number in 0.. {
-            // Pick an endpoint.
-            let Some(endpoint) = self.pick(pick_params, head.target.port, &mut tried) else {
-                break;
-            };
+            let port = head.target.port;
+            let Some(endpoint) = self.pick(pick_params, port, &mut tried) else { break };
             let Some(body) = retryable_body.take() else { break };
             // There is another attempt, so the previous response is no longer needed.
             drop(retryable_response.take());
-
-            // Send.
             metered.iter_mut().for_each(|metered| metered.note_attempt(head, endpoint));
             let (body, deadline) = self.start_attempt(number, (head, body), &upload);
             // The caller may give up, and its log must still name the endpoint.
@@ -289,16 +284,11 @@ impl<'a> OutboundRequest<'a> {
             let (endpoint, sent) = if let Some(hedge) = self.hedge_policy(head, endpoint) {
                 let (request, first) = ((&*head, &*retryable_body), (endpoint, body, deadline));
                 let candidates = (pick_params, &mut tried);
-                let won = Box::pin(self.send_hedged(hedge, request, first, candidates, attempts));
-                let (winner, sent) = won.await;
-                attempts.upstream = Some(AttemptedEndpoint::of(winner));
-                (winner, sent)
+                Box::pin(self.send_hedged(hedge, request, first, candidates, attempts)).await
             } else {
                 head.target.instance = endpoint.instance.as_str().to_owned();
                 (endpoint, self.send_to(endpoint, head, body, deadline).await)
             };
-
-            // Decide whether to retry.
             let outcome = match sent {
                 Ok(response) => {
                     let outcome =
@@ -623,6 +613,7 @@ impl<'a> OutboundRequest<'a> {
         if tried.len() > tried_before {
             attempts.flags.add(RequestFlags::HEDGED);
         }
+        attempts.upstream = Some(AttemptedEndpoint::of(sent.0));
         sent
     }
 

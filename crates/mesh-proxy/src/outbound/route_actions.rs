@@ -18,10 +18,11 @@ use mesh_core::route::RouteSelection;
 use mesh_http::message::{FieldError, Fields, Response, Target, name};
 use mesh_traffic::low_discrepancy::Draw;
 
-use super::exchange::{NormalizedRequest, RouteDecision};
 use super::fault::inject_fault;
 use super::mirror::MirrorHold;
+use super::normalized::NormalizedRequest;
 use super::reverse_rewrite::ReverseRewrite;
+use super::routing::RouteDecision;
 use super::{CallerIdentity, mirror};
 use crate::body::ProxyBody;
 use crate::error::RequestError;
@@ -132,7 +133,7 @@ impl MatchedRouteActions {
             }
         }
         let Some(route) = self.route() else { return Ok(ActionOutcome::Forward(body)) };
-        let Route { answer: response, rewrite, headers, mirrors, .. } = route;
+        let Route { answer: response, rewrite, headers, .. } = route;
         if let Some(response) = response {
             if request.head.fields.contains(USER_REQUIRED) {
                 return Err(RequestError::login_required(
@@ -163,6 +164,19 @@ impl MatchedRouteActions {
             decision.actions = Some(Self::new(&self.routes, self.route_index));
         }
         self.change_request_headers(worker, source, &mut request.head.fields, &headers.request)?;
+        (body, self.mirror_holds) =
+            self.start_mirrors(worker, source, decision, (request, flags), body);
+        self.authority = authority;
+        Ok(ActionOutcome::Forward(body))
+    }
+
+    /// Returns the body for the original request, and what makes its copies wait for it.
+    fn start_mirrors(
+        &self, worker: &Arc<Worker>, source: &CallerIdentity, decision: &RouteDecision,
+        (request, flags): (&NormalizedRequest, &mut RequestFlags), mut body: ProxyBody,
+    ) -> (ProxyBody, Vec<MirrorHold>) {
+        let requested_service = &self.routes.service;
+        let mirrors = self.route().map_or(&[][..], |route| &route.mirrors);
         let mirrors = mirrors.iter().filter(|_| request.head.upgrade.is_empty());
         let draw = || worker.route_state.draw(Draw::Mirror);
         let may_receive = |mirror: &&Mirror| {
@@ -187,9 +201,7 @@ impl MatchedRouteActions {
             body = copied.0;
             holds.extend(copied.1);
         }
-        self.mirror_holds = holds;
-        self.authority = authority;
-        Ok(ActionOutcome::Forward(body))
+        (body, holds)
     }
 
     /// Fails if the route adds a secret of `source` that may not be sent to the service `to`.

@@ -17,8 +17,9 @@ use mesh_http::message::{Request, Response, name};
 use mesh_traffic::balance::split_mix;
 use mesh_traffic::low_discrepancy::Draw;
 
-use super::exchange::{NormalizedRequest, RouteDecision};
+use super::normalized::NormalizedRequest;
 use super::route_actions::{ActionOutcome, MatchedRouteActions};
+use super::routing::RouteDecision;
 use super::{CallerIdentity, LocalConnection};
 use crate::body::ProxyBody;
 use crate::error::RequestError;

@@ -12,9 +12,9 @@ use mesh_http::RecvBody;
 use mesh_http::message::{Request, Response};
 
 use super::connect::{self, EstablishedStream};
-use super::exchange::service_for_host;
 use super::fault::inject_connection_fault;
 use super::request_info::RequestInfo;
+use super::routing::service_for_host;
 use super::{CallerIdentity, Destination, TargetMode};
 use crate::body::ProxyBody;
 use crate::error::RequestError;

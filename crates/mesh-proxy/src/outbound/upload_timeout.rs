@@ -9,8 +9,8 @@ use mesh_http::message::{Body, Fields, Part};
 use mesh_http::{Interim, Reject};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::exchange::RouteDecision;
-use super::send::AttemptDeadline;
+use super::attempt::AttemptDeadline;
+use super::routing::RouteDecision;
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::grpc;

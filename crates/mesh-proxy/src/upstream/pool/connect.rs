@@ -1,13 +1,14 @@
 //! Opens a link and supervises it until it closes.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::identity;
 use mesh_link::Role;
-use mesh_link::tls::Session;
+use mesh_link::tls::{HandshakeOutput, Session};
 use mesh_net::tls::{self, Expected, SvidSource};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -42,64 +43,36 @@ impl WorkerLinks {
     pub(super) async fn connect_link(
         self: &Arc<Self>, params: ConnectParams<'_>,
     ) -> Result<Arc<PooledLink>, RequestError> {
-        let ConnectParams { key, svid, slot, reason: error } = params;
-        let failed = |error: String| {
-            tracing::debug!(peer = %key.address, destination = %key.destination, why = error, "link failed");
-            RequestError::Connect(format!("{}: {error}", key.address))
-        };
-        let pool = &self.pool;
-        let permit = pool
-            .acquire_permit(&key.source)
-            .await
-            .ok_or_else(|| failed("too many links".to_owned()))?;
-        let now = mesh_net::clock::now();
-        let (snapshot, trust) = (self.config.load(), self.identities.trust());
+        let ConnectParams { key, svid, slot, reason } = params;
+        let (pool, failed) = (&self.pool, |cause: String| link_failed(key, &cause));
+        let permit = pool.acquire_permit(&key.source).await;
+        let permit = permit.ok_or_else(|| failed("too many links".to_owned()))?;
+        let (now, snapshot) = (mesh_net::clock::now(), self.config.load());
         let expected = match snapshot.host.owns(&key.destination) {
-            true => key.destination.clone(),
-            false => trust
-                .certified_id(&key.destination)
-                .ok_or_else(|| failed("its mesh is not a peer".to_owned()))?,
+            true => Some(key.destination.clone()),
+            false => self.identities.trust().certified_id(&key.destination),
         };
+        let expected = expected.ok_or_else(|| failed("its mesh is not a peer".to_owned()))?;
         let Some((dc, service)) = expected.as_service() else {
             return Err(failed("the destination is not a service".to_owned()));
         };
-        let (host, dst) = (
-            snapshot.host.clone(),
-            snapshot.service_at(&key.destination).unwrap_or(service).clone(),
-        );
+        let dst = snapshot.service_at(&key.destination).unwrap_or(service).clone();
+        let host = snapshot.host.clone();
         drop(snapshot);
         let sni = identity::server_name(&expected.trust_domain, dc, service);
-        let sni = ServerName::try_from(sni).map_err(|error| failed(error.to_string()))?;
-        let expected = Expected::Id(expected);
         let local = LocalCertificate::of(svid);
-        let config =
-            tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
-                .map_err(|error| failed(error.to_string()))?;
-        pool.suspects.insert(key, ConnectStage::Tcp);
-        let mut tcp = connect_socket(key).await.map_err(|error| failed(error.to_string()))?;
-        configure_link_socket(&tcp).map_err(|error| failed(error.to_string()))?;
-        pool.suspects.insert(key, ConnectStage::Handshake);
-        let handshake = mesh_link::tls::connect(&mut tcp, config, sni).await;
-        let handshake = handshake.map_err(|error| match error.kind() {
-            std::io::ErrorKind::TimedOut => pool.suspects.timed_out(key),
-            _ => failed(tls::describe(&error)),
-        })?;
-        pool.suspects.remove(key);
+        let (tcp, handshake) = self.shake_hands(params, sni, Expected::Id(expected)).await?;
         let peer = tls::peer_identity(handshake.chain.as_deref())
             .map_err(|error| failed(error.to_string()))?
             .ok_or_else(|| failed("it presented no certificate".to_owned()))?;
         let end = peer.not_after.min(local.not_after);
         let lifetime = LinkLifetime::new(Role::Client, now, end, self.limits.age, random_u64());
-        let peer = VerifiedPeer::remote(
-            peer,
-            (&host, &self.identities.trust()),
-            PeerTransport::Link,
-            None,
-        );
+        let trust = self.identities.trust();
+        let peer = VerifiedPeer::remote(peer, (&host, &trust), PeerTransport::Link, None);
         let peer = peer.ok_or_else(|| failed("its mesh is not a peer".to_owned()))?;
         let registered = self.connections.register(AuthzCheck::Link(Arc::clone(&peer)));
         // Check after registering, so that any later revocation closes the link.
-        if peer.is_revoked(&self.identities.trust()) {
+        if peer.is_revoked(&trust) {
             return Err(failed("its certificate was revoked".to_owned()));
         }
         let credentials = LinkCredentials {
@@ -111,7 +84,7 @@ impl WorkerLinks {
         };
         let (client, driver) = super::start_link(Session::new(tcp, handshake), mesh_link::client);
         let pooled = pool.insert(slot, client, &permit);
-        let open = pool.metrics.opened(error);
+        let open = pool.metrics.opened(reason);
         let supervisor = LinkSupervisor {
             pool: Arc::clone(pool),
             key: key.clone(),
@@ -125,17 +98,39 @@ impl WorkerLinks {
         self.runtime.spawn(async move {
             let supervising = supervisor.supervise(&lifetime);
             let cut = links.run_session(session, &registered.close, supervising).await;
-            supervisor.pool.retire(&supervisor.slot, &supervisor.pooled, RetireReason::Peer);
-            // A dialed address may have moved. The new holder resets each old link at its next
-            // request, which could then not be retried.
-            if cut == Some(Cut::LinkFailed) && supervisor.key.local.is_some() {
-                supervisor.pool.retire_links_to(supervisor.key.address);
-            }
-            supervisor.pool.changed.notify_one();
+            supervisor.retire_closed(cut);
             drop((permit, open));
         });
         Ok(pooled)
     }
+
+    /// Connects to the other agent, and runs the TLS handshake for the server name `sni`.
+    async fn shake_hands(
+        &self, ConnectParams { key, svid, .. }: ConnectParams<'_>, sni: String, expected: Expected,
+    ) -> Result<(TcpStream, HandshakeOutput), RequestError> {
+        let (suspects, trust) = (&self.pool.suspects, self.identities.trust());
+        let sni = ServerName::try_from(sni).map_err(|error| link_failed(key, &error))?;
+        let config =
+            tls::client_config(Some(Arc::clone(svid)), trust, expected, &[mesh_link::ALPN])
+                .map_err(|error| link_failed(key, &error))?;
+        suspects.insert(key, ConnectStage::Tcp);
+        let mut tcp = connect_socket(key).await.map_err(|error| link_failed(key, &error))?;
+        configure_link_socket(&tcp).map_err(|error| link_failed(key, &error))?;
+        suspects.insert(key, ConnectStage::Handshake);
+        let handshake = mesh_link::tls::connect(&mut tcp, config, sni).await;
+        let handshake = handshake.map_err(|error| match error.kind() {
+            std::io::ErrorKind::TimedOut => suspects.timed_out(key),
+            _ => link_failed(key, &tls::describe(&error)),
+        })?;
+        suspects.remove(key);
+        Ok((tcp, handshake))
+    }
+}
+
+fn link_failed(key: &LinkKey, cause: &dyn Display) -> RequestError {
+    let (peer, why) = (key.address, cause.to_string());
+    tracing::debug!(%peer, destination = %key.destination, why, "link failed");
+    RequestError::Connect(format!("{peer}: {why}"))
 }
 
 async fn connect_socket(key: &LinkKey) -> std::io::Result<TcpStream> {
@@ -178,6 +173,16 @@ impl LinkSupervisor {
                 }
             }
         }
+    }
+
+    fn retire_closed(&self, cut: Option<Cut>) {
+        self.pool.retire(&self.slot, &self.pooled, RetireReason::Peer);
+        // A dialed address may have moved. The new holder resets each old link at its next request,
+        // which could then not be retried.
+        if cut == Some(Cut::LinkFailed) && self.key.local.is_some() {
+            self.pool.retire_links_to(self.key.address);
+        }
+        self.pool.changed.notify_one();
     }
 
     /// Marks the link as aging, so that a replacement is opened if more requests are expected.
