@@ -38,7 +38,7 @@ unit() {{
 unit hello 'ExecStart=sleep 1\\nExecStart=call 7000'
 unit goodbye 'RemainAfterExit=yes\\nExecStop=sleep 2\\nExecStop=call 7001'
 # The agent waits for the first of these units, and the second runs after the agent has stopped.
-printf '[Unit]\\nAfter=network.target sysinit.target\\nBefore=network-online.target\\n' >early.service
+printf '[Unit]\\nAfter=network.target\\nBefore=network-online.target\\n' >early.service
 printf '[Service]\\nType=oneshot\\nExecStart=call 7002\\n' >>early.service
 printf '[Unit]\\nDefaultDependencies=no\\n[Service]\\nExecStart=true\\n' >late.service
 systemctl add-wants network-online.target early; systemctl add-wants final.target late
@@ -67,7 +67,9 @@ def two_hosts_adopted(fleet: Fleet) -> None:
     with fleet.own_hosts("small", CALLEE, CALLER) as lab:
         lab.sh(CALLEE, SERVERS)
         eventually(
-            "the servers listen", 30, lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[012]") == "3\n"
+            "the servers listen",
+            30,
+            lambda: lab.sh(CALLEE, "ss -Hlnt | grep -c :700[012]") == "3\n",
         )
         lab.sh(CALLER, CLIENT + BOOT_JOB)
         join(fleet, lab, adopt=True)

@@ -210,18 +210,14 @@ impl<'a> CallGraph<'a> {
         let mut label = owner_label(owner);
         let (what, clients) = (format!("{label} on port {port}"), some_of(arrivals.direct.iter()));
         let is_mounted = arrivals.calls.iter().any(|call| *call.owner == Owner::Kernel);
-        let early = arrivals.calls.iter().find(
-            |call| matches!(call.owner, Owner::Unit(unit) if call.report.early_units.contains(unit)),
-        );
         let gap = match owner {
             Owner::Reserved => return None,
             Owner::Forwarded => Some((GapKind::OtherPort, format!("{what}, which is published"))),
             Owner::Service(_) => Some((GapKind::OtherPort, format!("{what}, in the mesh already"))),
             _ if is_mounted || BOOT_PORTS.contains(&port) => Some((GapKind::NeededAtBoot, what)),
-            _ if let Some(Call { owner, node, .. }) = early => Some((
-                GapKind::NeededAtBoot,
-                format!("{what}, for {} on {node}", owner_label(owner)),
-            )),
+            _ if let Some(caller) = find_early_caller(arrivals) => {
+                Some((GapKind::NeededAtBoot, format!("{what}, for {caller}")))
+            }
             _ if let Some(cause) = find_filter(report, owner, arrivals) => {
                 Some((GapKind::OtherPort, format!("{what}, because {cause}")))
             }
@@ -383,6 +379,14 @@ fn depends_on_address(
                 calls.get(&at).into_iter().flatten().filter(|call| !is_admitted(call, at));
             refused.any(|call| own().any(|other| is_admitted(call, other)))
         })
+}
+
+/// Returns a caller that can run while its host's agent cannot.
+fn find_early_caller(arrivals: &Arrivals<'_>) -> Option<String> {
+    arrivals.calls.iter().find_map(|Call { node, report, owner, .. }| {
+        let is_early = matches!(owner, Owner::Unit(unit) if report.early_units.contains(unit));
+        is_early.then(|| format!("{} on {node}", owner_label(owner)))
+    })
 }
 
 /// Returns a filter at either end that a redirect would skip, or that would stop it.
