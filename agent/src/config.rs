@@ -126,6 +126,8 @@ pub struct ExtendedConfig {
     pub(crate) acme_dns_command: Option<PathBuf>,
     /// The socket of the SPIFFE Workload API. `None` disables it.
     pub(crate) workload_socket: Option<PathBuf>,
+    /// Whether workers send with plain system calls only.
+    pub(crate) avoids_io_uring: bool,
     old_processes: Option<usize>,
 }
 
@@ -240,7 +242,7 @@ impl Config {
 /// Every setting.
 pub(crate) static SETTINGS: Table = Table { env: "MESH_AGENT", keys: &KEYS };
 
-const KEYS: [Key; 43] = [
+const KEYS: [Key; 44] = [
     Key::new("node", Kind::Text, "\"web-7\"", "Name of this node [default: the host's name]"),
     Key::new("servers", Kind::List, "[\"ctl-1:7300\"]", "Control servers, as host:port"),
     Key::new("token_file", Kind::Text, "\"/etc/mesh/join.token\"", "File with the join token"),
@@ -366,6 +368,7 @@ const KEYS: [Key; 43] = [
     ),
     Key::new("cgroup_root", Kind::Text, "\"/sys/fs/cgroup\"", "Where cgroup v2 is mounted"),
     Key::new("workers", Kind::Number, "2", "Proxy worker threads [default: one per core]"),
+    Key::new("io_uring", Kind::Text, "false", "Whether busy workers use io_uring [default: true]"),
     Key::new(
         "access_log",
         Kind::TextOrTables(&access_log::KEYS),
@@ -490,6 +493,7 @@ impl ConfigReader<'_> {
                     matches!(text, "auto" | "loopback").then_some(text == "loopback")
                 })
                 .unwrap_or_default(),
+            avoids_io_uring: self.0.parsed("io_uring", "true or false such as") == Some(false),
             outbound_proxy: OutboundProxy::read(&mut self.0),
             workload_socket: match self.0.text("workload_socket") {
                 Some("") => None,

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The maximum number of lines of code in `mesh-sys`, the only crate that may use `unsafe`.
-const LINES_MAX: usize = 662;
+const LINES_MAX: usize = 708;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
@@ -292,10 +292,11 @@ fn unsafe_code_is_forbidden() {
     ];
     let directories =
         ["crates", "meshd", "agent", "cli", "tests/harness", "tests/system", "tests/tidy"];
-    // Taking ownership of a file descriptor by number, which has no safe API, and a few libc calls.
+    // Taking ownership of a file descriptor by number, io_uring, and a few libc calls.
     let allowed = [
         "crates/mesh-sys/src/inherited.rs",
         "crates/mesh-sys/src/process.rs",
+        "crates/mesh-sys/src/send_ring.rs",
         "crates/mesh-sys/src/tcp_info.rs",
         "crates/mesh-sys/src/unix_peer.rs",
     ];

@@ -138,6 +138,9 @@ impl RunningAgent {
         );
         let deps = parts.proxy(telemetry, renderer, stop_proxy.clone(), listeners.clone());
         let mut proxy = mesh_proxy::start_with_auth(deps, parts.auth.clone()).await?;
+        if !parts.config.avoids_io_uring {
+            proxy.allow_io_uring();
+        }
         parts.status_registry.update(|status| status.listening = true);
 
         let advertise = AdvertiseAddress::new(&parts.config, address, proxy.inbound())

@@ -15,6 +15,7 @@ mod detect;
 mod dial;
 mod half_close;
 mod limits;
+mod send_queue;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod trailers;
@@ -32,6 +33,7 @@ pub use dial::{dial, dial_with};
 pub use framing::declared_length;
 use http::StatusCode;
 pub use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};
+pub use send_queue::allow_io_uring;
 use tokio::io::{AsyncRead, AsyncWrite};
 pub use upstream::{PoolKey, Upstream};
 
@@ -151,6 +153,11 @@ pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin + 'static {
 
     /// Returns the socket, if the bytes travel on it as they are.
     fn plain_socket(&self) -> Option<&tokio::net::TcpStream> {
+        None
+    }
+
+    /// Returns the socket for one write that bypasses this transport, if it allows that.
+    fn lend_socket(&self) -> Option<&tokio::net::TcpStream> {
         None
     }
 

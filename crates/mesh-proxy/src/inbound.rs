@@ -316,8 +316,10 @@ impl Worker {
                 return while_allowed(registration, service, future.as_mut()).await;
             }
         };
+        // The HTTP/1.1 client queues a request that it can retry, which ends the stage too.
+        let is_queued = !is_http2 && request.body.is_end() && request.method.is_idempotent();
         let future = pin!(async {
-            end_stage(params.context.is_batched).await;
+            end_stage(params.context.is_batched && !is_queued).await;
             let (dialer, address) = (&dialer, dialer.pool_address());
             let sent = if is_http2 {
                 let connect =

@@ -242,6 +242,11 @@ impl ProxyHandle {
         first.spawn(async move { _ = stopped.await });
     }
 
+    /// Lets busy workers send HTTP/1.1 messages with io_uring, where the kernel allows that.
+    pub fn allow_io_uring(&self) {
+        self.workers.iter().for_each(|worker| worker.spawn(async { mesh_http::allow_io_uring() }));
+    }
+
     /// Leaves new local callers to the next process, if this host holds handshakes.
     pub async fn pause_callers(&self) {
         let shared = &self.workers[0].shared;

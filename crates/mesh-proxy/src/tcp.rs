@@ -340,6 +340,11 @@ impl<T: Transport> Transport for CountedIo<T> {
         self.io.plain_socket()
     }
 
+    /// Only HTTP asks for it, whose timeouts need no exact count.
+    fn lend_socket(&self) -> Option<&tokio::net::TcpStream> {
+        self.io.lend_socket().inspect(|_| self.activity.add(1))
+    }
+
     fn set_silent(&self, is_silent: bool) {
         self.io.set_silent(is_silent);
     }

@@ -16,7 +16,7 @@ use pool::IdlePool;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::conn::ConnState;
+use super::conn::{ConnState, SendTurn};
 use super::encode_response::BodyFraming;
 use super::head::{self, ParseOptions};
 use super::parse_response::ParsedResponse;
@@ -48,6 +48,10 @@ impl Transport for TcpStream {
     }
 
     fn plain_socket(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+
+    fn lend_socket(&self) -> Option<&TcpStream> {
         Some(self)
     }
 
@@ -214,6 +218,7 @@ impl<IO: Transport> Client<IO> {
             client: Arc::clone(self),
             key,
             single_use,
+            is_retryable: retryable,
             parse_options: ParseOptions { max_bytes: max_header_bytes, preserve_case },
             method,
             target: target.path_and_query,
@@ -306,6 +311,7 @@ struct InFlightRequest<B, IO> {
     key: PoolKey,
     /// Whether the connection is closed after the response.
     single_use: bool,
+    is_retryable: bool,
     parse_options: ParseOptions,
     method: Method,
     target: String,
@@ -343,7 +349,12 @@ where
         self.upload.write_failed = false;
         put_head(state.output.buffer(), &self.method, &self.target, &self.fields);
         let (mut scanned, mut got_interim) = (0, false);
+        // The application may close a pooled connection meanwhile, so only a request that can be
+        // retried waits for others.
+        let may_wait = self.is_retryable && self.upload.writer.ended;
+        let mut turn = if may_wait { SendTurn::Due } else { SendTurn::Over };
         let response_head = poll_fn(|cx| {
+            ready!(state.poll_send_queued(&mut turn, cx));
             if let Poll::Ready(Err(error)) = self.upload.poll(&mut state, cx) {
                 return Poll::Ready(Err(SendError::Request(error)));
             }

@@ -24,6 +24,7 @@ use crate::limits::{
     PIPELINED_MAX, READ_SIZE, READ_SPACE_MIN,
 };
 use crate::message::{Fields, Part};
+use crate::send_queue::QueuedSend;
 use crate::{Interim, Transport, poll_write_slices};
 
 /// A connection, shared with the body that is read from it.
@@ -68,6 +69,13 @@ enum RemainingBody {
     Close,
     /// The body can no longer be read.
     Failed(BodyError),
+}
+
+/// The progress of `ConnState::poll_send_queued`. Nothing may add output while it is `Queued`.
+pub(super) enum SendTurn {
+    Due,
+    Queued(QueuedSend),
+    Over,
 }
 
 /// Pending output, in the order of the fields.
@@ -383,6 +391,22 @@ impl<IO: Transport> ConnState<IO> {
             }
         }
         Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    /// Sends a short, complete message with those of other tasks. `poll_flush` must follow.
+    pub(super) fn poll_send_queued(&mut self, turn: &mut SendTurn, cx: &Context<'_>) -> Poll<()> {
+        match std::mem::replace(turn, SendTurn::Over) {
+            SendTurn::Due if !self.output.is_empty() && !self.output.is_full() => {
+                let queue = |socket| QueuedSend::new(socket, &mut self.output.prefix, cx);
+                if let Some(queued) = self.io.lend_socket().and_then(queue) {
+                    *turn = SendTurn::Queued(queued);
+                    return Poll::Pending;
+                }
+            }
+            SendTurn::Queued(queued) => self.output.prefix = queued.finish(),
+            SendTurn::Due | SendTurn::Over => {}
+        }
+        Poll::Ready(())
     }
 
     /// Converts the connection for use outside of HTTP. The output must already be flushed.

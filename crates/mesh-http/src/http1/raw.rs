@@ -50,6 +50,10 @@ impl<IO: Transport> Transport for Raw<IO> {
         self.io.plain_socket()
     }
 
+    fn lend_socket(&self) -> Option<&tokio::net::TcpStream> {
+        self.io.lend_socket()
+    }
+
     fn set_silent(&self, is_silent: bool) {
         self.io.set_silent(is_silent);
     }

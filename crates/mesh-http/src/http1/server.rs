@@ -14,7 +14,7 @@ use http::{Method, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::conn::{ConnState, SharedConn};
+use super::conn::{ConnState, SendTurn, SharedConn};
 use super::encode_response;
 use super::encode_response::{BodyFraming, RequestLine};
 use super::head::{self, ParseOptions, ParsedRequest};
@@ -460,7 +460,7 @@ where
         }
         encode_response::head(state.output.buffer(), request_line, status, &fields, keep_alive);
     }
-    let mut writer = BodyWriter::new(framing, false);
+    let (mut writer, mut turn) = (BodyWriter::new(framing, false), SendTurn::Due);
     poll_fn(|cx| {
         loop {
             // Do not hold the lock here, because the body may be read from this same connection.
@@ -477,6 +477,8 @@ where
             }
             if writer.ended && !keep_alive {
                 conn.lock().io.cork();
+            } else if writer.ended {
+                ready!(conn.lock().poll_send_queued(&mut turn, cx));
             }
             let flushed = ready!(conn.lock().poll_flush(cx));
             match flushed {
