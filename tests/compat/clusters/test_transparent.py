@@ -157,7 +157,7 @@ def test_no_call_fails_after_a_floating_address_has_moved(hosts):
 @pytest.mark.parametrize("is_dead", [False, True])
 def test_floating_address_may_move_to_another_service(hosts, is_dead):
     first, second, client = hosts
-    floating, port = f"10.77.0.{150 + is_dead}", 7030 + is_dead
+    floating, port = f"10.77.0.{150 + is_dead}", 7060 + is_dead
     first.add_address(f"{floating}/32")
     for server in (first, second):
         client.mesh.allow(f"{server.name}-{port}", ["web"])
