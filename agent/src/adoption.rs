@@ -9,6 +9,7 @@ mod instances;
 mod jobs;
 mod observer;
 mod round;
+mod strangers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

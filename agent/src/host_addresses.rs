@@ -66,3 +66,20 @@ pub(crate) fn is_own(ip: IpAddr) -> bool {
         .and_then(|socket| socket.connect((ip, 1)).and_then(|()| socket.local_addr()))
         .is_ok_and(|local| local.ip() == ip)
 }
+
+/// Returns whether this host would call the neighbors of its address `ip` from another address, as
+/// it does if a failover manager has added `ip`. No packet is sent.
+pub(crate) fn is_secondary(ip: IpAddr) -> bool {
+    let neighbor = |bits: u8| match ip {
+        IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() ^ u32::from(bits)).into()),
+        IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() ^ u128::from(bits)).into()),
+    };
+    let source_towards = |neighbor: IpAddr| {
+        let any = if ip.is_ipv4() { IpAddr::from([0; 4]) } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((neighbor, 1)).and_then(|()| socket.local_addr()).ok()
+    };
+    // A neighbor may be the broadcast address, or another address of this host.
+    let mut others = (1..=7).map(neighbor).filter(|neighbor| !is_own(*neighbor));
+    others.find_map(source_towards).is_some_and(|source| source.ip() != ip)
+}

@@ -35,7 +35,8 @@ fn has_rare_command(unit_file: &str) -> bool {
 }
 
 /// Returns the local units that systemd may run before the observation starts, or after it ends.
-fn unobserved_units() -> BTreeSet<String> {
+/// `before_agent` lists the units that start before the agent, and so stop after it.
+pub(super) fn unobserved_units(before_agent: &str) -> BTreeSet<String> {
     let is_wants = |directory: &PathBuf| {
         directory.extension().is_some_and(|kind| kind == "wants" || kind == "requires")
     };
@@ -44,10 +45,12 @@ fn unobserved_units() -> BTreeSet<String> {
         let name = link.file_name()?.to_str().filter(|name| name.ends_with(".service"))?;
         let text = fs::read_to_string(Path::new(UNIT_DIRECTORIES[0]).join(name)).ok()?;
         let value = |line: &str| Some(line.trim().strip_prefix("DefaultDependencies=")?.to_owned());
-        let is_unordered = ["no", "false", "off", "0"].contains(&&*text.lines().find_map(value)?);
-        is_unordered.then(|| format!("{name}, which can run while no agent observes or proxies"))
+        let is_off = |value: String| ["no", "false", "off", "0"].contains(&&*value);
+        let outlasts_agent = text.lines().find_map(value).is_some_and(is_off)
+            || before_agent.split_whitespace().any(|other| other == name);
+        outlasts_agent.then(|| format!("{name}, which can run while no agent observes or proxies"))
     };
-    links.filter_map(unobserved).collect()
+    links.filter_map(unobserved).take(JOBS_MAX).collect()
 }
 
 fn timers() -> BTreeMap<String, String> {
@@ -65,7 +68,6 @@ fn timers() -> BTreeMap<String, String> {
 /// Returns the jobs that may not have run within `observed_ms`, given the `units` that have `run`.
 pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
     let mut all = Vec::from_iter(units().into_keys().filter(|job| !run.contains(job)));
-    all.extend(unobserved_units());
     for file in files("/etc/cron.d").chain(["/etc/crontab".into()]).filter(|file| file.exists()) {
         let Ok(text) = fs::read_to_string(&file) else {
             all.push(format!("{}, which only root can read", file.display()));

@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 use super::helper::HelperClient;
 use super::instances::{arrivals, check_port, find_conflict, find_ports_by_address, is_excepted};
 use super::observer::Observer;
+use super::strangers::Strangers;
 use super::{AdoptionDeps, jobs};
 use crate::firewall::HostConsent;
 use crate::registry::{HostCommand, Instance};
@@ -47,6 +48,7 @@ struct Stored {
     /// The services whose ports are closed, and since when.
     closed: BTreeMap<ServiceName, UnixMillis>,
     observations: Observations,
+    strangers: Strangers,
     events: CallEvents,
     jobs_run: BTreeSet<String>,
 }
@@ -129,6 +131,7 @@ impl Adopter {
         self.deps.status_registry.report_all("adoption", conditions);
         if is_awaited {
             let adopted = self.stored.added.values().filter_map(|added| added.port).collect();
+            self.stored.strangers.hide(&mut report.observations, &adopted);
             report.ports_by_address = find_ports_by_address(&report, &adopted, &mut self.helper);
             self.deps.adoption.report.send_replace(Arc::new(report));
         }
@@ -157,6 +160,11 @@ impl Adopter {
         if report.error.is_none() {
             self.count_plaintext(consent, &report.observations);
         }
+        let Stored { added, closed, observations, strangers, .. } = &mut self.stored;
+        strangers.update(observations, &report.observations, |server, client| {
+            let mut closed = closed.keys().filter_map(|service| added.get(service));
+            closed.any(|port| port.listens_at(server) && !is_excepted(port, consent, client))
+        });
         // The next process could not name a job that has ended by then.
         let count = |all: &Observations| all.calls.values().map(BTreeMap::len).sum::<usize>();
         if count(&report.observations) > count(&self.stored.observations) {

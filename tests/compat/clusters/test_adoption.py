@@ -286,6 +286,22 @@ def test_holders_of_a_floating_address_share_a_service(mesh, is_standby_stopped)
 
 
 @pytest.mark.slow
+def test_client_that_was_only_refused_gets_no_exception_after_an_undo(mesh):
+    _, _, server = shop(mesh)
+
+    def exceptions():
+        return discover(mesh)["services"]["db"]["instances"]["h1"].get("except_from")
+
+    discover(mesh)
+    switch(mesh)
+    assert from_outside(server) == REFUSED
+    switch(mesh, "--undo")
+    assert not exceptions()
+    assert from_outside(server) == "h1"
+    assert exceptions() == [mesh.address]
+
+
+@pytest.mark.slow
 def test_new_replica_has_an_audit_of_its_own(mesh):
     _, web, server = shop(mesh)
     discover(mesh)

@@ -44,6 +44,7 @@ printf '[Unit]\\nDefaultDependencies=no\\n[Service]\\nExecStart=true\\n' >late.s
 systemctl add-wants network-online.target early; systemctl add-wants final.target late
 systemctl enable hello; systemctl enable --now goodbye
 """
+FLOATING = "10.77.0.100"
 DISCOVER = "cd; mesh service discover --all --out fleet --force; cat fleet/*"
 ADOPT = "cd; mesh service adopt --from fleet --max-wait 5m"
 
@@ -111,7 +112,12 @@ def boot_observed(fleet: Fleet) -> None:
         expect(rules == {("hello", "echo-7000"), ("goodbye", "echo-7001")}, f"proposed: {found}")
         files = lab.sh(CALLEE, DISCOVER)
         expect("hello.service," not in files, "a job that has run is named")
-        expect("port 7002, for early on" in files and "late.service," in files, f"wrote: {files}")
+        for gap in ("port 7002, for early on", "early.service, which", "late.service, which"):
+            expect(gap in files, f"{gap!r} is not in {files}")
+        lab.sh(CALLEE, f"ip address add {FLOATING}/24 dev eth0")
+        lab.sh(CALLER, f"socat -u /dev/null TCP:{FLOATING}:7000")
+        gaps = [gap["subject"] for gap in proposal()["gaps"] if "failover" in gap["subject"]]
+        expect(gaps == [f"a failover of {FLOATING}, if it floats"], f"the failovers are {gaps}")
         expect("boot" not in lab.sh(CALLER, "nft list tables"), "the boot's table remains")
         lab.sh(CALLEE, f"{ADOPT} --audit-for 2s --check-for 2s", timeout=600)
         reboot()
