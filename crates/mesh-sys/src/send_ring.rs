@@ -1,7 +1,7 @@
 //! Sends on many sockets in one system call, with io_uring.
 //!
-//! Seccomp does not see the operations of a ring, so the kernel is told to refuse all others. No
-//! send waits, so the kernel uses a buffer only during `SendRing::send_all`.
+//! Seccomp cannot filter io_uring operations, so the ring is restricted to `send`. Sends are
+//! non-blocking, so the kernel uses a buffer only during `SendRing::send_all`.
 
 use std::io;
 use std::os::fd::RawFd;
