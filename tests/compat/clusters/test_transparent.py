@@ -223,7 +223,7 @@ def test_floating_address_may_move_to_a_host_without_the_service(hosts, is_dead)
     for server in (first, second):
         greet(server, port)
     first.declare(f"half-{port}", f"port = {port}\npublic = true", intercept=False)
-    client.wait_for_redirects((floating, port))
+    client.wait_for_redirects((floating, port), (first.address, port))
 
     if is_dead:
         first.kill("agent")
