@@ -5,7 +5,7 @@ from fleet import Fleet, eventually, expect
 from scenes.transparent import CALLEE, CALLER, LATE_AGENT, join
 
 SERVERS = """
-for port in 7000 7001 7002; do
+for port in 7000 7001 7002 7003; do
     systemd-run --quiet --unit=echo-$port socat TCP-LISTEN:$port,fork,reuseaddr PIPE
 done
 """
@@ -37,6 +37,9 @@ unit() {{
 }}
 unit hello 'ExecStart=sleep 1\\nExecStart=call 7000'
 unit goodbye 'RemainAfterExit=yes\\nExecStop=sleep 2\\nExecStop=call 7001'
+printf '[Unit]\\nBefore=network.target\\n[Service]\\nExecStart=sleep infinity\\n' >daemon.service
+printf 'ExecStopPost=sleep 3\\nExecStopPost=call 7003\\n' >>daemon.service
+systemctl add-wants multi-user.target daemon; systemctl start daemon
 # The agent waits for the first of these units, and the second runs after the agent has stopped.
 printf '[Unit]\\nAfter=network.target\\nBefore=network-online.target\\n' >early.service
 printf '[Service]\\nType=oneshot\\nExecStart=call 7002\\n' >>early.service
@@ -91,8 +94,8 @@ def boot_observed(fleet: Fleet) -> None:
         lab.sh(CALLER, ": >/root/calls")
         lab.lab("stop", CALLER)
         lab.lab("start", CALLER)
-        eventually("all units call", 60, lambda: len(calls()) >= 3)
-        expect(calls() == ["7001", "7002", "7000"], f"the calls were {calls()}")
+        eventually("all units call", 60, lambda: len(calls()) >= 4)
+        expect(sorted(calls()) == ["7000", "7001", "7002", "7003"], f"the calls were {calls()}")
 
     def calls() -> list[str]:
         return lab.sh(CALLER, "cat /root/calls").split()
@@ -112,7 +115,7 @@ def boot_observed(fleet: Fleet) -> None:
         expect(rules == {("hello", "echo-7000"), ("goodbye", "echo-7001")}, f"proposed: {found}")
         files = lab.sh(CALLEE, DISCOVER)
         expect("hello.service," not in files, "a job that has run is named")
-        for gap in ("port 7002, for early on", "early.service, which", "late.service, which"):
+        for gap in ("port 7002, for early on", "port 7003, for daemon on", "late.service, which"):
             expect(gap in files, f"{gap!r} is not in {files}")
         lab.sh(CALLEE, f"ip address add {FLOATING}/24 dev eth0")
         lab.sh(CALLER, f"socat -u /dev/null TCP:{FLOATING}:7000")

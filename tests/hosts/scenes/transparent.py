@@ -48,6 +48,23 @@ service = "shop"
 unit = "shop.service"
 END
 """
+# Each is ordered so that an ordinary unit in the agent's place would not run at its call.
+EARLY_AND_LATE = """
+unit() {
+    printf "[Unit]\\n$3\\n[Service]\\nType=oneshot\\nRemainAfterExit=yes\\n$4\\n" \\
+        >/etc/systemd/system/$1.service
+    printf '[instance.%s]\\nservice = "shop"\\nunit = "%s.service"\\n' $1 $1 \\
+        >/etc/mesh/services.d/$1.toml
+    systemctl add-wants $2.target $1
+}
+unit early network-online 'Before=network-online.target' 'ExecStart=record early'
+unit late multi-user 'Before=network.target' 'ExecStop=record late'
+bare='DefaultDependencies=no\\nBefore=shutdown.target'
+unit hook shutdown $bare 'ExecStart=sleep 8\\nExecStart=record hook'
+unit base basic "$bare basic.target\\nAfter=sysinit.target\\nConflicts=shutdown.target" \\
+    'ExecStop=record base\\nStandardError=file:/root/base'
+systemctl start late base
+"""
 IS_UP = "systemctl is-active shop; systemctl is-active mesh-agent"
 # A host of the lab keeps its network namespace, and would so keep its rules over a reboot.
 LATE_AGENT = """
@@ -97,6 +114,17 @@ def first_and_last(fleet: Fleet) -> None:
         restarts = lab.sh(CALLER, "systemctl show --value -p NRestarts mesh-net-watch").strip()
         expect(restarts == "0", f"mesh-net-watch was restarted {restarts} times")
         eventually("mesh status is clean", 30, lambda: lab.mesh("status", CALLEE))
+
+        lab.sh(CALLER, EARLY_AND_LATE)
+        eventually("the units are known", 30, lambda: "late" in lab.mesh("service list", CALLER))
+        lab.lab("stop", CALLER)
+        lab.lab("start", CALLER)
+        calls = sorted(f"{word} {address}" for word in ("last", "late", "hook", "early", "first"))
+        eventually("all calls arrive", 120, lambda: len(ledger()) >= len(wanted) + len(calls))
+        expect(sorted(ledger()[len(wanted) :]) == calls, f"the ledger has {ledger()}")
+        error = lab.sh(CALLER, "cat /root/base")
+        expect("refused" in error, f"the call after the agent's end: {error}")
+        eventually("the host is up", 30, lambda: lab.sh(CALLER, IS_UP))
 
         lab.mesh("node leave --yes --max-wait 5s --force", CALLER)
         expect(not is_redirected(), "the host has left, and still redirects")

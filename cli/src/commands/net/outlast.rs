@@ -23,7 +23,7 @@ use crate::util::subprocess;
 const WAIT_MAX: Duration = Duration::from_secs(200);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often in a row no unit must be stopping. The next one starts just after the last has ended.
+/// How often in a row no unit must be busy. The next one starts just after the last has ended.
 const QUIET_POLLS: u32 = 3;
 
 /// Wait at shutdown until the other units have stopped; mesh-agent.service runs this
@@ -51,7 +51,7 @@ pub(crate) async fn outlast(context: &Context) -> Result<(), CliError> {
     let mut quiet = 0;
     while quiet < QUIET_POLLS && Instant::now() < deadline {
         let jobs = systemctl(&["list-jobs", "--no-legend", "--plain", "--full"], deadline).await;
-        quiet = if is_other_unit_stopping(&jobs) { 0 } else { quiet + 1 };
+        quiet = if is_other_unit_busy(&jobs) { 0 } else { quiet + 1 };
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
@@ -72,12 +72,13 @@ async fn systemctl(args: &[&str], deadline: Instant) -> String {
     }
 }
 
-/// Returns whether `jobs` has a running stop job besides the agent's. One that only waits may be
-/// waiting for the agent. Pure.
-fn is_other_unit_stopping(jobs: &str) -> bool {
+/// Returns whether `jobs` has a running job besides the agent's: a unit that stops, or a hook that
+/// the shutdown starts. One that only waits may be waiting for the agent. Pure.
+fn is_other_unit_busy(jobs: &str) -> bool {
     jobs.lines().any(|job| {
         let words: Vec<&str> = job.split_whitespace().collect();
-        matches!(words[..], [_, unit, "stop", "running"] if unit != "mesh-agent.service")
+        matches!(words[..], [_, unit, kind, "running"] if unit != "mesh-agent.service"
+            && (kind == "stop" || unit.ends_with(".service")))
     })
 }
 
@@ -86,10 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_running_stop_jobs_of_other_units_count() {
+    fn only_running_jobs_of_other_units_count() {
         let own = "7 mesh-agent.service stop running\n9 network.target stop waiting\n";
-        assert!(!is_other_unit_stopping(own));
-        assert!(!is_other_unit_stopping(&format!("{own}3 reboot.target start running\n")));
-        assert!(is_other_unit_stopping(&format!("{own}8 web.service     stop running\n")));
+        assert!(!is_other_unit_busy(own));
+        assert!(!is_other_unit_busy(&format!("{own}3 reboot.target start running\n")));
+        assert!(is_other_unit_busy(&format!("{own}8 web.service     stop running\n")));
+        assert!(is_other_unit_busy(&format!("{own}8 hook.service start running\n")));
     }
 }
