@@ -110,6 +110,9 @@ remedies! {
          `mesh node release {node}`";
     open_agent_port(node, port)
         "check that the agent of {node} runs, and that firewalls admit TCP port {port} there";
+    register_standby(service, address)
+        "register {service} on the host that holds {address}, or discover and adopt the fleet \
+         again; if the address is no longer the service's, add it to `except` in intercept.toml";
     track_connections()
         "let the client bind an address instead of an interface, remove the firewall's notrack \
          rule, or list the ports in except_ports in intercept.toml there";

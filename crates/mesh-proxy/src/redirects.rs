@@ -6,6 +6,7 @@
 
 mod confirm;
 mod firewall_conflicts;
+mod moved;
 pub(crate) mod withdrawal;
 
 use std::collections::BTreeSet;
@@ -22,6 +23,7 @@ use mesh_core::intercept::{Destinations, HelperEvent, HelperRequest, PORT, Redir
 use mesh_core::name::ServiceName;
 use mesh_core::remedy::{self, Remedy};
 use mesh_core::revision::Revision;
+pub(crate) use moved::report_moved_addresses;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::members::{name_addresses, removed_addresses};
@@ -65,8 +67,11 @@ pub(crate) async fn keep_redirects(
             report(&worker, &cause, remedy::narrow_rules());
         }
         // Without a configuration, the redirects of the previous process stay.
-        let is_needed = config.snapshot.revision != Revision::ZERO
-            && (!addresses.is_empty() || config.local.is_redirecting);
+        let is_configured = config.snapshot.revision != Revision::ZERO;
+        let is_needed = is_configured && (!addresses.is_empty() || config.local.is_redirecting);
+        if is_configured && !config.local.moved.is_empty() {
+            moved::forget_settled(store, &addresses, &exceptions());
+        }
         drop(config);
         let is_due = Instant::now() >= renew_at;
         if is_needed && (is_due || sent.as_ref() != Some(&addresses)) {
@@ -116,7 +121,10 @@ fn redirected_addresses(
 
 /// Returns whether `address` is redirected for a transparent service, unless it is an exception.
 pub fn is_redirected(store: &ConfigStore, address: SocketAddr) -> bool {
-    let all = redirected_addresses(&store.current(), &store.redirected_services());
+    covers(&redirected_addresses(&store.current(), &store.redirected_services()), address)
+}
+
+fn covers(all: &BTreeSet<(IpAddr, u16, u16)>, address: SocketAddr) -> bool {
     let ip = address.ip().to_canonical();
     all.range((ip, 0, 0)..=(ip, address.port(), u16::MAX)).any(|(.., last)| address.port() <= *last)
 }

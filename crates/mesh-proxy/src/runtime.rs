@@ -233,8 +233,9 @@ impl ProxyHandle {
         exceptions: impl FnMut() -> mesh_core::intercept::Destinations + Send + 'static,
     ) {
         let first = &self.workers[0];
-        let tasks = futures_util::future::join3(
+        let tasks = futures_util::future::join4(
             redirects::confirm_addresses(Arc::clone(first)),
+            redirects::report_moved_addresses(Arc::clone(first)),
             redirects::report_firewall_conflicts(Arc::clone(first), Arc::clone(&helper)),
             redirects::keep_redirects(Arc::clone(first), helper, first_port, exceptions),
         );

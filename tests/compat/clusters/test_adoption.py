@@ -286,6 +286,29 @@ def test_holders_of_a_floating_address_share_a_service(mesh, is_standby_stopped)
 
 
 @pytest.mark.slow
+def test_standby_that_was_not_adopted_is_reported_after_a_failover(mesh):
+    holder, standby, client = join(mesh, 3)
+    for host in (holder, standby):
+        Program(host, "db.service", 1001).listen(8000)
+    portal, floating = Program(client, "portal.service", 1003), "10.77.0.100:8000"
+    holder.add_address("10.77.0.100/32")
+    portal.call(floating)
+    discover(mesh)
+    switch(mesh)
+    assert portal.call(floating)[floating].startswith(holder.name)
+
+    holder.run("ip", "address", "delete", "10.77.0.100/32", "dev", "eth0", user=0)
+    standby.add_address("10.77.0.100/32")
+    client.run("ip", "neighbor", "flush", "all", user=0)
+    mesh.wait_for_status(f"calls to db at {floating} go directly")
+    assert portal.call(floating)[floating].startswith(standby.name)
+    discover(mesh)
+    switch(mesh)
+    assert from_outside(floating) == REFUSED
+    mesh.processes.wait_until("the warning ends", lambda: "go directly" not in str(client.status()))
+
+
+@pytest.mark.slow
 def test_client_that_was_only_refused_gets_no_exception_after_an_undo(mesh):
     _, _, server = shop(mesh)
 

@@ -224,6 +224,7 @@ def test_floating_address_may_move_to_a_host_without_the_service(hosts, is_dead)
         greet(server, port)
     first.declare(f"half-{port}", f"port = {port}\npublic = true", intercept=False)
     client.wait_for_redirects((floating, port), (first.address, port))
+    assert greeting(client, floating, port) == "h1 10.77.0.3"
 
     if is_dead:
         first.kill("agent")
@@ -236,6 +237,12 @@ def test_floating_address_may_move_to_a_host_without_the_service(hosts, is_dead)
     if is_dead:
         first.start_agent()
         client.mesh.wait_for_healthy("db", 2)
+
+    moved = f"calls to half-{port} at {floating}:{port} go directly"
+    client.mesh.wait_for_status(moved)
+    second.declare(f"half-{port}", f"port = {port}\npublic = true", intercept=False)
+    client.wait_for_redirects((floating, port))
+    client.processes.wait_until("the warning ends", lambda: moved not in str(client.status()))
 
 
 def test_floating_address_on_a_host_outside_the_mesh_is_refused_and_reported(hosts):

@@ -67,7 +67,8 @@ pub(crate) async fn confirm_addresses(worker: Arc<Worker>) {
     let mut changed = worker.shared.config.changed();
     let (mut open, mut running) = (BTreeMap::<Claim, Attempts>::new(), FuturesUnordered::new());
     let (mut confirmed, mut publish_at) = (Vec::new(), None);
-    update_claims(&worker, &mut open, &[]);
+    let mut further = BTreeMap::new();
+    update_claims(&worker, &mut open, &mut further, &[]);
     loop {
         let now = Instant::now();
         let due =
@@ -96,23 +97,32 @@ pub(crate) async fn confirm_addresses(worker: Arc<Worker>) {
             else => return,
         };
         if is_changed {
-            update_claims(&worker, &mut open, &std::mem::take(&mut confirmed));
+            update_claims(&worker, &mut open, &mut further, &std::mem::take(&mut confirmed));
             publish_at = None;
         }
     }
 }
 
 /// Publishes the claims that are `newly` confirmed, drops those that are withdrawn, and makes
-/// `open` hold all others.
-fn update_claims(worker: &Worker, open: &mut BTreeMap<Claim, Attempts>, newly: &[Claim]) {
+/// `open` hold all others. `further` has the claimants of the addresses that may float.
+fn update_claims(
+    worker: &Worker, open: &mut BTreeMap<Claim, Attempts>, further: &mut BTreeMap<Claim, NodeName>,
+    newly: &[Claim],
+) {
     let store = &worker.shared.config;
     let (config, called) = (store.current(), store.called_services());
     let mut claims = claims(&config, &called);
+    let floating = claims.iter().filter(|(_, claimant)| !claimant.is_advertised);
+    let floating = floating.map(|(claim, claimant)| (claim.clone(), claimant.node.clone()));
+    for (claim, holder) in std::mem::replace(further, floating.collect()) {
+        if !claims.contains_key(&claim) {
+            super::moved::note(store, &claim.0, claim.1, &holder);
+        }
+    }
     store.update_destinations(|local| {
         for claim @ (service, ip) in newly {
             local.confirmed.entry(service.clone()).or_default().insert(*ip);
-            let further = claims.get(claim).filter(|claimant| !claimant.is_advertised);
-            local.holders.extend(further.map(|claimant| (*ip, claimant.node.clone())));
+            local.holders.extend(further.get(claim).map(|holder| (*ip, holder.clone())));
         }
         local.confirmed.retain(|service, addresses| {
             // Its configuration may be on the way.
@@ -179,12 +189,18 @@ fn claims(config: &ProxyConfig, called: &BTreeSet<ServiceName>) -> BTreeMap<Clai
 }
 
 async fn attempt(worker: &Worker, claim: Claim, port: u16) -> (Claim, io::Result<()>) {
-    let result =
-        timeout(HANDSHAKE_TIMEOUT, handshake(worker, &claim.0, (claim.1, port).into())).await;
-    (claim, result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())))
+    let result = handshake(worker, &claim.0, (claim.1, port).into()).await;
+    (claim, result)
 }
 
-async fn handshake(worker: &Worker, service: &ServiceName, agent: SocketAddr) -> io::Result<()> {
+/// Succeeds if the agent at `agent` presents the certificate of `service`.
+pub(super) async fn handshake(
+    worker: &Worker, service: &ServiceName, agent: SocketAddr,
+) -> io::Result<()> {
+    timeout(HANDSHAKE_TIMEOUT, connect(worker, service, agent)).await?
+}
+
+async fn connect(worker: &Worker, service: &ServiceName, agent: SocketAddr) -> io::Result<()> {
     let (host, identities) = (worker.load().host.clone(), &worker.shared.identities);
     let name = identity::server_name(&host.trust_domain, &host.datacenter, service);
     let name = ServerName::try_from(name).map_err(io::Error::other)?;

@@ -4,7 +4,7 @@
 //! restart without servers, or while a callee is down.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use mesh_core::name::{NodeName, ServiceName};
@@ -21,6 +21,8 @@ pub struct LocalDestinations {
     /// The host at which each address was confirmed last, unless it is that host's advertised one.
     /// Such an address may float.
     pub(crate) holders: BTreeMap<IpAddr, NodeName>,
+    /// The addresses that this host has called, and that no longer mean their service and holder.
+    pub(crate) moved: BTreeMap<SocketAddr, (ServiceName, NodeName)>,
     /// Whether the firewall may have redirects of this agent.
     pub(crate) is_redirecting: bool,
     /// The transparent services that this host still calls directly, during their adoption.
