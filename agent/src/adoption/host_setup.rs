@@ -32,7 +32,8 @@ pub(super) async fn add_to(report: &mut AdoptionReport) {
         report.sandboxes.extend(filter_of(&properties, &unit).map(|filter| (unit.clone(), filter)));
         report.early_units.extend(is_early(&properties, &before_agent, &unit).then_some(unit));
     }
-    let unobserved = spawn_blocking(move || unobserved_units(&before_agent)).await;
+    let seen = report.early_units.clone();
+    let unobserved = spawn_blocking(move || unobserved_units(&before_agent, &seen)).await;
     report.unseen_jobs.extend(unobserved.into_iter().flatten());
     report.secondary_addresses.extend(report.addresses.iter().filter(|ip| is_secondary(**ip)));
 }

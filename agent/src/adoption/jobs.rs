@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mesh_core::adoption::cron_entries;
+use mesh_core::unit::UnitPath;
 
 const JOBS_MAX: usize = 256;
 const UNIT_DIRECTORIES: [&str; 2] = ["/etc/systemd/system", "/lib/systemd/system"];
@@ -34,9 +35,9 @@ fn has_rare_command(unit_file: &str) -> bool {
     unit_file.lines().any(is_rare)
 }
 
-/// Returns the local units that systemd may run before the observation starts, or after it ends.
-/// `before_agent` lists the units that start before the agent, and so stop after it.
-pub(super) fn unobserved_units(before_agent: &str) -> BTreeSet<String> {
+/// Returns the local units that systemd may run while no agent does, unless their calls have been
+/// `seen`. `before_agent` lists the units that start before the agent.
+pub(super) fn unobserved_units(before_agent: &str, seen: &BTreeSet<UnitPath>) -> BTreeSet<String> {
     let is_wants = |directory: &PathBuf| {
         directory.extension().is_some_and(|kind| kind == "wants" || kind == "requires")
     };
@@ -46,9 +47,10 @@ pub(super) fn unobserved_units(before_agent: &str) -> BTreeSet<String> {
         let text = fs::read_to_string(Path::new(UNIT_DIRECTORIES[0]).join(name)).ok()?;
         let value = |line: &str| Some(line.trim().strip_prefix("DefaultDependencies=")?.to_owned());
         let is_off = |value: String| ["no", "false", "off", "0"].contains(&&*value);
-        let outlasts_agent = text.lines().find_map(value).is_some_and(is_off)
+        let is_seen = seen.iter().any(|unit| unit.as_str().rsplit('/').next() == Some(name));
+        let is_early = text.lines().find_map(value).is_some_and(is_off)
             || before_agent.split_whitespace().any(|other| other == name);
-        outlasts_agent.then(|| format!("{name}, which can run while no agent observes or proxies"))
+        (is_early && !is_seen).then(|| format!("{name}, which can run before the agent starts"))
     };
     links.filter_map(unobserved).take(JOBS_MAX).collect()
 }

@@ -35,7 +35,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long status shows a refused client, and how many it shows.
-const REFUSAL_SHOWN_MS: u64 = 300_000;
+const REFUSAL_SHOWN_MS: u64 = 120_000;
 const REFUSALS_SHOWN_MAX: usize = 8;
 
 /// What outlasts the process. Only the observations cannot be fetched again.

@@ -32,9 +32,13 @@ impl FleetProposal {
                 text += &format!("#   {} (on {})\n", gap.subject, some_of(gap.nodes.iter()));
             }
         }
+        let is_refresh = self.services.values().any(|service| service.is_adopted);
         for (name, service) in &self.services {
             if service.instances.values().all(|instance| instance.port.is_none()) {
                 continue;
+            }
+            if is_refresh && !service.is_adopted {
+                text += "\n# Review: this service is not adopted yet.";
             }
             // HTTP handling would change headers and timeouts.
             text += &format!("\n[service.{name}]\nprotocol = \"tcp\"\ntransparent = true\n");

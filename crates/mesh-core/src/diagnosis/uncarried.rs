@@ -32,7 +32,7 @@ impl RefusedHost<'_> {
         let Self { caller, address, service, callee } = self;
         format!(
             "{caller} ({address}) connects to {service} on {callee} without the mesh, which \
-             plaintext = \"strict\" refuses"
+             plaintext = \"strict\" refuses (seen in the last two minutes)"
         )
     }
 }

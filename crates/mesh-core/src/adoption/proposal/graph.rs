@@ -42,6 +42,8 @@ pub(super) struct CallGraph<'a> {
     callers: BTreeMap<(&'a NodeName, &'a Owner), usize>,
     /// The programs that are adopted already.
     adopted: BTreeMap<&'a NodeName, Vec<usize>>,
+    /// The observing host that has each address.
+    hosts: BTreeMap<IpAddr, &'a NodeName>,
     /// By the address that was dialed, the hosts that have admitted calls there.
     holders: BTreeMap<SocketAddr, Vec<&'a AdoptionReport>>,
 }
@@ -79,6 +81,7 @@ impl<'a> CallGraph<'a> {
                     calls.entry(*server).or_default().push(call);
                 }
             }
+            graph.hosts.extend(report.addresses.iter().map(|ip| (*ip, node)));
             for server in report.observations.admitted.keys() {
                 graph.holders.entry(*server).or_default().push(report);
             }
@@ -98,7 +101,7 @@ impl<'a> CallGraph<'a> {
                 graph.programs[callee].dialed.insert(call.server);
             }
         }
-        graph.note_other_calls(reports, &calls, &answered);
+        graph.note_other_calls(&calls, &answered);
         graph.note_unseen_failovers(reports);
         graph
     }
@@ -208,7 +211,12 @@ impl<'a> CallGraph<'a> {
             return None;
         };
         let mut label = owner_label(owner);
-        let (what, clients) = (format!("{label} on port {port}"), some_of(arrivals.direct.iter()));
+        let client = |ip: &IpAddr| match self.hosts.get(ip) {
+            Some(host) => format!("{ip} (an unknown program of {host})"),
+            None => ip.to_string(),
+        };
+        let clients = some_of(arrivals.direct.iter().map(client));
+        let what = format!("{label} on port {port}");
         let is_mounted = arrivals.calls.iter().any(|call| *call.owner == Owner::Kernel);
         let gap = match owner {
             Owner::Reserved => return None,
@@ -321,13 +329,11 @@ impl<'a> CallGraph<'a> {
     }
 
     fn note_other_calls(
-        &mut self, reports: &BTreeMap<NodeName, AdoptionReport>, calls: &CallsByServer<'_>,
-        answered: &BTreeSet<(SocketAddr, &NodeName)>,
+        &mut self, calls: &CallsByServer<'_>, answered: &BTreeSet<(SocketAddr, &NodeName)>,
     ) {
-        let known = BTreeSet::from_iter(reports.values().flat_map(|report| &report.addresses));
         let mut others = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
         for (server, calls) in calls {
-            let kind = match known.contains(&server.ip()) {
+            let kind = match self.hosts.contains_key(&server.ip()) {
                 true => GapKind::Unanswered,
                 false => GapKind::OutsideServer,
             };
