@@ -8,6 +8,7 @@
 mod adoption;
 mod boot;
 mod conntrack;
+mod holds;
 mod host_rules;
 mod programs;
 mod queue;

@@ -157,7 +157,7 @@ impl HandshakeQueue {
         Ok(rustix::net::send(&self.socket, &message, SendFlags::empty()).map(drop)?)
     }
 
-    fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 

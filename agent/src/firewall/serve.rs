@@ -3,23 +3,20 @@
 //! The caller is not trusted. None of its text reaches `nft`: a request is decoded into addresses
 //! and ports, and the kernel says which user the rules are for.
 
-use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
 
-use mesh_core::intercept::{
-    HOLD_TTL, HelperEvent, HelperRequest, MemberRules, hold_script, stamp_script,
-};
+use mesh_core::intercept::{HelperEvent, HelperRequest, MemberRules, stamp_script};
 use mesh_proxy::attest::hold_back_fins;
 use mesh_sys::fd_pass::recv_fds;
 use mesh_sys::sync::Unpoisoned;
 
 use super::conntrack::forget_translations;
+use super::holds::{Holds, restore_after_deletions};
 use super::host_rules::conflicts;
 use super::programs::{ProgramError, run};
 use super::queue::HandshakeQueue;
@@ -88,10 +85,11 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream, agent: u32) -> io:
     let output = Mutex::new(output);
     let send = |event| send(*output.lock().unpoisoned(), &event);
     let (queue, (changes, queued)) = (&HandshakeQueue::open()?, sync_channel(1));
+    let holds = &Mutex::new(Holds::default());
     std::thread::scope(|scope| {
         let send = &send;
         scope.spawn(move || {
-            let (mut bound, mut can_queue, mut redirects) = (None, true, RedirectState::default());
+            let (mut bound, mut redirects) = (None, RedirectState::default());
             for request in queued {
                 let result = match request {
                     HelperRequest::Hold(addresses) => match bound {
@@ -99,10 +97,11 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream, agent: u32) -> io:
                         None => queue.bind().inspect(|number| {
                             bound = Some(*number);
                             scope.spawn(|| queue.run(|held| send(HelperEvent::Held(held))));
+                            scope.spawn(|| restore_after_deletions(holds, queue));
                         }),
                     }
                     .map_err(ProgramError::Queue)
-                    .and_then(|number| hold(&addresses, number, &mut can_queue)),
+                    .and_then(|number| holds.lock().unpoisoned().set(addresses, number)),
                     HelperRequest::Stamp(users) => run_nft(&stamp_script(&users)),
                     HelperRequest::Redirect(wanted) => {
                         redirects.apply(&wanted, agent).map(|count| {
@@ -136,33 +135,6 @@ fn serve_events(mut input: impl BufRead, output: &UnixStream, agent: u32) -> io:
         drop(changes);
     });
     Ok(())
-}
-
-/// Queues the handshakes with `addresses`. If nftables cannot, iptables queues what that marks.
-fn hold(
-    addresses: &BTreeSet<(IpAddr, u16, u16)>, queue: u16, can_queue: &mut bool,
-) -> Result<(), ProgramError> {
-    if *can_queue && run_nft(&hold_script(addresses, Some(queue))).is_ok() {
-        return Ok(());
-    }
-    run_nft(&hold_script(addresses, None))?;
-    *can_queue = false;
-    let programs = addresses
-        .iter()
-        .map(|(ip, ..)| if ip.is_ipv4() { ("iptables", "ttl") } else { ("ip6tables", "hl") });
-    BTreeSet::from_iter(programs).into_iter().try_for_each(|(program, ttl)| {
-let rule = format!(
-"INPUT -i lo -p tcp --tcp-flags SYN,ACK SYN,ACK -m {ttl} --{ttl}-eq {HOLD_TTL} -j NFQUEUE --queue-num {queue} --queue-bypass"
-);
-        let change = |verb| run(program, &format!("-t mangle {verb} {rule}"), "");
-        // An earlier rule could accept the packet.
-        let first = run(program, "-t mangle -S INPUT 1", "").unwrap_or_default();
-        if first.contains(&format!("--queue-num {queue} ")) {
-            return Ok(());
-        }
-        let _absent = change("-D");
-        change("-I").map(drop)
-    })
 }
 
 /// Serves `MemberRules` until the input ends or one is malformed.

@@ -1,7 +1,6 @@
 //! `mesh agent net`.
 
 pub(crate) mod args;
-mod deletions;
 pub(crate) mod outlast;
 mod run;
 mod standby;

@@ -39,6 +39,7 @@ pub mod escape;
 
 pub mod otlp;
 pub mod registry_client;
+pub mod rule_deletions;
 
 pub mod report;
 

@@ -109,6 +109,26 @@ def test_first_calls_of_a_boot_wait_for_the_helper(hosts):
     (first.home / "services.d/log.toml").unlink()
 
 
+def test_helper_holds_handshakes_again_after_a_reload_of_the_firewall(hosts):
+    client = hosts[2]
+
+    def is_holding():
+        rules = client.output("nft", "list", "ruleset", user=0)
+        return "mesh_handshakes" in rules and re.search(r"queue .*2800\d|NFQUEUE", rules)
+
+    client.processes.wait_until("handshakes are held", is_holding)
+    # A running agent would ask for the rules again within seconds.
+    agent = client.processes.pid(f"{client.name}-agent")
+    os.kill(agent, signal.SIGSTOP)
+    try:
+        for table in ("inet mesh_handshakes", "ip mangle"):
+            client.run("nft", f"table {table}; delete table {table}", user=0)
+            client.processes.wait_until(f"{table} is restored", is_holding)
+    finally:
+        os.kill(agent, signal.SIGCONT)
+    assert greeting(client, "h1") == "h1 10.77.0.3"
+
+
 def test_floating_address_reaches_its_holder(hosts):
     first, second, client = hosts
     first.add_address(f"{FLOATING}/32")

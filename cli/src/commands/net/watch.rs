@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use mesh_core::intercept::{ClosedPorts, REDIRECT_FILE, REDIRECT_TABLE, TABLE};
 use mesh_net::files::write_atomic;
+use mesh_net::rule_deletions::RuleDeletions;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
-use tokio::time::timeout;
 
-use super::deletions::RuleDeletions;
 use super::run::{load_virtual_ips, virtual_ip_ports};
 use super::standby;
 use crate::context::Context;
@@ -29,12 +28,13 @@ use crate::util::subprocess;
 /// How often everything is checked without an event from nftables.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+const TABLES: [&str; 4] = ["mesh", "mesh_virtual_ips", "mesh_redirects", "mesh_closed"];
 const VIRTUAL_IP_TABLE: &str = "ip mesh_virtual_ips";
 
 /// Runs until this executable is replaced on disk, so that systemd starts the new version.
 pub(crate) async fn watch(context: &Context) -> Result<(), CliError> {
     let Some(Places { etc, state }) = context.added_args()? else { return Ok(()) };
-    let deletions = RuleDeletions::subscribe()
+    let deletions = RuleDeletions::subscribe(&TABLES, &[])
         .map_err(|error| CliError::Refused(format!("cannot watch nftables: {error}")))?;
     let mut owner = StandbyOwner::start(Standby::default(), &state).await?;
     let (mut rules, mut virtual_ips, mut last_errors) = (None::<String>, None, Vec::new());
@@ -64,7 +64,7 @@ pub(crate) async fn watch(context: &Context) -> Result<(), CliError> {
             owner = StandbyOwner::start(standby, &state).await?;
             continue;
         }
-        let _is_due = timeout(CHECK_INTERVAL, deletions.next()).await;
+        deletions.next(CHECK_INTERVAL).await;
         if !matches!(owner.process.try_wait(), Ok(None)) {
             return Err(CliError::Refused("the nft of the standby table has exited".to_owned()));
         }
