@@ -60,6 +60,7 @@ fn is_remedied(config: &ProxyConfig, condition: &Condition) -> bool {
         "data_dropped" => {
             service.pins_addresses() && condition.fix == remedy::make_transparent(name).to_string()
         }
+        "firewall_conflict" => !service.is_transparent(),
         "removed_host" => caller.is_some_and(|node| !service.removed_hosts.contains_key(node)),
         "call_denied" if service.rules().is_none() => true,
         "call_denied" => caller.zip(service.rules()).is_some_and(|(caller, rules)| {

@@ -7,18 +7,26 @@
 //!
 //! A port that is closed for everyone is no finding: that is how a firewall keeps plaintext out.
 
+mod rule;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Net, Ports};
+use self::rule::{Action, Condition, Rule};
+use super::Net;
 
 /// nftables allows no deeper jumps.
 const JUMPS_MAX: usize = 16;
 const RULE_CHARS_MAX: usize = 160;
 /// The numbers of client addresses, and of interfaces, that are tried if the callers are unknown.
 const SAMPLES_MAX: usize = 32;
+/// Addresses for documentation, which no firewall names.
+const OTHER_CLIENTS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+];
 const LOOPBACK: &str = "lo";
 
 /// A connection that the mesh has carried, with the addresses that it would have had otherwise.
@@ -98,38 +106,6 @@ struct Chain<'a> {
     rules: Vec<Rule<'a>>,
 }
 
-#[derive(Debug)]
-struct Rule<'a> {
-    text: &'a str,
-    /// Each with whether it is negated.
-    conditions: Vec<(Condition<'a>, bool)>,
-    action: Action<'a>,
-}
-
-#[derive(Debug)]
-enum Condition<'a> {
-    Port(Vec<Ports>),
-    Source(Vec<Net>),
-    Destination(Vec<Net>),
-    Interface(Vec<&'a str>),
-    LocalDestination,
-    /// It depends on a set or on the caller's process, so it may hold.
-    Open,
-    /// It is about other protocols, or later packets of a connection.
-    Other,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Action<'a> {
-    Accept,
-    Refuse,
-    Translate,
-    Track,
-    Return,
-    Jump(&'a str),
-    Goto(&'a str),
-}
-
 impl<'a> HostFirewall<'a> {
     /// Reads the output of `nft --terse list ruleset`.
     pub fn parse(listing: &'a str) -> Self {
@@ -160,30 +136,62 @@ impl<'a> HostFirewall<'a> {
     pub fn conflict(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
         let stopping = self.refusal(call, LOOPBACK).filter(|_| call.is_inbound);
         let stopping = stopping.map(|rule| RuleConflict { effect: RuleEffect::StopsAgent, ..rule });
-        stopping.or_else(|| self.skipped_rule(call, interface))
+        let skipped = self.skipped_rule(call, interface);
+        // The firewall need not accept a port that it translates.
+        let translation = skipped.clone().filter(|rule| rule.effect == RuleEffect::Translates);
+        translation.or(stopping).or(skipped).or_else(|| self.refusal_by_source(call, interface))
     }
 
     /// Returns a rule that would break calls to the local `server` which work directly, whoever the
     /// callers are. It tries the addresses and interfaces in the rules, and one more of each.
     pub fn obstacle(&self, server: SocketAddr) -> Option<RuleConflict> {
-        let (mut clients, mut interfaces) = (BTreeSet::new(), BTreeSet::from([""]));
+        let mut interfaces = BTreeSet::from([""]);
+        for condition in self.conditions() {
+            if let Condition::Interface(names) = condition {
+                interfaces.extend(names.iter().filter(|name| **name != LOOPBACK));
+            }
+        }
+        self.sample_calls(server).find_map(|call| {
+            interfaces.iter().take(SAMPLES_MAX).find_map(|interface| {
+                self.conflict(&call, interface).filter(|rule| {
+                    let is_translated = rule.effect == RuleEffect::Translates;
+                    rule.is_certain && (is_translated || self.refusal(&call, interface).is_none())
+                })
+            })
+        })
+    }
+
+    fn conditions(&self) -> impl Iterator<Item = &Condition<'a>> {
         let rules = self.chains.values().flat_map(|chain| &chain.rules);
-        for (condition, _) in rules.flat_map(|rule| &rule.conditions) {
-            match condition {
-                Condition::Source(nets) => clients.extend(nets.iter().map(Net::first)),
-                Condition::Interface(names) => interfaces.extend(names),
-                _ => {}
+        rules.flat_map(|rule| &rule.conditions).map(|(condition, _)| condition)
+    }
+
+    /// Returns calls to `server` from the addresses in the rules, and from one more.
+    fn sample_calls(&self, server: SocketAddr) -> impl Iterator<Item = CarriedCall> {
+        let mut clients = BTreeSet::new();
+        for condition in self.conditions() {
+            if let Condition::Source(nets) = condition {
+                clients.extend(nets.iter().map(Net::first));
             }
         }
         clients.retain(|client| client.is_ipv4() == server.is_ipv4() && !client.is_loopback());
-        interfaces.remove(LOOPBACK);
-        let mut clients = clients.into_iter().take(SAMPLES_MAX).chain([server.ip()]);
-        clients.find_map(|client| {
-            let call = CarriedCall::inbound(client, server);
-            let all = interfaces.iter().take(SAMPLES_MAX);
-            let mut admitting = all.filter(|interface| self.refusal(&call, interface).is_none());
-            admitting.find_map(|it| self.conflict(&call, it).filter(|rule| rule.is_certain))
-        })
+        let other = if server.is_ipv4() { OTHER_CLIENTS[0] } else { OTHER_CLIENTS[1] };
+        let clients = clients.into_iter().take(SAMPLES_MAX).chain([other]);
+        clients.map(move |client| CarriedCall::inbound(client, server))
+    }
+
+    /// Returns a refusal that another client of the port is spared, where no single rule shows
+    /// that: the client's address selects a chain, as for a zone.
+    fn refusal_by_source(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
+        let refusing = self.all_walks(call, interface).find(|walk| walk.action == Action::Refuse);
+        let walk = refusing.filter(|_| call.is_inbound)?;
+        let is_singled_out = walk.is_for_port && walk.selecting.is_some();
+        let is_spared = |other: CarriedCall| {
+            self.refusal(&other, interface).is_none()
+                && (is_singled_out || self.all_walks(&other, interface).any(|it| it.is_for_port))
+        };
+        let rule = walk.conflict(walk.selecting.unwrap_or(walk.deciding), RuleEffect::Refuses);
+        self.sample_calls(call.server).any(is_spared).then_some(rule)
     }
 
     fn skipped_rule(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
@@ -197,9 +205,14 @@ impl<'a> HostFirewall<'a> {
     }
 
     fn refusal(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
-        let mut walks = call.hooks().into_iter().flat_map(|hook| self.walks(hook, call, interface));
-        let walk = walks.find(|walk| walk.action == Action::Refuse)?;
+        let walk = self.all_walks(call, interface).find(|walk| walk.action == Action::Refuse)?;
         Some(walk.conflict(walk.deciding, RuleEffect::Refuses))
+    }
+
+    fn all_walks<'b>(
+        &'b self, call: &'b CarriedCall, interface: &'b str,
+    ) -> impl Iterator<Item = Walk<'b>> {
+        call.hooks().into_iter().flat_map(move |hook| self.walks(hook, call, interface))
     }
 
     /// Follows `call` through each base chain at `hook`.
@@ -218,6 +231,8 @@ impl<'a> HostFirewall<'a> {
                 interface,
                 action: if chain.drops_by_default { Action::Refuse } else { Action::Accept },
                 deciding: (name, "policy drop"),
+                is_for_port: false,
+                selecting: None,
                 special: None,
                 tracking: None,
                 is_certain: true,
@@ -240,6 +255,10 @@ struct Walk<'a> {
     /// What happens in the end, and by which rule.
     action: Action<'a>,
     deciding: Place<'a>,
+    /// Whether a rule that names the port has led to that end.
+    is_for_port: bool,
+    /// The last rule that has matched the client's address.
+    selecting: Option<Place<'a>>,
     /// The last rule that treats some calls to the port specially.
     special: Option<Place<'a>>,
     /// The rule that assigns a conntrack helper.
@@ -254,6 +273,9 @@ impl<'a> Walk<'a> {
         let chain = self.firewall.chains.get(&(self.table, name)).filter(|_| depth < JUMPS_MAX);
         for rule in chain.into_iter().flat_map(|chain| &chain.rules) {
             let Some(is_for_port) = self.meet((name, rule), is_for_port) else { continue };
+            if rule.conditions.iter().any(|(it, _)| matches!(it, Condition::Source(_))) {
+                self.selecting = Some((name, rule.text));
+            }
             match rule.action {
                 Action::Return => return false,
                 Action::Track => self.tracking = Some((name, rule.text)),
@@ -262,6 +284,7 @@ impl<'a> Walk<'a> {
                 Action::Jump(_) => {}
                 Action::Accept | Action::Refuse | Action::Translate => {
                     (self.action, self.deciding) = (rule.action, (name, rule.text));
+                    self.is_for_port = is_for_port;
                     return true;
                 }
             }
@@ -337,168 +360,5 @@ impl<'a> Walk<'a> {
     }
 }
 
-impl<'a> Rule<'a> {
-    /// Returns `None` for a rule that decides nothing.
-    fn parse(text: &'a str) -> Option<Self> {
-        let (mut words, mut conditions) = (words_of(text).peekable(), Vec::new());
-        let action = loop {
-            let mut key = words.next()?;
-            match key {
-                "accept" => break Action::Accept,
-                "drop" | "reject" | "\"REJECT\"" => break Action::Refuse,
-                "redirect" | "dnat" | "\"REDIRECT\"" | "\"DNAT\"" => break Action::Translate,
-                "helper" if words.next_if_eq(&"set").is_some() => break Action::Track,
-                "return" => break Action::Return,
-                "jump" => break Action::Jump(words.next()?),
-                "goto" => break Action::Goto(words.next()?),
-                "udp" | "icmp" | "icmpv6" | "limit" | "sport" => {
-                    conditions.push((Condition::Other, false));
-                    words.next_if_eq(&"dport");
-                    continue;
-                }
-                "skuid" | "skgid" | "cgroup" | "cgroupv2" | "mark" | "match" | "helper" => {
-                    conditions.push((Condition::Open, false));
-                    continue;
-                }
-                "saddr" | "daddr" if words.next_if_eq(&"type").is_some() => key = "type",
-                "dport" | "saddr" | "daddr" | "iif" | "iifname" | "oif" | "oifname" | "l4proto"
-                | "protocol" | "nexthdr" | "state" | "status" | "flags" => {}
-                _ => continue,
-            }
-            let is_negated = words.next_if_eq(&"!=").is_some();
-            conditions.extend(Condition::parse(key, words.next()?, is_negated));
-        };
-        Some(Self { text, conditions, action })
-    }
-}
-
-impl<'a> Condition<'a> {
-    /// Returns `None` for a condition that every SYN meets.
-    fn parse(key: &str, value: &'a str, is_negated: bool) -> Option<(Self, bool)> {
-        let items = || value.split(',').map(|item| item.trim_matches([' ', '{', '}', '"']));
-        let nets = || items().map(|item| item.parse().ok()).collect::<Option<_>>();
-        let unless = |wanted| {
-            (items().any(|item| item == wanted) == is_negated).then_some((Self::Other, false))
-        };
-        let condition = match key {
-            "l4proto" | "protocol" | "nexthdr" => return unless("tcp"),
-            "state" => return unless("new"),
-            "status" => return unless("no status"),
-            "flags" => return unless("syn"),
-            "type" if value == "local" => Some(Self::LocalDestination),
-            "type" => return unless("unicast"),
-            "dport" => items().map(|item| item.parse().ok()).collect::<Option<_>>().map(Self::Port),
-            "saddr" => nets().map(Self::Source),
-            "daddr" => nets().map(Self::Destination),
-            _ => Some(Self::Interface(items().collect())),
-        };
-        Some((condition.unwrap_or(Self::Open), is_negated))
-    }
-}
-
-/// Splits a rule at spaces, apart from those in braces and quotes.
-fn words_of(mut rest: &str) -> impl Iterator<Item = &str> {
-    std::iter::from_fn(move || {
-        rest = rest.trim_start();
-        let end = match rest.chars().next()? {
-            '{' => rest.find('}').map(|at| at + 1),
-            '"' => rest.get(1..)?.find('"').map(|at| at + 2),
-            _ => rest.find(' '),
-        };
-        let word;
-        (word, rest) = rest.split_at_checked(end.unwrap_or(rest.len()))?;
-        Some(word)
-    })
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// `rules` are those of a base chain at `hook`, and may jump to `more`.
-    fn listing(hook: &str, policy: &str, rules: &[&str], more: &[&str]) -> String {
-        format!(
-            "table inet own {{\n\tchain base {{\n\t\ttype filter hook {hook} priority 0; policy \
-             {policy};\n{}\n\t}}\n\n\tchain more {{\n{}\n\t}}\n}}\n",
-            rules.join("\n"),
-            more.join("\n")
-        )
-    }
-
-    /// Returns the rule that a call from 10.0.0.2 to 10.0.0.3:25 over eth0 skips, and whether that
-    /// is certain.
-    fn skipped(hook: &str, policy: &str, rules: &[&str], more: &[&str]) -> Option<(String, bool)> {
-        let listing = listing(hook, policy, &[&["iif \"lo\" accept"], rules].concat(), more);
-        let (client, server) = ("10.0.0.2".parse().unwrap(), "10.0.0.3:25".parse().unwrap());
-        let call = CarriedCall { client, server, is_inbound: hook != "output" };
-        let own = listing.replace("inet own", "inet mesh_keep");
-        assert_eq!(HostFirewall::parse(&own).conflict(&call, "eth0"), None);
-        let rule = HostFirewall::parse(&listing).conflict(&call, "eth0")?;
-        let text = rule.text.strip_prefix('"')?.rsplit_once('"')?.0;
-        Some((text.to_owned(), rule.is_certain))
-    }
-
-    #[test]
-    fn obstacles_break_calls_that_work_directly() {
-        use RuleEffect::{StopsAgent, Tracks, Translates};
-        let (local, lan) =
-            ("ip saddr 127.0.0.1 accept", "ip saddr 10.0.0.0/24 tcp dport 25 accept");
-        let lan_by_interface = format!("iifname \"eth0\" {lan}");
-        let cases: [(&str, &[&str], _); 7] = [
-            ("input", &[local, &lan_by_interface, "drop"], Some(StopsAgent)),
-            ("input", &["iif \"lo\" accept", &lan_by_interface, "drop"], None),
-            ("input", &[local, lan, "drop"], None),
-            ("input", &["ip saddr 10.0.0.9 tcp dport 25 reject"], None),
-            ("input", &["tcp dport 25 ct helper set \"ftp\""], Some(Tracks)),
-            ("input", &["tcp dport 21 ct helper set \"ftp\""], None),
-            ("prerouting", &["ip daddr 10.0.0.3 tcp dport 25 redirect to :26"], Some(Translates)),
-        ];
-        for (hook, rules, effect) in cases {
-            let listing = listing(hook, "accept", rules, &[]);
-            let found = HostFirewall::parse(&listing).obstacle("0.0.0.0:25".parse().unwrap());
-            assert_eq!(found.map(|rule| rule.effect), effect, "{rules:?}");
-        }
-    }
-
-    #[test]
-    fn rules_that_single_out_a_caller_are_found() {
-        let usual = ["ct state established,related accept", "jump more"];
-        for (hook, policy, rule, is_certain) in [
-            ("input", "accept", "ip saddr 10.0.0.2 tcp dport 25 counter packets 0 drop", true),
-            ("input", "accept", "ip saddr != 10.9.0.0/16 tcp dport { 25, 465 } reject", true),
-            ("input", "accept", "iifname \"eth*\" ip saddr 10.0.0.0/8 tcp dport 20-30 drop", true),
-            ("input", "drop", "meta l4proto tcp ip saddr 10.0.0.1 tcp dport 25 accept", true),
-            ("input", "drop", "ip daddr 10.0.0.4 tcp dport 25 accept", true),
-            ("input", "drop", "ip saddr @relays tcp dport 25 accept", false),
-            ("prerouting", "accept", "tcp dport 25 redirect to :2525", true),
-            ("output", "accept", "tcp dport 25 reject comment \"do not accept\"", true),
-            ("output", "accept", "ip daddr 10.0.0.3 tcp dport 25 dnat ip to 10.0.0.4", true),
-            ("output", "accept", "tcp dport 25 meta skuid != 105 reject", false),
-        ] {
-            let found = skipped(hook, policy, &usual, &[rule]);
-            assert_eq!(found, Some((rule.to_owned(), is_certain)));
-        }
-        let list = ["ip saddr 10.0.0.1 accept", "drop"];
-        let found = skipped("input", "accept", &["tcp dport 25 jump more"], &list);
-        assert_eq!(found, Some((list[0].to_owned(), true)));
-    }
-
-    #[test]
-    fn calls_that_would_pass_and_closed_ports_are_no_findings() {
-        let cases: [(&str, &str, &[&str]); 10] = [
-            ("input", "drop", &["tcp dport 7443 accept"]),
-            ("input", "accept", &["iif \"eth0\" tcp dport 25 drop"]),
-            ("input", "drop", &["ip saddr 10.0.0.0/8 tcp dport 25 accept"]),
-            ("input", "drop", &["ip saddr 10.0.0.1 tcp dport 25 accept", "iif \"eth0\" accept"]),
-            ("input", "accept", &["iif \"wan\" ip saddr 10.0.0.2 tcp dport 25 drop"]),
-            ("input", "accept", &["ip saddr 10.0.0.2 udp dport 25 drop"]),
-            ("input", "accept", &["ip saddr 10.0.0.2 tcp dport 25 log prefix \"drop it\""]),
-            ("input", "accept", &["ip saddr 10.0.0.9 tcp dport 25 drop", "tcp dport 25 drop"]),
-            ("output", "accept", &["ip daddr 10.0.0.3 return", "tcp dport 25 reject"]),
-            ("output", "accept", &["fib daddr type local tcp dport 25 dnat to 172.17.0.2"]),
-        ];
-        for (hook, policy, rules) in cases {
-            assert_eq!(skipped(hook, policy, rules, &[]), None, "{rules:?}");
-        }
-    }
-}
+mod tests;

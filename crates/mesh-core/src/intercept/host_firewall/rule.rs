@@ -1,0 +1,151 @@
+//! Reads one rule of an nftables listing, as far as it matters to a SYN.
+
+use crate::intercept::{Net, Ports};
+
+/// The flags of a TCP header, from the lowest bit on.
+const TCP_FLAGS: [&str; 8] = ["fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr"];
+const SYN: u8 = 2;
+
+#[derive(Debug)]
+pub(super) struct Rule<'a> {
+    pub(super) text: &'a str,
+    /// Each with whether it is negated.
+    pub(super) conditions: Vec<(Condition<'a>, bool)>,
+    pub(super) action: Action<'a>,
+}
+
+#[derive(Debug)]
+pub(super) enum Condition<'a> {
+    Port(Vec<Ports>),
+    Source(Vec<Net>),
+    Destination(Vec<Net>),
+    Interface(Vec<&'a str>),
+    LocalDestination,
+    /// It depends on a set or on the caller's process, so it may hold.
+    Open,
+    /// It is about other protocols, or later packets of a connection.
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Action<'a> {
+    Accept,
+    Refuse,
+    Translate,
+    Track,
+    Return,
+    Jump(&'a str),
+    Goto(&'a str),
+}
+
+impl<'a> Rule<'a> {
+    /// Returns `None` for a rule that decides nothing.
+    pub(super) fn parse(text: &'a str) -> Option<Self> {
+        let (mut words, mut conditions) = (words_of(text).peekable(), Vec::new());
+        let action = loop {
+            let mut key = words.next()?;
+            match key {
+                "accept" => break Action::Accept,
+                "drop" | "reject" => break Action::Refuse,
+                "redirect" | "dnat" | "tproxy" => break Action::Translate,
+                // nft lists these without their options. A port is what CT has for a helper.
+                "target" => match words.next()?.trim_matches('"') {
+                    "REJECT" => break Action::Refuse,
+                    "REDIRECT" | "DNAT" | "TPROXY" => break Action::Translate,
+                    "CT" if text.contains("dport") => break Action::Track,
+                    _ => continue,
+                },
+                "CT" if words.next_if_eq(&"helper").is_some() => break Action::Track,
+                "tcp" if words.next_if_eq(&"flags").is_some() => {
+                    let test = std::iter::from_fn(|| words.next_if(|word| bits(word).is_some()));
+                    let is_met = is_met_by_syn(&Vec::from_iter(test).join(" "));
+                    conditions.extend((!is_met).then_some((Condition::Other, false)));
+                    continue;
+                }
+                "proto-dst" => key = "dport",
+                "helper" if words.next_if_eq(&"set").is_some() => break Action::Track,
+                "return" => break Action::Return,
+                "jump" => break Action::Jump(words.next()?),
+                "goto" => break Action::Goto(words.next()?),
+                "udp" | "icmp" | "icmpv6" | "limit" | "sport" => {
+                    conditions.push((Condition::Other, false));
+                    words.next_if_eq(&"dport");
+                    continue;
+                }
+                "skuid" | "skgid" | "cgroup" | "cgroupv2" | "mark" | "match" | "helper" => {
+                    conditions.push((Condition::Open, false));
+                    continue;
+                }
+                "saddr" | "daddr" if words.next_if_eq(&"type").is_some() => key = "type",
+                "dport" | "saddr" | "daddr" | "iif" | "iifname" | "oif" | "oifname" | "l4proto"
+                | "protocol" | "nexthdr" | "state" | "status" => {}
+                _ => continue,
+            }
+            let is_negated = words.next_if_eq(&"!=").is_some();
+            conditions.extend(Condition::parse(key, words.next()?, is_negated));
+        };
+        Some(Self { text, conditions, action })
+    }
+}
+
+impl<'a> Condition<'a> {
+    /// Returns `None` for a condition that every SYN meets.
+    fn parse(key: &str, value: &'a str, is_negated: bool) -> Option<(Self, bool)> {
+        let items = || value.split(',').map(|item| item.trim_matches([' ', '{', '}', '"']));
+        let nets = || items().map(|item| item.parse().ok()).collect::<Option<_>>();
+        let unless = |wanted| {
+            (items().any(|item| item == wanted) == is_negated).then_some((Self::Other, false))
+        };
+        let condition = match key {
+            "l4proto" | "protocol" | "nexthdr" => return unless("tcp"),
+            "state" => return unless("new"),
+            "status" => return unless("no status"),
+            "type" if value == "local" => Some(Self::LocalDestination),
+            "type" => return unless("unicast"),
+            "dport" => items().map(|item| item.parse().ok()).collect::<Option<_>>().map(Self::Port),
+            "saddr" => nets().map(Self::Source),
+            "daddr" => nets().map(Self::Destination),
+            _ => Some(Self::Interface(items().collect())),
+        };
+        Some((condition.unwrap_or(Self::Open), is_negated))
+    }
+}
+
+/// Returns whether a SYN passes `test`, which follows `tcp flags`.
+fn is_met_by_syn(test: &str) -> bool {
+    let (test, mask) = test.split_once('/').map_or((test, None), |(test, mask)| (test, Some(mask)));
+    let comparison = test.split_once("!=").or_else(|| test.split_once("=="));
+    let value = comparison.map_or(test, |(_, value)| value);
+    let mask = mask.or(comparison.map(|(left, _)| left).filter(|left| left.contains('&')));
+    let is_equal = |value| Some(SYN & mask.and_then(bits).unwrap_or(u8::MAX)) == bits(value);
+    let is_met = match (comparison, mask) {
+        _ if value.contains('{') => value.split(',').any(is_equal),
+        (None, None) => bits(value).is_some_and(|any| any & SYN != 0),
+        _ => is_equal(value),
+    };
+    is_met != test.contains('!')
+}
+
+/// Returns the TCP flags that `text` names, unless it has other words.
+fn bits(text: &str) -> Option<u8> {
+    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric());
+    words.filter(|word| !word.is_empty()).try_fold(0, |all, word| {
+        let named = TCP_FLAGS.iter().position(|flag| *flag == word).map(|bit| 1 << bit);
+        Some(all | named.or_else(|| u8::from_str_radix(word.strip_prefix("0x")?, 16).ok())?)
+    })
+}
+
+/// Splits a rule at spaces, apart from those in braces and quotes.
+fn words_of(mut rest: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        rest = rest.trim_start();
+        let end = match rest.chars().next()? {
+            '{' => rest.find('}').map(|at| at + 1),
+            '"' => rest.get(1..)?.find('"').map(|at| at + 2),
+            _ => rest.find(' '),
+        };
+        let word;
+        (word, rest) = rest.split_at_checked(end.unwrap_or(rest.len()))?;
+        Some(word)
+    })
+}

@@ -1,0 +1,148 @@
+use super::*;
+
+/// `rules` are those of a base chain at `hook`, and may jump to `more`.
+fn listing(hook: &str, policy: &str, rules: &[&str], more: &[&str]) -> String {
+    format!(
+        "table inet own {{\n\tchain base {{\n\t\ttype filter hook {hook} priority 0; policy \
+         {policy};\n{}\n\t}}\n\n\tchain more {{\n{}\n\t}}\n}}\n",
+        rules.join("\n"),
+        more.join("\n")
+    )
+}
+
+/// Returns the rule that a call from 10.0.0.2 to 10.0.0.3:25 over eth0 skips, and whether that
+/// is certain.
+fn skipped(hook: &str, policy: &str, rules: &[&str], more: &[&str]) -> Option<(String, bool)> {
+    let listing = listing(hook, policy, &[&["iif \"lo\" accept"], rules].concat(), more);
+    let (client, server) = ("10.0.0.2".parse().unwrap(), "10.0.0.3:25".parse().unwrap());
+    let call = CarriedCall { client, server, is_inbound: hook != "output" };
+    let own = listing.replace("inet own", "inet mesh_keep");
+    assert_eq!(HostFirewall::parse(&own).conflict(&call, "eth0"), None);
+    let rule = HostFirewall::parse(&listing).conflict(&call, "eth0")?;
+    let text = rule.text.strip_prefix('"')?.rsplit_once('"')?.0;
+    Some((text.to_owned(), rule.is_certain))
+}
+
+#[test]
+fn obstacles_break_calls_that_work_directly() {
+    use RuleEffect::{StopsAgent, Tracks, Translates};
+    let (local, lan) = ("ip saddr 127.0.0.1 accept", "ip saddr 10.0.0.0/24 tcp dport 25 accept");
+    let lan_by_interface = format!("iifname \"eth0\" {lan}");
+    let cases: [(&str, &[&str], _); 7] = [
+        ("input", &[local, &lan_by_interface, "drop"], Some(StopsAgent)),
+        ("input", &["iif \"lo\" accept", &lan_by_interface, "drop"], None),
+        ("input", &[local, lan, "drop"], None),
+        ("input", &["ip saddr 10.0.0.9 tcp dport 25 reject"], None),
+        ("input", &["tcp dport 25 ct helper set \"ftp\""], Some(Tracks)),
+        ("input", &["tcp dport 21 ct helper set \"ftp\""], None),
+        ("prerouting", &["ip daddr 10.0.0.3 tcp dport 25 redirect to :26"], Some(Translates)),
+    ];
+    for (hook, rules, effect) in cases {
+        let listing = listing(hook, "accept", rules, &[]);
+        let found = HostFirewall::parse(&listing).obstacle("0.0.0.0:25".parse().unwrap());
+        assert_eq!(found.map(|rule| rule.effect), effect, "{rules:?}");
+    }
+}
+
+#[test]
+fn rules_that_single_out_a_caller_are_found() {
+    let usual = ["ct state established,related accept", "jump more"];
+    for (hook, policy, rule, is_certain) in [
+        ("input", "accept", "ip saddr 10.0.0.2 tcp dport 25 counter packets 0 drop", true),
+        ("input", "accept", "ip saddr != 10.9.0.0/16 tcp dport { 25, 465 } reject", true),
+        ("input", "accept", "iifname \"eth*\" ip saddr 10.0.0.0/8 tcp dport 20-30 drop", true),
+        ("input", "drop", "meta l4proto tcp ip saddr 10.0.0.1 tcp dport 25 accept", true),
+        ("input", "drop", "ip daddr 10.0.0.4 tcp dport 25 accept", true),
+        ("input", "drop", "ip saddr @relays tcp dport 25 accept", false),
+        ("prerouting", "accept", "tcp dport 25 redirect to :2525", true),
+        ("output", "accept", "tcp dport 25 reject comment \"do not accept\"", true),
+        ("output", "accept", "ip daddr 10.0.0.3 tcp dport 25 dnat ip to 10.0.0.4", true),
+        ("output", "accept", "tcp dport 25 meta skuid != 105 reject", false),
+    ] {
+        let found = skipped(hook, policy, &usual, &[rule]);
+        assert_eq!(found, Some((rule.to_owned(), is_certain)));
+    }
+    let list = ["ip saddr 10.0.0.1 accept", "drop"];
+    let found = skipped("input", "accept", &["tcp dport 25 jump more"], &list);
+    assert_eq!(found, Some((list[0].to_owned(), true)));
+}
+
+#[test]
+fn calls_that_would_pass_and_closed_ports_are_no_findings() {
+    let cases: [(&str, &str, &[&str]); 10] = [
+        ("input", "drop", &["tcp dport 7443 accept"]),
+        ("input", "accept", &["iif \"eth0\" tcp dport 25 drop"]),
+        ("input", "drop", &["ip saddr 10.0.0.0/8 tcp dport 25 accept"]),
+        ("input", "drop", &["ip saddr 10.0.0.1 tcp dport 25 accept", "iif \"eth0\" accept"]),
+        ("input", "accept", &["iif \"wan\" ip saddr 10.0.0.2 tcp dport 25 drop"]),
+        ("input", "accept", &["ip saddr 10.0.0.2 udp dport 25 drop"]),
+        ("input", "accept", &["ip saddr 10.0.0.2 tcp dport 25 log prefix \"drop it\""]),
+        ("input", "accept", &["ip saddr 10.0.0.9 tcp dport 25 drop", "tcp dport 25 drop"]),
+        ("output", "accept", &["ip daddr 10.0.0.3 return", "tcp dport 25 reject"]),
+        ("output", "accept", &["fib daddr type local tcp dport 25 dnat to 172.17.0.2"]),
+    ];
+    for (hook, policy, rules) in cases {
+        assert_eq!(skipped(hook, policy, rules, &[]), None, "{rules:?}");
+    }
+}
+
+#[test]
+fn tests_of_tcp_flags_are_applied_to_a_syn() {
+    let met = [
+        "syn",
+        "syn,ack",
+        "== syn",
+        "! fin,rst",
+        "{ syn, syn | ack }",
+        "syn / fin,syn,rst,ack",
+        "& (fin | syn | rst | ack) == syn",
+        "& (syn|rst) != 0x0",
+        "!= fin,syn / fin,syn",
+    ];
+    let missed = [
+        "ack",
+        "! fin,syn,rst,psh,ack,urg",
+        "syn,rst / syn,rst",
+        "0x0 / fin,syn,rst,psh,ack,urg",
+        "!= syn / fin,syn,rst,ack",
+        "& (fin | syn) == fin | syn",
+        "& (fin|syn|rst|psh|ack|urg) == 0x0",
+    ];
+    for test in met.iter().chain(&missed) {
+        let rule = format!("ip saddr 10.0.0.2 tcp flags {test} tcp dport 25 counter drop");
+        assert_eq!(
+            skipped("input", "accept", &[&rule], &[]).is_some(),
+            met.contains(test),
+            "{test}"
+        );
+    }
+}
+
+#[test]
+fn refusal_is_found_where_the_address_selects_a_chain() {
+    let reject = ["fib saddr type broadcast drop", "meta l4proto tcp reject with tcp reset"];
+    let (barred, zone) =
+        ("ip saddr 10.0.0.2 tcp dport 25 goto more", "ip saddr 10.0.0.0/24 goto more");
+    let found = |policy, rules: &[&str]| skipped("input", policy, rules, &reject).map(|it| it.0);
+    assert_eq!(found("accept", &[barred]).as_deref(), Some(barred));
+    assert_eq!(found("drop", &[barred, "tcp dport 25 accept"]).as_deref(), Some(barred));
+    assert_eq!(found("drop", &[zone, "tcp dport 25 accept"]).as_deref(), Some(zone));
+    assert_eq!(found("drop", &[barred]), None, "the port is closed for everyone");
+    assert_eq!(found("drop", &["ip saddr 10.9.9.9 accept", zone]), None);
+}
+
+#[test]
+fn obstacles_are_found_behind_a_default_of_drop() {
+    let filter =
+        listing("input", "drop", &["iifname \"lo\" accept", "tcp dport { 21, 26 } accept"], &[]);
+    for (rule, port, effect) in [
+        ("iifname \"eth0\" tcp dport 25 counter redirect to :26", 25, Some(RuleEffect::Translates)),
+        ("tcp dport 25 counter xt target \"DNAT\"", 25, Some(RuleEffect::Translates)),
+        ("tcp flags syn / fin,syn,rst,ack tcp dport 21 xt target CT", 21, Some(RuleEffect::Tracks)),
+        ("counter xt target CT", 21, None),
+    ] {
+        let early = listing("prerouting", "accept", &[rule], &[]).replace("inet own", "ip early");
+        let found = HostFirewall::parse(&(early + &filter)).obstacle(([0; 4], port).into());
+        assert_eq!(found.map(|rule| rule.effect), effect, "{rule}");
+    }
+}
