@@ -8,6 +8,7 @@ mod host_setup;
 mod instances;
 mod jobs;
 mod observer;
+mod plaintext;
 mod round;
 mod strangers;
 

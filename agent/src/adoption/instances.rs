@@ -70,37 +70,43 @@ pub(super) fn check_port(
         Ok(events) => events,
         Err(error) => return Some(format!("the firewall helper failed: {error}")),
     };
-    events.into_iter().find_map(|event| match event {
-        HelperEvent::Conflict(_, rule) if rule.is_certain && rule.effect != RuleEffect::Refuses => {
-            Some(format!("calls through the mesh arrive on lo, and would not pass {}", rule.text))
-        }
-        _ => None,
-    })
+    events.iter().find_map(obstacle).map(|(_, cause)| cause)
 }
 
-/// Returns the ports, apart from the `adopted` ones, at which the firewall would refuse one of
-/// their clients at another address of this host.
-pub(super) fn find_ports_by_address(
-    report: &AdoptionReport, adopted: &BTreeSet<u16>, helper: &mut HelperClient,
-) -> BTreeSet<u16> {
+/// Returns the port of a call that works directly and would not through the mesh, and the cause.
+fn obstacle(event: &HelperEvent) -> Option<(u16, String)> {
+    let HelperEvent::Conflict(call, rule) = event else { return None };
+    let cause = format!("calls through the mesh arrive on lo, and would not pass {}", rule.text);
+    (rule.is_certain && rule.effect != RuleEffect::Refuses).then(|| (call.server.port(), cause))
+}
+
+/// Adds what the firewall would do at the ports that are not `adopted`: where it would break calls
+/// through the mesh, and where it would refuse a client at another address of this host.
+pub(super) fn add_firewall_effects(
+    report: &mut AdoptionReport, adopted: &BTreeSet<u16>, helper: &mut HelperClient,
+) {
     const CLIENTS_MAX: usize = 8;
-    let mut calls = BTreeSet::new();
+    let (mut seen, mut elsewhere) = (BTreeSet::new(), BTreeSet::new());
     let listeners = report.listeners.iter().filter(|(_, owner)| **owner != Owner::Reserved);
     let ports = &BTreeSet::from_iter(listeners.map(|(address, _)| address.port())) - adopted;
     let admitted = report.observations.admitted.iter();
     for (server, clients) in admitted.filter(|(server, _)| ports.contains(&server.port())) {
-        let is_other = |ip: &&IpAddr| ip.is_ipv4() == server.is_ipv4() && **ip != server.ip();
-        for other in report.addresses.iter().filter(is_other) {
-            let call = |client: &_| CarriedCall::inbound(*client, (*other, server.port()).into());
+        for own in report.addresses.iter().filter(|ip| ip.is_ipv4() == server.is_ipv4()) {
+            let call = |client: &_| CarriedCall::inbound(*client, (*own, server.port()).into());
+            let calls = if *own == server.ip() { &mut seen } else { &mut elsewhere };
             calls.extend(clients.keys().take(CLIENTS_MAX).map(call));
         }
     }
-    let events = (!calls.is_empty()).then(|| helper.ask(&HelperRequest::CheckFirewall(calls)));
+    let mut check = |calls: BTreeSet<_>| {
+        let events = (!calls.is_empty()).then(|| helper.ask(&HelperRequest::CheckFirewall(calls)));
+        events.and_then(Result::ok).unwrap_or_default()
+    };
+    report.obstacles = check(seen).iter().filter_map(obstacle).collect();
     let port = |event| match event {
         HelperEvent::Conflict(call, rule) if rule.is_certain => {
             (rule.effect == RuleEffect::Refuses).then(|| call.server.port())
         }
         _ => None,
     };
-    events.and_then(Result::ok).into_iter().flatten().filter_map(port).collect()
+    report.ports_by_address = check(elsewhere).into_iter().filter_map(port).collect();
 }

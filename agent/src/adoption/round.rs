@@ -22,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::helper::HelperClient;
-use super::instances::{arrivals, check_port, find_conflict, find_ports_by_address, is_excepted};
+use super::instances::{add_firewall_effects, arrivals, check_port, find_conflict, is_excepted};
 use super::observer::Observer;
 use super::strangers::Strangers;
-use super::{AdoptionDeps, jobs};
+use super::{AdoptionDeps, jobs, plaintext};
 use crate::firewall::HostConsent;
 use crate::registry::{HostCommand, Instance};
 
@@ -106,10 +106,13 @@ impl Adopter {
 
     pub(super) fn run_round(mut self) -> Self {
         let is_opted_in = HostConsent::is_given(&self.deps.adoption.etc);
+        let fetched = self.deps.adoption.plan.borrow().clone();
+        let dropped = fetched.iter().filter(|_| !is_opted_in);
+        let dropped = dropped.flat_map(|it| plaintext::after_opt_out(it.confirmed_plan()));
+        self.deps.status_registry.report_all("opt-out", Vec::from_iter(dropped));
         if !is_opted_in && self.stored == Stored::default() {
             return self;
         }
-        let fetched = self.deps.adoption.plan.borrow().clone();
         let adoption = if is_opted_in { fetched } else { Some(HostAdoption::default()) };
         if let Some(adoption) = adoption.filter(|adoption| *adoption != self.stored.adoption) {
             (self.stored.adoption, self.saved_at) = (adoption, None);
@@ -132,7 +135,7 @@ impl Adopter {
         if is_awaited {
             let adopted = self.stored.added.values().filter_map(|added| added.port).collect();
             self.stored.strangers.hide(&mut report.observations, &adopted);
-            report.ports_by_address = find_ports_by_address(&report, &adopted, &mut self.helper);
+            add_firewall_effects(&mut report, &adopted, &mut self.helper);
             self.deps.adoption.report.send_replace(Arc::new(report));
         }
         self
@@ -389,6 +392,7 @@ impl Adopter {
                 remedy::finish_adoption().into(),
             )
         });
-        faults.chain(unfinished).chain(refused).collect()
+        let changing = plaintext::at_changing_ports(&self.deps.config_store, &report.observations);
+        faults.chain(unfinished).chain(refused).chain(changing).collect()
     }
 }

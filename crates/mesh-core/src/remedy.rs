@@ -94,6 +94,8 @@ remedies! {
         "if {address} has moved, register {service} on the host that holds it now; to call it in \
          plaintext instead, add it to `except` in intercept.toml on the caller's host";
     adopt_caller() "if the call is wanted, discover and adopt the fleet again, with that host";
+    opt_in_again()
+        "create that file again, or take the host out of hosts.toml; then adopt the fleet again";
     finish_adoption() "let the adoption of the fleet finish, or undo it";
     correct_proposal() "correct hosts.toml or that host, and adopt the fleet again";
     allow_caller(caller, service)

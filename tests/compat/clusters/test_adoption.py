@@ -471,8 +471,35 @@ def test_failing_redirect_is_rolled_back_and_root_can_opt_out(mesh):
     mesh.processes.wait_until("the port is open", lambda: from_outside(server) == "h1")
     mesh.processes.wait_until("calls go directly", lambda: not web.host.redirected())
     assert "mesh_observer" not in database.host.output("nft", "list", "tables", user=0)
+    mesh.wait_for_status("so db has left the mesh there, and port 8000 takes plaintext")
+    assert "has left" in mesh.mesh("status", "--adoption", check=False).stdout
     switch(mesh, "--undo")
     assert_nothing_remains(mesh)
+    mesh.processes.wait_until(
+        "the warning ends", lambda: "has left" not in mesh.mesh("status", check=False).stdout
+    )
+
+
+@pytest.mark.slow
+def test_ports_that_would_break_stay_outside_and_are_reported(mesh):
+    database, web, _ = shop(mesh)
+    database.listen(30010)
+    web.call(*(f"{database.host.address}:{port}" for port in range(30000, 30020)))
+    database.listen(8021)
+    web.call(f"{database.host.address}:8021")
+    firewall(database.host, "tcp dport 8021 counter")
+    rule = f"iif lo ip saddr {web.host.address} tcp dport 8021 drop"
+    database.host.run("nft", f"insert rule inet own input {rule}", user=0)
+    proposal = discover(mesh)
+    assert set(proposal["services"]) == {"db", "web"}
+    assert "changing ports beside port 8000" in json.dumps(proposal["gaps"])
+    assert "8021, because calls through the mesh arrive on lo" in json.dumps(proposal["gaps"])
+    switch(mesh)
+    assert from_outside(f"{database.host.address}:30010") == "h1"
+    mesh.processes.wait_until(
+        "the plaintext is reported",
+        lambda: "changing ports" in mesh.mesh("status", "--adoption", check=False).stdout,
+    )
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@
 //! seen.
 
 mod graph;
+mod passing_ports;
 mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -34,6 +34,8 @@ pub struct AdoptionReport {
     pub early_units: BTreeSet<UnitPath>,
     /// The ports at which the firewall would refuse a client at another address of the host.
     pub ports_by_address: BTreeSet<u16>,
+    /// The ports at which a rule of the firewall would break calls through the mesh, and why.
+    pub obstacles: BTreeMap<u16, String>,
     /// The UDP ports that are not on loopback.
     pub udp_ports: BTreeSet<u16>,
     /// The timers and cron entries whose calls may be missing.

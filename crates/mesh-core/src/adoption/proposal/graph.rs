@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use super::{GapKind, some_of};
+use super::{GapKind, passing_ports, some_of};
 use crate::adoption::{AdoptedInstance, AdoptionReport, FleetAdoption, Owner, Seen};
 use crate::name::{NodeName, ServiceName};
 
@@ -42,6 +42,8 @@ pub(super) struct CallGraph<'a> {
     callers: BTreeMap<(&'a NodeName, &'a Owner), usize>,
     /// The programs that are adopted already.
     adopted: BTreeMap<&'a NodeName, Vec<usize>>,
+    /// The ports that were open for one transfer.
+    passing: BTreeSet<SocketAddr>,
     /// The observing host that has each address.
     hosts: BTreeMap<IpAddr, &'a NodeName>,
     /// By the address that was dialed, the hosts that have admitted calls there.
@@ -76,16 +78,17 @@ impl<'a> CallGraph<'a> {
         graph.add_hosts(fleet, reports);
         for (node, report) in reports {
             for (owner, servers) in &report.observations.calls {
+                graph.note_passing_ports(servers, reports);
                 for (server, seen) in servers.iter().filter(|_| *owner != Owner::Reserved) {
                     let call = Call { node, report, owner, server: *server, seen: *seen };
                     calls.entry(*server).or_default().push(call);
                 }
             }
-            graph.hosts.extend(report.addresses.iter().map(|ip| (*ip, node)));
             for server in report.observations.admitted.keys() {
                 graph.holders.entry(*server).or_default().push(report);
             }
         }
+        calls.retain(|server, _| !graph.passing.contains(server));
         // Listeners come first, so that a program which also calls is one service.
         let (mut answered, mut edges) = (BTreeSet::new(), Vec::new());
         for (node, report) in reports {
@@ -126,6 +129,7 @@ impl<'a> CallGraph<'a> {
                 self.note(kind, node, host.error.clone().unwrap_or("it has not opted in".into()));
                 continue;
             };
+            self.hosts.extend(report.addresses.iter().map(|ip| (*ip, node)));
             let overflow = report.observations.has_overflowed.then(|| "too many peers".to_owned());
             for cause in report.error.iter().cloned().chain(overflow) {
                 self.note(GapKind::NotObserved, node, cause);
@@ -136,6 +140,24 @@ impl<'a> CallGraph<'a> {
             for port in &report.udp_ports {
                 self.note(GapKind::Udp, node, format!("port {port}"));
             }
+        }
+    }
+
+    /// Leaves out the passing ports among the `calls` of one program, unless they are adopted.
+    fn note_passing_ports(
+        &mut self, calls: &BTreeMap<SocketAddr, Seen>, reports: &BTreeMap<NodeName, AdoptionReport>,
+    ) {
+        for found in passing_ports::find(calls, |ip| reports.get(*self.hosts.get(&ip)?)) {
+            let (ip, node) = (found.control.ip(), self.hosts[&found.control.ip()]);
+            let is_new =
+                |at: &SocketAddr| self.find_adopted(node, |it| it.listens_at(*at)).is_none();
+            let all = found.ports.iter().map(|port| SocketAddr::new(ip, *port));
+            self.passing.extend(Vec::from_iter(all.filter(is_new)));
+            let subject = format!(
+                "changing ports beside port {}, as of passive FTP, whose calls stay in plaintext",
+                found.control.port()
+            );
+            self.note(GapKind::OtherPort, node, subject);
         }
     }
 
@@ -153,7 +175,7 @@ impl<'a> CallGraph<'a> {
             let own = report.addresses.iter().filter_map(|ip| Some((*ip, instance.port?).into()));
             servers.extend(own.filter(|server| instance.listens_at(*server)));
         }
-        for server in &servers {
+        for server in &(&servers - &self.passing) {
             let clients = admitted.get(server).unwrap_or(&none);
             let owners = BTreeSet::from_iter(listeners(report, server.port()).map(|found| found.1));
             let adopted = self.find_adopted(node, |instance| instance.listens_at(*server));
@@ -225,6 +247,9 @@ impl<'a> CallGraph<'a> {
             _ if is_mounted || BOOT_PORTS.contains(&port) => Some((GapKind::NeededAtBoot, what)),
             _ if let Some(caller) = find_early_caller(arrivals) => {
                 Some((GapKind::NeededAtBoot, format!("{what}, for {caller}")))
+            }
+            _ if let Some(cause) = report.obstacles.get(&port) => {
+                Some((GapKind::OtherPort, format!("{what}, because {cause}")))
             }
             _ if let Some(cause) = find_filter(report, owner, arrivals) => {
                 Some((GapKind::OtherPort, format!("{what}, because {cause}")))

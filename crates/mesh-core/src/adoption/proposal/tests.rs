@@ -254,3 +254,25 @@ fn mistakes_in_the_files_are_named() {
     let error = audit_services("service.a.protocol = \"tcp\"", &callees, &none).unwrap_err();
     assert!(error.to_string().contains("[service.a]"), "{error}");
 }
+
+#[test]
+fn port_that_is_open_for_one_transfer_is_no_service() {
+    let mut fleet = Fleet::default();
+    for unit in [0, 120, 900] {
+        fleet.call((1, 1), (2, unit));
+    }
+    for unit in [100, 110, 150] {
+        fleet.attempt(1, owner(1), (2, unit));
+    }
+    let proposal = fleet.propose();
+    assert_eq!(rules(&proposal), ["u1 u0", "u1 u900"]);
+    let gaps = Vec::from_iter(proposal.gaps.iter().map(|gap| &gap.subject));
+    assert!(matches!(gaps[..], [gap] if gap.contains("ports beside port 8000")), "{gaps:?}");
+
+    // Programs that have stopped are no sign of such ports.
+    for unit in [100, 110, 150] {
+        fleet.admit(1, (2, unit));
+        fleet.host(2).listeners.retain(|address, _| address.port() != 8000 + unit);
+    }
+    assert_eq!(rules(&fleet.propose()), ["u1 u0", "u1 u120", "u1 u900"]);
+}
