@@ -235,7 +235,7 @@ pub(crate) async fn serve_target(
             routes = worker.wait_for_routes(&destination.service).await;
         }
     }
-    destination.keep_privilege(&worker, || stream.peer_addr().ok());
+    destination.keep_source_port(&worker, || stream.peer_addr().ok());
     let is_held = worker
         .shared
         .config

@@ -17,3 +17,4 @@ pub mod pools;
 pub mod rate_limiter;
 pub(crate) mod shares;
 mod source_nat;
+pub(crate) mod source_port;

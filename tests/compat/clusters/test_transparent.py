@@ -55,6 +55,32 @@ def test_address_means_its_host_and_name_balances(hosts):
     assert client.mesh.mesh("status", check=False).returncode == 0
 
 
+def test_caller_whose_host_answers_ident_keeps_its_source_port(hosts):
+    first, _, client = hosts
+    first.add_address("fd79::1/64")
+    client.add_address("fd79::3/64")
+    client.mesh.allow("named", ["web"])
+    options = {"family": socket.AF_INET6, "dualstack_ipv6": True}
+    with network_of(first.pid):
+        listener = socket.create_server(("", 7006), **options)
+    with network_of(client.pid):
+        ident = socket.create_server(("", 113), **options)
+    first.drop_plaintext(7006)
+    first.declare("named", "port = 7006\npublic = true", intercept=False)
+    client.wait_for_redirects((first.address, 7006), ("fd79::1", 7006))
+    with listener, ident:
+        listener.settimeout(60)
+        # These are below the ports that the kernel gives to other sockets.
+        for port, address in enumerate([first.address, "fd79::1"] * 10, 20_000):
+            with client.as_client():
+                caller = socket.create_connection((address, 7006), 60, ("", port))
+            accepted, source = listener.accept()
+            with caller, accepted:
+                assert source[1] == port
+    client.run("ip", "address", "delete", "fd79::3/64", "dev", "eth0", user=0)
+    first.run("ip", "address", "delete", "fd79::1/64", "dev", "eth0", user=0)
+
+
 def test_other_destinations_never_reach_the_agent(hosts):
     first, _, client = hosts
     with network_of(first.pid), socket.create_server(("", PORT + 1)) as listener:

@@ -361,7 +361,8 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
             let several: Vec<String> = several.iter().map(u16::to_string).collect();
             let several = several.join(", ");
             Err(CliError::Refused(format!(
-                "{unit} listens on {several}\n  hint: choose one with --port"
+                "{unit} listens on {several}\n  hint: choose one with --port; the others stay \
+                 outside the mesh, unless you write a service file that lists them in `ports`"
             )))
         }
     }

@@ -20,6 +20,7 @@ use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
 use crate::state::members::{SourceRoute, is_listening};
 use crate::state::model::ServiceConfig;
+use crate::state::source_port::SourcePort;
 use crate::worker::Worker;
 use crate::{container_sockets, published_port};
 
@@ -45,8 +46,8 @@ pub(crate) struct AppDialer {
     route: Option<Arc<AppRoute>>,
     /// Set if the application sees the caller's address.
     source: Option<Arc<SourceRoute>>,
-    /// Whether a connection from the caller's address gets a source port below 1024.
-    pub(super) is_privileged: bool,
+    /// The source port of a connection from the caller's address.
+    pub(super) source_port: SourcePort,
     /// Whether the caller has dialed an address of this host, which does not reach loopback.
     pub(super) is_by_address: bool,
     /// The port under which a drain counts its requests.
@@ -70,7 +71,7 @@ impl AppDialer {
             address,
             route,
             source: None,
-            is_privileged: false,
+            source_port: SourcePort::default(),
             is_by_address: false,
             counted_port,
         }
@@ -100,7 +101,7 @@ impl AppDialer {
         {
             (self.address, self.source) = (source.key.0, None);
         }
-        let Self { address, route, source, is_privileged, .. } = self;
+        let Self { address, route, source, source_port, .. } = self;
         if route.is_none() && source.is_none() {
             let stream = http1::connect(address).await?;
             if published_port::has_forwarder_accepted(address) {
@@ -125,7 +126,7 @@ impl AppDialer {
                     };
                     note(false);
                     let from = (route.source, route.is_local);
-                    let stream = route.members.connect_from(from, address, is_privileged).await?;
+                    let stream = route.members.connect_from(from, address, source_port).await?;
                     note(true);
                     stream.set_nodelay(true).map(|()| stream)
                 }

@@ -117,7 +117,7 @@ impl InboundConnection<'_> {
         let (settings, hints) = (self.config.service(self.service), self.hints);
         let mut dialer = self.worker.app_dialer(dialed, Some(self.peer), settings)?;
         self.registration.close.set_port(dialer.counted_port);
-        (dialer.is_privileged, dialer.is_by_address) = (hints.is_privileged, hints.is_for_member);
+        (dialer.source_port, dialer.is_by_address) = (hints.source_port, hints.is_for_member);
         let app = connect(dialer, settings.proxy_protocol.then_some(self.peer)).await;
         app.map(AppConnection::Plain)
             .map_err(|cause| RequestError::from_send_error(APPLICATION, &cause))

@@ -124,7 +124,7 @@ impl TcpRouteDecision {
         if self.service == self.routes.service {
             self.host = destination.host.take();
             self.hints.address = destination.address;
-            self.hints.is_privileged = destination.is_privileged;
+            self.hints.source_port = destination.source_port;
             self.hints.is_http = destination.is_plain_http;
         }
         self

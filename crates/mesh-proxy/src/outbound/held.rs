@@ -101,7 +101,7 @@ async fn dial_and_serve(worker: Arc<Worker>, mut held: HeldCall, verdict: onesho
         return;
     }
     let Some(attempt) = worker.shared.handoffs.begin_attempt() else { return };
-    held.destination.keep_privilege(&worker, || Some(client));
+    held.destination.keep_source_port(&worker, || Some(client));
     let is_waiting = || worker.shared.callers.is_connecting(client, server);
     let gives_up = async {
         loop {

@@ -18,6 +18,7 @@ use crate::shares::LocalCaller;
 use crate::state::members::HostPath;
 pub use crate::state::members::InstanceTarget;
 use crate::state::model::ServiceConfig;
+use crate::state::source_port::SourcePort;
 use crate::upstream::endpoints::PickParams;
 use crate::worker::Worker;
 
@@ -36,8 +37,8 @@ pub(crate) struct Destination {
     pub(crate) host: Option<Box<HostPattern>>,
     /// The address of an external service that the client has dialed.
     pub(crate) address: Option<SocketAddr>,
-    /// Whether the application is to see a source port below 1024, as the client has one.
-    pub(crate) is_privileged: bool,
+    /// What the application is to see of the client's source port.
+    pub(crate) source_port: SourcePort,
     /// Whether an intercepted client has begun to send HTTP/1 requests to that host.
     pub(crate) is_plain_http: bool,
 }
@@ -51,7 +52,7 @@ impl From<ServiceName> for Destination {
             port: 0,
             host: None,
             address: None,
-            is_privileged: false,
+            source_port: SourcePort::default(),
             is_plain_http: false,
         }
     }
@@ -67,14 +68,16 @@ impl Destination {
                 .read(|config| self.is_member_port(config.service(&self.service)))
     }
 
-    /// Notes a source port of `client` below 1024, if the application is shown its callers' addresses.
-    pub(super) fn keep_privilege(
+    /// Notes the source port of `client`, if the application is shown its callers' addresses.
+    pub(super) fn keep_source_port(
         &mut self, worker: &Worker, client: impl FnOnce() -> Option<SocketAddr>,
     ) {
         let config = &worker.shared.config;
-        self.is_privileged = config
-            .read_service(&self.service, |settings| settings.preserves_source_address())
-            && client().is_some_and(|client| client.port() < 1024);
+        let is_shown = config.read_service(&self.service, |it| it.preserves_source_address());
+        let Some(client) = is_shown.then(client).flatten() else { return };
+        let ident = SocketAddr::new(client.ip().to_canonical(), SourcePort::IDENT);
+        let exact = worker.shared.callers.has_listener(ident).then_some(client.port());
+        self.source_port = SourcePort { is_privileged: client.port() < 1024, exact };
     }
 
     /// Makes the link start at the address of `client`, a caller in the host's network.

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -21,6 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::firewall::Firewall;
 use super::source_nat::SourceNat;
+use super::source_port::SourcePort;
 use crate::attest::Callers;
 
 /// Maximum number of entries in each table.
@@ -40,9 +39,6 @@ const LOOPBACK_WAIT: Duration = Duration::from_millis(50);
 /// How often a connection is tried while its rule keeps disappearing. Two processes replace each
 /// other's rules for a moment during a hot restart.
 const NAT_ATTEMPTS: usize = 3;
-
-/// The source ports that Linux's own NFS client uses. Lower ones are the last resort.
-const PRIVILEGED_PORTS: Range<u16> = 665..1024;
 
 /// Identifies an instance in the mesh.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -122,28 +118,23 @@ impl MemberState {
     /// # Errors
     /// Fails rather than connect from another address.
     pub(crate) async fn connect_from(
-        &self, (source, is_local): (IpAddr, bool), destination: SocketAddr, is_privileged: bool,
+        &self, (source, is_local): (IpAddr, bool), destination: SocketAddr, from: SourcePort,
     ) -> io::Result<TcpStream> {
         if is_local {
             // The kernel chooses the source itself if it is the destination, and then has more ports.
-            return connect(
-                (source != destination.ip()).then_some(source),
-                destination,
-                is_privileged,
-            )
-            .await;
+            let source = (source != destination.ip()).then_some(source);
+            return SourcePort { exact: None, ..from }.connect(source, destination).await;
         }
         let (mut lost_at, mut attempts) = (None, 0);
         loop {
             let port = self.nat.port_for(&self.firewall, (source, destination), lost_at).await?;
             attempts += 1;
-            let connected =
-                match timeout(LOOPBACK_WAIT, connect(None, port.address, is_privileged)).await {
-                    Ok(connected) => connected,
-                    // A listener that is bound to an interface cannot reply to a loopback address. Other
-                    // connections do not bind, because that would leave them fewer ports.
-                    Err(_) => connect(Some(destination.ip()), port.address, is_privileged).await,
-                };
+            let connected = match timeout(LOOPBACK_WAIT, from.connect(None, port.address)).await {
+                Ok(connected) => connected,
+                // A listener that is bound to an interface cannot reply to a loopback address. Other
+                // connections do not bind, because that would leave them fewer ports.
+                Err(_) => from.connect(Some(destination.ip()), port.address).await,
+            };
             match connected {
                 // The application is there, so the rule was flushed.
                 Err(error)
@@ -223,30 +214,6 @@ impl MemberState {
         faults.retain(|_, (until, _)| now < *until);
         faults
     }
-}
-
-/// Connects from the local address `source`, and from a free one of `PRIVILEGED_PORTS` if `is_privileged`.
-async fn connect(
-    source: Option<IpAddr>, to: SocketAddr, is_privileged: bool,
-) -> io::Result<TcpStream> {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    if !is_privileged {
-        return mesh_http::dial(source.map(|ip| SocketAddr::new(ip, 0)), to).await;
-    }
-    let any = if to.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
-    let count = PRIVILEGED_PORTS.len();
-    let usual = PRIVILEGED_PORTS.cycle().skip(NEXT.fetch_add(1, Ordering::Relaxed) % count);
-    for port in usual.take(count).chain((1..PRIVILEGED_PORTS.start).rev()) {
-        match mesh_http::dial(Some(SocketAddr::new(source.unwrap_or(any), port)), to).await {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
-                ) => {}
-            connected => return connected,
-        }
-    }
-    Err(io::Error::other("no source port below 1024 is free"))
 }
 
 /// Returns whether something listens on the local `address`. The application sees no connection.

@@ -5,8 +5,11 @@ use std::net::SocketAddr;
 
 use mesh_http::message::Fields;
 
+use crate::state::source_port::SourcePort;
+
 const MEMBER: &str = crate::http::headers::MEMBER;
 const PRIVILEGED: &str = "x-mesh-privileged";
+const SOURCE_PORT: &str = "x-mesh-source-port";
 const HTTP: &str = "x-mesh-http";
 const ADDRESS: &str = "x-mesh-address";
 
@@ -14,8 +17,7 @@ const ADDRESS: &str = "x-mesh-address";
 pub(crate) struct DialHints {
     /// Whether it has dialed a member of a cluster, whose health does not matter.
     pub(crate) is_for_member: bool,
-    /// Whether its source port is below 1024.
-    pub(crate) is_privileged: bool,
+    pub(crate) source_port: SourcePort,
     /// Whether the stream carries plain HTTP/1.1, which a forward proxy gets as requests.
     pub(crate) is_http: bool,
     /// The address of an external service that it has dialed. It only chooses among the allowed ones.
@@ -24,19 +26,27 @@ pub(crate) struct DialHints {
 
 impl DialHints {
     pub(crate) fn of(fields: &Fields) -> Self {
-        let address = fields.get(ADDRESS).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-        let (is_for_member, is_privileged) = (fields.contains(MEMBER), fields.contains(PRIVILEGED));
-        Self { is_for_member, is_privileged, is_http: fields.contains(HTTP), address }
+        let text = |name| str::from_utf8(fields.get(name)?).ok();
+        let exact = text(SOURCE_PORT).and_then(|port| port.parse().ok());
+        Self {
+            is_for_member: fields.contains(MEMBER),
+            source_port: SourcePort { is_privileged: fields.contains(PRIVILEGED), exact },
+            is_http: fields.contains(HTTP),
+            address: text(ADDRESS).and_then(|address| address.parse().ok()),
+        }
     }
 
     pub(crate) fn fields(self) -> Fields {
-        let mut fields = Fields::new();
+        let (mut fields, SourcePort { is_privileged, exact }) = (Fields::new(), self.source_port);
         for (name, is_set) in
-            [(MEMBER, self.is_for_member), (PRIVILEGED, self.is_privileged), (HTTP, self.is_http)]
+            [(MEMBER, self.is_for_member), (PRIVILEGED, is_privileged), (HTTP, self.is_http)]
         {
             if is_set {
                 fields.set(name, b"1");
             }
+        }
+        if let Some(port) = exact {
+            fields.set(SOURCE_PORT, port.to_string().as_bytes());
         }
         if let Some(address) = self.address {
             fields.set(ADDRESS, address.to_string().as_bytes());
