@@ -77,7 +77,8 @@ pub(super) fn check_port(
 fn obstacle(event: &HelperEvent) -> Option<(u16, String)> {
     let HelperEvent::Conflict(call, rule) = event else { return None };
     let cause = format!("calls through the mesh arrive on lo, and would not pass {}", rule.text);
-    (rule.is_certain && rule.effect != RuleEffect::Refuses).then(|| (call.server.port(), cause))
+    let works_directly = !matches!(rule.effect, RuleEffect::Refuses | RuleEffect::Closes);
+    (rule.is_certain && works_directly).then(|| (call.server.port(), cause))
 }
 
 /// Adds what the firewall would do at the ports that are not `adopted`: where it would break calls

@@ -38,6 +38,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const REFUSAL_SHOWN_MS: u64 = 120_000;
 const REFUSALS_SHOWN_MAX: usize = 8;
 
+/// The time that callers get to redirect a service which has come back after an opt-out.
+const REDIRECT_TIME: Duration = Duration::from_secs(15);
+
 /// What outlasts the process. Only the observations cannot be fetched again.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -61,6 +64,8 @@ pub(super) struct Adopter {
     /// `None` unless root has opted in.
     observer: Option<Observer>,
     helper: HelperClient,
+    /// The services that root's opt-out has dropped, and since when each is registered again.
+    returning: BTreeMap<ServiceName, Option<Instant>>,
 }
 
 impl Adopter {
@@ -74,7 +79,8 @@ impl Adopter {
             tracing::error!("cannot load what adoption has observed, so it starts again: {error}");
             Stored::default()
         });
-        Self { deps, stored, saved_at: None, observer: None, helper: HelperClient::default() }
+        let (helper, returning) = Default::default();
+        Self { deps, stored, saved_at: None, observer: None, helper, returning }
     }
 
     /// Saves the calls since the last round too, which at shutdown are the last calls of all units.
@@ -107,9 +113,13 @@ impl Adopter {
     pub(super) fn run_round(mut self) -> Self {
         let is_opted_in = HostConsent::is_given(&self.deps.adoption.etc);
         let fetched = self.deps.adoption.plan.borrow().clone();
-        let dropped = fetched.iter().filter(|_| !is_opted_in);
-        let dropped = dropped.flat_map(|it| plaintext::after_opt_out(it.confirmed_plan()));
-        self.deps.status_registry.report_all("opt-out", Vec::from_iter(dropped));
+        let dropped = fetched.as_ref().filter(|_| !is_opted_in).map(HostAdoption::confirmed_plan);
+        if let Some(plan) = dropped {
+            self.returning = plan.closed.iter().map(|service| (service.clone(), None)).collect();
+        }
+        self.returning.retain(|_, since| since.is_none_or(|at| at.elapsed() < REDIRECT_TIME));
+        let warnings = dropped.map(plaintext::after_opt_out).unwrap_or_default();
+        self.deps.status_registry.report_all("opt-out", warnings);
         if !is_opted_in && self.stored == Stored::default() {
             return self;
         }
@@ -277,7 +287,8 @@ impl Adopter {
         &mut self, plan: &HostPlan, wanted: &BTreeMap<ServiceName, AdoptedInstance>,
     ) -> std::io::Result<()> {
         let (mut ports, mut closed) = (ClosedPorts::default(), BTreeMap::new());
-        for service in plan.closed.difference(&self.withdrawn()) {
+        let open = &self.withdrawn() | &self.returning.keys().cloned().collect();
+        for service in plan.closed.difference(&open) {
             if let Some(instance @ AdoptedInstance { port: Some(port), public: false, .. }) =
                 wanted.get(service)
             {
@@ -338,6 +349,9 @@ impl Adopter {
                 progress.pending.push(format!("{service} is not registered: {cause}"));
             } else if !is_ready {
                 progress.pending.push(format!("{service} lacks its certificate or its rules"));
+            } else if let Some(since) = self.returning.get_mut(service) {
+                since.get_or_insert_with(Instant::now);
+                progress.pending.push(format!("the callers of {service} are being redirected"));
             } else if plan.leaving.contains(service) && is_claimed() {
                 progress.pending.push(format!("the callers of {service} have not been told"));
             }

@@ -20,7 +20,10 @@ pub(super) fn conflicts(
     let interfaces = BTreeMap::from_iter(routes.lines().filter_map(interface_of));
     let check = |call: &CarriedCall| {
         let interface = interfaces.get(&call.peer()).copied().unwrap_or_default();
-        Some((*call, firewall.conflict(call, interface)?))
+        Some((
+            *call,
+            firewall.conflict(call, interface).or_else(|| firewall.closure(call, interface))?,
+        ))
     };
     Ok(calls.filter_map(check).collect())
 }

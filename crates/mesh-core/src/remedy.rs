@@ -118,6 +118,9 @@ remedies! {
     track_connections()
         "let the client bind an address instead of an interface, remove the firewall's notrack \
          rule, or list the ports in except_ports in intercept.toml there";
+    match_closed_port(service)
+        "if the call is unwanted, remove its caller from [[allow.{service}]]; otherwise let the \
+         firewall admit it again, since adoption keeps the port closed to plaintext";
     match_firewall(service)
         "if the call is unwanted, remove its caller from [[allow.{service}]] or add a deny rule; \
          otherwise admit the caller in that firewall too";

@@ -481,6 +481,34 @@ def test_failing_redirect_is_rolled_back_and_root_can_opt_out(mesh):
 
 
 @pytest.mark.slow
+def test_host_that_opts_in_again_fails_no_call_and_reports_a_stricter_firewall(mesh):
+    database, web, server = shop(mesh)
+    discover(mesh)
+    switch(mesh)
+    web.host.kill(web.name)
+    (database.host.home / "adopt").unlink()
+    mesh.processes.wait_until("calls go directly", lambda: not web.host.redirected())
+    reply = web.call(server)
+
+    def is_closed():
+        assert web.call(server) == reply
+        return "8000" in database.host.output("nft", "list table inet mesh_closed", user=0)
+
+    (database.host.home / "adopt").touch()
+    mesh.processes.wait_until("the port is closed again", is_closed, 180)
+    assert web.call(server) == reply
+
+    def is_reported():
+        assert web.call(server) == reply
+        return "would now refuse" in " ".join(mesh.mesh("status", check=False).stdout.split())
+
+    firewall(database.host, "tcp dport 8000 drop")
+    mesh.processes.wait_until("status says that the firewall has no effect", is_reported, 120)
+    firewall(database.host)
+    mesh.processes.wait_until("the warning ends", lambda: not is_reported(), 120)
+
+
+@pytest.mark.slow
 def test_ports_that_would_break_stay_outside_and_are_reported(mesh):
     database, web, _ = shop(mesh)
     database.listen(30010)

@@ -5,7 +5,7 @@
 //! through the output of `nft --terse list ruleset` to find those rules, and any that stop the
 //! agent's own connection, which has the caller's address but arrives on loopback.
 //!
-//! A port that is closed for everyone is no finding: that is how a firewall keeps plaintext out.
+//! A port that is closed for everyone is no conflict: that is how a firewall keeps plaintext out.
 
 mod rule;
 
@@ -84,6 +84,8 @@ pub struct RuleConflict {
 pub enum RuleEffect {
     /// It refuses the direct call.
     Refuses,
+    /// It refuses the direct calls of all clients.
+    Closes,
     /// It sends the direct call elsewhere.
     Translates,
     /// It gives the direct call a conntrack helper, which admits related connections.
@@ -140,6 +142,12 @@ impl<'a> HostFirewall<'a> {
         // The firewall need not accept a port that it translates.
         let translation = skipped.clone().filter(|rule| rule.effect == RuleEffect::Translates);
         translation.or(stopping).or(skipped).or_else(|| self.refusal_by_source(call, interface))
+    }
+
+    /// Returns the rule that refuses the inbound `call`, for a call without a conflict.
+    pub fn closure(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
+        let rule = self.refusal(call, interface).filter(|_| call.is_inbound)?;
+        Some(RuleConflict { effect: RuleEffect::Closes, ..rule })
     }
 
     /// Returns a rule that would break calls to the local `server` which work directly, whoever the

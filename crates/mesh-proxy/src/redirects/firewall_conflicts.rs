@@ -3,6 +3,7 @@
 //! An allow rule decides whether a call is carried. The firewall's owner must still learn that a
 //! rule of theirs has no effect.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,6 +52,7 @@ async fn check(
     worker: &Worker, session: &mut HelperSession, calls: &CarriedCalls,
 ) -> io::Result<()> {
     session.send(&HelperRequest::CheckFirewall(calls.keys().copied().collect())).await?;
+    let mut passed = BTreeSet::from_iter(calls.keys().map(ends));
     loop {
         match session.next_event().await? {
             HelperEvent::Conflict(call, rule) => {
@@ -59,13 +61,34 @@ async fn check(
                 let known =
                     calls.get(&call).filter(|(_, is_connected)| *is_connected != stops_agent);
                 let Some((service, _)) = known else { continue };
+                // Closing a port keeps plaintext out. Adoption does that itself, so there the
+                // firewall's owner may have meant to bar the client.
+                let local = worker.shared.config.destinations();
+                let was_admitted =
+                    local.adopted.get(service).is_some_and(|all| all.contains(&call.client));
+                if rule.effect == RuleEffect::Closes && !was_admitted {
+                    continue;
+                }
                 let subject = format!("{KIND} {service} {}", call.is_inbound);
-                worker.shared.members.report(&subject, SHOWN_FOR, condition(service, &call, &rule));
+                let condition = condition(service, &call, &rule).about(ends(&call));
+                passed.remove(&ends(&call));
+                worker.shared.members.report(&subject, SHOWN_FOR, condition);
             }
-            HelperEvent::Done(result) => return result.map_err(io::Error::other),
+            HelperEvent::Done(result) => {
+                result.map_err(io::Error::other)?;
+                worker.shared.members.withdraw(|shown| {
+                    shown.kind == KIND
+                        && shown.subject.as_ref().is_some_and(|it| passed.contains(it))
+                });
+                return Ok(());
+            }
             _ => {}
         }
     }
+}
+
+fn ends(call: &CarriedCall) -> String {
+    format!("{} to {}", call.client, call.server)
 }
 
 fn condition(service: &ServiceName, call: &CarriedCall, rule: &RuleConflict) -> Condition {
@@ -90,6 +113,7 @@ fn condition(service: &ServiceName, call: &CarriedCall, rule: &RuleConflict) -> 
             remedy::declare_related_ports(service),
         ),
         RuleEffect::Translates => (skipped("send elsewhere"), remedy::drop_translation(service)),
+        RuleEffect::Closes => (skipped("now refuse"), remedy::match_closed_port(service)),
         _ => (skipped("refuse"), remedy::match_firewall(service)),
     };
     let message = format!("{what}: {}", rule.text);
