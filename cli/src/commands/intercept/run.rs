@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use mesh_core::api::{EndpointStatus, NameStatus, ProxyView};
@@ -18,6 +19,7 @@ use crate::interception::transparency;
 use crate::interception::trial::{self, RulesStore};
 use crate::interception::{DesiredRules, nft, probe, uid_of};
 use crate::output::note;
+use crate::util::subprocess;
 
 /// Without `--confirm`, rules are rolled back after this long if the command never finishes
 /// applying them.
@@ -83,7 +85,28 @@ impl RulesChange {
 
 async fn confirm_pending(paths: &Places) -> Result<bool, CliError> {
     let store = RulesStore::open(&paths.state).await?;
-    store.confirm_pending().await.inspect(|_| trial::copy_for_boot(paths))
+    let is_confirmed = store.confirm_pending().await.inspect(|_| trial::copy_for_boot(paths))?;
+    // The unit opens the store too.
+    drop(store);
+    let has_rules = trial::confirmed(&paths.state)?.is_some_and(|rules| rules.contains('{'));
+    if is_confirmed && has_rules && paths.state == Path::new(trial::CONFIRMED_DIR) {
+        enable_rules_unit().await;
+    }
+    Ok(is_confirmed)
+}
+
+/// Without that unit, a reboot or a reload of the firewall would open the `strict` ports.
+async fn enable_rules_unit() {
+    let state = subprocess::query("systemctl", &["is-enabled", "mesh-net"]).await;
+    if state.is_ok_and(|state| state.stdout.trim() == "disabled") {
+        match subprocess::query("systemctl", &["enable", "--now", "mesh-net"]).await {
+            Ok(output) if output.success => note("enabled mesh-net.service, which keeps the rules"),
+            _ => note(
+                "warning: the rules end with a reboot or a reload of the firewall\n  hint: run \
+                 `systemctl enable --now mesh-net`",
+            ),
+        }
+    }
 }
 
 async fn plan(context: &Context, paths: &Places) -> Result<(), CliError> {
