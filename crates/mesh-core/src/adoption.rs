@@ -11,6 +11,7 @@ mod status;
 pub use files::{ProposalFileError, audit_services, parse_hosts_file};
 pub use observations::{Observations, Owner, Seen};
 pub use plan::{AdoptedInstance, AdoptionChange, HostAdoption, HostPlan};
+pub(crate) use proposal::some_of;
 pub use proposal::{CoverageGap, FleetProposal, GapKind, ProposedRule, ProposedService, propose};
 pub use schedules::cron_entries;
 pub use status::{

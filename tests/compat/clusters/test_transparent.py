@@ -388,7 +388,8 @@ def test_plan_names_what_a_first_rule_and_the_removal_of_the_key_risk(hosts):
         done = mesh.mesh("plan", mesh.processes.write("queue.toml", text), check=False)
         return done.stdout + done.stderr
 
-    rule, warning = 'allow.queue = [{ from = ["web"] }]\n', "h3 begins to redirect all connections"
+    rule = 'allow.queue = [{ from = ["web", "db"] }]\n'
+    warning = "all connections to queue from h1, h2, h3 will be redirected"
     assert warning in plan(rule)
     assert warning not in plan(rule + 'service.queue.access = "audit"')
     assert "go in plaintext again" in plan("service.queue.transparent = false")

@@ -169,7 +169,7 @@ pub fn propose(
 }
 
 /// Lists the first few of `items`.
-pub(super) fn some_of(items: impl ExactSizeIterator<Item = impl ToString>) -> String {
+pub(crate) fn some_of(items: impl ExactSizeIterator<Item = impl ToString>) -> String {
     const LISTED_MAX: usize = 6;
     let more = (items.len() > LISTED_MAX).then(|| format!("and {} more", items.len() - LISTED_MAX));
     Vec::from_iter(items.take(LISTED_MAX).map(|item| item.to_string()).chain(more)).join(", ")

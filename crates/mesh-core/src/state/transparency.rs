@@ -81,8 +81,8 @@ impl ClusterState {
             })
     }
 
-    /// Returns a warning for each running service that a further host would redirect with the
-    /// policy of `next`. Nothing has recorded the direct calls of that host's other processes.
+    /// Returns a warning for each running service that further hosts would redirect with the
+    /// policy of `next`. Nothing has recorded the direct calls of those hosts' other processes.
     pub fn redirect_warnings(&self, next: MeshState) -> Vec<String> {
         let after = Self::new(Arc::new(next), self.extensions.clone());
         let warning = |service: &ServiceName| {
@@ -94,16 +94,19 @@ impl ClusterState {
             let callers = allowed.iter().filter(is_new).flat_map(|source| {
                 after.services.keys().filter(move |caller| names_service(source, caller))
             });
-            let mut hosts = callers.flat_map(|caller| after.instances(caller)).map(|it| &it.node);
-            let node = hosts.find(|node| {
+            let hosts = callers.flat_map(|caller| after.instances(caller)).map(|it| &it.node);
+            let mut hosts = BTreeSet::from_iter(hosts);
+            hosts.retain(|node| {
                 !allowed.contains(&Source::Node((*node).clone()))
                     && (known.is_none() || !self.is_redirected_on(node, service))
-            })?;
+            });
+            hosts.first()?;
             after.access(service).filter(|access| access.mode == AccessMode::Enforce)?;
             Some(format!(
-                "{node} begins to redirect all connections to {service}, so its processes that no \
-                 rule allows are refused; to find them first, set access = \"audit\" in \
-                 [service.{service}]"
+                "all connections to {service} from {} will be redirected, so the processes there \
+                 that no rule allows are refused; to find them first, set access = \"audit\" in \
+                 [service.{service}]",
+                crate::adoption::some_of(hosts.iter())
             ))
         };
         after.services.keys().filter_map(warning).collect()

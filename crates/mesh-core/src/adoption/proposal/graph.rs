@@ -106,6 +106,7 @@ impl<'a> CallGraph<'a> {
         }
         graph.note_other_calls(&calls, &answered);
         graph.note_unseen_failovers(reports);
+        reports.iter().for_each(|(node, report)| graph.note_uncalled_ports(node, report));
         graph
     }
 
@@ -285,6 +286,22 @@ impl<'a> CallGraph<'a> {
             let mut all = listeners(active, server.port());
             Some(all.find(|(ip, _)| ip.is_unspecified() || *ip == server.ip())?.1)
         })
+    }
+
+    /// A port without callers, such as a standby's, is not adopted and so not closed.
+    fn note_uncalled_ports(&mut self, node: &NodeName, report: &AdoptionReport) {
+        let called = BTreeSet::from_iter(report.observations.admitted.keys().map(SocketAddr::port));
+        for (address, owner) in &report.listeners {
+            let port = address.port();
+            if matches!(owner, Owner::Unit(_) | Owner::Cron(..) | Owner::User(_))
+                && !called.contains(&port)
+                && self.find_adopted(node, |instance| instance.port == Some(port)).is_none()
+            {
+                let label = owner_label(owner);
+                let subject = format!("{label} on port {port}, which no host has reached");
+                self.note(GapKind::OtherPort, node, subject);
+            }
+        }
     }
 
     /// A standby gets no instance and no rules before it has taken calls.

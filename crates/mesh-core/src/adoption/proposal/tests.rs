@@ -276,3 +276,13 @@ fn port_that_is_open_for_one_transfer_is_no_service() {
     }
     assert_eq!(rules(&fleet.propose()), ["u1 u0", "u1 u120", "u1 u900"]);
 }
+
+#[test]
+fn port_without_callers_is_listed() {
+    let mut fleet = Fleet::default();
+    fleet.call((1, 1), (2, 1));
+    fleet.host(1).listeners.insert(([0, 0, 0, 0], 8001).into(), owner(1));
+    fleet.host(1).listeners.insert(([0, 0, 0, 0], 22).into(), Owner::Reserved);
+    let gaps = Vec::from_iter(fleet.propose().gaps.into_iter().map(|gap| gap.subject));
+    assert_eq!(gaps, ["u1 on port 8001, which no host has reached"]);
+}
