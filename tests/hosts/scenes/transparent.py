@@ -13,7 +13,7 @@ systemd-run --quiet --unit=ledger socat TCP-LISTEN:7000,fork,reuseaddr EXEC:ledg
 mesh service adopt ledger.service --port 7000
 echo 'plaintext = "strict"' >/tmp/key
 sed -i '/^port *=/r /tmp/key' /etc/mesh/services.d/ledger.toml
-mesh agent intercept apply; systemctl is-enabled mesh-net; systemctl is-active mesh-net
+mesh agent intercept apply; systemctl is-enabled mesh-net
 cd; cat >ledger.toml <<'END'
 [service.ledger]
 protocol = "tcp"

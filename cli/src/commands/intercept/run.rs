@@ -1,6 +1,7 @@
 //! Runs `mesh agent intercept`.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -101,6 +102,9 @@ async fn enable_rules_unit() {
     if state.is_ok_and(|state| state.stdout.trim() == "disabled") {
         match subprocess::query("systemctl", &["enable", "--now", "mesh-net"]).await {
             Ok(output) if output.success => note("enabled mesh-net.service, which keeps the rules"),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                note("mesh-net.service, which keeps the rules, is still starting");
+            }
             _ => note(
                 "warning: the rules end with a reboot or a reload of the firewall\n  hint: run \
                  `systemctl enable --now mesh-net`",
