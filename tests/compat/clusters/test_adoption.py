@@ -309,19 +309,29 @@ def test_standby_that_was_not_adopted_is_reported_after_a_failover(mesh):
 
 
 @pytest.mark.slow
-def test_client_that_was_only_refused_gets_no_exception_after_an_undo(mesh):
-    _, _, server = shop(mesh)
+def test_refused_clients_and_callers_gain_nothing_unnoticed_after_an_undo(mesh):
+    _, web, server = shop(mesh)
 
     def exceptions():
         return discover(mesh)["services"]["db"]["instances"]["h1"].get("except_from")
 
+    def marked():
+        discover(mesh)
+        return re.findall(r'"(\w+)", # Review', (mesh.home / "fleet/policy.toml").read_text())
+
     discover(mesh)
     switch(mesh)
     assert from_outside(server) == REFUSED
+    job = Program(web.host, "job.service", 1003)
+    assert job.call(server) == {server: REFUSED}
+    assert "omit --check-for" in switch(mesh, "--undo", "--check-for", "5s", code=2)
     switch(mesh, "--undo")
     assert not exceptions()
+    mesh.processes.wait_until("only the denied caller is marked", lambda: marked() == ["job"])
     assert from_outside(server) == "h1"
+    assert job.call(server) != {server: REFUSED}
     assert exceptions() == [mesh.address]
+    assert not marked()
 
 
 @pytest.mark.slow

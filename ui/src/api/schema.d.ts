@@ -5986,7 +5986,7 @@ export interface components {
             connections: number;
             /** @description The caller. */
             from: components["schemas"]["Name"];
-            /** @description Whether the callee is adopted, and no rule allows the caller yet. */
+            /** @description Whether the callee is or was adopted, and no rule or direct call vouches for the caller. */
             is_new: boolean;
             /** @description When the last one began. */
             last_seen: components["schemas"]["Millis"];

@@ -40,6 +40,10 @@ struct ReviewedProposal {
 pub(crate) async fn run(
     context: &Context, directory: &Path, args: &ServiceAdoptArgs, added: &AddedAdoptArgs,
 ) -> Result<(), CliError> {
+    if args.undo && added.check_for.or(added.audit_for).is_some() {
+        let cause = "an undo has no checks and no audit, so omit --check-for and --audit-for";
+        return Err(CliError::Usage(cause.to_owned()));
+    }
     let check_for = added.check_for.unwrap_or(CHECK_FOR);
     // Hosts record times in seconds, and end a trial after five minutes.
     if !(2..=120).contains(&check_for.as_secs()) {

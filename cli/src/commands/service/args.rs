@@ -338,11 +338,11 @@ pub(crate) struct AddedAdoptArgs {
     #[arg(conflicts_with_all = ["unit", "port", "service", "meta", "services_dir", "units_dir"])]
     pub(crate) from: Option<PathBuf>,
     /// How long a fleet stays in audit mode [default: 1d]
-    #[arg(long, env = "MESH_SERVICE_ADOPT_AUDIT_FOR", conflicts_with_all = ["unit", "undo"])]
+    #[arg(long, env = "MESH_SERVICE_ADOPT_AUDIT_FOR", conflicts_with = "unit")]
     #[arg(value_parser = parse_duration, value_name = "TIME")]
     pub(crate) audit_for: Option<Duration>,
     /// How long to check a fleet's calls after each step, from 2s to 2m [default: 30s]
-    #[arg(long, env = "MESH_SERVICE_ADOPT_CHECK_FOR", conflicts_with_all = ["unit", "undo"])]
+    #[arg(long, env = "MESH_SERVICE_ADOPT_CHECK_FOR", conflicts_with = "unit")]
     #[arg(value_parser = parse_duration, value_name = "TIME")]
     pub(crate) check_for: Option<Duration>,
     /// How long to wait for hosts, and for open connections to end [default: 30s]

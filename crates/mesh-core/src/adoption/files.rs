@@ -47,7 +47,11 @@ impl FleetProposal {
             let callers = String::from_iter(rules.map(|rule| {
                 let (from, count, last) = (&rule.from, rule.connections, rule.last_seen);
                 let noun = if count == 1 { "connection" } else { "connections" };
-                let mark = if rule.is_new { "Review: no rule allows it yet; " } else { "" };
+                let mark = match (rule.is_new, service.is_adopted) {
+                    (true, true) => "Review: no rule allows it yet; ",
+                    (true, false) => "Review: policy may have denied it before the undo; ",
+                    (false, _) => "",
+                };
                 format!("    \"{from}\", # {mark}{count} {noun}, last at {last}\n")
             }));
             if !callers.is_empty() {

@@ -113,6 +113,8 @@ pub struct Observations {
     pub admitted: BTreeMap<SocketAddr, BTreeMap<IpAddr, Seen>>,
     /// Likewise, the clients whose latest connection it has refused.
     pub refused: BTreeMap<SocketAddr, BTreeMap<IpAddr, Seen>>,
+    /// When each port was last adopted. Policy may have denied the calls before that time.
+    pub adopted_until: BTreeMap<u16, UnixMillis>,
 }
 
 impl Observations {
@@ -136,6 +138,8 @@ impl Observations {
     /// Forgets what has not been seen for 100 days, except for the clients of the `adopted` ports,
     /// which no longer connect directly.
     pub fn expire(&mut self, now: UnixMillis, adopted: &BTreeSet<u16>) {
+        self.adopted_until.extend(adopted.iter().map(|port| (*port, now)));
+        self.adopted_until.retain(|_, until| now.since(*until) < KEPT_MS);
         self.calls.retain(|owner, servers| {
             keep_recent(servers, now, if *owner == Owner::Blocked { BLOCKED_MS } else { KEPT_MS })
         });

@@ -59,7 +59,7 @@ pub struct ProposedRule {
     pub connections: u64,
     /// When the last one began.
     pub last_seen: UnixMillis,
-    /// Whether the callee is adopted, and no rule allows the caller yet.
+    /// Whether the callee is or was adopted, and no rule or direct call vouches for the caller.
     pub is_new: bool,
 }
 
@@ -141,16 +141,20 @@ pub fn propose(
             service.is_adopted |= program.service.is_some();
         }
     }
-    let mut calls = BTreeMap::new();
+    let (mut calls, mut direct) = (BTreeMap::new(), BTreeSet::new());
     for ((caller, callee), seen) in &graph.calls {
-        seen.add_to(&mut calls, (&names[*callee], &names[*caller]));
+        let (pair, program) = ((&names[*callee], &names[*caller]), &graph.programs[*callee]);
+        seen.add_to(&mut calls, pair);
+        let ports = reports.get(program.node).map(|report| &report.observations.adopted_until);
+        let until = ports.zip(program.instance.port).and_then(|(all, port)| all.get(&port));
+        direct.extend(until.is_none_or(|until| seen.last > *until).then_some(pair));
     }
     let rules = calls.into_iter().map(|((to, from), seen)| ProposedRule {
         from: from.clone(),
         to: to.clone(),
         connections: seen.count,
         last_seen: seen.last,
-        is_new: false,
+        is_new: !direct.contains(&(to, from)),
     });
     let gaps = graph.gaps.into_iter().map(|((kind, subject), nodes)| CoverageGap {
         kind,

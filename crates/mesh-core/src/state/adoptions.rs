@@ -25,8 +25,9 @@ impl ClusterState {
     /// Marks the calls in `proposal` that would gain access to an adopted service.
     pub fn mark_new_rules(&self, proposal: &mut FleetProposal) {
         for rule in &mut proposal.rules {
-            let is_adopted = proposal.services.get(&rule.to).is_some_and(|to| to.is_adopted);
-            rule.is_new = is_adopted && !self.has_allow_rule(&rule.from, &rule.to);
+            if proposal.services.get(&rule.to).is_some_and(|to| to.is_adopted) {
+                rule.is_new = !self.has_allow_rule(&rule.from, &rule.to);
+            }
         }
     }
 

@@ -65,7 +65,7 @@ fn free_name(
         let text = match number {
             0 => label.clone(),
             1 => format!("{label}-{node}"),
-            _ if label.parse::<ServiceName>().is_ok() => format!("{label}-{number}"),
+            _ if format!("{label}-2").parse::<ServiceName>().is_ok() => format!("{label}-{number}"),
             _ => format!("service-{number}"),
         };
         if let Ok(name) = text.parse::<ServiceName>()
