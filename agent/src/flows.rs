@@ -14,7 +14,7 @@ use std::time::Duration;
 use mesh_core::flow::{FlowKey, Flows, Sums, fold};
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
 pub(crate) use outbox::Outbox;
-pub(crate) use plaintext::PlaintextFlows;
+pub(crate) use plaintext::{PlaintextFlows, refusal};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 

@@ -9,7 +9,6 @@ use mesh_core::adoption::{
     Observations,
 };
 use mesh_core::api::Condition;
-use mesh_core::diagnosis::PLAINTEXT_REFUSED;
 use mesh_core::intercept::{ClosedPorts, HelperRequest};
 use mesh_core::name::ServiceName;
 use mesh_core::remedy;
@@ -27,6 +26,7 @@ use super::observer::Observer;
 use super::strangers::Strangers;
 use super::{AdoptionDeps, jobs, plaintext};
 use crate::firewall::HostConsent;
+use crate::flows::refusal;
 use crate::registry::{HostCommand, Instance};
 
 const FILE_NAME: &str = "adoption";
@@ -377,13 +377,13 @@ impl Adopter {
             event.kind == CallEventKind::Plaintext
                 && event.age_ms < closed_for.min(REFUSAL_SHOWN_MS)
         });
-        let refused = refused.take(REFUSALS_SHOWN_MAX).map(|event| {
-            let (service, client) = (&event.service, &event.peer);
+        let refused = refused.take(REFUSALS_SHOWN_MAX).filter_map(|event| {
+            let (service, client) = (&event.service, event.peer.parse().ok()?);
             let message = format!(
                 "the adopted port of {service} refused {client}; to admit that client, adopt its \
                  host or list it in except_from in hosts.toml"
             );
-            Condition::notice(PLAINTEXT_REFUSED, Some(service.clone()), message).about(client)
+            Some(refusal(service, client, message))
         });
         let stalled = report.error.iter().map(|cause| (cause, remedy::start_helper()));
         let ignored =

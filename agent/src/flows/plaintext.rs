@@ -14,6 +14,7 @@ use mesh_core::diagnosis::PLAINTEXT_REFUSED;
 use mesh_core::flow::{Class, FlowKey, Flows, OTHER, Sums, Verdict, Wire, fold};
 use mesh_core::intercept::Plaintext;
 use mesh_core::limits::FLOWS_PER_REPORT_MAX;
+use mesh_core::name::ServiceName;
 use mesh_core::remedy;
 use mesh_proxy::state::model::ProxyConfig;
 use mesh_sys::sync::Unpoisoned;
@@ -100,8 +101,8 @@ impl PlaintextFlows {
         let (mut refused, now) = (self.refused.lock().unpoisoned(), Instant::now());
         refused.extend(calls.map(|call| ((call.from, call.port), now)));
         let is_private = |from: &IpAddr| match from {
-            IpAddr::V4(from) => from.is_private(),
-            IpAddr::V6(from) => from.is_unique_local(),
+            IpAddr::V4(from) => from.is_private() || from.is_link_local(),
+            IpAddr::V6(from) => from.is_unique_local() || from.is_unicast_link_local(),
         };
         let mut all = Vec::from_iter(std::mem::take(&mut *refused));
         all.sort_by_key(|((from, _), at)| Reverse((is_private(from), *at)));
@@ -122,10 +123,29 @@ impl PlaintextFlows {
                 "plaintext = \"strict\" refused {from} at port {port} of {service}; list a client \
                  outside the mesh in except_from in intercept.toml"
             );
-            Some(Condition::notice(PLAINTEXT_REFUSED, Some(service.clone()), message).about(from))
+            Some(refusal(service, *from, message))
         };
         self.refused.lock().unpoisoned().keys().filter_map(notice).collect()
     }
+}
+
+/// Returns the condition for a `client` that the port of `service` has refused. The servers cannot
+/// tell whose a link-local address is, but it is no scan from the Internet.
+pub(crate) fn refusal(service: &ServiceName, client: IpAddr, message: String) -> Condition {
+    let network = match client {
+        IpAddr::V4(client) if client.is_link_local() => "169.254.0.0/16",
+        IpAddr::V6(client) if client.is_unicast_link_local() => "fe80::/10",
+        _ => {
+            let notice = Condition::notice(PLAINTEXT_REFUSED, Some(service.clone()), message);
+            return notice.about(client);
+        }
+    };
+    let message = format!(
+        "the closed port of {service} refused {client}, because the mesh does not carry calls \
+         between link-local addresses"
+    );
+    let fix = remedy::avoid_link_local(network).into();
+    Condition::warning(PLAINTEXT_REFUSED, Some(service.clone()), message, fix).about(client)
 }
 
 fn outdated_rule(from: IpAddr, port: u16) -> Condition {

@@ -85,6 +85,17 @@ remedies! {
     name_users() "a unit that a service file there names came and went while the agent was stalled; identify that service by a `user` of its own, in place of `unit`";
     make_transparent(service)
         "set transparent = true in [service.{service}], so that `connect` fails instead";
+    reload_instead(service)
+        "have the callers of {service} send the data again; reload agents instead of restarting \
+         them, or raise limits.drain";
+    avoid_link_local(network)
+        "let the client dial another address of this host, or add {network} to except_from";
+    confirm_address(node, service)
+        "{node} redirects {service}, but not at the address that it dialed; a new address takes a \
+         moment and needs the servers, and firewalls must admit the agent's port there";
+    bind_address(service, address)
+        "let {service} listen on all addresses, or declare that port as an instance with \
+         address = \"{address}\"";
     resend_data(service) "repair {service}, and have its callers send the data again";
     except_address(address)
         "unless a service of the mesh holds that address now, add {address} to `except` in \

@@ -15,7 +15,7 @@ mod unix;
 mod users;
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -156,11 +156,10 @@ impl Callers {
         found.is_some_and(|found| found.state == TcpState::LISTEN)
     }
 
-    /// Returns whether `port` has listeners, all of which are on loopback.
-    pub(crate) fn listens_only_on_loopback(&self, port: u16) -> bool {
-        let listeners = self.sock_diag.listeners();
-        let mut on_port = listeners.iter().filter(|address| address.port() == port).peekable();
-        on_port.peek().is_some() && on_port.all(|address| address.ip().to_canonical().is_loopback())
+    /// Returns the addresses at which `port` has listeners.
+    pub(crate) fn listeners_at(&self, port: u16) -> Vec<IpAddr> {
+        let on_port = self.sock_diag.listeners().into_iter().filter(|at| at.port() == port);
+        on_port.map(|address| address.ip().to_canonical()).collect()
     }
 
     /// Records that a request or connection was refused because of who made it.

@@ -46,13 +46,15 @@ pub(crate) struct RelayedBytes {
     pub(crate) sent: u64,
     /// To the caller.
     pub(crate) received: u64,
+    /// Set if a cut has dropped data, or may have: the bytes that this agent is known to have held.
+    pub(crate) dropped: Option<u64>,
 }
 
 impl RelayedBytes {
     /// Returns the byte counts for the access log. They are unknown if `copied` is `None`.
     pub(crate) fn sizes(copied: Option<Self>) -> ByteCounts {
         let (sent, received) =
-            copied.map(|RelayedBytes { sent, received }| (sent, received)).unzip();
+            copied.map(|RelayedBytes { sent, received, .. }| (sent, received)).unzip();
         ByteCounts { sent, received }
     }
 }
@@ -239,7 +241,15 @@ where
             () = close.closed() => StreamEnd::Closed(close.cut()),
         };
         report_bytes();
-        (RelayedBytes { sent: sent.get(), received: received.get() }, ended)
+        let (sent, received) = (sent.get(), received.get());
+        let dropped = ended.cut().and_then(|_| {
+            let held = forward.held_bytes(&caller) + backward.held_bytes(&callee);
+            // A sender that has closed will not notice the reset, and the other agent may hold its
+            // data.
+            let has_left = sent > 0 && forward.is_done() && caller.socket().is_some();
+            (held > 0 || has_left).then_some(held)
+        });
+        (RelayedBytes { sent, received, dropped }, ended)
     }
 }
 
@@ -502,7 +512,7 @@ mod tests {
             assert_eq!(answer, b"pong!");
         };
         let ((copied, ended), ()) = tokio::join!(copying, talking);
-        assert_eq!(copied, RelayedBytes { sent: 4, received: 5 });
+        assert_eq!(copied, RelayedBytes { sent: 4, received: 5, dropped: None });
         assert_eq!(ended, StreamEnd::Done);
     }
 

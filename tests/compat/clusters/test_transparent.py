@@ -10,6 +10,7 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 
 import pytest
 
@@ -77,6 +78,14 @@ def test_caller_whose_host_answers_ident_keeps_its_source_port(hosts):
             accepted, source = listener.accept()
             with caller, accepted:
                 assert source[1] == port
+
+        with network_of(first.pid), socket.create_server(("", 20_100)):
+            with client.as_client():
+                caller = socket.create_connection((first.address, 7006), 60, ("", 20_100))
+            accepted, source = listener.accept()
+            with caller, accepted:
+                assert source[1] >= 61_000, "no other connection of the caller has such a port"
+        client.mesh.wait_for_status("an ident lookup of named would fail")
     client.run("ip", "address", "delete", "fd79::3/64", "dev", "eth0", user=0)
     first.run("ip", "address", "delete", "fd79::1/64", "dev", "eth0", user=0)
 
@@ -493,6 +502,70 @@ def test_loopback_is_never_shown_for_a_caller_from_another_host(hosts):
     first.kill(f"greeter-{PORT}")
     greet(first)
     assert greeting(client, "h1") == "h1 10.77.0.3"
+
+
+def test_name_of_a_port_on_another_address_is_refused_and_reported(hosts):
+    first, _, client = hosts
+    first.add_address("10.77.0.160/32")
+    client.mesh.allow("bound", ["web"])
+    greet(first, 7031, ",bind=10.77.0.160")
+    first.declare("bound", "port = 7031\npublic = true", intercept=False)
+    client.wait_for_redirects(("10.77.0.160", 7031))
+    client.mesh.wait_for_healthy("bound", 1)
+    assert greeting(client, "10.77.0.160", 7031) == "h1 10.77.0.3"
+    assert greeting(client, "bound.mesh", 7031) == "ConnectionRefusedError"
+    client.mesh.wait_for_status('as an instance with address = "10.77.0.160"')
+
+    first.declare("bound", 'port = 7031\npublic = true\naddress = "10.77.0.160"', intercept=False)
+    client.processes.wait_until(
+        "the name works", lambda: greeting(client, "bound.mesh", 7031) == "h1 10.77.0.3"
+    )
+    (first.home / "services.d/bound.toml").unlink()
+
+
+def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts):
+    first, _, client = hosts
+    client.mesh.allow("sink", ["web"])
+    with network_of(first.pid), socket.create_server(("", 7032)):
+        first.declare("sink", "port = 7032\npublic = true", intercept=False)
+        client.wait_for_redirects((first.address, 7032))
+        with client.connect("h1", 7032) as connection:
+            connection.sendall(bytes(400_000))
+        first.stop("agent")
+        first.start_agent()
+        status = " ".join(client.mesh.wait_for_status("reload agents instead of").split())
+    assert re.search(r"data (that web sent to|between web and) sink", status), status
+    client.mesh.wait_for_healthy("db", 2)
+
+
+def test_strict_port_names_the_remedy_for_addresses_that_are_not_redirected(hosts):
+    _, second, client = hosts
+    mesh = client.mesh
+    for host, number in ((second, 2), (client, 3)):
+        host.add_address(f"169.254.7.{number}/24")
+    mesh.allow("vault", ["web"])
+    greet(second, 7033)
+    second.declare("vault", 'port = 7033\nplaintext = "strict"')
+    socket_path = second.home / "run/agent.sock"
+    second.start("count", mesh.cli, "agent", "net", "count", "--socket", socket_path, user=0)
+    rule = "type filter hook input priority 0; ip daddr 10.77.0.170 tcp dport 7443 drop;"
+    second.run("nft", f"table ip narrow {{ chain input {{ {rule} }}; }}", user=0)
+    second.add_address("10.77.0.170/32")
+
+    def is_reported(address, remedy):
+        assert greeting(client, address, 7033) == "ConnectionRefusedError"
+        return remedy in " ".join(mesh.mesh("status", check=False).stdout.split())
+
+    for address, remedy in [
+        ("169.254.7.2", "add 169.254.0.0/16 to except_from"),
+        ("10.77.0.170", "h3 redirects vault, but not at the address that it dialed"),
+    ]:
+        mesh.processes.wait_until(remedy, partial(is_reported, address, remedy))
+    second.run("nft", "delete table ip narrow", user=0)
+    second.intercept(f'users = [{DATABASE}]\nexcept_from = ["169.254.0.0/16"]')
+    assert greeting(client, "169.254.7.2", 7033) == "h2 169.254.7.3"
+    second.stop("count")
+    (second.home / "services.d/vault.toml").unlink()
 
 
 def test_status_names_what_a_service_without_the_key_risks(hosts):

@@ -50,6 +50,9 @@ pub(super) fn refused_hosts(
         .filter(|host| seen.insert((host.caller, host.service)));
     let problem = |host: RefusedHost<'_>| {
         let fix = match state.is_transparent(host.service) {
+            true if state.is_redirected_on(host.caller, host.service) => {
+                remedy::confirm_address(host.caller, host.service)
+            }
             true if state.adoption_of(host.callee).plan.closed.contains(host.service) => {
                 remedy::adopt_caller()
             }

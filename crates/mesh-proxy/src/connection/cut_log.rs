@@ -124,8 +124,12 @@ impl CutLog {
             let subject = if count == 1 { "connection" } else { "connections" };
             let cut = Cut::ALL.iter().find(|cut| cut.as_str() == reason);
             let cause = cut.map_or_else(String::new, |cut| format!(": {cut}"));
+            let fix = match cut {
+                Some(Cut::AgentStopped) => "; that drops data in flight, and a reload does not",
+                _ => "",
+            };
             let message = format!(
-                "cut {count} {subject} from {src} to {dst}, last at {at}{cause} ({reason})"
+                "cut {count} {subject} from {src} to {dst}, last at {at}{cause} ({reason}){fix}"
             );
             Condition::notice("connections_cut", dst.parse().ok(), message)
         };

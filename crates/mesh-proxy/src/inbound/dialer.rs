@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::api::Condition;
 use mesh_core::intercept::CarriedCall;
+use mesh_core::remedy;
 use mesh_core::snapshot::{HostedInstance, ProxySnapshot};
 use mesh_http::http1::{self, SendError};
 use mesh_net::hash::sha256;
@@ -97,9 +99,13 @@ impl AppDialer {
         // caller from another host for a local one.
         if let Some(source) = self.source.as_ref().filter(|_| self.may_use_loopback())
             && !source.callers.has_listener(self.address)
-            && source.callers.listens_only_on_loopback(self.address.port())
         {
-            (self.address, self.source) = (source.key.0, None);
+            let listeners = source.callers.listeners_at(self.address.port());
+            match listeners.iter().find(|address| !address.is_loopback()) {
+                Some(other) => report_other_address(source, *other),
+                None if listeners.is_empty() => {}
+                None => (self.address, self.source) = (source.key.0, None),
+            }
         }
         let Self { address, route, source, source_port, .. } = self;
         if route.is_none() && source.is_none() {
@@ -128,6 +134,7 @@ impl AppDialer {
                     let from = (route.source, route.is_local);
                     let stream = route.members.connect_from(from, address, source_port).await?;
                     note(true);
+                    source_port.report_if_replaced(&stream, route);
                     stream.set_nodelay(true).map(|()| stream)
                 }
                 (None, None) => TcpStream::connect(address).await,
@@ -151,6 +158,22 @@ impl AppDialer {
             None => callers.has_listener(self.address) || is_listening(self.address).await,
         }
     }
+}
+
+/// Reports that calls by name fail, because the port's listener is at `other`. That may be another
+/// program, so it gets no calls.
+#[cold]
+fn report_other_address(route: &SourceRoute, other: IpAddr) {
+    let is_elsewhere = !other.is_unspecified() && other != route.address.ip();
+    let Some(service) = route.transparent.as_ref().filter(|_| is_elsewhere) else { return };
+    let (dialed, port) = (route.address, route.address.port());
+    let message = format!(
+        "calls to {service} by name are refused at {dialed}, because port {port} has a listener \
+         only at {other}"
+    );
+    let fix = remedy::bind_address(service, other).into();
+    let condition = Condition::warning("connection_refused", Some(service.clone()), message, fix);
+    route.members.report(&format!("listener {dialed}"), FAULT_SHOWN, condition);
 }
 
 /// Returns an address in the discard prefix of RFC 6666 that stands for `route`.

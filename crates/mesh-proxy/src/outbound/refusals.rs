@@ -11,7 +11,9 @@ use mesh_core::resource::Endpoint;
 use tokio::net::TcpStream;
 
 use super::Destination;
+use crate::connection::cut::Cut;
 use crate::error::RequestError;
+use crate::tcp::{RelayedBytes, StreamEnd};
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
@@ -57,6 +59,32 @@ impl Worker {
         let condition =
             Condition::warning("data_dropped", Some(service.clone()), message, fix.into());
         self.shared.members.report_loss(&format!("dropped {service}"), condition);
+    }
+
+    /// Reports the data that was in flight between `caller` and `service`, if the mesh has cut their
+    /// connection.
+    pub(crate) fn report_cut_data(
+        &self, (caller, service): (&str, &ServiceName), ended: StreamEnd, copied: RelayedBytes,
+    ) {
+        let Some((cut, bytes)) = ended.cut().zip(copied.dropped) else { return };
+        let total = self.recorder.metrics.dropped(service.as_str(), bytes);
+        // Policy has asked for the other cuts, or a direct connection would have failed too.
+        if !matches!(cut, Cut::AgentStopped | Cut::LinkFailed) {
+            return;
+        }
+        let message = match bytes {
+            0 => format!(
+                "data that {caller} sent to {service} may have been dropped, because {caller} had \
+                 already closed when {cut}"
+            ),
+            _ => format!(
+                "data between {caller} and {service} was dropped, because its receiver had not \
+                 read it when {cut} ({total} bytes since the agent started)"
+            ),
+        };
+        let fix = remedy::reload_instead(service).into();
+        let condition = Condition::warning("data_dropped", Some(service.clone()), message, fix);
+        self.shared.members.report_loss(&format!("cut {service}"), condition);
     }
 
     /// Reports that a redirected connection of `caller` to `address`, which is outside the mesh,

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 use super::{ByteCount, CountedIo};
+use crate::outbound::refusals::unread_bytes;
 
 /// One end of a relay. A link stream passes buffers in and out without copying.
 pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
@@ -208,6 +209,14 @@ impl RelayHalf {
     /// Returns whether the end of the stream has been forwarded.
     pub(super) fn is_done(&self) -> bool {
         matches!(self.stage, RelayStage::Done)
+    }
+
+    /// Returns the bytes that wait for a destination which does not take them.
+    pub(super) fn held_bytes(&self, from: &impl RelayEnd) -> u64 {
+        match self.pending.size() {
+            0 => 0,
+            pending => pending as u64 + unread_bytes(from.socket()),
+        }
     }
 
     /// Copies as much as possible. Returns `Ready` once the end of the stream has been forwarded.
