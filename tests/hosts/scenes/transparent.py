@@ -13,6 +13,8 @@ systemd-run --quiet --unit=ledger socat TCP-LISTEN:7000,fork,reuseaddr EXEC:ledg
 mesh service adopt ledger.service --port 7000
 echo 'plaintext = "strict"' >/tmp/key
 sed -i '/^port *=/r /tmp/key' /etc/mesh/services.d/ledger.toml
+systemctl mask mesh-net; mesh agent intercept apply; systemctl unmask mesh-net
+test "$(systemctl is-enabled mesh-net)" = disabled
 mesh agent intercept apply; systemctl is-enabled mesh-net
 cd; cat >ledger.toml <<'END'
 [service.ledger]
@@ -63,7 +65,13 @@ bare='DefaultDependencies=no\\nBefore=shutdown.target'
 unit hook shutdown $bare 'ExecStart=sleep 8\\nExecStart=record hook'
 unit base basic "$bare basic.target\\nAfter=sysinit.target\\nConflicts=shutdown.target" \\
     'ExecStop=record base\\nStandardError=file:/root/base'
-systemctl start late base
+printf '[Service]\\nRemainAfterExit=yes\\nExecStop=sh -c "pgrep -fx /usr/bin/mesh-agent >/root/ifup"' \\
+    >/etc/systemd/system/ifup@.service
+systemctl start late base ifup@eth0
+"""
+WITHOUT_AGENT = """
+systemd-run --quiet -p 'ExecStop=record alone' -p StandardError=file:/root/alone sleep infinity
+systemctl stop mesh-agent
 """
 IS_UP = "systemctl is-active shop; systemctl is-active mesh-agent"
 # A host of the lab keeps its network namespace, and would so keep its rules over a reboot.
@@ -124,6 +132,14 @@ def first_and_last(fleet: Fleet) -> None:
         expect(sorted(ledger()[len(wanted) :]) == calls, f"the ledger has {ledger()}")
         error = lab.sh(CALLER, "cat /root/base")
         expect("refused" in error, f"the call after the agent's end: {error}")
+        expect(not lab.sh(CALLER, "cat /root/ifup"), "an interface went down before the agent")
+        eventually("the host is up", 30, lambda: lab.sh(CALLER, IS_UP))
+
+        lab.sh(CALLER, WITHOUT_AGENT)
+        lab.lab("stop", CALLER)
+        lab.lab("start", CALLER)
+        error = lab.sh(CALLER, "cat /root/alone")
+        expect("refused" in error, f"the call of a shutdown without an agent: {error}")
         eventually("the host is up", 30, lambda: lab.sh(CALLER, IS_UP))
 
         lab.mesh("node leave --yes --max-wait 5s --force", CALLER)
