@@ -50,6 +50,7 @@ pub enum Chunk {
 pub(crate) struct SendState {
     pub(crate) has_sent_end: bool,
     pub(crate) has_failed: bool,
+    pub(crate) unsent: usize,
 }
 
 /// A link's load, for choosing among several links.
@@ -265,6 +266,7 @@ impl Connection {
         SendState {
             has_sent_end: stream.is_some_and(|stream| stream.send.tail == SendTail::Sent),
             has_failed: stream.is_none_or(|stream| stream.error.is_some()),
+            unsent: stream.map_or(0, |stream| stream.send.queued_payload_len()),
         }
     }
 

@@ -103,6 +103,11 @@ impl LinkStream {
         self.sink.send_state().has_sent_end
     }
 
+    /// Returns the bytes that wait to be sent. Dropping a client's stream discards them.
+    pub fn unsent(&self) -> usize {
+        self.sink.send_state().unsent
+    }
+
     /// Returns the number of bytes that the stream would accept at once if its queue were empty.
     pub fn appetite(&self) -> usize {
         self.sink.queue_max()

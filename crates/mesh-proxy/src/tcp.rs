@@ -6,11 +6,11 @@ mod half;
 pub(crate) mod hints;
 mod outside;
 pub(crate) mod patience;
+mod relay;
 pub(crate) mod throttle;
 pub(crate) mod tunnel;
 mod urgent;
 
-use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,26 +18,20 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use abandoned::AbandonWatch;
 pub(crate) use half::RelayEnd;
-use half::RelayHalf;
 use mesh_core::resource::Resilience;
 use mesh_http::Transport;
-use mesh_link::LinkError;
 use mesh_telemetry::access_log::ByteCounts;
 use mesh_telemetry::flow_table::FlowCounters;
-use outside::OutsideWatch;
+pub(crate) use relay::FLUSH_PATIENCE;
+use relay::{Relay, RelayProgress};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
 use crate::exchanges::{Closer, TurnTimer};
 use crate::state::meters::MeteredRequest;
-
-/// How long data that arrived on a connection before its peer aborted may take to be delivered.
-const ABORT_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The bytes relayed in each direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +40,7 @@ pub(crate) struct RelayedBytes {
     pub(crate) sent: u64,
     /// To the caller.
     pub(crate) received: u64,
-    /// Set if a cut has dropped data, or may have: the bytes that this agent is known to have held.
+    /// Set if the end has dropped data, or may have: the bytes that this agent still held.
     pub(crate) dropped: Option<u64>,
 }
 
@@ -153,7 +147,7 @@ pub(crate) fn copy<A: RelayEnd, B: RelayEnd>(
 
 /// Like `copy`, and also adds the bytes to `usage`.
 pub(crate) fn copy_metered<A, B>(
-    mut caller: A, mut callee: B, usage: Option<Arc<MeteredRequest>>,
+    caller: A, callee: B, usage: Option<Arc<MeteredRequest>>,
     (timeouts, flow_counters): (StreamTimeouts, Option<Arc<FlowCounters>>), close: &CloseSignal,
 ) -> impl Future<Output = (RelayedBytes, StreamEnd)>
 where
@@ -162,94 +156,17 @@ where
 {
     // This and the functions below are not `async fn`, because that would store their arguments
     // twice.
-    let (sent, received) = (ByteCount::default(), ByteCount::default());
-    let (mut forward, mut backward) = (RelayHalf::new(), RelayHalf::new());
-    let (mut forward_first, mut is_silent, mut reported) = (false, false, (0, 0));
-    let (mut urgent, mut abandon) = (urgent::UrgentWatch::default(), AbandonWatch::default());
-    let mut outside = timeouts.is_outside.then(OutsideWatch::new);
+    let mut relay = Relay::new(caller, callee, timeouts.is_outside);
+    (relay.usage, relay.flow_counters) = (usage, flow_counters);
     async move {
-        let is_half_closed = AtomicBool::new(false);
-        let mut report_bytes = || {
-            let (before, now) = (reported, (sent.get(), received.get()));
-            if let Some(flow_counters) = &flow_counters {
-                flow_counters.add(now.0 - before.0, now.1 - before.1);
-            }
-            if let Some(usage) = &usage {
-                usage.add_request_bytes(now.0 - before.0);
-                usage.add_response_bytes(now.1 - before.1);
-            }
-            reported = now;
-        };
-        let both = async {
-            let copying = poll_fn(|cx| {
-                // Alternate the order, or a direction that always has data would starve the other.
-                forward_first = !forward_first;
-                let mut done = true;
-                for is_forward in [forward_first, !forward_first] {
-                    let polled = if is_forward {
-                        forward.poll(cx, &mut caller, &mut callee, &sent)
-                    } else {
-                        backward.poll(cx, &mut callee, &mut caller, &received)
-                    };
-                    match polled {
-                        Poll::Ready(Err(error)) => return Poll::Ready(Err((is_forward, error))),
-                        Poll::Ready(Ok(())) => is_half_closed.store(true, Ordering::Relaxed),
-                        Poll::Pending => done = false,
-                    }
-                }
-                report_bytes();
-                // An application must not hear from a host that has been cut off.
-                let is_cut_off = outside.as_mut().is_some_and(|watch| watch.poll(cx, &callee));
-                if is_silent != (is_cut_off || caller.poll_stalled(cx) || callee.poll_stalled(cx)) {
-                    is_silent = !is_silent;
-                    caller.silence(is_silent);
-                    callee.silence(is_silent);
-                }
-                if done || forward.is_done() && abandon.poll(cx, &caller, &callee) {
-                    return Poll::Ready(Ok(()));
-                }
-                urgent.poll(
-                    cx,
-                    sent.get().wrapping_add(received.get()),
-                    [caller.socket(), callee.socket()],
-                );
-                Poll::Pending
-            });
-            let copied = copying.await;
-            if is_silent {
-                caller.silence(false);
-                callee.silence(false);
-            }
-            let Err((is_forward, error)) = copied else { return Ok(()) };
-            // Data that has already arrived in the other direction may explain the failure. Yield
-            // first, because reads rely on the event loop's last readiness report, which may
-            // predate that data.
-            yield_now().await;
-            let drain = poll_fn(|cx| match is_forward {
-                true => backward.poll_drain(cx, &mut callee, &mut caller, &received),
-                false => forward.poll_drain(cx, &mut caller, &mut callee, &sent),
-            });
-            // Boxed, because most connections never need this timer. It is needed because a peer
-            // that does not read may itself be waiting to be read.
-            let _result = Box::pin(timeout(ABORT_FLUSH_TIMEOUT, drain)).await;
-            Box::pin(patience::wait_until_delivered([caller.socket(), callee.socket()])).await;
-            Err(error)
-        };
+        let progress = RelayProgress::default();
+        let RelayProgress { sent, received, is_half_closed } = &progress;
         let ended = tokio::select! {
-            done = both => done.map_or_else(broken, |()| StreamEnd::Done),
-            ended = wait_for_timeout((&sent, &received), &is_half_closed, timeouts) => ended,
+            ended = relay.run(&progress) => ended,
+            ended = wait_for_timeout((sent, received), is_half_closed, timeouts) => ended,
             () = close.closed() => StreamEnd::Closed(close.cut()),
         };
-        report_bytes();
-        let (sent, received) = (sent.get(), received.get());
-        let dropped = ended.cut().and_then(|_| {
-            let held = forward.held_bytes(&caller) + backward.held_bytes(&callee);
-            // A sender that has closed will not notice the reset, and the other agent may hold its
-            // data.
-            let has_left = sent > 0 && forward.is_done() && caller.socket().is_some();
-            (held > 0 || has_left).then_some(held)
-        });
-        (RelayedBytes { sent, received, dropped }, ended)
+        (relay.finish(&progress, ended), ended)
     }
 }
 
@@ -422,12 +339,6 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CountedIo<T> {
     fn is_write_vectored(&self) -> bool {
         self.io.is_write_vectored()
     }
-}
-
-fn broken(error: io::Error) -> StreamEnd {
-    tracing::debug!(%error, "one side of the connection failed");
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<LinkError>());
-    cause.and_then(Cut::of_link_error).map_or(StreamEnd::Broken, StreamEnd::Lost)
 }
 
 /// A byte count. Only one task uses it, so a `Cell` would do if it did not have to be `Send`.

@@ -32,6 +32,14 @@ pub fn send_progress(socket: impl AsFd) -> io::Result<(u64, bool)> {
     Ok((u64::from_ne_bytes(field(&info, 120)), unacked > 0 || notsent_bytes > 0))
 }
 
+/// Returns the bytes that the kernel has not sent yet.
+///
+/// # Errors
+/// Fails if `socket` is not a TCP socket.
+pub fn unsent_bytes(socket: impl AsFd) -> io::Result<u64> {
+    Ok(u32::from_ne_bytes(field(&get(socket, TCP_INFO)?.0, 144)).into())
+}
+
 /// Returns for how long the peer has been silent, if it has ignored two retransmissions or probes.
 ///
 /// # Errors

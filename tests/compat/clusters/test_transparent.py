@@ -3,10 +3,13 @@
 test_tcp_differential.py compares single connections with direct ones.
 """
 
+import fcntl
 import os
 import re
 import signal
 import socket
+import struct
+import termios
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -343,6 +346,7 @@ def test_process_that_is_no_service_is_refused_and_reported(hosts):
     mesh.processes.wait_until(
         "the host is allowed", lambda: greeting(client, "h1", user=STRANGER) == "h1 10.77.0.3"
     )
+    assert "local_callers" in mesh.mesh("why", "node:h3", "db", check=False).stdout
     mesh.apply("db", POLICY)
 
 
@@ -523,6 +527,37 @@ def test_name_of_a_port_on_another_address_is_refused_and_reported(hosts):
     (first.home / "services.d/bound.toml").unlink()
 
 
+@pytest.mark.parametrize("is_stalled", [False, True])
+def test_acknowledged_data_goes_before_a_reset_or_is_reported(hosts, is_stalled):
+    first, _, client = hosts
+    size, port = (400_000, 7034) if is_stalled else (3_000_000, 7035)
+    client.mesh.allow(f"slow-{port}", ["web"])
+
+    def send():
+        with client.connect("h1", port) as connection:
+            connection.sendall(bytes(size))
+            while fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) != bytes(4):
+                time.sleep(0.01)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    with network_of(first.pid):
+        listener = socket.create_server(("", port))
+    listener.settimeout(60)
+    first.declare(f"slow-{port}", f"port = {port}\npublic = true", intercept=False)
+    client.wait_for_redirects((first.address, port))
+    with listener, ThreadPoolExecutor(1) as pool:
+        sending, received = pool.submit(send), 0
+        with listener.accept()[0] as accepted:
+            if is_stalled:
+                client.mesh.wait_for_status(f"data between web and slow-{port} was dropped")
+            with pytest.raises(ConnectionResetError):
+                while part := accepted.recv(16_384):
+                    received += len(part)
+                    time.sleep(0.01)
+        sending.result()
+    assert (received < size) if is_stalled else (received == size)
+
+
 def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts):
     first, _, client = hosts
     client.mesh.allow("sink", ["web"])
@@ -558,7 +593,7 @@ def test_strict_port_names_the_remedy_for_addresses_that_are_not_redirected(host
 
     for address, remedy in [
         ("169.254.7.2", "add 169.254.0.0/16 to except_from"),
-        ("10.77.0.170", "h3 redirects vault, but not at the address that it dialed"),
+        ("10.77.0.170", "h3 redirects vault now; if calls still fail"),
     ]:
         mesh.processes.wait_until(remedy, partial(is_reported, address, remedy))
     second.run("nft", "delete table ip narrow", user=0)

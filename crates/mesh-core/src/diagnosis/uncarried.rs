@@ -115,6 +115,11 @@ pub fn check_carried(
     } else if let Some(cause) = cause {
         response.allowed = false;
         response.notes.insert(0, format!("{NOT_CARRIED_PREFIX}{cause}"));
+    } else if let Some(node) = caller.as_node().filter(|_| state.is_transparent(service)) {
+        response.notes.push(format!(
+            "this holds for calls to an address of {service}; a call to its name also needs \
+             local_callers = \"node\" in agent.toml on {node}"
+        ));
     }
 }
 

@@ -126,6 +126,7 @@ impl CutLog {
             let cause = cut.map_or_else(String::new, |cut| format!(": {cut}"));
             let fix = match cut {
                 Some(Cut::AgentStopped) => "; that drops data in flight, and a reload does not",
+                Some(Cut::LinkFailed | Cut::PeerTimeout) => "; that drops data in flight",
                 _ => "",
             };
             let message = format!(

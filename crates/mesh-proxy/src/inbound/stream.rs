@@ -289,7 +289,7 @@ impl Worker {
             if ended == tcp::StreamEnd::Done {
                 app_stream.app.cancel_abort();
             }
-            self.report_cut_data((&app_stream.peer.name, &app_stream.dst), ended, copied);
+            self.report_undelivered((&app_stream.peer.name, &app_stream.dst), ended, copied);
             let host = app_stream.app.get_ref().host().map(ToString::to_string);
             self.recorder.observe(&RequestRecord {
                 rule: Some(&app_stream.rule),

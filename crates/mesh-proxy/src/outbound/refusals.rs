@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use super::Destination;
 use crate::connection::cut::Cut;
 use crate::error::RequestError;
-use crate::tcp::{RelayedBytes, StreamEnd};
+use crate::tcp::{FLUSH_PATIENCE, RelayedBytes, StreamEnd};
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
@@ -61,30 +61,44 @@ impl Worker {
         self.shared.members.report_loss(&format!("dropped {service}"), condition);
     }
 
-    /// Reports the data that was in flight between `caller` and `service`, if the mesh has cut their
-    /// connection.
-    pub(crate) fn report_cut_data(
+    /// Reports the data that was in flight between `caller` and `service` when their connection
+    /// `ended`.
+    pub(crate) fn report_undelivered(
         &self, (caller, service): (&str, &ServiceName), ended: StreamEnd, copied: RelayedBytes,
     ) {
-        let Some((cut, bytes)) = ended.cut().zip(copied.dropped) else { return };
-        let total = self.recorder.metrics.dropped(service.as_str(), bytes);
-        // Policy has asked for the other cuts, or a direct connection would have failed too.
-        if !matches!(cut, Cut::AgentStopped | Cut::LinkFailed) {
-            return;
-        }
+        let Some(bytes) = copied.dropped else { return };
+        let (total, members) =
+            (self.recorder.metrics.dropped(service.as_str(), bytes), &self.shared.members);
+        let dropped = |cause: String| {
+            format!(
+                "data between {caller} and {service} was dropped, because its receiver had not \
+                 read it when {cause} ({total} bytes since the agent started)"
+            )
+        };
+        let (cut, fix) = match ended.cut() {
+            Some(cut @ (Cut::AgentStopped | Cut::LinkFailed)) => {
+                (cut, remedy::reload_instead(service))
+            }
+            Some(cut @ Cut::PeerTimeout) => (cut, remedy::resend_data(service)),
+            // Policy has asked for it.
+            Some(_) => return,
+            // A direct connection drops such data too, although less.
+            None => {
+                let cause = format!("its sender had been gone for {} s", FLUSH_PATIENCE.as_secs());
+                let notice =
+                    Condition::notice("data_dropped", Some(service.clone()), dropped(cause));
+                return members.report(&format!("reset {service}"), SHOWN_FOR, notice);
+            }
+        };
         let message = match bytes {
             0 => format!(
                 "data that {caller} sent to {service} may have been dropped, because {caller} had \
                  already closed when {cut}"
             ),
-            _ => format!(
-                "data between {caller} and {service} was dropped, because its receiver had not \
-                 read it when {cut} ({total} bytes since the agent started)"
-            ),
+            _ => dropped(cut.to_string()),
         };
-        let fix = remedy::reload_instead(service).into();
-        let condition = Condition::warning("data_dropped", Some(service.clone()), message, fix);
-        self.shared.members.report_loss(&format!("cut {service}"), condition);
+        let loss = Condition::warning("data_dropped", Some(service.clone()), message, fix.into());
+        members.report_loss(&format!("cut {service}"), loss);
     }
 
     /// Reports that a redirected connection of `caller` to `address`, which is outside the mesh,

@@ -186,7 +186,7 @@ pub(super) async fn serve_dialed(
         gate.count_stream_end(summary.started_at.elapsed(), ended == StreamEnd::Broken, received);
     }
     drop(open);
-    worker.report_cut_data((&summary.src, &summary.service), ended, copied.unwrap_or_default());
+    worker.report_undelivered((&summary.src, &summary.service), ended, copied.unwrap_or_default());
     summary.record(worker, Ok((ended, copied)));
 }
 

@@ -9,6 +9,7 @@ use bytes::{Buf, BytesMut};
 use mesh_http::http1::Raw;
 use mesh_http::{Transport, poll_write_slices};
 use mesh_link::{LinkStream, Output, Slices};
+use mesh_sys::tcp_info::{send_progress, unsent_bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
@@ -45,6 +46,18 @@ pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
     /// Returns whether all that was written before a shutdown arrives even if this end is dropped.
     fn has_sent_end(&self) -> bool {
         true
+    }
+
+    /// Returns the bytes that were written to this end and have not left it. A reset discards them.
+    fn unsent(&self) -> u64 {
+        let connected = self.socket().filter(|socket| socket.peer_addr().is_ok());
+        connected.and_then(|socket| unsent_bytes(socket).ok()).unwrap_or(0)
+    }
+
+    /// Returns whether written data may still have to be sent, or sent again.
+    fn is_delivering(&self) -> bool {
+        let connected = self.socket().filter(|socket| socket.peer_addr().is_ok());
+        self.unsent() > 0 || matches!(connected.map(send_progress), Some(Ok((_, true))))
     }
 
     /// See [`Transport::plain_socket`].
@@ -118,6 +131,10 @@ impl RelayEnd for LinkStream {
         LinkStream::has_sent_end(self)
     }
 
+    fn unsent(&self) -> u64 {
+        LinkStream::unsent(self) as u64
+    }
+
     fn poll_stalled(&self, cx: &Context<'_>) -> bool {
         LinkStream::poll_stalled(self, cx)
     }
@@ -146,6 +163,10 @@ impl<T: RelayEnd> RelayEnd for &mut T {
 
     fn has_sent_end(&self) -> bool {
         T::has_sent_end(self)
+    }
+
+    fn unsent(&self) -> u64 {
+        T::unsent(self)
     }
 
     fn socket(&self) -> Option<&TcpStream> {
@@ -212,10 +233,10 @@ impl RelayHalf {
     }
 
     /// Returns the bytes that wait for a destination which does not take them.
-    pub(super) fn held_bytes(&self, from: &impl RelayEnd) -> u64 {
-        match self.pending.size() {
+    pub(super) fn held_bytes(&self, from: &impl RelayEnd, to: &impl RelayEnd) -> u64 {
+        match self.pending.size() as u64 + to.unsent() {
             0 => 0,
-            pending => pending as u64 + unread_bytes(from.socket()),
+            waiting => waiting + unread_bytes(from.socket()),
         }
     }
 
