@@ -7,6 +7,7 @@ use std::sync::Arc;
 use mesh_core::adoption::{AdoptedInstance, AdoptionReport, Observations, Owner, Seen};
 use mesh_core::intercept::{CarriedCall, HelperEvent, HelperRequest, RuleEffect};
 use mesh_core::name::ServiceName;
+use mesh_core::remedy;
 use mesh_core::unit::UnitPath;
 
 use super::helper::HelperClient;
@@ -73,10 +74,14 @@ pub(super) fn check_port(
     events.iter().find_map(obstacle).map(|(_, cause)| cause)
 }
 
-/// Returns the port of a call that works directly and would not through the mesh, and the cause.
+/// Returns the port of a call that the firewall would treat otherwise through the mesh, and why.
 fn obstacle(event: &HelperEvent) -> Option<(u16, String)> {
     let HelperEvent::Conflict(call, rule) = event else { return None };
-    let cause = format!("calls through the mesh arrive on lo, and would not pass {}", rule.text);
+    let effect = match rule.effect {
+        RuleEffect::Limits => format!("skip the limit {}; {}", rule.text, remedy::limit_loopback()),
+        _ => format!("not pass {}", rule.text),
+    };
+    let cause = format!("calls through the mesh arrive on lo, and would {effect}");
     let works_directly = !matches!(rule.effect, RuleEffect::Refuses | RuleEffect::Closes);
     (rule.is_certain && works_directly).then(|| (call.server.port(), cause))
 }

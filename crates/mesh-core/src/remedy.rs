@@ -91,8 +91,8 @@ remedies! {
     avoid_link_local(network)
         "let the client dial another address of this host, or add {network} to except_from";
     confirm_address(node, service)
-        "{node} redirects {service}, but not at the address that it dialed; a new address takes a \
-         moment and needs the servers, and firewalls must admit the agent's port there";
+        "{node} redirects {service} now; if calls still fail, they go to an address that is not \
+         confirmed, which needs the servers, and a firewall that admits the agent's port there";
     bind_address(service, address)
         "let {service} listen on all addresses, or declare that port as an instance with \
          address = \"{address}\"";
@@ -137,6 +137,9 @@ remedies! {
          otherwise admit the caller in that firewall too";
     drop_translation(service)
         "remove that rule, or declare the port that it leads to instead of that of {service}";
+    limit_loopback()
+        "move that rule before the one that accepts the interface lo, where calls through the mesh \
+         arrive, or remove it";
     accept_loopback()
         "unless that is intended, let the firewall first accept everything on the interface lo";
     declare_related_ports(service)

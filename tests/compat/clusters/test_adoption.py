@@ -541,6 +541,28 @@ def test_ports_that_would_break_stay_outside_and_are_reported(mesh):
 
 
 @pytest.mark.slow
+def test_limit_of_a_firewall_keeps_its_effect(mesh):
+    database, web, server = shop(mesh)
+    limit = "tcp dport 8001 ct state new limit rate over 1/hour burst 20 packets reject with tcp reset"
+    database.listen(8001)
+    firewall(database.host, limit)
+    limited = f"{database.host.address}:8001"
+    assert web.call(limited)[limited] != REFUSED
+    assert "8001, because calls through the mesh arrive on lo, and would skip" in json.dumps(
+        discover(mesh)["gaps"]
+    )
+
+    database.host.run("nft", f"insert rule inet own input {limit}", user=0)
+    assert "db-8001" in discover(mesh)["services"]
+    switch(mesh)
+    replies = [web.call(limited)[limited] for _ in range(25)]
+    assert replies[0] != REFUSED and replies[-1] == REFUSED
+
+    firewall(database.host, "tcp dport 8000 ct count over 100 drop")
+    mesh.wait_for_status(f"to db at {server} skip a limit of the firewall", 120)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("step", by_form(["5/5"], ["1/5", "2/5", "3/5", "4/5", "5/5"]))
 def test_losing_a_host_and_the_server_fails_no_other_call(mesh, step):
     _, web, server = shop(mesh)

@@ -400,6 +400,10 @@ async fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Resu
             "would stop calls through the mesh, which arrive on loopback with the caller's address",
             "let it first accept everything on the interface lo",
         ),
+        RuleEffect::Limits => (
+            "has a limit that calls through the mesh would skip, because they arrive on loopback",
+            "move that rule before the one that accepts the interface lo",
+        ),
         RuleEffect::Tracks => (
             "admits related connections by a conntrack helper, which cannot follow calls through \
              the mesh",

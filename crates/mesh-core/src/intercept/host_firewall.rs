@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use self::rule::{Action, Condition, Rule};
+use self::rule::{Action, Condition, Limit, Rule};
 use super::Net;
 
 /// nftables allows no deeper jumps.
@@ -92,6 +92,8 @@ pub enum RuleEffect {
     Tracks,
     /// It refuses the agent's connection to the application.
     StopsAgent,
+    /// It limits the rate or the number of direct calls.
+    Limits,
 }
 
 /// The rules of a host, without those of the mesh.
@@ -141,7 +143,19 @@ impl<'a> HostFirewall<'a> {
         let skipped = self.skipped_rule(call, interface);
         // The firewall need not accept a port that it translates.
         let translation = skipped.clone().filter(|rule| rule.effect == RuleEffect::Translates);
-        translation.or(stopping).or(skipped).or_else(|| self.refusal_by_source(call, interface))
+        let found = translation.or(stopping).or(skipped);
+        let found = found.or_else(|| self.refusal_by_source(call, interface));
+        found.or_else(|| self.skipped_limit(call, interface))
+    }
+
+    /// Returns a limit of the port, unless the agent's connection meets it too.
+    fn skipped_limit(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
+        let find = |interface| {
+            let mut walks = self.all_walks(call, interface);
+            walks.find_map(|walk| Some(walk.conflict(walk.limiting?, RuleEffect::Limits)))
+        };
+        let rule = find(interface).filter(|_| !call.is_inbound || find(LOOPBACK).is_none())?;
+        Some(RuleConflict { is_certain: true, ..rule })
     }
 
     /// Returns the rule that refuses the inbound `call`, for a call without a conflict.
@@ -243,6 +257,7 @@ impl<'a> HostFirewall<'a> {
                 selecting: None,
                 special: None,
                 tracking: None,
+                limiting: None,
                 is_certain: true,
             };
             walk.through(name, 0, false);
@@ -271,6 +286,8 @@ struct Walk<'a> {
     special: Option<Place<'a>>,
     /// The rule that assigns a conntrack helper.
     tracking: Option<Place<'a>>,
+    /// The rule that limits the calls to the port. The walk is that of a call within all limits.
+    limiting: Option<Place<'a>>,
     is_certain: bool,
 }
 
@@ -281,6 +298,12 @@ impl<'a> Walk<'a> {
         let chain = self.firewall.chains.get(&(self.table, name)).filter(|_| depth < JUMPS_MAX);
         for rule in chain.into_iter().flat_map(|chain| &chain.rules) {
             let Some(is_for_port) = self.meet((name, rule), is_for_port) else { continue };
+            if rule.limit.is_some() && is_for_port {
+                self.limiting = Some((name, rule.text));
+            }
+            if rule.limit == Some(Limit::Beyond) {
+                continue;
+            }
             if rule.conditions.iter().any(|(it, _)| matches!(it, Condition::Source(_))) {
                 self.selecting = Some((name, rule.text));
             }

@@ -112,6 +112,10 @@ fn condition(service: &ServiceName, call: &CarriedCall, rule: &RuleConflict) -> 
             ),
             remedy::declare_related_ports(service),
         ),
+        RuleEffect::Limits => (
+            format!("calls from {client} to {service} at {server} skip a limit of the firewall"),
+            remedy::limit_loopback(),
+        ),
         RuleEffect::Translates => (skipped("send elsewhere"), remedy::drop_translation(service)),
         RuleEffect::Closes => (skipped("now refuse"), remedy::match_closed_port(service)),
         _ => (skipped("refuse"), remedy::match_firewall(service)),

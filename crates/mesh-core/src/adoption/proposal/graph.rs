@@ -269,7 +269,11 @@ impl<'a> CallGraph<'a> {
             instance.except_from = arrivals.direct.iter().map(|ip| (*ip).into()).collect();
         }
         // Each port is a service, because a firewall may open each to other clients.
-        if self.callers.contains_key(&(node, owner)) {
+        let mut adopted =
+            self.adopted.get(node).into_iter().flatten().map(|at| &self.programs[*at]);
+        if self.callers.contains_key(&(node, owner))
+            || adopted.any(|other| other.label == label && other.instance.port.is_some())
+        {
             label = format!("{label}-{port}");
         }
         let position = self.add_program(node, instance, label);

@@ -6,12 +6,23 @@ use crate::intercept::{Net, Ports};
 const TCP_FLAGS: [&str; 8] = ["fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr"];
 const SYN: u8 = 2;
 
+/// The matches of iptables that count connections or packets.
+const LIMIT_MATCHES: [&str; 4] = ["hashlimit", "connlimit", "recent", "limit"];
+
 #[derive(Debug)]
 pub(super) struct Rule<'a> {
     pub(super) text: &'a str,
     /// Each with whether it is negated.
     pub(super) conditions: Vec<(Condition<'a>, bool)>,
     pub(super) action: Action<'a>,
+    pub(super) limit: Option<Limit>,
+}
+
+/// The calls to which a rule with a rate or connection limit applies.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Limit {
+    Within,
+    Beyond,
 }
 
 #[derive(Debug)]
@@ -42,8 +53,19 @@ impl<'a> Rule<'a> {
     /// Returns `None` for a rule that decides nothing.
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         let (mut words, mut conditions) = (words_of(text).peekable(), Vec::new());
+        let (mut has_limit, mut may_be_exceeded) = (false, false);
         let action = loop {
             let mut key = words.next()?;
+            let is_match = |word: &&str| LIMIT_MATCHES.contains(&word.trim_matches('"'));
+            let is_opaque = key == "match" && words.next_if(is_match).is_some()
+                || ["recent:", "limit:", "#conn"].contains(&key);
+            let is_meter =
+                key.starts_with('{') && (key.contains(" limit ") || key.contains(" ct count "));
+            if is_opaque || is_meter || key == "limit" || key == "count" {
+                may_be_exceeded |= is_opaque || text.contains(" over ");
+                has_limit = true;
+                continue;
+            }
             match key {
                 "accept" => break Action::Accept,
                 "drop" | "reject" => break Action::Refuse,
@@ -67,7 +89,7 @@ impl<'a> Rule<'a> {
                 "return" => break Action::Return,
                 "jump" => break Action::Jump(words.next()?),
                 "goto" => break Action::Goto(words.next()?),
-                "udp" | "icmp" | "icmpv6" | "limit" | "sport" => {
+                "udp" | "icmp" | "icmpv6" | "sport" => {
                     conditions.push((Condition::Other, false));
                     words.next_if_eq(&"dport");
                     continue;
@@ -84,7 +106,15 @@ impl<'a> Rule<'a> {
             let is_negated = words.next_if_eq(&"!=").is_some();
             conditions.extend(Condition::parse(key, words.next()?, is_negated));
         };
-        Some(Self { text, conditions, action })
+        let limit = match action {
+            Action::Accept | Action::Return => Some(Limit::Within),
+            Action::Refuse => Some(Limit::Beyond),
+            Action::Jump(_) | Action::Goto(_) if may_be_exceeded => Some(Limit::Beyond),
+            // Such a rule logs some of the calls.
+            _ if has_limit => return None,
+            _ => None,
+        };
+        Some(Self { text, conditions, action, limit: limit.filter(|_| has_limit) })
     }
 }
 

@@ -45,6 +45,34 @@ fn obstacles_break_calls_that_work_directly() {
 }
 
 #[test]
+fn limits_of_a_port_are_obstacles_unless_they_precede_loopback() {
+    let (local, all) = ("iif \"lo\" accept", "tcp dport 25 accept");
+    let effect = |rules: &[&str]| {
+        let listing = listing("input", "drop", rules, &["reject"]);
+        HostFirewall::parse(&listing).obstacle(([0; 4], 25).into()).map(|rule| rule.effect)
+    };
+    for limit in [
+        "ct state new limit rate over 5/second burst 5 packets reject with tcp reset",
+        "limit rate 5/second counter accept",
+        "ct count over 3 drop",
+        "meter m size 65535 { ip saddr limit rate over 1/second } drop",
+        "add @open { ip saddr ct count over 3 } counter jump more",
+        "xt match connlimit counter reject",
+        "xt match \"hashlimit\" counter accept",
+        "ct state new xt match recent counter jump more",
+        "# recent: UPDATE seconds: 30 hit_count: 6 name: DEFAULT side: source counter jump more",
+    ] {
+        let (rule, other) = (format!("tcp dport 25 {limit}"), format!("tcp dport 22 {limit}"));
+        assert_eq!(effect(&[local, &rule, all]), Some(RuleEffect::Limits), "{rule}");
+        assert_eq!(effect(&[&rule, local, all]), None, "{rule}");
+        assert_eq!(effect(&[local, &other, all]), None, "{other}");
+    }
+    for log in ["limit rate 3/minute log prefix \"over\"", "limit rate 3/minute jump more"] {
+        assert_eq!(effect(&[local, &format!("tcp dport 25 {log}"), all]), None, "{log}");
+    }
+}
+
+#[test]
 fn rules_that_single_out_a_caller_are_found() {
     let usual = ["ct state established,related accept", "jump more"];
     for (hook, policy, rule, is_certain) in [
