@@ -1,6 +1,7 @@
 //! Assembles an agent, runs it, and then shuts it down or hands over to another process.
 
 mod consul;
+mod losses;
 mod retire;
 mod running;
 mod sd_notify;

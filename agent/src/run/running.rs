@@ -180,6 +180,7 @@ impl RunningAgent {
         );
         proxy_tasks.spawn_until_stopped("containers", containers);
         proxy.use_helper(firewall::connector(firewall::socket_path()));
+        super::losses::restore(&parts.config.data_dir, &proxy.viewer());
         if let Some(requests) = proxy.take_firewall_requests() {
             proxy_tasks
                 .spawn_until_stopped("firewall", firewall::run(firewall::socket_path(), requests));
@@ -370,7 +371,7 @@ impl RunningAgent {
     /// Drains the proxy while the control-plane tasks still support it, and then stops those.
     async fn stop(self, process: &ProcessContext<'_>) -> Result<(), RunError> {
         let (handover, old) = (&process.handover, &self.parts.old_processes);
-        let is_main = self.admin_state.is_none();
+        let (is_main, viewer) = (self.admin_state.is_none(), self.proxy.viewer());
         if is_main {
             notify::stopping();
             handover.settle().await;
@@ -400,6 +401,9 @@ impl RunningAgent {
         } else {
             self.stop_proxy.cancel();
             self.proxy.stopped().await;
+        }
+        if is_main {
+            super::losses::save(&self.parts.config.data_dir, &viewer);
         }
         tasks::shut_down_all([self.proxy_tasks, self.writer_tasks, self.admin_tasks]).await
     }

@@ -113,6 +113,11 @@ impl Viewer {
         .concat()
     }
 
+    /// Adds a `loss` of an earlier process to the conditions of this one.
+    pub fn report_loss(&self, loss: Condition) {
+        self.0[0].shared.members.report_loss(&loss.message.clone(), loss);
+    }
+
     /// Returns up to `max` kinds of cuts that no earlier call has returned.
     pub fn take_cuts(&self, max: usize) -> Vec<CutCount> {
         self.0[0].connections.cuts.take_counts(max)

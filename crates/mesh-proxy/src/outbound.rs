@@ -24,7 +24,7 @@ mod not_http;
 mod recorder;
 mod recording;
 mod redirect_watch;
-pub(crate) mod refusals;
+mod refusals;
 mod relays;
 mod release;
 mod request_info;

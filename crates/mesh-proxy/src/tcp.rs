@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-pub(crate) use half::RelayEnd;
+pub(crate) use half::{RelayEnd, unread_bytes};
 use mesh_core::resource::Resilience;
 use mesh_http::Transport;
 use mesh_telemetry::access_log::ByteCounts;

@@ -558,18 +558,23 @@ def test_acknowledged_data_goes_before_a_reset_or_is_reported(hosts, is_stalled)
     assert (received < size) if is_stalled else (received == size)
 
 
-def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts):
+@pytest.mark.parametrize("is_caller", [False, True])
+def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts, is_caller):
     first, _, client = hosts
-    client.mesh.allow("sink", ["web"])
-    with network_of(first.pid), socket.create_server(("", 7032)):
-        first.declare("sink", "port = 7032\npublic = true", intercept=False)
-        client.wait_for_redirects((first.address, 7032))
-        with client.connect("h1", 7032) as connection:
-            connection.sendall(bytes(400_000))
-        first.stop("agent")
-        first.start_agent()
-        status = " ".join(client.mesh.wait_for_status("reload agents instead of").split())
-    assert re.search(r"data (that web sent to|between web and) sink", status), status
+    restarted, port = (client, 7036) if is_caller else (first, 7032)
+    client.mesh.allow(f"sink-{port}", ["web"])
+    with network_of(first.pid):
+        listener = socket.create_server(("", port))
+    with listener:
+        first.declare(f"sink-{port}", f"port = {port}\npublic = true", intercept=False)
+        client.wait_for_redirects((first.address, port))
+        with client.connect("h1", port) as connection, suppress(TimeoutError):
+            connection.settimeout(2)
+            connection.sendall(bytes(64 << 20 if is_caller else 400_000))
+        restarted.stop("agent")
+        restarted.start_agent()
+        status = client.mesh.wait_for_status(f"callers of sink-{port} send the data again; reload")
+    assert not is_caller or "before the agent last stopped" in " ".join(status.split())
     client.mesh.wait_for_healthy("db", 2)
 
 

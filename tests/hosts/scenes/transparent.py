@@ -65,8 +65,8 @@ bare='DefaultDependencies=no\\nBefore=shutdown.target'
 unit hook shutdown $bare 'ExecStart=sleep 8\\nExecStart=record hook'
 unit base basic "$bare basic.target\\nAfter=sysinit.target\\nConflicts=shutdown.target" \\
     'ExecStop=record base\\nStandardError=file:/root/base'
-printf '[Service]\\nRemainAfterExit=yes\\nExecStop=sh -c "pgrep -fx /usr/bin/mesh-agent >/root/ifup"' \\
-    >/etc/systemd/system/ifup@.service
+check='ExecStop=sh -c "pgrep -fx /usr/bin/mesh-agent >/root/ifup"'
+printf "[Service]\\nRemainAfterExit=yes\\n$check" >/etc/systemd/system/ifup@.service
 systemctl start late base ifup@eth0
 """
 WITHOUT_AGENT = """

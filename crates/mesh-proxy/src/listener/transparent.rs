@@ -41,7 +41,6 @@ use crate::connection::tracker::{AuthzCheck, Registration};
 use crate::container_sockets::dial_outside;
 use crate::error::{ProxyError, RequestError};
 use crate::outbound::Destination;
-use crate::outbound::refusals::unread_bytes;
 use crate::outbound::{ServeFuture, bridge, by_name, serve_target, set_up_and_serve};
 use crate::shares::LocalCaller;
 use crate::tcp;
@@ -580,7 +579,7 @@ async fn pass_through(
         }
         Err(io_error) => {
             caller.abort();
-            let dropped = sent_bytes + unread_bytes(caller.plain_socket());
+            let dropped = sent_bytes + tcp::unread_bytes(caller.plain_socket());
             worker.report_dropped_outside(&src, destination, dropped);
             (
                 "refused",

@@ -8,7 +8,6 @@ use mesh_core::api::Condition;
 use mesh_core::name::{NodeName, ServiceName};
 use mesh_core::remedy;
 use mesh_core::resource::Endpoint;
-use tokio::net::TcpStream;
 
 use super::Destination;
 use crate::connection::cut::Cut;
@@ -21,11 +20,6 @@ use crate::worker::Worker;
 /// How long status shows a refusal.
 const SHOWN_FOR: Duration = Duration::from_secs(300);
 const HOLDER_SHOWN_FOR: Duration = Duration::from_secs(30);
-
-/// Returns the number of bytes that wait in `socket`.
-pub(crate) fn unread_bytes(socket: Option<&TcpStream>) -> u64 {
-    socket.and_then(|socket| rustix::io::ioctl_fionread(socket).ok()).unwrap_or(0)
-}
 
 impl Worker {
     /// Counts `bytes` that `caller` has sent after a successful `connect`, and that `service` never
@@ -72,7 +66,7 @@ impl Worker {
         let dropped = |cause: String| {
             format!(
                 "data between {caller} and {service} was dropped, because its receiver had not \
-                 read it when {cause} ({total} bytes since the agent started)"
+                 read it when {cause} (at least {total} bytes since the agent started)"
             )
         };
         let (cut, fix) = match ended.cut() {

@@ -15,7 +15,6 @@ use tokio::time::timeout;
 use super::connect::{self, EstablishedStream};
 use super::fault::inject_connection_fault;
 use super::instance::Destination;
-use super::refusals::unread_bytes;
 use super::{CallerIdentity, caller_name};
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
@@ -158,7 +157,7 @@ pub(super) async fn serve_dialed(
             if !is_for_instance && !close.is_closed() {
                 dropped = Box::pin(wait_until_connected(&mut caller)).await;
             }
-            dropped += unread_bytes(caller.plain_socket());
+            dropped += tcp::unread_bytes(caller.plain_socket());
             worker.report_dropped(&summary.src, &summary.service, dropped, &error);
             return;
         }

@@ -15,7 +15,6 @@ use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 use super::{ByteCount, CountedIo};
-use crate::outbound::refusals::unread_bytes;
 
 /// One end of a relay. A link stream passes buffers in and out without copying.
 pub(crate) trait RelayEnd: AsyncRead + AsyncWrite + Unpin {
@@ -344,6 +343,11 @@ impl RelayHalf {
         self.pending = Slices::default();
         Poll::Ready(Ok(()))
     }
+}
+
+/// Returns the number of bytes that wait in `socket`.
+pub(crate) fn unread_bytes(socket: Option<&TcpStream>) -> u64 {
+    socket.and_then(|socket| rustix::io::ioctl_fionread(socket).ok()).unwrap_or(0)
 }
 
 /// Turns a write of zero bytes into an error.

@@ -98,7 +98,7 @@ impl<A: RelayEnd, B: RelayEnd> Relay<A, B> {
             let Self { caller, callee, forward, backward, .. } = self;
             forward.held_bytes(caller, callee) + backward.held_bytes(callee, caller)
         });
-        // A caller that has closed will not notice the reset, and the other agent may hold its data.
+        // A caller that has closed does not notice the reset. The other agent may hold its data.
         let has_left = is_cut && sent > 0 && self.forward.is_done();
         let is_unnoticed = has_left && self.caller.socket().is_some();
         RelayedBytes { sent, received, dropped: dropped.filter(|held| *held > 0 || is_unnoticed) }
