@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use mesh_core::adoption::cron_entries;
+use mesh_core::time::UnixMillis;
 use mesh_core::unit::UnitPath;
+use mesh_net::clock::now;
 
 const JOBS_MAX: usize = 256;
 const UNIT_DIRECTORIES: [&str; 2] = ["/etc/systemd/system", "/lib/systemd/system"];
@@ -57,6 +60,9 @@ pub(super) fn unobserved_units(before_agent: &str, seen: &BTreeSet<UnitPath>) ->
 
 fn timers() -> BTreeMap<String, String> {
     let links = UNIT_DIRECTORIES.iter().flat_map(|dir| files(format!("{dir}/timers.target.wants")));
+    // A local timer may have been started without being enabled.
+    let local = [UNIT_DIRECTORIES[0], "/run/systemd/transient"].into_iter().flat_map(files);
+    let links = links.chain(local.filter(|file| !file.to_string_lossy().ends_with("@.timer")));
     let timer = |link: PathBuf| {
         let name = link.file_name()?.to_str()?;
         let (stem, text) = (name.strip_suffix(".timer")?, fs::read_to_string(&link).ok()?);
@@ -70,14 +76,8 @@ fn timers() -> BTreeMap<String, String> {
 /// Returns the jobs that may not have run within `observed_ms`, given the `units` that have `run`.
 pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
     let mut all = Vec::from_iter(units().into_keys().filter(|job| !run.contains(job)));
-    for file in files("/etc/cron.d").chain(["/etc/crontab".into()]).filter(|file| file.exists()) {
-        let Ok(text) = fs::read_to_string(&file) else {
-            all.push(format!("{}, which only root can read", file.display()));
-            continue;
-        };
-        let entries = cron_entries(&text, observed_ms).into_iter();
-        all.extend(entries.map(|(line, times)| format!("{}:{line}, at {times}", file.display())));
-    }
+    let crontabs = files("/etc/cron.d").chain(["/etc/crontab".into()]).filter(|file| file.exists());
+    all.extend(crontabs.flat_map(|file| unseen_entries(&file, observed_ms)));
     if Path::new("/var/spool/cron").exists() {
         all.push("any crontabs in /var/spool/cron, which only root can read".to_owned());
     }
@@ -85,9 +85,34 @@ pub(super) fn unseen(run: &BTreeSet<String>, observed_ms: u64) -> Vec<String> {
     all
 }
 
+/// Any entry of the crontab `file` may be as new as its last change.
+fn unseen_entries(file: &Path, observed_ms: u64) -> Vec<String> {
+    let Ok(text) = fs::read_to_string(file) else {
+        return vec![format!("{}, which only root can read", file.display())];
+    };
+    // Packages backdate the time of modification.
+    let changed_at = file.metadata().map_or(i64::MAX, |file| file.ctime()).unsigned_abs();
+    let age_ms = now().since(UnixMillis(changed_at.saturating_mul(1000)));
+    let entries = cron_entries(&text, observed_ms.min(age_ms)).into_iter();
+    entries.map(|(line, times)| format!("{}:{line}, at {times}", file.display())).collect()
+}
+
 fn files(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     let all = fs::read_dir(directory).into_iter().flatten().flatten().filter(|file| {
         !HOUSEKEEPING.iter().any(|start| file.file_name().to_string_lossy().starts_with(start))
     });
     all.take(JOBS_MAX).map(|file| file.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_cron_entry_is_unseen_however_long_the_host_has_observed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "0 3 * * * root backup\n").unwrap();
+        file.as_file().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert_eq!(unseen_entries(file.path(), u64::MAX).len(), 1);
+    }
 }
