@@ -68,6 +68,7 @@ fn no_code_branches_on_the_text_of_a_message() {
         "cli/src/interception/nft.rs",
         "crates/mesh-core/src/intercept/forwarding.rs",
         "crates/mesh-core/src/intercept/host_firewall.rs",
+        "crates/mesh-core/src/intercept/host_firewall/rule.rs",
         "crates/mesh-core/src/intercept/stale_entries.rs",
         "crates/mesh-core/src/tomltext/syntax.rs",
         "crates/mesh-core/src/wording.rs",

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use mesh_core::intercept::{CarriedCall, HostFirewall, RuleConflict};
+use mesh_core::intercept::{CarriedCall, HostFirewall, LegacyRules, RuleConflict};
 
 use super::programs::{ProgramError, run};
 
@@ -11,7 +11,13 @@ use super::programs::{ProgramError, run};
 pub(super) fn conflicts(
     calls: &BTreeSet<CarriedCall>,
 ) -> Result<Vec<(CarriedCall, RuleConflict)>, ProgramError> {
-    let listing = run("nft", "--terse --stateless list ruleset", "")?;
+    let mut listing = run("nft", "--terse --stateless list ruleset", "")?;
+    for legacy in LegacyRules::ALL {
+        if std::fs::read(legacy.tables).is_ok_and(|names| !names.is_empty()) {
+            let [program, other] = legacy.programs;
+            listing += &legacy.listing(&run(program, "", "").or_else(|_| run(other, "", ""))?);
+        }
+    }
     let (firewall, calls) =
         (HostFirewall::parse(&listing), calls.iter().take(CarriedCall::CHECKED_MAX));
     let requests = BTreeSet::from_iter(calls.clone().map(|call| call.peer()));

@@ -28,7 +28,7 @@ pub(super) fn run(
 ) -> Result<String, ProgramError> {
     let run = || {
         let mut child = Command::new(program)
-            .args(arguments.split(' '))
+            .args(arguments.split_whitespace())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

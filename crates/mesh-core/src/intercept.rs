@@ -29,7 +29,7 @@ pub use helper::{
     HOLD_QUEUES, HOLD_SECONDS, HOLD_TTL, Handshake, HelperEvent, HelperRequest, hold_script,
     stamp_script, stamped_user,
 };
-pub use host_firewall::{CarriedCall, HostFirewall, RuleConflict, RuleEffect};
+pub use host_firewall::{CarriedCall, HostFirewall, LegacyRules, RuleConflict, RuleEffect};
 pub use members::{MEMBER_TABLE, MemberRules};
 pub use nftables::{
     TABLE, bridge_port, register_unit_script, unit_set, units_of, virtual_ip_script,

@@ -543,7 +543,8 @@ def test_ports_that_would_break_stay_outside_and_are_reported(mesh):
 @pytest.mark.slow
 def test_limit_of_a_firewall_keeps_its_effect(mesh):
     database, web, server = shop(mesh)
-    limit = "tcp dport 8001 ct state new limit rate over 1/hour burst 20 packets reject with tcp reset"
+    rate = "limit rate over 1/hour burst 20 packets"
+    limit = f"tcp dport 8001 ct state new {rate} reject with tcp reset"
     database.listen(8001)
     firewall(database.host, limit)
     limited = f"{database.host.address}:8001"
@@ -558,7 +559,8 @@ def test_limit_of_a_firewall_keeps_its_effect(mesh):
     replies = [web.call(limited)[limited] for _ in range(25)]
     assert replies[0] != REFUSED and replies[-1] == REFUSED
 
-    firewall(database.host, "tcp dport 8000 ct count over 100 drop")
+    legacy = "-A INPUT -i eth0 -p tcp --dport 8000 -m connlimit --connlimit-above 100 -j DROP"
+    database.host.run("iptables-legacy", *legacy.split(), user=0)
     mesh.wait_for_status(f"to db at {server} skip a limit of the firewall", 120)
 
 

@@ -59,6 +59,7 @@ fn units_are_valid_and_least_privileged() {
                 "mesh-containers.service" => {
                     "CAP_SYS_ADMIN CAP_NET_ADMIN CAP_SYS_PTRACE CAP_DAC_READ_SEARCH"
                 }
+                "mesh-firewall@.service" => "CAP_NET_ADMIN CAP_NET_RAW",
                 "mesh-group-join.service" => "CAP_DAC_OVERRIDE",
                 "mesh-net.service"
                 | "mesh-names.service"
@@ -66,7 +67,6 @@ fn units_are_valid_and_least_privileged() {
                 | "mesh-net-count.service"
                 | "mesh-redirects.service"
                 | "mesh-boot-observer.service"
-                | "mesh-firewall@.service"
                 | "mesh-virtual-ips.service" => "CAP_NET_ADMIN",
                 _ => "",
             };

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use mesh_core::hostfile::{self, InstanceFile};
-use mesh_core::intercept::{HostFirewall, RuleEffect};
+use mesh_core::intercept::{HostFirewall, LegacyRules, RuleEffect};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::unit::{InvalidUnit, UnitPath};
@@ -387,7 +387,16 @@ fn bound_addresses(unit: &str, cgroup: &str, port: u16) -> Result<BTreeSet<IpAdd
 /// Fails if a rule of the host's firewall would break calls to `port` once the mesh carries them.
 async fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Result<(), CliError> {
     let listing = subprocess::query("nft", &["--terse", "--stateless", "list", "ruleset"]).await;
-    let listing = listing.map(|output| output.stdout).unwrap_or_default();
+    let mut listing = listing.map(|output| output.stdout).unwrap_or_default();
+    for legacy in LegacyRules::ALL {
+        let is_used = std::fs::read(legacy.tables).is_ok_and(|names| !names.is_empty());
+        for program in legacy.programs.into_iter().filter(|_| is_used) {
+            if let Ok(saved) = subprocess::query(program, &[]).await {
+                listing += &legacy.listing(&saved.stdout);
+                break;
+            }
+        }
+    }
     let firewall = HostFirewall::parse(&listing);
     // A listener on all IPv6 addresses usually has those of IPv4 too.
     let any = bound.iter().any(IpAddr::is_unspecified).then_some(IpAddr::from([0; 4]));

@@ -7,6 +7,7 @@
 //!
 //! A port that is closed for everyone is no conflict: that is how a firewall keeps plaintext out.
 
+mod legacy;
 mod rule;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::legacy::LegacyRules;
 use self::rule::{Action, Condition, Limit, Rule};
 use super::Net;
 

@@ -445,7 +445,8 @@ fn find_early_caller(arrivals: &Arrivals<'_>) -> Option<String> {
 fn find_filter(report: &AdoptionReport, owner: &Owner, arrivals: &Arrivals<'_>) -> Option<String> {
     let check = |call: &Call<'_>| {
         if *call.owner == Owner::Blocked {
-            return Some(format!("the firewall of {} blocks some calls to it", call.node));
+            let node = call.node;
+            return Some(format!("the firewall of {node} blocks some calls, or did within a day"));
         }
         // Nothing tells which of the host's programs use the address that is admitted.
         let refused = report.observations.refused.get(&call.server);

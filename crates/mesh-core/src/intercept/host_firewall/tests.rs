@@ -73,6 +73,41 @@ fn limits_of_a_port_are_obstacles_unless_they_precede_loopback() {
 }
 
 #[test]
+fn legacy_rules_are_read_like_those_of_nftables() {
+    use RuleEffect::{Closes, Limits, Refuses, Tracks, Translates};
+    let call = CarriedCall::inbound([10, 0, 0, 2].into(), ([10, 0, 0, 3], 25).into());
+    let (port, syn) = ("-p tcp -m tcp --dport 25", "--tcp-flags FIN,SYN,RST,ACK SYN");
+    for (rule, effect) in [
+        (format!("{port} -j ACCEPT"), None),
+        (format!("{port} -j LOG --log-prefix \"-j DROP\""), None),
+        (format!("{port} -m comment --comment \"not -j DROP \" -j ACCEPT"), None),
+        (format!("{port} ! {syn} -j DROP"), None),
+        (format!("{port} --tcp-flags SYN,ACK NONE -j DROP"), None),
+        (format!("-i wan+ {port} -j DROP"), None),
+        ("-s 10.0.0.2/32 -p udp -m udp --dport 25 -j DROP".into(), None),
+        ("-m addrtype --dst-type BROADCAST -j DROP".into(), None),
+        ("-m conntrack --ctstate INVALID -j DROP".into(), None),
+        (format!("-i eth+ {port} -j DROP"), Some(Closes)),
+        (format!("-s 10.0.0.2/32 {port} {syn} -j REJECT --reject-with tcp-reset"), Some(Refuses)),
+        ("! -s 10.9.0.0/16 -p tcp -m multiport --dports 1,20:30 -g bar".into(), Some(Refuses)),
+        (format!("{port} -m connlimit --connlimit-above 5 -j REJECT"), Some(Limits)),
+        (format!("{port} -m limit --limit 5/sec -j ACCEPT"), Some(Limits)),
+        (format!("{port} -m recent ! --rcheck --name a -j bar"), Some(Limits)),
+        (format!("{port} -j CT --helper ftp"), Some(Tracks)),
+        (format!("{port} -j REDIRECT --to-ports 26"), Some(Translates)),
+    ] {
+        let listing = LegacyRules::ALL[0].listing(&format!(
+            "# Generated\n*filter\n:INPUT DROP [0:0]\n:bar - [0:0]\n-A INPUT -i lo -j ACCEPT\n\
+             -A INPUT {rule}\n-A INPUT -m state --state NEW,ESTABLISHED -j ACCEPT\n\
+             -A bar -j DROP\nCOMMIT\n"
+        ));
+        let firewall = HostFirewall::parse(&listing);
+        let found = firewall.conflict(&call, "eth0").or_else(|| firewall.closure(&call, "eth0"));
+        assert_eq!(found.map(|rule| rule.effect), effect, "{listing}");
+    }
+}
+
+#[test]
 fn rules_that_single_out_a_caller_are_found() {
     let usual = ["ct state established,related accept", "jump more"];
     for (hook, policy, rule, is_certain) in [
