@@ -23,7 +23,6 @@ use mesh_core::resource::Resilience;
 use mesh_http::Transport;
 use mesh_telemetry::access_log::ByteCounts;
 use mesh_telemetry::flow_table::FlowCounters;
-pub(crate) use relay::FLUSH_PATIENCE;
 use relay::{Relay, RelayProgress};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep, timeout};

@@ -558,6 +558,21 @@ def test_acknowledged_data_goes_before_a_reset_or_is_reported(hosts, is_stalled)
     assert (received < size) if is_stalled else (received == size)
 
 
+def test_data_that_the_agents_hold_for_a_server_that_ends_is_reported(hosts):
+    first, _, client = hosts
+    client.mesh.allow("ending", ["web"])
+    with network_of(first.pid):
+        listener = socket.create_server(("", 7037))
+    with listener:
+        first.declare("ending", "port = 7037\npublic = true", intercept=False)
+        client.wait_for_redirects((first.address, 7037))
+        with client.connect("h1", 7037) as connection, pytest.raises(TimeoutError):
+            connection.settimeout(2)
+            connection.sendall(bytes(64 << 20))
+    client.mesh.wait_for_status("data between web and ending was dropped")
+    assert re.search(r'dropped_bytes_total\{dst="ending"\} [1-9]', first.metrics())
+
+
 @pytest.mark.parametrize("is_caller", [False, True])
 def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts, is_caller):
     first, _, client = hosts
@@ -574,6 +589,9 @@ def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts, is_c
         restarted.stop("agent")
         restarted.start_agent()
         status = client.mesh.wait_for_status(f"callers of sink-{port} send the data again; reload")
+        if not is_caller:
+            with listener.accept()[0] as accepted, accepted.makefile("rb") as data:
+                assert len(data.read()) == 400_000, "the kernel had the whole request"
     assert not is_caller or "before the agent last stopped" in " ".join(status.split())
     client.mesh.wait_for_healthy("db", 2)
 

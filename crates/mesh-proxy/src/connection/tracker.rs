@@ -388,10 +388,11 @@ impl ConnectionTracker {
         links.for_each(|entry| self.close(entry, cut));
     }
 
-    /// Closes every connection of a local caller.
-    pub(crate) fn close_local_callers(&self, cut: Cut) {
+    /// Closes every connection of a local caller, and every TCP connection to a local service.
+    pub(crate) fn close_local_ends(&self, cut: Cut) {
         let open = self.lock();
-        let local = open.values().filter(|entry| matches!(entry.check, AuthzCheck::Local(_)));
+        let is_local = |check: &_| matches!(check, AuthzCheck::Local(_) | AuthzCheck::Tcp { .. });
+        let local = open.values().filter(|entry| is_local(&entry.check));
         local.for_each(|entry| self.close(entry, cut));
     }
 

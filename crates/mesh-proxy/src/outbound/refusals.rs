@@ -12,7 +12,7 @@ use mesh_core::resource::Endpoint;
 use super::Destination;
 use crate::connection::cut::Cut;
 use crate::error::RequestError;
-use crate::tcp::{FLUSH_PATIENCE, RelayedBytes, StreamEnd};
+use crate::tcp::{RelayedBytes, StreamEnd};
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::worker::Worker;
@@ -78,9 +78,9 @@ impl Worker {
             Some(_) => return,
             // A direct connection drops such data too, although less.
             None => {
-                let cause = format!("its sender had been gone for {} s", FLUSH_PATIENCE.as_secs());
-                let notice =
-                    Condition::notice("data_dropped", Some(service.clone()), dropped(cause));
+                let message = dropped("an application reset the connection".to_owned())
+                    + "; a sender that had finished must send it again";
+                let notice = Condition::notice("data_dropped", Some(service.clone()), message);
                 return members.report(&format!("reset {service}"), SHOWN_FOR, notice);
             }
         };

@@ -108,7 +108,7 @@ async fn cut_remaining(workers: &[Arc<Worker>]) {
     let trackers = || workers.iter().map(|worker| &worker.connections);
     trackers().for_each(|tracker| tracker.close_links(Cut::AgentStopped));
     sleep(CUT_TIMEOUT / 10).await;
-    trackers().for_each(|tracker| tracker.close_local_callers(Cut::AgentStopped));
+    trackers().for_each(|tracker| tracker.close_local_ends(Cut::AgentStopped));
     let _timed_out =
         timeout(CUT_TIMEOUT, join_all(trackers().map(|tracker| tracker.wait_until_empty()))).await;
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use mesh_link::LinkError;
 use mesh_telemetry::flow_table::FlowCounters;
+use rustix::net::sockopt::set_socket_linger;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,7 +26,7 @@ use crate::state::meters::MeteredRequest;
 
 /// How long a receiver may take nothing before a reset goes ahead of its data. It may itself be
 /// waiting to be read.
-pub(crate) const FLUSH_PATIENCE: Duration = Duration::from_secs(10);
+const FLUSH_PATIENCE: Duration = Duration::from_secs(10);
 const FLUSH_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// What the timeouts of a relay go by.
@@ -94,10 +95,19 @@ impl<A: RelayEnd, B: RelayEnd> Relay<A, B> {
     /// Returns the bytes of a connection that has `ended`.
     pub(super) fn finish(&mut self, progress: &RelayProgress, ended: StreamEnd) -> RelayedBytes {
         let ([sent, received], is_cut) = (self.report_bytes(progress), ended.cut().is_some());
-        let dropped = (is_cut || self.has_given_up).then(|| {
-            let Self { caller, callee, forward, backward, .. } = self;
-            forward.held_bytes(caller, callee) + backward.held_bytes(callee, caller)
-        });
+        let Self { caller, callee, forward, backward, .. } = self;
+        // The kernel can deliver the rest of a complete request after the agent has gone.
+        let is_left_to_kernel = ended.cut() == Some(Cut::AgentStopped)
+            && forward.is_done()
+            && callee.unsent() > 0
+            && callee.socket().is_some_and(|socket| set_socket_linger(socket, None).is_ok());
+        let dropped = if is_cut || self.has_given_up {
+            let of_caller = if is_left_to_kernel { 0 } else { forward.held_bytes(caller, callee) };
+            Some(of_caller + backward.held_bytes(callee, caller))
+        } else {
+            // A caller that resets its connection knows that it misses the rest of the response.
+            (ended == StreamEnd::Broken).then(|| forward.held_bytes(caller, callee))
+        };
         // A caller that has closed does not notice the reset. The other agent may hold its data.
         let has_left = is_cut && sent > 0 && self.forward.is_done();
         let is_unnoticed = has_left && self.caller.socket().is_some();
