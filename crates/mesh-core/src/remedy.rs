@@ -138,8 +138,8 @@ remedies! {
     drop_translation(service)
         "remove that rule, or declare the port that it leads to instead of that of {service}";
     limit_loopback()
-        "move that rule before the one that accepts the interface lo, where calls through the mesh \
-         arrive, or remove it";
+        "move all rules of that limit, with one that refuses the calls beyond it, before the rule \
+         that accepts the interface lo, where calls through the mesh arrive";
     accept_loopback()
         "unless that is intended, let the firewall first accept everything on the interface lo";
     declare_related_ports(service)

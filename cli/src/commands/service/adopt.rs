@@ -411,7 +411,8 @@ async fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Resu
         ),
         RuleEffect::Limits => (
             "has a limit that calls through the mesh would skip, because they arrive on loopback",
-            "move that rule before the one that accepts the interface lo",
+            "move all rules of that limit, with one that refuses the calls beyond it, before the \
+             rule that accepts the interface lo",
         ),
         RuleEffect::Tracks => (
             "admits related connections by a conntrack helper, which cannot follow calls through \

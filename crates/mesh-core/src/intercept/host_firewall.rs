@@ -94,7 +94,7 @@ pub enum RuleEffect {
     Tracks,
     /// It refuses the agent's connection to the application.
     StopsAgent,
-    /// It limits the rate or the number of direct calls.
+    /// It limits direct calls by their number, time or content.
     Limits,
 }
 
@@ -150,14 +150,23 @@ impl<'a> HostFirewall<'a> {
         found.or_else(|| self.skipped_limit(call, interface))
     }
 
-    /// Returns a limit of the port, unless the agent's connection meets it too.
+    /// Returns a limit of the port, unless it has the same effect on the agent's connection.
     fn skipped_limit(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
-        let find = |interface| {
-            let mut walks = self.all_walks(call, interface);
-            walks.find_map(|walk| Some(walk.conflict(walk.limiting?, RuleEffect::Limits)))
+        let walks = |interface, side| {
+            let hooks = call.hooks().into_iter();
+            hooks.flat_map(move |hook| self.walks(hook, call, (interface, side)))
         };
-        let rule = find(interface).filter(|_| !call.is_inbound || find(LOOPBACK).is_none())?;
-        Some(RuleConflict { is_certain: true, ..rule })
+        let limits = |interface| {
+            Vec::from_iter(walks(interface, Limit::Within).flat_map(|walk| {
+                let rule = |place: &Place<'_>| walk.conflict(*place, RuleEffect::Limits);
+                Vec::from_iter(walk.limits.iter().map(rule))
+            }))
+        };
+        let refuses = |at| walks(at, Limit::Beyond).any(|walk| walk.action == Action::Refuse);
+        let has_effect = call.is_inbound && (refuses(LOOPBACK) || !refuses(interface));
+        let kept = if has_effect { limits(LOOPBACK) } else { Vec::new() };
+        let is_skipped = |rule: &RuleConflict| kept.iter().all(|other| other.text != rule.text);
+        Some(RuleConflict { is_certain: true, ..limits(interface).into_iter().find(is_skipped)? })
     }
 
     /// Returns the rule that refuses the inbound `call`, for a call without a conflict.
@@ -219,7 +228,8 @@ impl<'a> HostFirewall<'a> {
     }
 
     fn skipped_rule(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
-        let at = |hook| self.walks(hook, call, interface).find_map(|walk| walk.skipped_rule());
+        let path = (interface, Limit::Within);
+        let at = |hook| self.walks(hook, call, path).find_map(|walk| walk.skipped_rule());
         // A container engine publishes a port at both hooks, so a local connection ends up alike.
         let translates = |hook| at(hook).is_some_and(|rule| rule.effect == RuleEffect::Translates);
         if translates("prerouting") && translates("output") {
@@ -236,12 +246,14 @@ impl<'a> HostFirewall<'a> {
     fn all_walks<'b>(
         &'b self, call: &'b CarriedCall, interface: &'b str,
     ) -> impl Iterator<Item = Walk<'b>> {
-        call.hooks().into_iter().flat_map(move |hook| self.walks(hook, call, interface))
+        call.hooks()
+            .into_iter()
+            .flat_map(move |hook| self.walks(hook, call, (interface, Limit::Within)))
     }
 
-    /// Follows `call` through each base chain at `hook`.
+    /// Follows `call` through each base chain at `hook`, on that `side` of all limits.
     fn walks<'b>(
-        &'b self, hook: &'b str, call: &'b CarriedCall, interface: &'b str,
+        &'b self, hook: &'b str, call: &'b CarriedCall, (interface, side): (&'b str, Limit),
     ) -> impl Iterator<Item = Walk<'b>> {
         let family = if call.server.is_ipv4() { "ip " } else { "ip6 " };
         let chains = self.chains.iter().filter(move |((table, _), chain)| {
@@ -259,7 +271,8 @@ impl<'a> HostFirewall<'a> {
                 selecting: None,
                 special: None,
                 tracking: None,
-                limiting: None,
+                side,
+                limits: Vec::new(),
                 is_certain: true,
             };
             walk.through(name, 0, false);
@@ -288,8 +301,9 @@ struct Walk<'a> {
     special: Option<Place<'a>>,
     /// The rule that assigns a conntrack helper.
     tracking: Option<Place<'a>>,
-    /// The rule that limits the calls to the port. The walk is that of a call within all limits.
-    limiting: Option<Place<'a>>,
+    /// On which side of the port's limits the call is, and the rules with those limits.
+    side: Limit,
+    limits: Vec<Place<'a>>,
     is_certain: bool,
 }
 
@@ -300,10 +314,9 @@ impl<'a> Walk<'a> {
         let chain = self.firewall.chains.get(&(self.table, name)).filter(|_| depth < JUMPS_MAX);
         for rule in chain.into_iter().flat_map(|chain| &chain.rules) {
             let Some(is_for_port) = self.meet((name, rule), is_for_port) else { continue };
-            if rule.limit.is_some() && is_for_port {
-                self.limiting = Some((name, rule.text));
-            }
-            if rule.limit == Some(Limit::Beyond) {
+            self.limits.extend(rule.limit.filter(|_| is_for_port).map(|_| (name, rule.text)));
+            let side = if is_for_port { self.side } else { Limit::Within };
+            if rule.limit.is_some_and(|limit| limit != side) {
                 continue;
             }
             if rule.conditions.iter().any(|(it, _)| matches!(it, Condition::Source(_))) {
@@ -314,7 +327,7 @@ impl<'a> Walk<'a> {
                 Action::Track => self.tracking = Some((name, rule.text)),
                 Action::Goto(next) => return self.through(next, depth + 1, is_for_port),
                 Action::Jump(next) if self.through(next, depth + 1, is_for_port) => return true,
-                Action::Jump(_) => {}
+                Action::Jump(_) | Action::Count => {}
                 Action::Accept | Action::Refuse | Action::Translate => {
                     (self.action, self.deciding) = (rule.action, (name, rule.text));
                     self.is_for_port = is_for_port;

@@ -66,7 +66,8 @@ impl LegacyRules {
     ) -> Option<String> {
         let (mut rule, mut negation) = (String::new(), "");
         loop {
-            let option = words.next()?;
+            // A rule without a target may record the call for a limit.
+            let Some(option) = words.next() else { return Some(rule) };
             let key = match option {
                 "!" => {
                     negation = "!= ";

@@ -6,8 +6,10 @@ use crate::intercept::{Net, Ports};
 const TCP_FLAGS: [&str; 8] = ["fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr"];
 const SYN: u8 = 2;
 
-/// The matches of iptables that count connections or packets.
-const LIMIT_MATCHES: [&str; 4] = ["hashlimit", "connlimit", "recent", "limit"];
+/// The matches of iptables, and the words of nftables, that limit calls by their number, time or
+/// content. An observation of the admitted clients cannot stand in for those.
+const LIMIT_MATCHES: &str = "hashlimit connlimit recent limit quota statistic time string u32 bpf";
+const LIMIT_WORDS: [&str; 7] = ["limit", "count", "quota", "numgen", "time", "day", "hour"];
 
 #[derive(Debug)]
 pub(super) struct Rule<'a> {
@@ -18,7 +20,7 @@ pub(super) struct Rule<'a> {
     pub(super) limit: Option<Limit>,
 }
 
-/// The calls to which a rule with a rate or connection limit applies.
+/// The calls to which a rule with a limit applies.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Limit {
     Within,
@@ -44,6 +46,8 @@ pub(super) enum Action<'a> {
     Refuse,
     Translate,
     Track,
+    /// It records the call for the limit of another rule.
+    Count,
     Return,
     Jump(&'a str),
     Goto(&'a str),
@@ -55,13 +59,16 @@ impl<'a> Rule<'a> {
         let (mut words, mut conditions) = (words_of(text).peekable(), Vec::new());
         let (mut has_limit, mut may_be_exceeded) = (false, false);
         let action = loop {
-            let mut key = words.next()?;
-            let is_match = |word: &&str| LIMIT_MATCHES.contains(&word.trim_matches('"'));
+            let Some(mut key) = words.next() else {
+                break (has_limit && text.contains("recent")).then_some(Action::Count)?;
+            };
+            let is_match =
+                |word: &&str| LIMIT_MATCHES.split(' ').any(|name| name == word.trim_matches('"'));
             let is_opaque = key == "match" && words.next_if(is_match).is_some()
                 || ["recent:", "limit:", "#conn"].contains(&key);
             let is_meter =
                 key.starts_with('{') && (key.contains(" limit ") || key.contains(" ct count "));
-            if is_opaque || is_meter || key == "limit" || key == "count" {
+            if is_opaque || is_meter || key.starts_with("@ih,") || LIMIT_WORDS.contains(&key) {
                 may_be_exceeded |= is_opaque || text.contains(" over ");
                 has_limit = true;
                 continue;
@@ -107,7 +114,7 @@ impl<'a> Rule<'a> {
             conditions.extend(Condition::parse(key, words.next()?, is_negated));
         };
         let limit = match action {
-            Action::Accept | Action::Return => Some(Limit::Within),
+            Action::Accept | Action::Return | Action::Count => Some(Limit::Within),
             Action::Refuse => Some(Limit::Beyond),
             Action::Jump(_) | Action::Goto(_) if may_be_exceeded => Some(Limit::Beyond),
             // Such a rule logs some of the calls.

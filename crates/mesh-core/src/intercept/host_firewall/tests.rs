@@ -58,6 +58,8 @@ fn limits_of_a_port_are_obstacles_unless_they_precede_loopback() {
         "meter m size 65535 { ip saddr limit rate over 1/second } drop",
         "add @open { ip saddr ct count over 3 } counter jump more",
         "xt match connlimit counter reject",
+        "xt match string counter reject",
+        "meta hour \"08:00\"-\"17:00\" accept",
         "xt match \"hashlimit\" counter accept",
         "ct state new xt match recent counter jump more",
         "# recent: UPDATE seconds: 30 hit_count: 6 name: DEFAULT side: source counter jump more",
@@ -67,6 +69,12 @@ fn limits_of_a_port_are_obstacles_unless_they_precede_loopback() {
         assert_eq!(effect(&[&rule, local, all]), None, "{rule}");
         assert_eq!(effect(&[local, &other, all]), None, "{other}");
     }
+    let (up_to, rest) = ("tcp dport 25 limit rate 5/second accept", "tcp dport 25 drop");
+    assert_eq!(effect(&[up_to, local]), Some(RuleEffect::Limits), "the rest is accepted on lo");
+    assert_eq!(effect(&[up_to, rest, local]), None);
+    let (set, check) = ("tcp dport 25 xt match recent", "tcp dport 25 xt match recent reject");
+    assert_eq!(effect(&[check, local, set, all]), Some(RuleEffect::Limits), "lo is not counted");
+    assert_eq!(effect(&[set, check, local, all]), None);
     for log in ["limit rate 3/minute log prefix \"over\"", "limit rate 3/minute jump more"] {
         assert_eq!(effect(&[local, &format!("tcp dport 25 {log}"), all]), None, "{log}");
     }
@@ -93,6 +101,8 @@ fn legacy_rules_are_read_like_those_of_nftables() {
         (format!("{port} -m connlimit --connlimit-above 5 -j REJECT"), Some(Limits)),
         (format!("{port} -m limit --limit 5/sec -j ACCEPT"), Some(Limits)),
         (format!("{port} -m recent ! --rcheck --name a -j bar"), Some(Limits)),
+        (format!("{port} -m recent --set --name a"), Some(Limits)),
+        (format!("{port} -m time --timestart 08:00:00 -j ACCEPT"), Some(Limits)),
         (format!("{port} -j CT --helper ftp"), Some(Tracks)),
         (format!("{port} -j REDIRECT --to-ports 26"), Some(Translates)),
     ] {
