@@ -29,7 +29,7 @@ use crate::state::meters::MeteredRequest;
 const FLUSH_PATIENCE: Duration = Duration::from_secs(10);
 const FLUSH_PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// What the timeouts of a relay go by.
+/// The activity of a relay, which its timeouts watch.
 #[derive(Debug, Default)]
 pub(super) struct RelayProgress {
     pub(super) sent: ByteCount,
