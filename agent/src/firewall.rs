@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use adoption::HostConsent;
+pub use host_rules::host_rules;
 use mesh_core::intercept::MemberRules;
 use mesh_proxy::{FirewallRequest, HelperConnector};
 pub use serve::main;

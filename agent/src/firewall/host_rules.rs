@@ -1,23 +1,39 @@
 //! Compares calls through the mesh with the host's own firewall.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 
 use mesh_core::intercept::{CarriedCall, HostFirewall, LegacyRules, RuleConflict};
 
 use super::programs::{ProgramError, run};
 
-/// Returns each of `calls` that conflicts with a rule, with that rule.
-pub(super) fn conflicts(
-    calls: &BTreeSet<CarriedCall>,
-) -> Result<Vec<(CarriedCall, RuleConflict)>, ProgramError> {
-    let mut listing = run("nft", "--terse --stateless list ruleset", "")?;
+const LIST: &str = "--terse --stateless list ruleset";
+
+/// Returns the rules of nftables and of `iptables-legacy`, for [`HostFirewall::parse`].
+///
+/// # Errors
+/// If a program fails. The kind is `Unsupported` if this user cannot run `nft` at all.
+pub fn host_rules() -> io::Result<String> {
+    let listing = run("nft", LIST, "").map_err(|it| io::Error::new(ErrorKind::Unsupported, it))?;
+    with_legacy(listing).map_err(io::Error::other)
+}
+
+fn with_legacy(mut listing: String) -> Result<String, ProgramError> {
     for legacy in LegacyRules::ALL {
         if std::fs::read(legacy.tables).is_ok_and(|names| !names.is_empty()) {
             let [program, other] = legacy.programs;
             listing += &legacy.listing(&run(program, "", "").or_else(|_| run(other, "", ""))?);
         }
     }
+    Ok(listing)
+}
+
+/// Returns each of `calls` that conflicts with a rule, with that rule.
+pub(super) fn conflicts(
+    calls: &BTreeSet<CarriedCall>,
+) -> Result<Vec<(CarriedCall, RuleConflict)>, ProgramError> {
+    let listing = with_legacy(run("nft", LIST, "")?)?;
     let (firewall, calls) =
         (HostFirewall::parse(&listing), calls.iter().take(CarriedCall::CHECKED_MAX));
     let requests = BTreeSet::from_iter(calls.clone().map(|call| call.peer()));

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use mesh_core::hostfile::{self, InstanceFile};
-use mesh_core::intercept::{HostFirewall, LegacyRules, RuleEffect};
+use mesh_core::intercept::{HostFirewall, RuleEffect};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::unit::{InvalidUnit, UnitPath};
@@ -181,7 +181,7 @@ async fn plan(
             None => (port(unit, &cgroup, args)?, String::new()),
         };
         let bound = bound_addresses(unit, &cgroup, port)?;
-        check_firewall(unit, port, &bound).await?;
+        check_firewall(unit, port, &bound)?;
         let keys = keys + &templates::address_line(&bound) + transparent_line(unit, &bound);
         let path = args.services_dir.join(format!("{id}.toml"));
         let text = host_file(&adopted, &id, &service, (port, &keys, &bound), meta);
@@ -355,7 +355,9 @@ fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliErr
     match ports.as_slice() {
         [port] => Ok(*port),
         [] => Err(CliError::Refused(format!(
-            "found no listening port for {unit}\n  hint: specify the port with --port"
+            "found no listening port for {unit}\n  hint: if it only calls other services, \
+             run `mesh service add NAME --unit {unit}`; if its socket belongs to systemd, or is \
+             not open yet, specify the port with --port"
         ))),
         several => {
             let several: Vec<String> = several.iter().map(u16::to_string).collect();
@@ -385,18 +387,19 @@ fn bound_addresses(unit: &str, cgroup: &str, port: u16) -> Result<BTreeSet<IpAdd
 }
 
 /// Fails if a rule of the host's firewall would break calls to `port` once the mesh carries them.
-async fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Result<(), CliError> {
-    let listing = subprocess::query("nft", &["--terse", "--stateless", "list", "ruleset"]).await;
-    let mut listing = listing.map(|output| output.stdout).unwrap_or_default();
-    for legacy in LegacyRules::ALL {
-        let is_used = std::fs::read(legacy.tables).is_ok_and(|names| !names.is_empty());
-        for program in legacy.programs.into_iter().filter(|_| is_used) {
-            if let Ok(saved) = subprocess::query(program, &[]).await {
-                listing += &legacy.listing(&saved.stdout);
-                break;
-            }
+fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Result<(), CliError> {
+    let listing = match mesh_agent::firewall::host_rules() {
+        Ok(listing) => listing,
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+            note(&format!("warning: the host's firewall was not checked: {error}"));
+            return Ok(());
         }
-    }
+        Err(error) => {
+            return Err(CliError::Refused(format!(
+                "the host uses iptables-legacy, whose rules cannot be read: {error}"
+            )));
+        }
+    };
     let firewall = HostFirewall::parse(&listing);
     // A listener on all IPv6 addresses usually has those of IPv4 too.
     let any = bound.iter().any(IpAddr::is_unspecified).then_some(IpAddr::from([0; 4]));

@@ -53,10 +53,6 @@ impl Net {
         self.0.prefix_len() == self.0.max_prefix_len()
     }
 
-    pub(super) fn first(&self) -> IpAddr {
-        self.0.network()
-    }
-
     /// Returns whether the network contains `address`. An IPv6 network never contains an IPv4
     /// address.
     pub fn contains(&self, address: IpAddr) -> bool {

@@ -16,8 +16,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 pub use self::legacy::LegacyRules;
-use self::rule::{Action, Condition, Limit, Rule};
-use super::Net;
+use self::rule::{Action, Condition, Limit, Packet, Rule};
 
 /// nftables allows no deeper jumps.
 const JUMPS_MAX: usize = 16;
@@ -147,14 +146,17 @@ impl<'a> HostFirewall<'a> {
         let translation = skipped.clone().filter(|rule| rule.effect == RuleEffect::Translates);
         let found = translation.or(stopping).or(skipped);
         let found = found.or_else(|| self.refusal_by_source(call, interface));
-        found.or_else(|| self.skipped_limit(call, interface))
+        let limit = |packet| self.skipped_limit(call, interface, packet);
+        found.or_else(|| limit(Packet::Syn)).or_else(|| limit(Packet::Data))
     }
 
     /// Returns a limit of the port, unless it has the same effect on the agent's connection.
-    fn skipped_limit(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
+    fn skipped_limit(
+        &self, call: &CarriedCall, interface: &str, packet: Packet,
+    ) -> Option<RuleConflict> {
         let walks = |interface, side| {
             let hooks = call.hooks().into_iter();
-            hooks.flat_map(move |hook| self.walks(hook, call, (interface, side)))
+            hooks.flat_map(move |hook| self.walks(hook, call, (interface, packet, side)))
         };
         let limits = |interface| {
             Vec::from_iter(walks(interface, Limit::Within).flat_map(|walk| {
@@ -204,7 +206,7 @@ impl<'a> HostFirewall<'a> {
         let mut clients = BTreeSet::new();
         for condition in self.conditions() {
             if let Condition::Source(nets) = condition {
-                clients.extend(nets.iter().map(Net::first));
+                clients.extend(nets.iter().map(|net| *net.start()));
             }
         }
         clients.retain(|client| client.is_ipv4() == server.is_ipv4() && !client.is_loopback());
@@ -228,7 +230,7 @@ impl<'a> HostFirewall<'a> {
     }
 
     fn skipped_rule(&self, call: &CarriedCall, interface: &str) -> Option<RuleConflict> {
-        let path = (interface, Limit::Within);
+        let path = (interface, Packet::Syn, Limit::Within);
         let at = |hook| self.walks(hook, call, path).find_map(|walk| walk.skipped_rule());
         // A container engine publishes a port at both hooks, so a local connection ends up alike.
         let translates = |hook| at(hook).is_some_and(|rule| rule.effect == RuleEffect::Translates);
@@ -246,14 +248,14 @@ impl<'a> HostFirewall<'a> {
     fn all_walks<'b>(
         &'b self, call: &'b CarriedCall, interface: &'b str,
     ) -> impl Iterator<Item = Walk<'b>> {
-        call.hooks()
-            .into_iter()
-            .flat_map(move |hook| self.walks(hook, call, (interface, Limit::Within)))
+        let path = (interface, Packet::Syn, Limit::Within);
+        call.hooks().into_iter().flat_map(move |hook| self.walks(hook, call, path))
     }
 
-    /// Follows `call` through each base chain at `hook`, on that `side` of all limits.
+    /// Follows a `packet` of `call` through each base chain at `hook`, on that `side` of all limits.
     fn walks<'b>(
-        &'b self, hook: &'b str, call: &'b CarriedCall, (interface, side): (&'b str, Limit),
+        &'b self, hook: &'b str, call: &'b CarriedCall,
+        (interface, packet, side): (&'b str, Packet, Limit),
     ) -> impl Iterator<Item = Walk<'b>> {
         let family = if call.server.is_ipv4() { "ip " } else { "ip6 " };
         let chains = self.chains.iter().filter(move |((table, _), chain)| {
@@ -265,6 +267,7 @@ impl<'a> HostFirewall<'a> {
                 table,
                 call,
                 interface,
+                packet,
                 action: if chain.drops_by_default { Action::Refuse } else { Action::Accept },
                 deciding: (name, "policy drop"),
                 is_for_port: false,
@@ -284,12 +287,13 @@ impl<'a> HostFirewall<'a> {
 /// The name of a chain, and the text of a rule in it.
 type Place<'a> = (&'a str, &'a str);
 
-/// The path of one SYN from one base chain.
+/// The path of one packet from one base chain.
 struct Walk<'a> {
     firewall: &'a HostFirewall<'a>,
     table: &'a str,
     call: &'a CarriedCall,
     interface: &'a str,
+    packet: Packet,
     /// What happens in the end, and by which rule.
     action: Action<'a>,
     deciding: Place<'a>,
@@ -393,13 +397,14 @@ impl<'a> Walk<'a> {
         };
         match condition {
             Condition::Port(all) => Some(all.iter().any(|ports| ports.contains(server.port()))),
-            Condition::Source(nets) => Some(nets.iter().any(|net| net.contains(client))),
+            Condition::Source(nets) => Some(nets.iter().any(|net| net.contains(&client))),
             Condition::Destination(nets) if server.ip().is_unspecified() => {
-                Some(nets.iter().any(|net| !net.first().is_loopback()))
+                Some(nets.iter().any(|net| !net.start().is_loopback()))
             }
-            Condition::Destination(nets) => Some(nets.iter().any(|net| net.contains(server.ip()))),
+            Condition::Destination(nets) => Some(nets.iter().any(|net| net.contains(&server.ip()))),
             Condition::Interface(names) => Some(names.iter().any(is_interface)),
             Condition::LocalDestination => Some(is_inbound),
+            Condition::Syn => Some(self.packet == Packet::Syn),
             Condition::Open => None,
             Condition::Other => Some(false),
         }

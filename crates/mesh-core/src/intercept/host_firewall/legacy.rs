@@ -1,11 +1,11 @@
 //! Translates the rules of `iptables-legacy` into a listing of nftables, as far as they matter to a
-//! SYN. ferm uses that backend even where `iptables` does not.
+//! call. ferm uses that backend even where `iptables` does not.
 
 use std::collections::BTreeMap;
 
-/// Their options are translated, or hold for every SYN. Any other match stays opaque.
-const KNOWN_MATCHES: [&str; 7] =
-    ["tcp", "udp", "multiport", "state", "conntrack", "addrtype", "comment"];
+/// Their options are translated, or hold for every packet. Any other match stays opaque.
+const KNOWN_MATCHES: [&str; 8] =
+    ["tcp", "udp", "iprange", "multiport", "state", "conntrack", "addrtype", "comment"];
 
 /// The rules of `iptables-legacy` for one version of IP.
 #[derive(Clone, Copy, Debug)]
@@ -73,8 +73,8 @@ impl LegacyRules {
                     negation = "!= ";
                     continue;
                 }
-                "-s" => format!("{} saddr", self.family),
-                "-d" => format!("{} daddr", self.family),
+                "-s" | "--src-range" => format!("{} saddr", self.family),
+                "-d" | "--dst-range" => format!("{} daddr", self.family),
                 "-i" => "iifname".into(),
                 "-o" => "oifname".into(),
                 "-p" => "meta l4proto".into(),
@@ -100,7 +100,7 @@ impl LegacyRules {
             let value = match option {
                 "-m" if KNOWN_MATCHES.contains(&value) => continue,
                 "-i" | "-o" => value.replace('+', "*"),
-                "-s" | "-d" => value.to_owned(),
+                "-s" | "-d" | "--src-range" | "--dst-range" => value.to_owned(),
                 "--tcp-flags" => format!("{} / {value}", words.next()?).replace("NONE", "0x0"),
                 _ => value.replace(':', "-"),
             };

@@ -1,10 +1,14 @@
-//! Reads one rule of an nftables listing, as far as it matters to a SYN.
+//! Reads one rule of an nftables listing, as far as it matters to the packets of a caller.
 
-use crate::intercept::{Net, Ports};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+
+use crate::intercept::Ports;
 
 /// The flags of a TCP header, from the lowest bit on.
 const TCP_FLAGS: [&str; 8] = ["fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr"];
-const SYN: u8 = 2;
 
 /// The matches of iptables, and the words of nftables, that limit calls by their number, time or
 /// content. An observation of the admitted clients cannot stand in for those.
@@ -27,16 +31,24 @@ pub(super) enum Limit {
     Beyond,
 }
 
+/// A packet of the caller, by its TCP flags.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Packet {
+    Syn = 0x02,
+    Data = 0x18,
+}
+
 #[derive(Debug)]
 pub(super) enum Condition<'a> {
     Port(Vec<Ports>),
-    Source(Vec<Net>),
-    Destination(Vec<Net>),
+    Source(Vec<RangeInclusive<IpAddr>>),
+    Destination(Vec<RangeInclusive<IpAddr>>),
+    Syn,
     Interface(Vec<&'a str>),
     LocalDestination,
     /// It depends on a set or on the caller's process, so it may hold.
     Open,
-    /// It is about other protocols, or later packets of a connection.
+    /// It is about other protocols or packets.
     Other,
 }
 
@@ -87,8 +99,8 @@ impl<'a> Rule<'a> {
                 "CT" if words.next_if_eq(&"helper").is_some() => break Action::Track,
                 "tcp" if words.next_if_eq(&"flags").is_some() => {
                     let test = std::iter::from_fn(|| words.next_if(|word| bits(word).is_some()));
-                    let is_met = is_met_by_syn(&Vec::from_iter(test).join(" "));
-                    conditions.extend((!is_met).then_some((Condition::Other, false)));
+                    let test = Vec::from_iter(test).join(" ");
+                    conditions.extend(Condition::of_packets(|packet| is_met_by(packet, &test)));
                     continue;
                 }
                 "proto-dst" => key = "dport",
@@ -126,16 +138,16 @@ impl<'a> Rule<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Returns `None` for a condition that every SYN meets.
+    /// Returns `None` for a condition that every packet meets.
     fn parse(key: &str, value: &'a str, is_negated: bool) -> Option<(Self, bool)> {
         let items = || value.split(',').map(|item| item.trim_matches([' ', '{', '}', '"']));
-        let nets = || items().map(|item| item.parse().ok()).collect::<Option<_>>();
-        let unless = |wanted| {
-            (items().any(|item| item == wanted) == is_negated).then_some((Self::Other, false))
-        };
+        let nets = || items().map(addresses).collect::<Option<_>>();
+        let has = |wanted| items().any(|item| item == wanted) != is_negated;
+        let unless = |wanted| (!has(wanted)).then_some((Self::Other, false));
+        let state = |packet| if packet == Packet::Syn { "new" } else { "established" };
         let condition = match key {
             "l4proto" | "protocol" | "nexthdr" => return unless("tcp"),
-            "state" => return unless("new"),
+            "state" => return Self::of_packets(|packet| has(state(packet))),
             "status" => return unless("no status"),
             "type" if value == "local" => Some(Self::LocalDestination),
             "type" => return unless("unicast"),
@@ -146,18 +158,36 @@ impl<'a> Condition<'a> {
         };
         Some((condition.unwrap_or(Self::Open), is_negated))
     }
+
+    fn of_packets(is_met: impl Fn(Packet) -> bool) -> Option<(Self, bool)> {
+        match (is_met(Packet::Syn), is_met(Packet::Data)) {
+            (true, true) => None,
+            (false, false) => Some((Self::Other, false)),
+            (_, is_data) => Some((Self::Syn, is_data)),
+        }
+    }
 }
 
-/// Returns whether a SYN passes `test`, which follows `tcp flags`.
-fn is_met_by_syn(test: &str) -> bool {
+/// Reads an address, a network or a range.
+fn addresses(text: &str) -> Option<RangeInclusive<IpAddr>> {
+    if let Ok(net) = text.parse::<IpNet>() {
+        return Some(net.network()..=net.broadcast());
+    }
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    Some(first.parse().ok()?..=last.parse().ok()?)
+}
+
+/// Returns whether `packet` passes `test`, which follows `tcp flags`.
+fn is_met_by(packet: Packet, test: &str) -> bool {
+    let flags = packet as u8;
     let (test, mask) = test.split_once('/').map_or((test, None), |(test, mask)| (test, Some(mask)));
     let comparison = test.split_once("!=").or_else(|| test.split_once("=="));
     let value = comparison.map_or(test, |(_, value)| value);
     let mask = mask.or(comparison.map(|(left, _)| left).filter(|left| left.contains('&')));
-    let is_equal = |value| Some(SYN & mask.and_then(bits).unwrap_or(u8::MAX)) == bits(value);
+    let is_equal = |value| Some(flags & mask.and_then(bits).unwrap_or(u8::MAX)) == bits(value);
     let is_met = match (comparison, mask) {
         _ if value.contains('{') => value.split(',').any(is_equal),
-        (None, None) => bits(value).is_some_and(|any| any & SYN != 0),
+        (None, None) => bits(value).is_some_and(|any| any & flags != 0),
         _ => is_equal(value),
     };
     is_met != test.contains('!')

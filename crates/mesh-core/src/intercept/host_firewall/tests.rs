@@ -59,6 +59,9 @@ fn limits_of_a_port_are_obstacles_unless_they_precede_loopback() {
         "add @open { ip saddr ct count over 3 } counter jump more",
         "xt match connlimit counter reject",
         "xt match string counter reject",
+        "ct state established xt match string counter reject",
+        "tcp flags psh / psh @ih,0,32 0x4f505449 drop",
+        "ct state != new limit rate over 1 mbytes/second drop",
         "meta hour \"08:00\"-\"17:00\" accept",
         "xt match \"hashlimit\" counter accept",
         "ct state new xt match recent counter jump more",
@@ -69,6 +72,10 @@ fn limits_of_a_port_are_obstacles_unless_they_precede_loopback() {
         assert_eq!(effect(&[&rule, local, all]), None, "{rule}");
         assert_eq!(effect(&[local, &other, all]), None, "{other}");
     }
+    let (data, filter) = ("ct state established", "tcp dport 25 xt match string reject");
+    let jumping = listing("input", "drop", &[local, &format!("{data} jump more"), all], &[filter]);
+    assert!(HostFirewall::parse(&jumping).obstacle(([0; 4], 25).into()).is_some());
+    assert_eq!(effect(&[local, &format!("{data} accept"), &format!("{data} {filter}"), all]), None);
     let (up_to, rest) = ("tcp dport 25 limit rate 5/second accept", "tcp dport 25 drop");
     assert_eq!(effect(&[up_to, local]), Some(RuleEffect::Limits), "the rest is accepted on lo");
     assert_eq!(effect(&[up_to, rest, local]), None);
@@ -95,6 +102,8 @@ fn legacy_rules_are_read_like_those_of_nftables() {
         ("-s 10.0.0.2/32 -p udp -m udp --dport 25 -j DROP".into(), None),
         ("-m addrtype --dst-type BROADCAST -j DROP".into(), None),
         ("-m conntrack --ctstate INVALID -j DROP".into(), None),
+        (format!("{port} -m iprange --src-range 10.0.0.1-10.0.0.9 -j ACCEPT"), None),
+        (format!("{port} -m iprange --src-range 10.0.0.1-10.0.0.9 -j DROP"), Some(Refuses)),
         (format!("-i eth+ {port} -j DROP"), Some(Closes)),
         (format!("-s 10.0.0.2/32 {port} {syn} -j REJECT --reject-with tcp-reset"), Some(Refuses)),
         ("! -s 10.9.0.0/16 -p tcp -m multiport --dports 1,20:30 -g bar".into(), Some(Refuses)),
@@ -125,6 +134,8 @@ fn rules_that_single_out_a_caller_are_found() {
         ("input", "accept", "ip saddr != 10.9.0.0/16 tcp dport { 25, 465 } reject", true),
         ("input", "accept", "iifname \"eth*\" ip saddr 10.0.0.0/8 tcp dport 20-30 drop", true),
         ("input", "drop", "meta l4proto tcp ip saddr 10.0.0.1 tcp dport 25 accept", true),
+        ("input", "accept", "ip saddr { 10.0.0.1-10.0.0.2, 10.9.9.9 } tcp dport 25 drop", true),
+        ("input", "drop", "ip saddr 10.0.0.3-10.0.0.9 tcp dport 25 accept", true),
         ("input", "drop", "ip daddr 10.0.0.4 tcp dport 25 accept", true),
         ("input", "drop", "ip saddr @relays tcp dport 25 accept", false),
         ("prerouting", "accept", "tcp dport 25 redirect to :2525", true),
