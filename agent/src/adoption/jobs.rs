@@ -30,7 +30,7 @@ pub(super) fn units() -> BTreeMap<String, String> {
         has_rare_command(&text).then(job)
     };
     let enabled = files(format!("{}/multi-user.target.wants", UNIT_DIRECTORIES[0]));
-    enabled.filter_map(boot_job).chain(timers()).collect()
+    enabled.filter_map(boot_job).chain(timers(Path::new("/"))).collect()
 }
 
 fn has_rare_command(unit_file: &str) -> bool {
@@ -58,8 +58,10 @@ pub(super) fn unobserved_units(before_agent: &str, seen: &BTreeSet<UnitPath>) ->
     links.filter_map(unobserved).take(JOBS_MAX).collect()
 }
 
-fn timers() -> BTreeMap<String, String> {
-    let links = UNIT_DIRECTORIES.iter().flat_map(|dir| files(format!("{dir}/timers.target.wants")));
+fn timers(root: &Path) -> BTreeMap<String, String> {
+    let files = |directory: &str| files(root.join(directory.trim_start_matches('/')));
+    let links =
+        UNIT_DIRECTORIES.iter().flat_map(|dir| files(&format!("{dir}/timers.target.wants")));
     // A local timer may have been started without being enabled.
     let local = [UNIT_DIRECTORIES[0], "/run/systemd/transient"].into_iter().flat_map(files);
     let links = links.chain(local.filter(|file| !file.to_string_lossy().ends_with("@.timer")));
@@ -107,6 +109,25 @@ fn files(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn timers_are_those_that_are_enabled_or_local() {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in [
+            ("lib/systemd/system/timers.target.wants/enabled.timer", "Unit=other.service"),
+            ("lib/systemd/system/timers.target.wants/fstrim.timer", ""),
+            ("lib/systemd/system/unused.timer", ""),
+            ("etc/systemd/system/local.timer", ""),
+            ("etc/systemd/system/template@.timer", ""),
+            ("run/systemd/transient/run-1.timer", ""),
+        ] {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let units = Vec::from_iter(timers(root.path()).into_values());
+        assert_eq!(units, ["other.service", "local.service", "run-1.service"]);
+    }
 
     #[test]
     fn new_cron_entry_is_unseen_however_long_the_host_has_observed() {

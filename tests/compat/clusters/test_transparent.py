@@ -527,10 +527,13 @@ def test_name_of_a_port_on_another_address_is_refused_and_reported(hosts):
     (first.home / "services.d/bound.toml").unlink()
 
 
-@pytest.mark.parametrize("is_stalled", [False, True])
-def test_acknowledged_data_goes_before_a_reset_or_is_reported(hosts, is_stalled):
+@pytest.mark.parametrize(
+    ("obstacle", "size", "port"),
+    [("reader", 3_000_000, 7035), ("stall", 400_000, 7034), ("network", 400_000, 7038)],
+)
+def test_acknowledged_data_goes_before_a_reset_or_is_reported(hosts, request, obstacle, size, port):
     first, _, client = hosts
-    size, port = (400_000, 7034) if is_stalled else (3_000_000, 7035)
+    is_stalled = obstacle == "stall"
     client.mesh.allow(f"slow-{port}", ["web"])
 
     def send():
@@ -545,6 +548,11 @@ def test_acknowledged_data_goes_before_a_reset_or_is_reported(hosts, is_stalled)
     listener.settimeout(60)
     first.declare(f"slow-{port}", f"port = {port}\npublic = true", intercept=False)
     client.wait_for_redirects((first.address, port))
+    if obstacle == "network":
+        # The transfer takes longer than the 10 s that an agent waits for a stalled reader.
+        shape = f"tc qdisc add dev {first.name} root tbf rate 200kbit burst 8k latency 200ms"
+        client.processes.run(*shape.split())
+        request.addfinalizer(partial(client.processes.run, *shape.replace("add", "del").split()))
     with listener, ThreadPoolExecutor(1) as pool:
         sending, received = pool.submit(send), 0
         with listener.accept()[0] as accepted:
@@ -594,6 +602,15 @@ def test_data_that_a_restart_takes_from_a_stalled_reader_is_reported(hosts, is_c
                 assert len(data.read()) == 400_000, "the kernel had the whole request"
     assert not is_caller or "before the agent last stopped" in " ".join(status.split())
     client.mesh.wait_for_healthy("db", 2)
+
+
+def test_damaged_file_of_losses_is_discarded(hosts):
+    client = hosts[2]
+    client.stop("agent")
+    (client.home / "data/losses").write_bytes(b"\0" * 100)
+    client.start_agent()
+    client.processes.wait_until("calls work", lambda: greeting(client, "h1") == "h1 10.77.0.3")
+    assert not (client.home / "data/losses").exists()
 
 
 def test_strict_port_names_the_remedy_for_addresses_that_are_not_redirected(hosts):

@@ -108,3 +108,20 @@ fn may_keep_port() -> bool {
     *count = count.saturating_add(1);
     *count <= KEPT_MAX
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn port_beyond_the_limit_is_replaced_until_the_next_period() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (source, to) = ("127.0.0.77".parse().ok(), listener.local_addr().unwrap());
+        let port = SourcePort { is_privileged: false, exact: Some(20_113) };
+        let seen = async || port.connect(source, to).await.unwrap().local_addr().unwrap().port();
+        assert_eq!((0..=KEPT_MAX).filter(|_| may_keep_port()).count(), KEPT_MAX as usize);
+        assert!(REPLACEMENT_PORTS.contains(&seen().await));
+        tokio::time::advance(KEPT_PERIOD).await;
+        assert_eq!(seen().await, 20_113);
+    }
+}
