@@ -25,6 +25,17 @@ from = ["shop"]
 END
 mesh apply ledger.toml
 """
+# It ends after one call, and systemd starts it for the next.
+ON_DEMAND = """
+cd /etc/systemd/system
+printf '[Socket]\\nListenStream=7001\\n' >idle.socket
+accept='import socket; socket.socket(fileno=3).accept()[0].sendall(b"started")'
+printf '[Service]\\nExecStart=/usr/bin/python3 -c %s\\n' "'$accept'" >idle.service
+systemctl start idle.socket idle.service
+mesh service adopt idle.service
+sed -i '/^port *=/a public = true' /etc/mesh/services.d/idle.toml
+cd; printf '[[allow.idle]]\\nfrom = ["shop"]\\n' >idle.toml; mesh apply idle.toml
+"""
 # The last call comes late, when an agent that did not wait would be gone.
 SHOP = f"""
 cat >/usr/local/bin/record <<'END'
@@ -48,6 +59,11 @@ cat >/etc/mesh/services.d/shop.toml <<'END'
 [instance.shop]
 service = "shop"
 unit = "shop.service"
+
+[instance.probe]
+service = "shop"
+unit = "probe.service"
+upstreams = [{{ service = "idle", listen = "127.0.0.1:7002" }}]
 END
 """
 # Each is ordered so that an ordinary unit in the agent's place would not run at its call.
@@ -73,6 +89,7 @@ WITHOUT_AGENT = """
 systemd-run --quiet -p 'ExecStop=record alone' -p StandardError=file:/root/alone sleep infinity
 systemctl stop mesh-agent
 """
+CALL_ON_DEMAND = "systemd-run -qPG --unit=probe socat -u TCP:127.0.0.1:7002 - | grep started"
 IS_UP = "systemctl is-active shop; systemctl is-active mesh-agent"
 # A host of the lab keeps its network namespace, and would so keep its rules over a reboot.
 LATE_AGENT = """
@@ -107,6 +124,11 @@ def first_and_last(fleet: Fleet) -> None:
         eventually("the caller's host redirects the service", 30, is_redirected)
         lab.sh(CALLER, "systemctl enable --now shop; systemctl restart shop")
         expect_ledger("first", "last", "first")
+
+        lab.sh(CALLEE, ON_DEMAND)
+        for _ in range(3):
+            eventually("a call starts the unit", 60, lambda: lab.sh(CALLER, CALL_ON_DEMAND))
+            lab.sh(CALLEE, "systemctl stop idle.service")
 
         lab.sh(CALLER, "systemctl --no-block reboot", check=False)
         expect_ledger("last", "first")
@@ -151,7 +173,7 @@ def join(fleet: Fleet, lab: Fleet, adopt: bool = False) -> None:
     install(fleet, lab, CALLER, "mesh", "mesh-agent")
     lab.mesh(f"server init --api-address {CALLEE}:7300 --raft-address {CALLEE}:7301", CALLEE)
     lab.sh(CALLEE, "systemctl enable --now meshd")
-    for host, service in ((CALLEE, "ledger"), (CALLER, "shop")):
+    for host, service in ((CALLEE, "ledger,idle"), (CALLER, "shop")):
         token = f"/root/{host}.token"
         services, flag = ("", "--adopt") if adopt else (f"--service {service}", "")
         lab.mesh(f"token create --node {host} {services} --out {token}", CALLEE)

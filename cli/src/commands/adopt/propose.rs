@@ -7,7 +7,7 @@ use mesh_core::intercept::Net;
 
 use super::clusters::{self, Member, OtherHosts};
 use super::observations::{Observations, service_name};
-use crate::commands::service::adopt::templates::address_line;
+use crate::commands::service::adopt::templates::{address_line, transparent_line};
 
 /// The contents of the proposed host file and policy file.
 #[derive(Debug, PartialEq, Eq)]
@@ -133,8 +133,9 @@ fn render_host_file(
         out += &format!("\n[instance.{name}]\nservice = \"{name}\"\n");
         match port {
             Some(port) => {
-                let address = observed.bound.get(port).map(address_line).unwrap_or_default();
-                out += &format!("port = {port}\n{address}transparent = true\n");
+                let bound = observed.bound.get(port).cloned().unwrap_or_default();
+                let (address, transparent) = (address_line(&bound), transparent_line(&bound));
+                out += &format!("port = {port}\n{address}{transparent}");
             }
             None => out += "# No port: only outbound connections were observed.\n",
         }
@@ -296,7 +297,6 @@ calls_as = \"nginx\"
 [instance.orders]
 service = \"orders\"
 port = 8081
-transparent = true
 unit = \"/system.slice/orders.service\"
 upstreams = [
     { service = \"sql\", listen = \"127.0.0.1:9004\" },

@@ -1,21 +1,18 @@
 //! `mesh service adopt`: adds a local systemd unit to the mesh, or undoes that.
 
+mod listeners;
 pub(crate) mod templates;
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use listeners::UnitListeners;
 use mesh_core::hostfile::{self, InstanceFile};
-use mesh_core::intercept::{HostFirewall, RuleEffect};
 use mesh_core::limits::POLICY_FILE_BYTES_MAX;
 use mesh_core::name::{InstanceId, ServiceName};
 use mesh_core::unit::{InvalidUnit, UnitPath};
 use mesh_net::files::read_bounded;
 use mesh_net::telemetry::Chain;
-use mesh_proxy::attest::SocketLister;
-use mesh_sys::sock_diag::TcpState;
 use serde::Serialize;
 use templates::{
     AdoptedUnit, FileOrigin, drop_in, file_origin, has_short_stop_timeout, header, host_file,
@@ -47,8 +44,8 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
     }
     if let Some(name) = args.unit.strip_suffix(".socket") {
         return Err(CliError::Refused(format!(
-            "{name}.socket has no process of its own\n  hint: start {name}.service and adopt it \
-             with --port; if the socket has Accept=yes, write a service file with its port and \
+            "{name}.socket has no process of its own\n  hint: start {name}.service and adopt \
+             it; if the socket has Accept=yes, write a service file with its port and \
              transparent = true"
         )));
     }
@@ -156,12 +153,14 @@ async fn plan(
     let default_timeout =
         systemctl(&["show", "--property=DefaultTimeoutStopUSec", "--value"]).await?;
     let is_known = cgroup.parse::<UnitPath>().ok() == unit.parse::<UnitPath>().ok();
+    let listeners = UnitListeners::find(unit, &cgroup).await?;
     let adopted = AdoptedUnit {
         unit: unit.to_owned(),
         key: if is_known { unit.to_owned() } else { cgroup.clone() },
         mesh_path: own_path(),
         exec_stop: stop_commands(&files),
         short_stop_timeout: has_short_stop_timeout(&files, &default_timeout),
+        is_socket_activated: listeners.is_socket_activated(),
     };
     let mut changes = Vec::new();
     let declared = declared_instances(&args.services_dir, &[unit, &cgroup])?;
@@ -178,11 +177,10 @@ async fn plan(
                 ));
                 (member.port, format!("{}upstreams = [\"{service}\"]\n", member.port_keys()))
             }
-            None => (port(unit, &cgroup, args)?, String::new()),
+            None => (args.port.map_or_else(|| listeners.only_port(), Ok)?, String::new()),
         };
-        let bound = bound_addresses(unit, &cgroup, port)?;
-        check_firewall(unit, port, &bound)?;
-        let keys = keys + &templates::address_line(&bound) + transparent_line(unit, &bound);
+        let bound = listeners.checked_addresses(port)?;
+        let keys = keys + &templates::address_line(&bound) + templates::transparent_line(&bound);
         let path = args.services_dir.join(format!("{id}.toml"));
         let text = host_file(&adopted, &id, &service, (port, &keys, &bound), meta);
         changes.push(FileChange { path, text });
@@ -259,7 +257,7 @@ fn parse_cgroup(unit: &str, output: &str) -> Result<String, CliError> {
             )))
         }
         none if none.is_empty() => Err(CliError::Refused(format!(
-            "{unit} is not running, so its listening port cannot be detected\n  hint: systemctl start {unit}"
+            "{unit} is not running, so its processes and ports cannot be found\n  hint: systemctl start {unit}"
         ))),
         cgroup => Ok(cgroup),
     }
@@ -342,111 +340,6 @@ fn names(unit: &str, args: &ServiceAdoptArgs) -> Result<(InstanceId, ServiceName
     Ok((id.map_err(|error| usage_error(error.to_string()))?, service))
 }
 
-/// Returns the port from `--port`, or else the only port that the unit listens on.
-fn port(unit: &str, cgroup: &str, args: &ServiceAdoptArgs) -> Result<u16, CliError> {
-    if let Some(port) = args.port {
-        return Ok(port);
-    }
-    let listening = SocketLister::open()?.look(TcpState::LISTEN)?;
-    let of_unit = listening.iter().filter(|one| one.unit.as_deref() == Some(cgroup));
-    let mut ports: Vec<u16> = of_unit.map(|one| one.local.port()).collect();
-    ports.sort_unstable();
-    ports.dedup();
-    match ports.as_slice() {
-        [port] => Ok(*port),
-        [] => Err(CliError::Refused(format!(
-            "found no listening port for {unit}\n  hint: if it only calls other services, \
-             run `mesh service add NAME --unit {unit}`; if its socket belongs to systemd, or is \
-             not open yet, specify the port with --port"
-        ))),
-        several => {
-            let several: Vec<String> = several.iter().map(u16::to_string).collect();
-            let several = several.join(", ");
-            Err(CliError::Refused(format!(
-                "{unit} listens on {several}\n  hint: choose one with --port; the others stay \
-                 outside the mesh, unless you write a service file that lists them in `ports`"
-            )))
-        }
-    }
-}
-
-/// Returns the addresses on which the unit listens at `port`.
-fn bound_addresses(unit: &str, cgroup: &str, port: u16) -> Result<BTreeSet<IpAddr>, CliError> {
-    if port == mesh_core::intercept::SSH_PORT {
-        return Err(CliError::Refused(format!(
-            "{unit} listens on port 22, which the mesh never carries, so that a host stays \
-             reachable\n  hint: leave SSH outside the mesh"
-        )));
-    }
-    let listening = SocketLister::open().and_then(|mut all| all.look(TcpState::LISTEN));
-    let of_unit = listening
-        .unwrap_or_default()
-        .into_iter()
-        .filter(|socket| socket.unit.as_deref() == Some(cgroup) && socket.local.port() == port);
-    Ok(of_unit.map(|socket| socket.local.ip().to_canonical()).collect())
-}
-
-/// Fails if a rule of the host's firewall would break calls to `port` once the mesh carries them.
-fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Result<(), CliError> {
-    let listing = match mesh_agent::firewall::host_rules() {
-        Ok(listing) => listing,
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-            note(&format!("warning: the host's firewall was not checked: {error}"));
-            return Ok(());
-        }
-        Err(error) => {
-            return Err(CliError::Refused(format!(
-                "the host uses iptables-legacy, whose rules cannot be read: {error}"
-            )));
-        }
-    };
-    let firewall = HostFirewall::parse(&listing);
-    // A listener on all IPv6 addresses usually has those of IPv4 too.
-    let any = bound.iter().any(IpAddr::is_unspecified).then_some(IpAddr::from([0; 4]));
-    let mut addresses = bound.iter().copied().chain(any).filter(|ip| !ip.is_loopback());
-    let Some(rule) = addresses.find_map(|ip| firewall.obstacle((ip, port).into())) else {
-        return Ok(());
-    };
-    let (cause, hint) = match rule.effect {
-        RuleEffect::StopsAgent => (
-            "would stop calls through the mesh, which arrive on loopback with the caller's address",
-            "let it first accept everything on the interface lo",
-        ),
-        RuleEffect::Limits => (
-            "has a limit that calls through the mesh would skip, because they arrive on loopback",
-            "move all rules of that limit, with one that refuses the calls beyond it, before the \
-             rule that accepts the interface lo",
-        ),
-        RuleEffect::Tracks => (
-            "admits related connections by a conntrack helper, which cannot follow calls through \
-             the mesh",
-            "give the application a fixed range of ports, and write a service file with `ports`",
-        ),
-        _ => (
-            "sends connections elsewhere, which calls through the mesh would skip",
-            "adopt the unit that gets those connections, or remove the rule",
-        ),
-    };
-    Err(CliError::Refused(format!(
-        "at port {port} of {unit}, the firewall {cause}: {}\n  hint: {hint}",
-        rule.text
-    )))
-}
-
-/// Returns the line `transparent`, unless the unit listens only on loopback. Such a unit has no
-/// callers on other hosts yet, and the key would refuse those that dial its host's address.
-fn transparent_line(unit: &str, bound: &BTreeSet<IpAddr>) -> &'static str {
-    if bound.is_empty() || !bound.iter().all(IpAddr::is_loopback) {
-        return "transparent = true\n";
-    }
-    note(&format!(
-        "warning: {unit} listens only on loopback, so it sees allowed callers on other hosts as \
-         127.0.0.1; if it trusts loopback, let it listen on this host's address, and set \
-         transparent = true"
-    ));
-    ""
-}
-
 /// Returns the files that were generated for `unit`, with their current contents.
 fn generated_files(unit: &str, args: &ServiceAdoptArgs) -> Result<Vec<FileChange>, CliError> {
     let mut found = host_files(&args.services_dir)?;
@@ -511,6 +404,8 @@ const FORMER_DROP_IN: &str = "50-mesh.conf";
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+    use std::collections::BTreeSet;
+
     use clap::Parser;
 
     use super::{templates, *};
@@ -566,6 +461,7 @@ mod tests {
             mesh_path: "/usr/bin/mesh".to_owned(),
             exec_stop: Vec::new(),
             short_stop_timeout: false,
+            is_socket_activated: false,
         };
         let (id, service) = names("web.service", &args).unwrap();
         let host = FileChange {
@@ -630,15 +526,6 @@ mod tests {
     }
 
     #[test]
-    fn only_a_unit_that_listens_on_loopback_alone_is_not_transparent() {
-        let line = |bound: &[&str]| {
-            transparent_line("a.service", &bound.iter().map(|ip| ip.parse().unwrap()).collect())
-        };
-        assert_eq!(line(&["127.0.0.1", "::1"]), "");
-        assert_eq!([line(&[]), line(&["127.0.0.1", "10.0.0.1"])], ["transparent = true\n"; 2]);
-    }
-
-    #[test]
     fn legacy_drop_in_is_found() {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
@@ -650,6 +537,7 @@ mod tests {
             mesh_path: "/usr/bin/mesh".to_owned(),
             exec_stop: Vec::new(),
             short_stop_timeout: false,
+            is_socket_activated: false,
         };
         let path = drop_in_path_for(unit, &args, FORMER_DROP_IN);
         let old = FileChange { path, text: drop_in(&adopted, &["web".parse().unwrap()]) };

@@ -21,6 +21,9 @@ pub(super) struct AdoptedUnit {
     pub(super) exec_stop: Vec<String>,
     /// Whether the unit's stop timeout is too short for a drain.
     pub(super) short_stop_timeout: bool,
+    /// Whether systemd listens for the unit, and starts it for a call. A check or a drain would
+    /// keep that call away, or start the unit itself.
+    pub(super) is_socket_activated: bool,
 }
 
 /// The time that in-flight requests get to finish. `STOP_S` is the timeout for the drain command.
@@ -44,12 +47,22 @@ pub(super) fn host_file(
     let checked = bound.first().filter(|_| bound.len() > 1 && !bound.iter().any(is_on_loopback));
     let checked = checked.map(|ip| format!("address = \"{ip}\"\n")).unwrap_or_default();
     let body = format!(
-        "[instance.{id}]\nservice = \"{service}\"\nport = {port}\n{further_keys}unit = {key}\n{meta}\n\
-         # It is out of service as soon as the unit stops ...\n[[instance.{id}.check]]\nunit = true\n\n\
+        "[instance.{id}]\nservice = \"{service}\"\nport = {port}\n{further_keys}unit = {key}\n{meta}"
+    );
+    let checks = format!(
+        "\n# It is out of service as soon as the unit stops ...\n[[instance.{id}.check]]\nunit = true\n\n\
          # ... and in service once it takes connections.\n[[instance.{id}.check]]\ntcp = true\n\
          {checked}"
     );
-    with_header_and_checksum(&adopted.unit, &body)
+    let checks = if adopted.is_socket_activated { "" } else { &checks };
+    with_header_and_checksum(&adopted.unit, &(body + checks))
+}
+
+/// Returns the line `transparent`, unless the application listens only on loopback. The key would
+/// then refuse all callers on other hosts.
+pub(crate) fn transparent_line(bound: &BTreeSet<IpAddr>) -> &'static str {
+    let is_local = !bound.is_empty() && bound.iter().all(IpAddr::is_loopback);
+    if is_local { "" } else { "transparent = true\n" }
 }
 
 /// Returns the line `address` for an application that listens on the addresses `bound`. It needs
@@ -72,8 +85,11 @@ pub(super) fn drop_in(adopted: &AdoptedUnit, instances: &[InstanceId]) -> String
         "Wants=mesh-ready.target".to_owned(),
         "After=mesh-agent.service mesh-ready.target".to_owned(),
         String::new(),
-        "[Service]".to_owned(),
     ];
+    if adopted.is_socket_activated {
+        return with_header_and_checksum(&adopted.unit, &lines.join("\n"));
+    }
+    lines.push("[Service]".to_owned());
     // `+` runs the command as root, for access to the agent's socket. `-` keeps a failure from
     // blocking the unit's start or stop.
     lines.extend(instances.iter().map(|id| format!("ExecStartPost=-+{mesh} service undrain {id}")));
@@ -265,6 +281,7 @@ mod tests {
             mesh_path: "/usr/bin/mesh".to_owned(),
             exec_stop: exec_stop.iter().map(|stop| (*stop).to_owned()).collect(),
             short_stop_timeout: false,
+            is_socket_activated: false,
         }
     }
 
@@ -293,6 +310,15 @@ ExecStop=-/sbin/start-stop-daemon --quiet --stop --retry QUIT/5 --pidfile /run/n
         let instances = mesh_core::hostfile::parse("nginx.toml", &text).unwrap();
         assert_eq!((instances[0].port, instances[0].checks.len()), (80, 2));
         assert_eq!(instances[0].unit.as_deref(), Some("nginx.service"));
+    }
+
+    #[test]
+    fn only_a_unit_that_listens_on_loopback_alone_is_not_transparent() {
+        let line = |bound: &[&str]| {
+            transparent_line(&bound.iter().map(|ip| ip.parse().unwrap()).collect())
+        };
+        assert_eq!(line(&["127.0.0.1", "::1"]), "");
+        assert_eq!([line(&[]), line(&["127.0.0.1", "10.0.0.1"])], ["transparent = true\n"; 2]);
     }
 
     #[test]
