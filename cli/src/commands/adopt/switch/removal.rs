@@ -99,6 +99,7 @@ async fn change(
         causes.chain(checks::behind(fleet)).collect()
     };
     let waiting = fleet.wait_for(waiting).await?;
-    let hint = "run this again when they are back; with --force, calls to their closed ports fail";
+    let hint = "run this again, once any host that is down is back; with --force, calls to their \
+                closed ports fail";
     fleet.stop_unless_forced("stopped, because these hosts have not followed", waiting, hint)
 }

@@ -24,8 +24,8 @@ const AUDIT_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The most hosts or services that one step changes. The first step changes one, and each doubles.
 const BATCH_MAX: usize = 64;
 
-const FAILURE_HINT: &str = "see `mesh status`; both ends need loopback, in their firewall and \
-                            in IPAddressAllow=";
+const FAILURE_HINT: &str = "see `mesh status`; callers must reach the callee's agent (port 7443), \
+                            and both ends need loopback, in their firewall and in IPAddressAllow=";
 const RULE_HINT: &str = "for wanted calls, add rules or except_from, or discover the fleet again; \
                          sockets that are bound to an interface and translated ports need \
                          except_from; then run this again, with --force to refuse the others";
