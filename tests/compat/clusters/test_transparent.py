@@ -508,6 +508,20 @@ def test_loopback_is_never_shown_for_a_caller_from_another_host(hosts):
     assert greeting(client, "h1") == "h1 10.77.0.3"
 
 
+def test_name_reaches_loopback_unless_the_instance_says_transparent(hosts):
+    first, _, client = hosts
+    client.mesh.allow("private", ["web"])
+    greet(first, 7039, ",bind=127.0.0.1")
+    for key, expected in (("", "h1 127.0.0.1"), ("transparent = true", "ConnectionRefusedError")):
+        first.declare("private", f"port = 7039\n{key}", intercept=False)
+        client.processes.wait_until(
+            f"the name gives {expected}",
+            lambda expected=expected: greeting(client, "private.mesh", 7039) == expected,
+        )
+    client.mesh.wait_for_status("listens only on 127.0.0.1:7039")
+    (first.home / "services.d/private.toml").unlink()
+
+
 def test_name_of_a_port_on_another_address_is_refused_and_reported(hosts):
     first, _, client = hosts
     first.add_address("10.77.0.160/32")

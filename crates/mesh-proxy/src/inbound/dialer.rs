@@ -52,6 +52,9 @@ pub(crate) struct AppDialer {
     pub(super) source_port: SourcePort,
     /// Whether the caller has dialed an address of this host, which does not reach loopback.
     pub(super) is_by_address: bool,
+    /// Whether the instance's own file says `transparent`. A listener on loopback alone then means
+    /// that the application has withdrawn from the network.
+    is_on_network: bool,
     /// The port under which a drain counts its requests.
     pub(super) counted_port: u16,
 }
@@ -75,6 +78,7 @@ impl AppDialer {
             source: None,
             source_port: SourcePort::default(),
             is_by_address: false,
+            is_on_network: false,
             counted_port,
         }
     }
@@ -91,19 +95,24 @@ impl AppDialer {
 
     /// Returns whether an application that listens only on loopback is reached too.
     pub(crate) fn may_use_loopback(&self) -> bool {
-        !self.is_by_address && self.source.as_ref().is_some_and(|source| source.may_use_loopback)
+        !self.is_on_network && self.guessed_route().is_some()
+    }
+
+    /// Returns the route if neither the caller nor the service file has named its address.
+    fn guessed_route(&self) -> Option<&SourceRoute> {
+        self.source.as_deref().filter(|source| !self.is_by_address && source.may_use_loopback)
     }
 
     pub(crate) async fn connect(mut self) -> Result<TcpStream, SendError> {
         // Such an application has only ever had callers on loopback. Any other must never take a
         // caller from another host for a local one.
-        if let Some(source) = self.source.as_ref().filter(|_| self.may_use_loopback())
+        if let Some(source) = self.guessed_route()
             && !source.callers.has_listener(self.address)
         {
             let listeners = source.callers.listeners_at(self.address.port());
             match listeners.iter().find(|address| !address.is_loopback()) {
                 Some(other) => report_other_address(source, *other),
-                None if listeners.is_empty() => {}
+                None if listeners.is_empty() || self.is_on_network => {}
                 None => (self.address, self.source) = (source.key.0, None),
             }
         }
@@ -232,8 +241,9 @@ impl Worker {
             (None, network) => network.map(|key| AppRoute::Container(key.into())),
         };
         let mut dialer = AppDialer::plain(address, route, counted_port);
+        dialer.is_on_network = listeners.is_some_and(|app| app.attributes.transparent);
         let shows_caller = settings.preserves_source_address()
-            || listeners.is_some_and(|app| app.attributes.transparent) && self.is_adopted(instance);
+            || dialer.is_on_network && self.is_adopted(instance);
         if dialer.route.is_none() && shows_caller {
             dialer.source = self.source_route(instance, address, peer, settings)?;
             dialer.address = dialer.source.as_ref().map_or(address, |source| source.address);
