@@ -270,10 +270,6 @@ pub(crate) fn serve_http(
     target: HttpTarget, registration: Registration,
 ) -> impl Future<Output = ()> + Send {
     registration.set_check(local_caller_check(&source));
-    if let Err(error) = stream.set_nodelay(true) {
-        // The peer has already disconnected, which the first read reports too.
-        tracing::debug!(%error, "local connection ended at once");
-    }
     let (stream, activity) = tcp::counted(stream);
     let mut service = LocalConnection::new(worker, source, target);
     service.account = registration.close.host_account().cloned();

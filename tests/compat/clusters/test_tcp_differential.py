@@ -217,6 +217,32 @@ def test_caller_on_the_port_of_a_connection_that_was_reset_is_still_intercepted(
         assert source_port_at_server(CLIENT) != 20500
 
 
+def fastest_exchange(path):
+    """Returns the seconds that the fastest of many exchanges took, with two writes each way."""
+    with path.listen() as listener, path.connect() as client:
+        client.sendall(b"\0")
+        with listener.accept()[0] as server:
+            assert server.recv(1) == b"\0"
+            for end in (client, server):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            times = []
+            for _ in range(60):
+                started = time.monotonic()
+                for sender, receiver in ((client, server), (server, client)):
+                    for _ in range(2):
+                        sender.sendall(b"x")
+                        assert receiver.recv(1) == b"x"
+                times.append(time.monotonic() - started)
+    # The kernel acknowledges the first segments of a connection at once.
+    return min(times[20:])
+
+
+def test_small_writes_do_not_wait_for_a_delayed_acknowledgment(paths):
+    """Linux delays one by 40 ms, so no exchange could be faster."""
+    times = {name: fastest_exchange(path) for name, path in paths.items()}
+    assert not {name: seconds for name, seconds in times.items() if seconds >= 0.04}
+
+
 def test_urgent_bytes_arrive_in_line_in_both_directions(paths):
     def exchange(path):
         with path.listen() as listener, path.connect() as client:

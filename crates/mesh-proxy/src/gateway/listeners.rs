@@ -147,8 +147,7 @@ impl ListenerSet {
             }
             Entry::Vacant(_) => self.listeners.tcp(address)?,
         };
-        // Accepted sockets inherit these options, which saves system calls.
-        sockopt::set_tcp_nodelay(&*socket, true)?;
+        // Accepted sockets inherit this option, which saves a system call.
         sockopt::set_tcp_user_timeout(&*socket, SEND_TIMEOUT_MS)?;
         let shared = &self.workers[0].shared;
         let (closing, close_idle) = (shared.closing.child_token(), shared.close_idle.child_token());

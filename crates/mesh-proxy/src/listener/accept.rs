@@ -110,6 +110,8 @@ where
 {
     // Accepted sockets inherit this. Without it, the kernel takes urgent bytes out of the stream.
     rustix::net::sockopt::set_socket_oobinline(listener, true)?;
+    // The sender has chosen its segments already. Nagle's algorithm would hold one back for 40 ms.
+    rustix::net::sockopt::set_tcp_nodelay(listener, true)?;
     let identifies = kind == ListenerKind::Callers { identifies: true };
     let permits = Arc::new(Semaphore::new(max));
     let limit_warnings = Arc::new(LogThrottle::per_minute(1));
