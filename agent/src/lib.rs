@@ -20,6 +20,7 @@ mod host_addresses;
 mod leave_signal;
 mod pools;
 mod reconcile;
+mod sandboxes;
 mod usage;
 mod workload;
 
@@ -64,6 +65,7 @@ pub mod fuzzing;
 
 pub use error::RunError;
 pub use run::{Deps, run, run_extended};
+pub use sandboxes::units_without_loopback;
 
 /// An injectable wall clock, so that tests and simulations can supply their own.
 pub type Clock = std::sync::Arc<dyn Fn() -> mesh_core::time::UnixMillis + Send + Sync>;

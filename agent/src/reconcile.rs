@@ -92,11 +92,10 @@ impl AttestationState {
 pub(crate) async fn run(
     mut publisher: LocalPublisher, mut attestation: AttestationState, shutdown: CancellationToken,
 ) {
-    let reporting = notices::report(
-        publisher.host.clone(),
-        publisher.callers.clone(),
-        publisher.status_registry.clone(),
-    );
+    let (host, status) = (publisher.host.clone(), publisher.status_registry.clone());
+    let notices = notices::report(host.clone(), publisher.callers.clone(), status.clone());
+    let sandboxes = crate::sandboxes::report(host, publisher.config_store.clone(), status);
+    let reporting = async { tokio::join!(notices, sandboxes).0 };
     let work = async {
         loop {
             publisher.publish();

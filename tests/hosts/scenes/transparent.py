@@ -164,8 +164,33 @@ def first_and_last(fleet: Fleet) -> None:
         expect("refused" in error, f"the call of a shutdown without an agent: {error}")
         eventually("the host is up", 30, lambda: lab.sh(CALLER, IS_UP))
 
+        sandboxed_units(lab)
+
         lab.mesh("node leave --yes --max-wait 5s --force", CALLER)
         expect(not is_redirected(), "the host has left, and still redirects")
+
+
+def sandboxed_units(lab: Fleet) -> None:
+    """Status names a unit at either end that may not use loopback, and its remedy works."""
+    sandbox = "IPAddressDeny=any IPAddressAllow=10.77.0.0/24"
+    call = f"sh -c 'echo x | socat -t 60 - TCP:{CALLEE}:7000 | grep kept'"
+
+    def expect_remedy(unit: str) -> None:
+        remedy = f"add IPAddressAllow=localhost to {unit}"
+        eventually(remedy, 60, lambda: remedy in lab.sh(CALLEE, "mesh status 2>&1 || true"))
+
+    probe = "systemd-run -qG --unit=probe -p " + sandbox.replace(" ", " -p ")
+    lab.sh(CALLER, f"{probe} {call}")
+    expect_remedy("probe.service")
+    lab.sh(CALLER, f"systemctl stop probe; {probe} -p IPAddressAllow=localhost -P {call}")
+
+    lab.sh(CALLEE, f"systemctl set-property idle.socket {sandbox}; systemctl restart idle")
+    expect_remedy("idle.socket")
+    lab.sh(CALLEE, f"systemctl set-property ledger {sandbox}")
+    refusal = lab.sh(CALLEE, "mesh service adopt ledger 2>&1 || true")
+    expect("add IPAddressAllow=localhost" in refusal, f"adoption says: {refusal}")
+    lab.sh(CALLEE, "systemctl set-property ledger IPAddressAllow=localhost")
+    lab.sh(CALLER, f"systemd-run -qGP --unit=probe {call}")
 
 
 def join(fleet: Fleet, lab: Fleet, adopt: bool = False) -> None:

@@ -42,11 +42,12 @@ pub(super) async fn adopt(context: &Context, args: ServiceAdoptArgs) -> Result<(
     if let Some(directory) = &added.from {
         return switch::run(context, directory, &args, &added).await;
     }
-    if let Some(name) = args.unit.strip_suffix(".socket") {
+    if let Some(name) = args.unit.strip_suffix(".socket").or(args.unit.strip_suffix("@.service")) {
         return Err(CliError::Refused(format!(
-            "{name}.socket has no process of its own\n  hint: start {name}.service and adopt \
-             it; if the socket has Accept=yes, write a service file with its port and \
-             transparent = true"
+            "{} has no process of its own\n  hint: start {name}.service, or an instance of it, and \
+             adopt that; if {name}.socket has Accept=yes, write a service file with its port and \
+             transparent = true",
+            args.unit
         )));
     }
     let unit = match args.unit.ends_with(".service") {

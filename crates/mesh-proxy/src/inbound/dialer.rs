@@ -98,6 +98,12 @@ impl AppDialer {
         !self.is_on_network && self.guessed_route().is_some()
     }
 
+    /// Returns whether `connect` reports a listener that is on another address of the host.
+    pub(crate) fn reports_other_address(&self, callers: &Callers) -> bool {
+        self.guessed_route().is_some()
+            && callers.listeners_at(self.address.port()).iter().any(|ip| !ip.is_loopback())
+    }
+
     /// Returns the route if neither the caller nor the service file has named its address.
     fn guessed_route(&self) -> Option<&SourceRoute> {
         self.source.as_deref().filter(|source| !self.is_by_address && source.may_use_loopback)

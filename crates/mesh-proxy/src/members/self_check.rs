@@ -80,7 +80,7 @@ async fn check_instance(worker: &Worker, instance: &HostedInstance, settings: &S
         else {
             return;
         };
-        if dialer.may_use_loopback() {
+        if dialer.may_use_loopback() || dialer.reports_other_address(&worker.shared.callers) {
             return;
         }
         let (declared, needed) = (SocketAddr::new(address.ip(), port), dialer.address);

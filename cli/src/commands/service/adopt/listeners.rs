@@ -27,7 +27,15 @@ impl<'a> UnitListeners<'a> {
         let triggers =
             systemctl(&["show", "--property=TriggeredBy", "--value", "--", unit]).await?;
         let mut activating = Vec::new();
-        for socket in triggers.split_whitespace().filter(|name| name.ends_with(".socket")) {
+        let sockets = triggers.split_whitespace().filter(|name| name.ends_with(".socket"));
+        let units = sockets.clone().chain([unit]).collect();
+        if let Some(name) = mesh_agent::units_without_loopback(&units).await.keys().next() {
+            return Err(CliError::Refused(format!(
+                "IPAddressDeny= of {name} blocks loopback, which calls through the mesh use\n  \
+                 hint: add IPAddressAllow=localhost to {name}"
+            )));
+        }
+        for socket in sockets {
             let shown = systemctl(&["show", "--property=ActiveState,Listen", "--", socket]).await?;
             activating.extend(stream_addresses(&shown));
         }
