@@ -11,7 +11,6 @@ mod driver;
 mod error;
 mod flood_guard;
 mod frame;
-mod handlers;
 mod head;
 mod hpack;
 mod opening;

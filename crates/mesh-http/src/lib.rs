@@ -15,6 +15,7 @@ mod detect;
 mod dial;
 mod half_close;
 mod limits;
+mod request_futures;
 mod send_queue;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -33,6 +34,7 @@ pub use dial::{dial, dial_with};
 pub use framing::declared_length;
 use http::StatusCode;
 pub use limits::{HEAD_BYTES_MAX, HEAD_BYTES_MIN, UPGRADE_BODY_MAX};
+pub use request_futures::RequestFutures;
 pub use send_queue::allow_io_uring;
 use tokio::io::{AsyncRead, AsyncWrite};
 pub use upstream::{PoolKey, Upstream};

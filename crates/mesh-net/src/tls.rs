@@ -15,6 +15,7 @@ mod svid;
 mod trust;
 mod verify;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 pub use config::{
@@ -36,6 +37,18 @@ pub use crate::limits::tls::{CERT_BYTES_MAX, CHAIN_CERTS_MAX, ROOTS_MAX};
 /// How long after expiry a node's certificate can still be used for renewal, in milliseconds: 90
 /// days.
 pub const OFFLINE_GRACE_MS: u64 = 90 * 24 * 3600 * 1000;
+
+static GENERATION: AtomicU64 = AtomicU64::new(0);
+
+/// Returns a number that has grown after every change of an `SvidSource` or a `TrustStore`. Read it
+/// before the check whose result is to be kept.
+pub fn generation() -> u64 {
+    GENERATION.load(Ordering::Acquire)
+}
+
+fn advance_generation() {
+    GENERATION.fetch_add(1, Ordering::Release);
+}
 
 /// Returns the mesh's crypto provider: aws-lc-rs, preferring hybrid post-quantum key exchange and
 /// AES-128-GCM.

@@ -36,10 +36,12 @@ use mesh_net::tls::PeerIdentity;
 use crate::upstream::pool;
 mod external;
 mod forward_proxy;
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::Poll;
 
 use admission::AdmissionChecks;
 use dialer::DialTarget;
@@ -58,16 +60,16 @@ use mesh_http::message::{Body, Request, Response, name};
 use mesh_http::{
     HEAD_BYTES_MIN, Interim, PoolKey, Reject, Upstream, declared_length, end_stage, http2,
 };
-use mesh_link::{Open, Responder, Target};
+use mesh_link::{Responder, Target};
 use recorder::InboundTrace;
-use stream::INBOUND_IDLE_TIMEOUT;
+pub(crate) use stream::INBOUND_IDLE_TIMEOUT;
 pub(crate) use target::LocalTarget;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 pub(crate) use upgrade::normalize_upgrade_for_policy;
 
 use crate::body::ProxyBody;
 use crate::connection::cut::Cut;
-use crate::connection::peer::{Peer, PeerTransport};
+use crate::connection::peer::Peer;
 use crate::connection::tracker::{AuthzCheck, InboundRequest, Registration};
 use crate::error::{AuthFailure, RequestError};
 use crate::http::headers::Annotations;
@@ -80,7 +82,6 @@ use crate::tcp::tunnel::AppStream;
 use crate::telemetry::flow::ByteCounter;
 use crate::upstream::external::AppConnection;
 use crate::worker::Worker;
-use crate::worker::task_pool::StreamJob;
 
 /// How error messages refer to the local application.
 const APPLICATION: &str = "the application";
@@ -140,15 +141,6 @@ pub(crate) enum InboundResponse {
 }
 
 impl Worker {
-    async fn serve_stream(self: &Arc<Self>, job: StreamJob) {
-        let StreamJob { incoming, peer, service } = job;
-        match &incoming.open {
-            Open::Http(_) => self.serve_exchange(incoming, &peer, &service).await,
-            // Boxed, so that HTTP requests do not carry this future's state.
-            Open::Tcp(_) => Box::pin(self.serve_tcp(incoming, &peer, &service)).await,
-        }
-    }
-
     /// Authorizes a request, whose headers must include Host, and forwards it to the application.
     /// `Err` means that the application definitely never saw the request, so it may be retried
     /// elsewhere.
@@ -165,7 +157,8 @@ impl Worker {
         let trace = InboundTrace::start(self, service, &mut request.fields, annotations.trace);
         let authentication = self.authenticate(service, &mut request.fields).await;
         let user = (authentication.user.clone(), annotations.requires_user);
-        let policy_view = Arc::new(self.build_policy_view(context, &request, canonical, user));
+        let policy_view =
+            Arc::new(self.build_policy_view(context, &request, canonical, user, started_at));
         let size = count_request_body(&mut request.body, &policy_view);
 
         // Authorize.
@@ -180,7 +173,7 @@ impl Worker {
             checks.recorder((&authz_result, &admission), &annotations, size, (started_at, trace));
         let mut cookies = None;
         if let Some(hook) = checks.settings.authorize.as_ref().filter(|_| admission.is_ok()) {
-            let (hook, seen) = ((hook, checks.settings), (&*policy_view, &annotations));
+            let (hook, seen) = ((hook, &**checks.settings), (&*policy_view, &annotations));
             // Boxed, so that other requests do not carry this future's state.
             let mut check = Box::pin(self.authorize_externally(hook, context, seen, &mut request));
             match while_allowed(&registration, service, check.as_mut()).await {
@@ -204,6 +197,7 @@ impl Worker {
         // Respond.
         let telemetry = recorder.record(&outcome);
         drop(recorder);
+        policy_view.has_response.store(true, Ordering::Relaxed);
         end_user::note_stream(&policy_view, &outcome);
         let mut response = match outcome {
             Ok(Sent::Answered(response)) => {
@@ -242,7 +236,7 @@ impl Worker {
     /// Builds the view of `request` that access rules and rate limits match on.
     fn build_policy_view(
         &self, context: &InboundContext<'_>, request: &Request<ProxyBody>, canonical: Canonical,
-        (user, requires_user): (Option<Arc<Verified>>, bool),
+        (user, requires_user): (Option<Arc<Verified>>, bool), arrived_at: Instant,
     ) -> InboundRequest {
         let mut fields = request.fields.clone();
         if let Some(authority) = canonical.authority() {
@@ -265,6 +259,8 @@ impl Worker {
             requires_user,
             stream_since: OnceLock::new(),
             sent_bytes: AtomicU64::new(0),
+            arrived_at,
+            has_response: AtomicBool::new(false),
         }
     }
 
@@ -342,11 +338,7 @@ impl Worker {
             end_stage(params.context.is_batched).await;
             sent.map_err(|error| RequestError::from_send_error(APPLICATION, &error))
         });
-        // A caller on this host has its own deadline, which ends this future.
-        let sent = match params.context.peer.transport {
-            PeerTransport::Host => unless_withdrawn(registration, service, future).await,
-            _ => while_allowed(registration, service, future).await,
-        };
+        let sent = while_allowed(registration, service, future).await;
         sent.map(|sent| sent.over(AppConnection::Plain))
     }
 
@@ -354,9 +346,9 @@ impl Worker {
     /// is the only place that does so. A service that is not hosted here has no rules, so
     /// everything is rejected. A bad `credential` is rejected even where no rule requires a user.
     fn authorize(
-        &self, settings: &ServiceConfig, peer: &Peer, service: &ServiceName, traffic: Traffic<'_>,
-        credential: Result<(), AuthFailure>,
-    ) -> Result<Decision, RequestError> {
+        &self, settings: &Arc<ServiceConfig>, peer: &Peer, service: &ServiceName,
+        traffic: Traffic<'_>, credential: Result<(), AuthFailure>,
+    ) -> Result<Arc<Decision>, RequestError> {
         let rules = settings.rules().ok_or_else(|| RequestError::NotHosted(service.to_string()))?;
         let declared = rules.protocol.unwrap_or_default();
         let denied = |rule: &str| {
@@ -387,23 +379,23 @@ impl Worker {
         let http = policy_view
             .map(|policy_view| policy_view.request(headers.as_deref().unwrap_or_default()));
         let request = AccessRequest { caller: peer.id(), http };
-        let context = policy_view.map(InboundRequest::context).unwrap_or_default();
-        let mut decision = rules.decide(&request, context);
+        let context = || policy_view.map(InboundRequest::context).unwrap_or_default();
+        let mut decision = peer.decision(settings, || rules.decide(&request, context()));
         if !decision.allowed || decision.reason == Reason::AuditOnly {
-            self.review_adopted_call(peer, service, &mut decision);
+            self.review_adopted_call(peer, service, Arc::make_mut(&mut decision));
         }
         recording::record(self, rules, &request, policy_view, !decision.allowed);
         if decision.allowed {
             credential?;
             if policy_view.is_some_and(|policy_view| policy_view.requires_user)
-                && !rules.allow_as_user(&request, context)
+                && !rules.allow_as_user(&request, context())
             {
-                return match context.user {
+                return match context().user {
                     Some(_) => denied("login (without a session, a rule must require the user)"),
                     None => Err(AuthFailure::MissingCredential(service.clone()).into()),
                 };
             }
-        } else if http.is_some() && rules.need_user(&request, context) {
+        } else if http.is_some() && rules.need_user(&request, context()) {
             credential?;
             return Err(AuthFailure::MissingCredential(service.clone()).into());
         }
@@ -491,29 +483,26 @@ enum Traffic<'a> {
 
 /// Awaits `future` for as long as the request stays authorized. The future is passed pinned,
 /// because passing it by value would store it twice and copy all of the request's state.
-async fn while_allowed<T>(
+fn while_allowed<T>(
     registration: &Registration, service: &ServiceName,
-    future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
-) -> Result<T, RequestError> {
-    let result =
-        timeout(INBOUND_IDLE_TIMEOUT, unless_withdrawn(registration, service, future)).await;
-    let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-    result.map_err(|_| RequestError::Timeout { what: APPLICATION.to_owned(), ms })?
-}
-
-/// Like `while_allowed`, without a limit of time.
-async fn unless_withdrawn<T>(
-    registration: &Registration, service: &ServiceName,
-    future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
-) -> Result<T, RequestError> {
-    tokio::select! {
-        biased;
-        () = registration.close.closed() => Err(match registration.close.cut() {
-            Cut::Evicted => RequestError::Shed,
-            _ => RequestError::Withdrawn(service.to_string()),
-        }),
-        result = future => result,
-    }
+    mut future: Pin<&mut impl Future<Output = Result<T, RequestError>>>,
+) -> impl Future<Output = Result<T, RequestError>> {
+    poll_fn(move |cx| {
+        let close = &registration.close;
+        if !close.is_closed()
+            && let Poll::Ready(result) = future.as_mut().poll(cx)
+        {
+            return Poll::Ready(result);
+        }
+        close.poll_closed(cx).map(|()| match close.cut() {
+            Cut::Evicted => Err(RequestError::Shed),
+            Cut::IdleTimeout => {
+                let ms = u64::try_from(INBOUND_IDLE_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+                Err(RequestError::Timeout { what: APPLICATION.to_owned(), ms })
+            }
+            _ => Err(RequestError::Withdrawn(service.to_string())),
+        })
+    })
 }
 
 /// Rewrites or rejects anything in `request` that could make the application see something other

@@ -8,6 +8,7 @@ mod attempt_log;
 pub(crate) mod bridge;
 pub(crate) mod by_name;
 mod canary;
+mod certificates;
 mod connect;
 mod downgrade;
 mod exchange;

@@ -41,7 +41,6 @@ use crate::upstream::external::{ExternalClients, ExternalResolver, ExternalTrust
 use crate::upstream::pool::{LinkPool, WorkerLinks, prewarm};
 use crate::upstream::resilience::{self, ResilienceRegistry};
 use crate::worker::route_state::RouteState;
-use crate::worker::task_pool::StreamTaskPool;
 use crate::worker::thread::{self, WorkerThread};
 use crate::worker::{Shared, Worker};
 use crate::{gateway, members, redirects};
@@ -371,9 +370,8 @@ fn start_workers(
             apps: Arc::default(),
             h2_apps: http2::Client::new(move |work| drop(spawner.spawn(work))),
             external_clients: ExternalClients::default(),
-            task_pool: StreamTaskPool::default(),
             future_cache: http1::FutureCache::new(),
-            last_local_peer: Default::default(),
+            local_verdicts: Default::default(),
             runtime,
         }));
     }

@@ -18,3 +18,4 @@ pub mod rate_limiter;
 pub(crate) mod shares;
 mod source_nat;
 pub(crate) mod source_port;
+pub(crate) mod verdicts;

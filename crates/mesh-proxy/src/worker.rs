@@ -4,13 +4,11 @@
 //! buffers and load-balancing state are not contended.
 
 pub(crate) mod route_state;
-pub(crate) mod task_pool;
 pub(crate) mod thread;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
 use mesh_auth::AuthRuntime;
 use mesh_core::resource::{Endpoint, EndpointState};
 use mesh_core::snapshot::ProxySnapshot;
@@ -21,11 +19,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::route_state::RouteState;
-use self::task_pool::StreamTaskPool;
 use crate::attest::Callers;
 use crate::config::{LocalCallers, ProxyLimits};
 use crate::connection::handoff::Handoffs;
-use crate::connection::peer::VerifiedPeer;
 use crate::connection::tracker::{AuthzCheck, ConnectionTracker, Registration};
 use crate::non_service_limit::NonServiceLimit;
 use crate::state::caller_listeners::CallerListeners;
@@ -37,6 +33,7 @@ use crate::state::name_ports::NamePorts;
 use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
 use crate::state::shares::HostShares;
+use crate::state::verdicts::LocalVerdicts;
 use crate::telemetry::Recorder;
 use crate::telemetry::exposition::MetricsRenderer;
 use crate::upstream::endpoints::{InFlight, IsEjected, LoadBalancer, PickParams};
@@ -103,11 +100,8 @@ pub struct Worker {
     /// HTTP/2 connections to local applications.
     pub(crate) h2_apps: http2::Client,
     pub(crate) external_clients: ExternalClients,
-    pub(crate) task_pool: StreamTaskPool,
     pub(crate) future_cache: http1::FutureCache,
-    /// The latest caller of a service on this host, so that its next request need not describe it
-    /// again. Its certificate is still checked for each request.
-    pub(crate) last_local_peer: ArcSwapOption<VerifiedPeer>,
+    pub(crate) local_verdicts: LocalVerdicts,
     pub(crate) runtime: Handle,
 }
 

@@ -142,6 +142,7 @@ impl SvidSource {
     /// Replaces the current SVID.
     pub fn swap(&self, svid: Svid) {
         self.0.store(Arc::new(svid));
+        super::advance_generation();
         self.1.notify_waiters();
     }
 

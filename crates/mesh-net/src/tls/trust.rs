@@ -109,6 +109,7 @@ impl TrustStore {
             trusted.servers = servers.iter().copied().collect();
         }
         self.own.store(Arc::new(trusted));
+        super::advance_generation();
         Ok(())
     }
 
@@ -135,6 +136,7 @@ impl TrustStore {
             bundle: Arc::new(Bundle::clone(&old.bundle)),
             ..PreparedBundle::clone(old)
         });
+        super::advance_generation();
     }
 
     /// Returns the local ID of a peer's service, given the `id` in its certificate.

@@ -1,17 +1,20 @@
 //! The verified identity of a caller, as the inbound side sees it.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwapOption;
+use mesh_core::access::Decision;
 use mesh_core::flow::Wire;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::Datacenter;
 use mesh_core::revision::Revision;
 use mesh_core::snapshot::HostIdentity;
 use mesh_net::tls::{PeerIdentity, TrustStore};
+use mesh_sys::sync::Unpoisoned;
 
 use crate::state::members::SourceRoute;
+use crate::state::model::ServiceConfig;
 
 /// Maximum number of renewed certificates that are remembered for a link.
 const RENEWALS_MAX: usize = 8;
@@ -60,6 +63,9 @@ pub(crate) struct VerifiedPeer {
     renewals: ArcSwapOption<Vec<PeerIdentity>>,
     /// The routes that the peer recently used to applications that see its address.
     source_routes: ArcSwapOption<Vec<Arc<SourceRoute>>>,
+    /// What the rules of a service have decided for all of its requests. A change of the rules
+    /// replaces the `ServiceConfig`, whose address this keeps from being reused.
+    decision: Mutex<Option<(Weak<ServiceConfig>, Arc<Decision>)>>,
 }
 
 /// A verified caller, shared by all requests of a connection.
@@ -102,12 +108,26 @@ impl VerifiedPeer {
             dialed,
             renewals,
             source_routes: ArcSwapOption::empty(),
+            decision: Mutex::default(),
         })
     }
 
     /// Returns the name of the other mesh that it belongs to.
     pub(crate) fn mesh(&self) -> Option<&Datacenter> {
         self.local_id.as_ref()?.datacenter()
+    }
+
+    /// Returns the result of `decide`, which evaluates the rules in `settings`. It is called once
+    /// unless a rule reads the request.
+    pub(crate) fn decision(
+        &self, settings: &Arc<ServiceConfig>, decide: impl FnOnce() -> Decision,
+    ) -> Arc<Decision> {
+        if settings.reads_requests {
+            return Arc::new(decide());
+        }
+        let mut kept = self.decision.lock().unpoisoned();
+        kept.take_if(|(of, _)| of.as_ptr() != Arc::as_ptr(settings));
+        Arc::clone(&kept.get_or_insert_with(|| (Arc::downgrade(settings), Arc::new(decide()))).1)
     }
 
     /// Returns the route that was computed from `key`.

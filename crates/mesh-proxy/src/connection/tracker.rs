@@ -124,6 +124,8 @@ pub(crate) struct InboundRequest {
     pub(crate) stream_since: OnceLock<UnixMillis>,
     /// The number of request body bytes forwarded so far.
     pub(crate) sent_bytes: AtomicU64,
+    pub(crate) arrived_at: tokio::time::Instant,
+    pub(crate) has_response: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -394,6 +396,17 @@ impl ConnectionTracker {
         let is_local = |check: &_| matches!(check, AuthzCheck::Local(_) | AuthzCheck::Tcp { .. });
         let local = open.values().filter(|entry| is_local(&entry.check));
         local.for_each(|entry| self.close(entry, cut));
+    }
+
+    /// Closes the requests that have had no response for `limit`, and returns their number.
+    pub(crate) fn close_unanswered(&self, limit: Duration) -> usize {
+        let is_unanswered = |entry: &&TrackedConnection| {
+            matches!(&entry.check, AuthzCheck::Http { request, .. }
+                if !request.has_response.load(Ordering::Relaxed)
+                    && request.arrived_at.elapsed() >= limit)
+        };
+        let open = self.lock();
+        open.values().filter(is_unanswered).map(|entry| self.close(entry, Cut::IdleTimeout)).count()
     }
 
     fn close(&self, entry: &TrackedConnection, cut: Cut) {

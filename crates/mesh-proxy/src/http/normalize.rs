@@ -32,7 +32,7 @@ pub(crate) struct ValidatedTarget {
 
 /// The path and authority as policy, logs and metrics see them. `None` means the same as the
 /// original.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Canonical {
     /// `None` only if the path is canonical under every policy.
     path: Option<String>,

@@ -34,7 +34,7 @@ pub(super) struct AdmissionChecks<'a> {
     context: &'a InboundContext<'a>,
     config: &'a ProxyConfig,
     policy_view: &'a InboundRequest,
-    pub(super) settings: &'a ServiceConfig,
+    pub(super) settings: &'a Arc<ServiceConfig>,
 }
 
 impl<'a> AdmissionChecks<'a> {
@@ -49,7 +49,7 @@ impl<'a> AdmissionChecks<'a> {
     /// Evaluates the access rules, and makes `request` agree with what they saw.
     pub(super) fn authorize(
         &self, authentication: Authentication, request: &mut Request<ProxyBody>,
-    ) -> Result<Decision, RequestError> {
+    ) -> Result<Arc<Decision>, RequestError> {
         let Self { worker, context, policy_view, settings, .. } = *self;
         let InboundContext { peer, service, .. } = *context;
         align_with_policy_view(context, settings, policy_view, request)?;
@@ -60,13 +60,13 @@ impl<'a> AdmissionChecks<'a> {
 
     /// Finds the destination of an authorized request, and charges its rate limits.
     pub(super) fn charge_rate_limits(
-        &self, authz_result: &Result<Decision, RequestError>, annotations: &Annotations,
+        &self, authz_result: &Result<Arc<Decision>, RequestError>, annotations: &Annotations,
     ) -> Admission<'a> {
         authz_result.as_ref().map_err(Clone::clone)?;
         let InboundContext { peer, service, target, .. } = *self.context;
         let snapshot = &*self.config.snapshot;
         let destination = self.worker.resolve_open_target(
-            self.config,
+            (self.config, self.settings),
             service,
             target,
             annotations.is_for_member,
@@ -116,7 +116,8 @@ impl<'a> AdmissionChecks<'a> {
 
     /// Returns the recorder of the request, whose body has the declared `size`.
     pub(super) fn recorder(
-        &self, (authz_result, admission): (&'a Result<Decision, RequestError>, &Admission<'_>),
+        &self,
+        (authz_result, admission): (&'a Result<Arc<Decision>, RequestError>, &Admission<'_>),
         annotations: &Annotations, size: Option<u64>, (started_at, trace): (Instant, InboundTrace),
     ) -> InboundRecorder<'a> {
         InboundRecorder {

@@ -30,7 +30,6 @@ use crate::upstream::external::{
     AppConnection, ClientCertificate, GuardedStream, is_local_address,
 };
 use crate::worker::Worker;
-use crate::worker::task_pool::StreamJob;
 
 /// The head start of each address over the next (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -82,7 +81,7 @@ fn gateway_of<'a>(snapshot: &'a ProxySnapshot, service: &ServiceName) -> Option<
 
 impl Worker {
     /// Serves a stream that was opened to the egress `gateway`, as one to the service that it names.
-    pub(crate) fn dispatch_relayed(
+    pub(super) fn dispatch_relayed(
         self: &Arc<Self>, incoming: Incoming, peer: Peer, gateway: &ServiceName,
     ) {
         let instance = incoming.open.target().instance.as_str();
@@ -102,14 +101,14 @@ impl Worker {
                 return self.spawn(async move {
                     let find = |config: &_| is_relayed(config, &service, &gateway).then_some(());
                     match worker.shared.config.wait_for(Instant::now() + POLICY_WAIT, find).await {
-                        Some(()) => worker.dispatch_stream(StreamJob { incoming, peer, service }),
+                        Some(()) => worker.spawn_stream(incoming, peer, service),
                         None => { incoming }.responder.reset(Code::REFUSED),
                     }
                 });
             }
             Some(_) | None => gateway,
         };
-        self.dispatch_stream(StreamJob { incoming, peer, service });
+        self.spawn_stream(incoming, peer, service);
     }
 
     /// Checks that this host may connect to `service`: as its gateway, if it has one.

@@ -39,7 +39,7 @@ pub(super) struct InboundRecorder<'a> {
     pub(super) instance: &'a String,
     pub(super) policy_view: &'a InboundRequest,
     pub(super) snapshot: &'a ProxySnapshot,
-    pub(super) authz_result: &'a Result<Decision, RequestError>,
+    pub(super) authz_result: &'a Result<Arc<Decision>, RequestError>,
     /// The request body size, as declared in the headers.
     pub(super) size: Option<u64>,
     /// Whether this is a mirrored request.

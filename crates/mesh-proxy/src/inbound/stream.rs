@@ -82,7 +82,7 @@ impl InboundConnection<'_> {
         let account = worker.shared.shares.host.account(Role::Callee, service.as_str());
         worker.seat_callee(account, &peer.name, settings, registration)?;
         let destination =
-            worker.resolve_open_target(config, service, target, hints.is_for_member)?;
+            worker.resolve_open_target((config, settings), service, target, hints.is_for_member)?;
         let rate_limit = worker.charge_rate_limits(limits, peer, None)?;
         let subject = settings.metering.as_ref().map(|metering| UsageSubject {
             metering,
@@ -110,7 +110,7 @@ impl InboundConnection<'_> {
         if app.is_err() && rate_limit.is_some() {
             worker.refund_rate_limits(limits, peer, None);
         }
-        Ok(AdmittedConnection { app: app?, reason: decision.reason, usage })
+        Ok(AdmittedConnection { app: app?, reason: decision.reason.clone(), usage })
     }
 
     async fn dial(&self, dialed: DialTarget<'_>) -> Result<AppConnection, RequestError> {

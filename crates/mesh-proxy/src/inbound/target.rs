@@ -12,7 +12,7 @@ use super::dialer::DialTarget;
 use crate::connection::peer::VerifiedPeer;
 use crate::error::RequestError;
 use crate::state::config_store::ConfigStore;
-use crate::state::model::{External, ProxyConfig};
+use crate::state::model::{External, ProxyConfig, ServiceConfig};
 use crate::worker::Worker;
 
 /// The destination of an authorized inbound request.
@@ -23,16 +23,19 @@ pub(crate) enum LocalTarget<'a> {
     External(&'a Arc<External>, &'a str),
 }
 
+/// A configuration, and the settings of one service in it.
+type ServiceView<'a> = (&'a ProxyConfig, &'a ServiceConfig);
+
 /// A request that `is_for_member` of a cluster reaches the requested instance whatever its health.
 fn resolve_target<'a>(
-    store: &ConfigStore, config: &'a ProxyConfig, service: &ServiceName, target: &'a Target,
-    is_for_member: bool,
+    store: &ConfigStore, (config, settings): ServiceView<'a>, service: &ServiceName,
+    target: &'a Target, is_for_member: bool,
 ) -> Result<LocalTarget<'a>, RequestError> {
     let snapshot = &*config.snapshot;
     // A caller may learn before this host does that an external service has moved into the mesh.
     let names_no_instance =
         || snapshot.hosted.get(target.instance.as_str()).is_none_or(|one| one.service != *service);
-    match config.service(service).external.as_ref().filter(|_| names_no_instance()) {
+    match settings.external.as_ref().filter(|_| names_no_instance()) {
         Some(external) => Ok(LocalTarget::External(external, &target.instance)),
         None => pick_local_instance(store, snapshot, service, target, is_for_member)
             .map(|instance| LocalTarget::Instance(instance)),
@@ -90,12 +93,12 @@ pub(super) fn dialed_instance<'a>(
 impl Worker {
     /// Like `resolve_target`, for a new request or connection, which a fenced instance turns away.
     pub(super) fn resolve_open_target<'a>(
-        &self, config: &'a ProxyConfig, service: &ServiceName, target: &'a Target,
+        &self, view: ServiceView<'a>, service: &ServiceName, target: &'a Target,
         is_for_member: bool,
     ) -> Result<LocalTarget<'a>, RequestError> {
-        let snapshot = &*config.snapshot;
+        let snapshot = &*view.0.snapshot;
         let mut resolved =
-            resolve_target(&self.shared.config, config, service, target, is_for_member);
+            resolve_target(&self.shared.config, view, service, target, is_for_member);
         let is_leaving = matches!(
             resolved,
             Err(_) | Ok(LocalTarget::Instance(HostedInstance { health: Health::Draining, .. }))
@@ -143,14 +146,15 @@ impl Worker {
             owner: Some(connection_id),
         };
         let config = self.shared.config.current();
-        match resolve_target(&self.shared.config, &config, service, target, false) {
+        let settings = config.service(service);
+        match resolve_target(&self.shared.config, (&config, settings), service, target, false) {
             Ok(LocalTarget::Instance(instance)) => {
                 let listeners = self.shared.config.app_listeners();
                 let ports =
                     listeners.get(&instance.id).into_iter().flat_map(|of| &of.attributes.ports);
                 for port in ports.copied().chain([0]) {
                     let dialed = DialTarget { instance, address: instance.address, port };
-                    let Ok(dialer) = self.app_dialer(dialed, peer, config.service(service)) else {
+                    let Ok(dialer) = self.app_dialer(dialed, peer, settings) else {
                         continue;
                     };
                     self.shared.bound_apps.close(&key(dialer.pool_address()));

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use handshake::{AuthenticatedPeer, HandshakeFailure, InboundSession, TlsAcceptorState};
 use mesh_core::identity::{self, CaRole};
 use mesh_core::name::ServiceName;
+use mesh_link::Role;
 use mesh_link::tls::Session;
-use mesh_link::{LinkServer, Role};
 use mesh_net::fair_pool::{FairPool, Slot};
 use mesh_net::peer::network;
 use mesh_net::tls::{self, ClientAuth, Resolver, TlsError};
@@ -20,14 +20,12 @@ use tokio_rustls::TlsAcceptor;
 
 use super::accept;
 use super::accept::ConnectionSpread;
-use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer};
+use crate::connection::peer::{PeerTransport, VerifiedPeer};
 use crate::connection::tracker::{AuthzCheck, Registration};
-use crate::error::RequestError;
 use crate::inbound::{metrics_endpoint, native_client};
 use crate::state::identities::Identities;
 use crate::upstream::pool::{self, LinkCredentials, LinkSession};
 use crate::worker::Worker;
-use crate::worker::task_pool::StreamJob;
 
 /// Builds the TLS acceptor of the inbound port. It requires TLS 1.3 and a service or node
 /// certificate, and presents the identity of the requested service or of the node.
@@ -158,28 +156,7 @@ async fn serve_link(
     let end = peer.identity.not_after.min(credentials.local.not_after);
     let (server, driver) = pool::start_link(tls, mesh_link::server);
     let session = LinkSession { driver, credentials, src: peer.name.clone(), dst: service.clone() };
-    worker.spawn(accept_streams(Arc::clone(&worker), server.clone(), peer, service));
+    worker.spawn(Arc::clone(&worker).serve_streams(server.clone(), peer, service));
     let draining = worker.links.drain_when_due(&server, end);
     worker.links.run_session(Box::new(session), &registration.close, draining).await;
-}
-
-async fn accept_streams(worker: Arc<Worker>, server: LinkServer, peer: Peer, service: ServiceName) {
-    let is_gateway = peer.mesh().is_none()
-        && worker.shared.config.egress_gateways().iter().any(|(_, of)| *of == service);
-    while let Some(mut incoming) = server.accept().await {
-        if !worker.shared.overload.accepts_requests() {
-            // The caller may retry on another host.
-            incoming.responder.reset(RequestError::Shed.link_code());
-            continue;
-        }
-        if is_gateway {
-            worker.dispatch_relayed(incoming, Arc::clone(&peer), &service);
-            continue;
-        }
-        worker.dispatch_stream(StreamJob {
-            incoming,
-            peer: Arc::clone(&peer),
-            service: service.clone(),
-        });
-    }
 }

@@ -29,7 +29,9 @@ use super::{
 };
 use crate::body::{BodyFailure, ProxyBody};
 use crate::error::RequestError;
-use crate::http::normalize::{ValidatedTarget, check_protocol, host_of, validate_request};
+use crate::http::normalize::{
+    Canonical, ValidatedTarget, check_protocol, host_of, validate_request,
+};
 use crate::http::{grpc, headers};
 use crate::inbound::normalize_upgrade_for_policy;
 use crate::telemetry::metrics::{RequestRecord, Side};
@@ -158,6 +160,7 @@ impl<'a, 's> Exchange<'a, 's> {
         let validate = || validate_request(&mut request, target_mode.fixed_service());
         let ValidatedTarget { target, authority, canonical } =
             validated.map_or_else(validate, Ok)?;
+        let is_validated = canonical == Canonical::default();
         let Request { method, version, fields, body, .. } = request;
         let (path, authority, upgrade) = (Some(target), Some(authority), String::new());
         let target = Target { instance: String::new(), port: local.port };
@@ -184,7 +187,13 @@ impl<'a, 's> Exchange<'a, 's> {
             local,
             source,
             site,
-            client: ClientContext { interim, bound, grpc_timeout: None, is_mirror: false },
+            client: ClientContext {
+                interim,
+                bound,
+                grpc_timeout: None,
+                is_mirror: false,
+                is_validated,
+            },
             request,
             body: ProxyBody::from_caller(body),
             info: &mut recorder.info,
@@ -450,6 +459,7 @@ impl<'a, 's> Exchange<'a, 's> {
 
     /// Keeps the body that a route's actions have returned, or returns their response.
     fn take_outcome(&mut self, outcome: ActionOutcome) -> Option<Response<ProxyBody>> {
+        self.client.is_validated = false;
         match outcome {
             ActionOutcome::Forward(body) => self.body = body,
             ActionOutcome::Respond(response) => return Some(response),

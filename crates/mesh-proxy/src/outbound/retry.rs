@@ -51,12 +51,19 @@ pub(super) struct ClientContext<'a> {
     /// When a gRPC client sent the call, and the timeout that it set.
     pub(super) grpc_timeout: Option<(Instant, Duration)>,
     pub(super) is_mirror: bool,
+    /// Whether the request line and the host are as they were validated, and canonical.
+    pub(super) is_validated: bool,
 }
 
 impl ClientContext<'_> {
     /// The context for a request whose response goes to no client.
-    pub(super) const MIRROR: Self =
-        Self { interim: &NoInterim, bound: None, grpc_timeout: None, is_mirror: true };
+    pub(super) const MIRROR: Self = Self {
+        interim: &NoInterim,
+        bound: None,
+        grpc_timeout: None,
+        is_mirror: true,
+        is_validated: false,
+    };
 }
 
 /// One outbound request, across all of its attempts.

@@ -21,6 +21,7 @@ use super::upload_timeout::{ContinueObserver, Upload, pause_max, within_deadline
 use crate::body::ProxyBody;
 use crate::error::RequestError;
 use crate::http::headers;
+use crate::http::normalize::Canonical;
 use crate::inbound;
 use crate::inbound::{InboundContext, InboundResponse};
 use crate::tcp::StreamTimeouts;
@@ -87,11 +88,16 @@ impl OutboundRequest<'_> {
         let path = message::Target::path(head.path.clone().unwrap_or_default());
         let mut request = Request::new(head.method.clone(), path, body);
         request.fields = head.fields.clone_for_forwarding();
-        let canonical = inbound::validate_link_request(
-            &mut request,
-            head.authority.as_deref().unwrap_or_default(),
-        );
-        let canonical = canonical.map_err(|error| FailedAttempt::new(error, None, None))?;
+        let authority = head.authority.as_deref().unwrap_or_default();
+        let canonical = if self.client.is_validated {
+            request.fields.set(name::HOST, authority.as_bytes());
+            Canonical::default()
+        } else {
+            inbound::validate_link_request(&mut request, authority)
+                .map_err(|error| FailedAttempt::new(error, None, None))?
+        };
+        let of_head = || Canonical::new(&request.target.path_and_query, authority);
+        debug_assert_eq!(of_head().as_ref(), Ok(&canonical));
         let (target, upgrade, interim) = (&head.target, &*head.upgrade, &headers::FromApp(interim));
         let (peer, is_batched) = (&peer, self.decision.site_scheme.is_some());
         let context =

@@ -7,7 +7,6 @@ use mesh_core::name::ServiceName;
 use mesh_core::resource::Bandwidth;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_http::Transport;
-use mesh_net::tls::{PeerIdentity, Svid};
 use tokio::io::AsyncReadExt;
 use tokio::time::Instant;
 use tokio::time::timeout;
@@ -17,7 +16,6 @@ use super::fault::inject_connection_fault;
 use super::instance::Destination;
 use super::{CallerIdentity, caller_name};
 use crate::connection::close_signal::CloseSignal;
-use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
 use crate::error::RequestError;
 use crate::exchanges::{Closer, ExchangeLabels, TurnTimer};
 use crate::state::model::RouteTable;
@@ -30,7 +28,6 @@ use crate::telemetry::flags::RequestFlags;
 use crate::telemetry::flow::Flow;
 use crate::telemetry::metrics::{RequestRecord, Side};
 use crate::upstream::endpoints::InFlight;
-use crate::upstream::pool::remaining;
 use crate::worker::Worker;
 
 /// How long a refused connection stays open while its client sends nothing.
@@ -311,74 +308,6 @@ fn relay<T: Transport>(
             StreamEnd::Idle | StreamEnd::MaxDuration | StreamEnd::Closed(_) => {}
         }
         (ended, copied)
-    }
-}
-
-impl Worker {
-    /// Checks that the caller's certificate has not expired, is not revoked, and is still the one
-    /// of its service.
-    pub(super) fn check_caller_certificate(
-        &self, source: &CallerIdentity,
-    ) -> Result<(), RequestError> {
-        self.check_identity_held(source)?;
-        self.check_own_certificate(&source.svid.current())
-    }
-
-    /// Like `check_caller_certificate`, for a request that is authorized on this host. There is no
-    /// handshake, so this also checks the certificate of `service`, unless it is external and has
-    /// none.
-    pub(super) fn check_local_certificates(
-        &self, source: &CallerIdentity, service: &ServiceName, snapshot: &ProxySnapshot,
-    ) -> Result<Peer, RequestError> {
-        self.check_identity_held(source)?;
-        let svid = source.svid.current();
-        self.check_own_certificate(&svid)?;
-        match self.shared.identities.service(service) {
-            Some(callee) => self.check_own_certificate(&callee.current())?,
-            None if snapshot.outside(service).is_some() => {}
-            None => return Err(RequestError::NoIdentity(service.to_string())),
-        }
-        Ok(self.local_peer(&svid))
-    }
-
-    /// Checks that this host still holds the caller's identity, which was resolved when the
-    /// connection opened.
-    fn check_identity_held(&self, source: &CallerIdentity) -> Result<(), RequestError> {
-        if self.shared.identities.is_current(&source.id, &source.svid) {
-            return Ok(());
-        }
-        Err(RequestError::NoIdentity(source.name.to_string()))
-    }
-
-    fn check_own_certificate(&self, svid: &Svid) -> Result<(), RequestError> {
-        let trust = self.shared.identities.trust();
-        if trust.is_named(&svid.id, &svid.key_hash, &svid.serial)
-            || remaining(svid.not_after).is_zero()
-        {
-            return Err(RequestError::NoIdentity(short_name(&svid.id)));
-        }
-        Ok(())
-    }
-
-    /// Returns the holder of `svid` as the inbound side sees it.
-    fn local_peer(&self, svid: &Svid) -> Peer {
-        let is_same = |last: &Peer| {
-            let PeerIdentity { id, key, serial, .. } = &last.identity;
-            (key, serial, id) == (&svid.key_hash, &svid.serial, &svid.id)
-        };
-        self.last_local_peer.load_full().filter(is_same).unwrap_or_else(|| {
-            let identity = PeerIdentity {
-                id: svid.id.clone(),
-                key: svid.key_hash,
-                serial: svid.serial.clone(),
-                not_after: svid.not_after,
-                expired: false,
-                beside: Vec::new(),
-            };
-            let peer = VerifiedPeer::new(identity, PeerTransport::Host);
-            self.last_local_peer.store(Some(Arc::clone(&peer)));
-            peer
-        })
     }
 }
 

@@ -6,12 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
+use crate::inbound::INBOUND_IDLE_TIMEOUT;
 use crate::worker::Worker;
 
 /// How often idle connections to applications are pruned.
 const APP_PRUNE_EVERY: Duration = Duration::from_secs(4);
+
+/// One such check costs less than a timer for each request.
+const UNANSWERED_CHECK_EVERY: Duration = Duration::from_secs(600);
 
 /// A service's load balancer state is dropped after this long without a request.
 const GROUP_IDLE: Duration = Duration::from_secs(600);
@@ -27,14 +31,24 @@ pub(crate) async fn run_rechecks(workers: Arc<[Arc<Worker>]>, changed: watch::Re
             worker.apps.prune();
             worker.h2_apps.prune();
             worker.external_clients.prune(&snapshot);
-            worker.task_pool.prune();
             worker.balancer.prune(GROUP_IDLE, &snapshot);
             if worker.connections.end_grace() {
                 recheck_all_workers(&workers);
             }
         }
     };
-    check_and_prune(changed, || recheck_all_workers(&workers), prune).await;
+    let close_unanswered = async {
+        loop {
+            sleep(UNANSWERED_CHECK_EVERY).await;
+            for worker in &*workers {
+                worker.connections.close_unanswered(INBOUND_IDLE_TIMEOUT);
+            }
+        }
+    };
+    tokio::select! {
+        () = check_and_prune(changed, || recheck_all_workers(&workers), prune) => {}
+        () = close_unanswered => {}
+    }
 }
 
 /// Calls `check` on every change, and `prune` at a fixed interval no matter how frequent the
@@ -93,7 +107,7 @@ mod tests {
         let count = |of: &Cell<u32>| of.set(of.get() + 1);
         let changing = async move {
             for revision in 1..=30 {
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                sleep(Duration::from_secs(1)).await;
                 sender.send_replace(revision);
             }
         };

@@ -1,6 +1,7 @@
 //! The certificates and trust bundle that the proxy uses. The agent renews them.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwap;
@@ -31,12 +32,20 @@ pub struct Identities {
     /// resume if the service gets an identity again.
     removed: Mutex<BTreeMap<ServiceName, Weak<SvidSource>>>,
     trust: Arc<TrustStore>,
+    /// Counts the changes of `services`.
+    changes: AtomicU64,
 }
 
 impl Identities {
     /// Creates the identities of a node that has no services yet.
     pub fn new(node: Arc<SvidSource>, trust: Arc<TrustStore>) -> Self {
-        Self { node, services: ArcSwap::default(), removed: Mutex::default(), trust }
+        let (services, removed, changes) = Default::default();
+        Self { node, services, removed, trust, changes }
+    }
+
+    /// Returns a number that has grown after every change of a certificate or of the trust store.
+    pub(crate) fn generation(&self) -> u64 {
+        self.changes.load(Ordering::Acquire) + mesh_net::tls::generation()
     }
 
     /// Returns the node's identity.
@@ -92,6 +101,7 @@ impl Identities {
                     next.insert(service.clone(), source.clone());
                     next
                 });
+                self.changes.fetch_add(1, Ordering::Release);
             }
         }
     }
@@ -100,6 +110,7 @@ impl Identities {
     pub fn set_initial(&self, all: impl Iterator<Item = (ServiceName, Svid)>) {
         let all = all.map(|(service, svid)| (service, SvidSource::new(svid)));
         self.services.store(Arc::new(all.collect()));
+        self.changes.fetch_add(1, Ordering::Release);
     }
 
     /// Removes the identity of `service`.
@@ -113,6 +124,7 @@ impl Identities {
             next.remove(service);
             next
         });
+        self.changes.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the services that have an identity.

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use external::External;
+use hashbrown::HashMap;
 pub(crate) use instance::{AppListener, AppListeners, GatewayInstance, GatewayInstances};
 use mesh_core::name::ServiceName;
 use mesh_core::policy::egress::{HostIndex, index_service};
@@ -41,6 +42,8 @@ pub struct ProxyConfig {
     /// The secrets and end-user settings of the services on this host.
     pub edges: Arc<Edges>,
     services: Arc<Services>,
+    /// The same, for the lookups of each request.
+    by_name: Arc<HashMap<ServiceName, Arc<ServiceConfig>>>,
     /// The highest limits of any service.
     pub(crate) highest_limits: HttpLimits,
     /// What this host has learned about the addresses of other hosts.
@@ -66,6 +69,7 @@ impl ProxyConfig {
             snapshot: Arc::clone(snapshot),
             edges: Arc::clone(edges),
             highest_limits: limits.fold(ServiceConfig::unknown().http_limits(), HttpLimits::max),
+            by_name: Arc::new(services.clone().into_iter().collect()),
             services: Arc::new(services),
             local: previous.map(|previous| Arc::clone(&previous.local)).unwrap_or_default(),
             received: Arc::new(received),
@@ -82,7 +86,7 @@ impl ProxyConfig {
 
     /// Returns the service `name`. One that is not known here has the default settings.
     pub fn service(&self, name: &ServiceName) -> &Arc<ServiceConfig> {
-        self.services.get(name).unwrap_or_else(|| ServiceConfig::unknown())
+        self.by_name.get(name).unwrap_or_else(|| ServiceConfig::unknown())
     }
 
     /// Returns the services that are known here, sorted by name.

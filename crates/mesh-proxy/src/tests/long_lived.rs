@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::world::{Agent, Client, World, access, endpoint, hosted, service};
+use super::world::{Agent, Client, Setup, World, access, endpoint, hosted, service, swap};
 
 async fn connect_to_db(world: &World) -> TcpStream {
     let mut stream = TcpStream::connect(world.to_db).await.unwrap();
@@ -83,6 +83,64 @@ async fn revocation_closes_connections_within_one_host_too() {
         assert!(closes(&mut again).await, "{name} is revoked");
         world.stop().await;
     }
+}
+
+async fn is_served(client: &mut Client) -> bool {
+    client.get("/").await.is_some_and(|(head, _)| head.starts_with("HTTP/1.1 200"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn next_request_within_one_host_sees_each_change_of_a_certificate() {
+    for name in ["web", "local"] {
+        let world = World::new().await;
+        let (identities, id) = (&world.n1.identities, world.ca.service_id(name));
+        let mut client = Client::open(world.to_local).await;
+        assert!(is_served(&mut client).await);
+        identities.remove(&service(name));
+        assert!(!is_served(&mut client).await, "{name} has no certificate");
+
+        identities.put(&service(name), world.ca.svid(&id));
+        let mut client = Client::open(world.to_local).await;
+        assert!(is_served(&mut client).await);
+        let key = identities.service(&service(name)).unwrap().current().key_hash;
+        identities.trust().update(&world.ca.bundle_without(Revoked::Key(key))).unwrap();
+        assert!(!is_served(&mut client).await, "the key of {name} is revoked");
+
+        identities.put(&service(name), world.ca.svid(&id));
+        assert!(is_served(&mut Client::open(world.to_local).await).await, "{name} has a new key");
+        world.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_within_one_host_end_when_the_certificates_expire() {
+    let world = World::with_setup(Setup { life: 6, ..Setup::default() }).await;
+    let mut client = Client::open(world.to_local).await;
+    assert!(is_served(&mut client).await);
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert!(!is_served(&mut client).await);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_request_without_a_response_is_closed_as_unanswered() {
+    let world = World::new().await;
+    let mut streaming = Client::open(world.to_orders).await;
+    streaming.send("GET /stream HTTP/1.1\r\nHost: orders\r\n\r\n").await;
+    streaming.until("hi\r\n").await;
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    swap(&world.n2, |next| hosted(next, "orders", silent.local_addr().unwrap(), &[]));
+    let mut waiting = Client::open(world.to_orders).await;
+    waiting.send("GET / HTTP/1.1\r\nHost: orders\r\n\r\n").await;
+    let _accepted = silent.accept().await.unwrap();
+    let close = |limit| -> usize {
+        let workers = world.n2.handle.workers.iter();
+        workers.map(|worker| worker.connections.close_unanswered(limit)).sum()
+    };
+    assert_eq!([close(Duration::from_secs(3600)), close(Duration::ZERO)], [0, 1]);
+    assert!(waiting.until("\r\n\r\n").await.starts_with("HTTP/1.1 504"));
+    drop(streaming);
+    world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -33,6 +33,8 @@ pub struct ServiceConfig {
     pub(crate) sites: Vec<Arc<Site>>,
     /// Its secrets and end-user settings. Only its hosts have them.
     pub(crate) edge: Option<Arc<ServiceEdge>>,
+    /// Whether a rule depends on more than the caller's identity.
+    pub(crate) reads_requests: bool,
     api_keys: ApiKeyIndex,
     access: Option<Arc<ServiceAccess>>,
     options: Arc<ProxyOptions>,
@@ -97,7 +99,10 @@ impl ServiceConfig {
             true => Some(Instant::now() + TRANSPARENCY_KEPT_FOR),
             false => before.transparent_until.filter(|_| !before.has_outlived_transparency()),
         };
+        let enforced = access.map(Arc::as_ref).or(outside.map(|outside| &outside.access));
+        let mut rules = enforced.into_iter().flat_map(|access| &access.rules);
         Arc::new(Self {
+            reads_requests: rules.any(|rule| !rule.http.is_empty() || rule.conditions().is_some()),
             routes: routes.map(|routes| Arc::new(RouteTable::of_service(routes, options))),
             external: outside.map(|outside| Arc::new(External::new(outside, options))),
             sites: edge.map(|edge| Site::all_of(edge, options)).unwrap_or_default(),

@@ -1,4 +1,4 @@
-//! The in-flight requests of one connection. Each future takes an allocation of a few KiB, which
+//! The in-flight requests of one connection or link. Each future takes an allocation of a few KiB, which
 //! later requests reuse.
 
 use std::future::Future;
@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::task::coop::has_budget_remaining;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::http1::{FutureCache, FutureCacheSlot};
@@ -13,7 +14,7 @@ use crate::limits::RELEASE_MEMORY_AFTER;
 
 /// A set of request futures with reusable allocations. An empty set still uses memory, so drop it
 /// while the connection is idle.
-pub(super) struct RequestFutures<'a, F> {
+pub struct RequestFutures<'a, F> {
     running: FuturesUnordered<BoxedRequest<'a, F>>,
     /// The allocations of finished requests.
     spare: Vec<(Pin<Box<F>>, FutureCacheSlot<'a>)>,
@@ -25,13 +26,13 @@ pub(super) struct RequestFutures<'a, F> {
 
 impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
     /// Creates an empty set that retains allocations as far as `future_cache` allows.
-    pub(super) fn new(future_cache: &'a FutureCache) -> Self {
+    pub fn new(future_cache: &'a FutureCache) -> Self {
         let (running, spare) = (FuturesUnordered::new(), Vec::new());
         Self { running, spare, future_cache, timer: None, spare_reused: false }
     }
 
     /// Adds a request future.
-    pub(super) fn push(&mut self, future: F) {
+    pub fn push(&mut self, future: F) {
         let running = match self.spare.pop() {
             Some((mut allocation, cache_slot)) => {
                 allocation.set(future);
@@ -44,7 +45,7 @@ impl<'a, F: Future<Output = ()>> RequestFutures<'a, F> {
     }
 
     /// Polls all futures. Ready once there are no futures and no spare allocations.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while let Poll::Ready(Some(finished)) = self.running.poll_next_unpin(cx) {
             let BoxedRequest { allocation, cache_slot } = finished;
             self.spare
@@ -80,6 +81,12 @@ impl<'a, F: Future<Output = ()>> Future for BoxedRequest<'a, F> {
     type Output = Self;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self> {
+        // The futures share their task's budget. One that wakes itself makes the set yield, instead
+        // of polling all others in vain.
+        if !has_budget_remaining() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let this = self.get_mut();
         if let Some(future) = &mut this.allocation {
             ready!(future.as_mut().poll(cx));
