@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 
 use mesh_core::adoption::IpFilter;
 use mesh_core::api::Condition;
-use mesh_core::policy::ProxyOptions;
 use mesh_core::unit::UnitPath;
 use mesh_proxy::state::config_store::ConfigStore;
 use tokio::process::Command;
@@ -53,7 +52,7 @@ pub(crate) async fn report(
     let (mut seen, mut found) = (BTreeSet::new(), BTreeMap::<String, String>::new());
     for check in 1_u64.. {
         sleep(CHECK_INTERVAL).await;
-        let is_needed = store.current().services().any(|(_, it)| ProxyOptions::is_transparent(it));
+        let is_needed = store.current().services().any(|(_, it)| it.transparent == Some(true));
         let running = if is_needed { running_units() } else { BTreeSet::new() };
         if check.is_multiple_of(CHECKS_PER_ROUND) || host.has_changed().unwrap_or_default() {
             seen.clear();

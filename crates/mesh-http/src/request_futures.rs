@@ -1,5 +1,5 @@
-//! The in-flight requests of one connection or link. Each future takes an allocation of a few KiB, which
-//! later requests reuse.
+//! The in-flight requests of one connection or link. Each future takes an allocation of a few KiB,
+//! which later requests reuse.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -7,3 +7,4 @@ pub(crate) mod expiry;
 pub(crate) mod handoff;
 pub(crate) mod peer;
 pub(crate) mod tracker;
+pub(crate) mod verdicts;

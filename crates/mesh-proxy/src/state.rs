@@ -18,4 +18,3 @@ pub mod rate_limiter;
 pub(crate) mod shares;
 mod source_nat;
 pub(crate) mod source_port;
-pub(crate) mod verdicts;

@@ -33,7 +33,7 @@ use crate::state::name_ports::NamePorts;
 use crate::state::overload::OverloadState;
 use crate::state::rate_limiter::Limiter;
 use crate::state::shares::HostShares;
-use crate::state::verdicts::LocalVerdicts;
+use crate::connection::verdicts::LocalVerdicts;
 use crate::telemetry::Recorder;
 use crate::telemetry::exposition::MetricsRenderer;
 use crate::upstream::endpoints::{InFlight, IsEjected, LoadBalancer, PickParams};

@@ -252,7 +252,7 @@ impl<'a> HostFirewall<'a> {
         call.hooks().into_iter().flat_map(move |hook| self.walks(hook, call, path))
     }
 
-    /// Follows a `packet` of `call` through each base chain at `hook`, on that `side` of all limits.
+    /// Follows a `packet` of `call` through each base chain at `hook`, on that `side` of limits.
     fn walks<'b>(
         &'b self, hook: &'b str, call: &'b CarriedCall,
         (interface, packet, side): (&'b str, Packet, Limit),

@@ -15,7 +15,7 @@ use crate::error::RequestError;
 use crate::worker::Worker;
 
 impl Worker {
-    /// Serves the streams that `peer` opens to `service`, until the link and all of them have ended.
+    /// Serves the streams that `peer` opens to `service`, until the link and they have ended.
     pub(crate) async fn serve_streams(
         self: Arc<Self>, server: LinkServer, peer: Peer, service: ServiceName,
     ) {

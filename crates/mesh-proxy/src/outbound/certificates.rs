@@ -12,7 +12,7 @@ use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 use super::CallerIdentity;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
 use crate::error::RequestError;
-use crate::state::verdicts::Verdict;
+use crate::connection::verdicts::Verdict;
 use crate::worker::Worker;
 
 impl Worker {
