@@ -11,8 +11,8 @@ use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 
 use super::CallerIdentity;
 use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
-use crate::error::RequestError;
 use crate::connection::verdicts::Verdict;
+use crate::error::RequestError;
 use crate::worker::Worker;
 
 impl Worker {
