@@ -162,8 +162,7 @@ impl Worker {
         let size = count_request_body(&mut request.body, &policy_view);
 
         // Authorize.
-        let (registration, config) = self.register_request(context, &policy_view);
-        registration.close.set_by_address(annotations.is_for_member);
+        let (registration, config) = self.register_request(context, &policy_view, &annotations);
         let checks = AdmissionChecks::new(self, context, &config, &policy_view);
         let authz_result = checks.authorize(authentication, &mut request);
         let seated = self.seat_callee(account, &context.peer.name, checks.settings, &registration);
@@ -197,8 +196,7 @@ impl Worker {
         // Respond.
         let telemetry = recorder.record(&outcome);
         drop(recorder);
-        policy_view.has_response.store(true, Ordering::Relaxed);
-        end_user::note_stream(&policy_view, &outcome);
+        end_user::note_response(&policy_view, &outcome);
         let mut response = match outcome {
             Ok(Sent::Answered(response)) => {
                 let (tracking, charges) = ((telemetry, policy_view), (rate_limit.as_ref(), usage));
@@ -268,12 +266,15 @@ impl Worker {
     /// decides it.
     fn register_request(
         &self, context: &InboundContext<'_>, policy_view: &Arc<InboundRequest>,
+        annotations: &Annotations,
     ) -> (Registration, Arc<ProxyConfig>) {
-        self.register_and_load(AuthzCheck::Http {
+        let (registration, config) = self.register_and_load(AuthzCheck::Http {
             peer: Arc::clone(context.peer),
             service: context.service.clone(),
             request: Arc::clone(policy_view),
-        })
+        });
+        registration.close.set_by_address(annotations.is_for_member);
+        (registration, config)
     }
 
     /// Forwards an authorized request to `destination`, and aborts it if it loses its authorization.

@@ -5,6 +5,7 @@
 //! `confirm_user` catches a change between the two steps.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_auth::{ASSERTION_HEADER, Verified};
@@ -102,10 +103,11 @@ impl Worker {
     }
 }
 
-/// Records that the response to a user's `request` is a stream, if it is.
-pub(super) fn note_stream(
+/// Records that `request` has its response, and since when a user's response is a stream.
+pub(super) fn note_response(
     request: &InboundRequest, outcome: &Result<Sent<AppConnection>, RequestError>,
 ) {
+    request.has_response.store(true, Ordering::Relaxed);
     let is_stream = || match outcome {
         Ok(Sent::Answered(response)) => expiry::is_stream(response.status, &response.fields),
         Ok(Sent::Switched(_)) => true,
