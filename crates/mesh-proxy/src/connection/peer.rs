@@ -59,6 +59,9 @@ pub(crate) struct VerifiedPeer {
     pub(crate) address: Option<SocketAddr>,
     /// The address of this host that it connected to, if it is on another host.
     pub(crate) dialed: Option<IpAddr>,
+    /// The certificate of the service that it calls, if both are on this host. Elsewhere the
+    /// caller's agent watches that certificate.
+    callee: Option<Box<PeerIdentity>>,
     /// The latest certificates that it has proven since, oldest first.
     renewals: ArcSwapOption<Vec<PeerIdentity>>,
     /// The routes that the peer recently used to applications that see its address.
@@ -72,9 +75,15 @@ pub(crate) struct VerifiedPeer {
 pub(crate) type Peer = Arc<VerifiedPeer>;
 
 impl VerifiedPeer {
-    /// Creates a caller of this mesh.
+    #[cfg(test)]
     pub(crate) fn new(identity: PeerIdentity, transport: PeerTransport) -> Peer {
-        Self::create((identity, None), transport, None)
+        Arc::new(Self::create((identity, None), transport, None))
+    }
+
+    /// Creates a caller on this host. An external service has no certificate for `callee`.
+    pub(crate) fn local(identity: PeerIdentity, callee: Option<PeerIdentity>) -> Peer {
+        let caller = Self::create((identity, None), PeerTransport::Host, None);
+        Arc::new(Self { callee: callee.map(Box::new), ..caller })
     }
 
     /// Creates the other end of a connection of `host`, unless it belongs to neither this mesh nor a
@@ -85,20 +94,20 @@ impl VerifiedPeer {
     ) -> Option<Peer> {
         let local_id =
             if host.owns(&identity.id) { None } else { Some(trust.local_id(&identity.id)?) };
-        Some(Self::create((identity, local_id), transport, addresses))
+        Some(Arc::new(Self::create((identity, local_id), transport, addresses)))
     }
 
     fn create(
         (identity, local_id): (PeerIdentity, Option<SpiffeId>), transport: PeerTransport,
         addresses: Option<(SocketAddr, IpAddr)>,
-    ) -> Peer {
+    ) -> Self {
         let name = match local_id.as_ref().and_then(SpiffeId::as_service) {
             Some((peer, service)) => format!("{service}@{peer}"),
             None => short_name(&identity.id),
         };
         let uri = local_id.as_ref().unwrap_or(&identity.id).to_string().into();
         let ((address, dialed), renewals) = (addresses.unzip(), ArcSwapOption::empty());
-        Arc::new(Self {
+        Self {
             identity,
             local_id: local_id.map(Box::new),
             name,
@@ -106,10 +115,11 @@ impl VerifiedPeer {
             transport,
             address,
             dialed,
+            callee: None,
             renewals,
             source_routes: ArcSwapOption::empty(),
             decision: Mutex::default(),
-        })
+        }
     }
 
     /// Returns the name of the other mesh that it belongs to.
@@ -148,14 +158,15 @@ impl VerifiedPeer {
         self.renewals.store(Some(Arc::new(kept.chain([renewed]).collect())));
     }
 
-    /// Returns whether the certificate that it connected with, or a renewed one, is revoked. The
-    /// first always counts, because it vouches for the connection's keys.
+    /// Returns whether the certificate that it connected with, or a renewed one or its callee's is
+    /// revoked. The first always counts, because it vouches for the connection's keys.
     pub(crate) fn is_revoked(&self, trust: &TrustStore) -> bool {
         let is_revoked = |one: &PeerIdentity| match &self.local_id {
             Some(id) => trust.is_foreign_revoked(one, id),
             None => trust.is_revoked(one),
         };
         is_revoked(&self.identity)
+            || self.callee.as_deref().is_some_and(is_revoked)
             || self.renewals.load().as_ref().is_some_and(|all| all.iter().any(is_revoked))
     }
 

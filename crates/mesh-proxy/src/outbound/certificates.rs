@@ -10,7 +10,7 @@ use mesh_net::clock;
 use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
 
 use super::CallerIdentity;
-use crate::connection::peer::{Peer, PeerTransport, VerifiedPeer, short_name};
+use crate::connection::peer::{Peer, VerifiedPeer, short_name};
 use crate::connection::verdicts::Verdict;
 use crate::error::RequestError;
 use crate::worker::Worker;
@@ -48,18 +48,18 @@ impl Worker {
         let caller = self.check_caller_certificate(source)?;
         let callee = self.shared.identities.service(service);
         let callee = callee.map(|callee| self.check_own_certificate(&callee)).transpose()?;
-        let identity = PeerIdentity {
-            id: caller.id.clone(),
-            key: caller.key_hash,
-            serial: caller.serial.clone(),
-            not_after: caller.not_after,
+        let identity = |svid: &Svid| PeerIdentity {
+            id: svid.id.clone(),
+            key: svid.key_hash,
+            serial: svid.serial.clone(),
+            not_after: svid.not_after,
             expired: false,
             beside: Vec::new(),
         };
         Ok(Verdict {
             expires_at: caller.not_after.min(callee.as_ref().unwrap_or(&caller).not_after),
             has_callee_certificate: callee.is_some(),
-            peer: VerifiedPeer::new(identity, PeerTransport::Host),
+            peer: VerifiedPeer::local(identity(&caller), callee.as_deref().map(identity)),
         })
     }
 

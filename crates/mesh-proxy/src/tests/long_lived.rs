@@ -76,9 +76,7 @@ async fn revocation_closes_connections_within_one_host_too() {
         move_db_to_n1(&world);
         let mut stream = connect_to_db(&world).await;
         revoke(&world, &world.n1, Revoked::Identity(world.ca.service_id(name)));
-        if name == "web" {
-            assert!(closes(&mut stream).await, "the caller is revoked");
-        }
+        assert!(closes(&mut stream).await, "{name} is revoked, and its connection is open");
         let mut again = TcpStream::connect(world.to_db).await.unwrap();
         assert!(closes(&mut again).await, "{name} is revoked");
         world.stop().await;

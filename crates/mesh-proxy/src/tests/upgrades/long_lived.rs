@@ -121,8 +121,8 @@ async fn unrelated_policy_change_keeps_connection_open() {
     world.stop().await;
 }
 
-fn revoke(world: &World, agent: &Agent) {
-    let bundle = world.ca.bundle_without(Revoked::Identity(world.ca.service_id("web")));
+fn revoke(world: &World, agent: &Agent, service: &str) {
+    let bundle = world.ca.bundle_without(Revoked::Identity(world.ca.service_id(service)));
     agent.identities.trust().update(&bundle).unwrap();
     let mut next = (*agent.live.load()).clone();
     next.bundle = Arc::new(bundle);
@@ -135,10 +135,24 @@ async fn revoked_callers_connections_are_reset() {
     let [over_link, here] = remote_and_local_ports(&world);
     let (mut first, mut second) =
         (Caller::upgraded(over_link, "/echo").await, Caller::upgraded(here, "/echo").await);
-    revoke(&world, &world.n2);
+    revoke(&world, &world.n2, "web");
     assert!(first.rest().await.is_err());
     second.echoes("its agent was not told yet").await;
-    revoke(&world, &world.n1);
+    revoke(&world, &world.n1, "web");
+    assert!(second.rest().await.is_err());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_to_a_revoked_service_are_reset() {
+    let (world, _apps) = Apps::start_with_world().await;
+    let [over_link, here] = remote_and_local_ports(&world);
+    let (mut first, mut second) =
+        (Caller::upgraded(over_link, "/echo").await, Caller::upgraded(here, "/echo").await);
+    revoke(&world, &world.n1, "orders");
+    assert!(first.rest().await.is_err());
+    second.echoes("its service is not revoked").await;
+    revoke(&world, &world.n1, "local");
     assert!(second.rest().await.is_err());
     world.stop().await;
 }
