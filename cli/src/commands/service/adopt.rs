@@ -166,6 +166,8 @@ async fn plan(
     let mut changes = Vec::new();
     let declared = declared_instances(&args.services_dir, &[unit, &cgroup])?;
     check_matches_declaration(unit, args, meta, &declared)?;
+    let stale = |it: &InstanceFile| listeners.stale_address_warning((it.address, it.port).into());
+    declared.iter().filter_map(stale).for_each(|warning| note(&warning));
     let mut instances: Vec<InstanceId> = declared.into_iter().map(|file| file.id).collect();
     if instances.is_empty() {
         let (id, service) = names(unit, args)?;

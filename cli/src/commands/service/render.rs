@@ -8,6 +8,7 @@ use mesh_core::name::ServiceName;
 use mesh_core::policy::Protocol;
 use mesh_core::resource::EndpointState;
 
+use super::adopt::templates::STOP_REASON;
 use super::inspect::HostListing;
 use crate::error::count;
 use crate::output::{sanitize, table};
@@ -43,14 +44,14 @@ pub(super) fn services(summaries: &[ServiceSummary], gateways: &GatewayHosts) ->
 /// it.
 pub(crate) fn out_of_service(summary: &ServiceSummary) -> Vec<String> {
     let line = |OutOfService { node, instance, reason }: &OutOfService| {
-        let undo = match OutOfServiceReason::from_reason(reason).maintenance.is_some() {
-            true => format!("mesh service maintenance {instance} off"),
-            false => format!("mesh service undrain {instance}"),
+        let OutOfServiceReason { maintenance, drained } = OutOfServiceReason::from_reason(reason);
+        let undo = match (maintenance, drained.as_deref()) {
+            (Some(_), _) => format!("`mesh service maintenance {instance} off`"),
+            (None, Some(STOP_REASON)) => "start its unit".to_owned(),
+            (None, _) => format!("`mesh service undrain {instance}`"),
         };
         let (service, cause) = (&summary.service, sanitize(reason));
-        format!(
-            "{node}: {instance} of {service} receives no new requests ({cause}): `{undo}` there"
-        )
+        format!("{node}: {instance} of {service} receives no new requests ({cause}): {undo} there")
     };
     summary.out.iter().map(line).collect()
 }
@@ -221,6 +222,9 @@ db       tcp (undeclared)  0/1      audit    0      1.12";
 db-1: orders-1 of orders receives no new requests (maintenance: a disk): `mesh service maintenance orders-1 off` there
 db-1: orders-2 of orders receives no new requests (drained): `mesh service undrain orders-2` there";
         assert!(text.ends_with(want), "{text}");
+
+        all[0].out = vec![out("orders-1", "drained: its unit stops")];
+        assert!(services(&all, &gateways).ends_with("its unit stops): start its unit there"));
     }
 
     #[test]

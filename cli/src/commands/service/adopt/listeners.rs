@@ -9,7 +9,7 @@ use mesh_proxy::attest::SocketLister;
 use mesh_sys::sock_diag::TcpState;
 
 use super::systemctl;
-use super::templates::transparent_line;
+use super::templates::{address_line, transparent_line};
 use crate::error::CliError;
 use crate::output::note;
 
@@ -53,6 +53,20 @@ impl<'a> UnitListeners<'a> {
 
     fn all(&self) -> impl Iterator<Item = &SocketAddr> {
         self.own.iter().flatten().chain(&self.activating)
+    }
+
+    /// Returns a warning if the unit now listens at one address, which is not the `declared` one.
+    pub(super) fn stale_address_warning(&self, declared: SocketAddr) -> Option<String> {
+        let at_port = self.all().filter(|address| address.port() == declared.port());
+        let bound = BTreeSet::from_iter(at_port.map(|address| address.ip().to_canonical()));
+        let line = address_line(&bound);
+        (!line.is_empty() && !bound.contains(&declared.ip())).then(|| {
+            let (unit, line) = (self.unit, line.trim_end());
+            format!(
+                "warning: {unit} does not listen at {declared}, so its checks and calls by name \
+                 can fail; set {line} in its service file"
+            )
+        })
     }
 
     pub(super) fn only_port(&self) -> Result<u16, CliError> {
@@ -148,4 +162,23 @@ fn check_firewall(unit: &str, port: u16, bound: &BTreeSet<IpAddr>) -> Result<(),
         "at port {port} of {unit}, the firewall {cause}: {}\n  hint: {hint}",
         rule.text
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listener_that_moved_to_one_address_gets_a_warning() {
+        let warning = |listens: &str, declared: &str| {
+            let own = Ok(vec![listens.parse().unwrap()]);
+            let listeners = UnitListeners { unit: "web.service", own, activating: Vec::new() };
+            listeners.stale_address_warning(declared.parse().unwrap())
+        };
+        let moved = warning("10.0.0.2:80", "127.0.0.1:80").unwrap();
+        assert!(moved.contains("set address = \"10.0.0.2\" in"), "{moved}");
+        assert_eq!(warning("10.0.0.2:80", "10.0.0.2:80"), None);
+        assert_eq!(warning("0.0.0.0:80", "127.0.0.1:80"), None);
+        assert_eq!(warning("10.0.0.2:81", "127.0.0.1:80"), None);
+    }
 }

@@ -30,6 +30,9 @@ pub(super) struct AdoptedUnit {
 const DRAIN_S: u64 = 30;
 const STOP_S: u64 = DRAIN_S + 5;
 
+/// The reason of the drain that the drop-in starts, also after a crash.
+pub(crate) const STOP_REASON: &str = "its unit stops";
+
 /// Generates the host file for an instance of `service` that listens on `port` at the addresses
 /// `bound`, with `further_keys`.
 pub(super) fn host_file(
@@ -95,7 +98,7 @@ pub(super) fn drop_in(adopted: &AdoptedUnit, instances: &[InstanceId]) -> String
     lines.extend(instances.iter().map(|id| format!("ExecStartPost=-+{mesh} service undrain {id}")));
     lines.push("ExecStop=".to_owned());
     lines.extend(instances.iter().map(|id| {
-        format!("ExecStop=-+{mesh} service drain {id} --reason \"its unit stops\" --unless-last --wait --for {DRAIN_S}s")
+        format!("ExecStop=-+{mesh} service drain {id} --reason \"{STOP_REASON}\" --unless-last --wait --for {DRAIN_S}s")
     }));
     if adopted.short_stop_timeout {
         lines.push(format!("TimeoutStopSec={STOP_S}s"));
