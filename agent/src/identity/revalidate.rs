@@ -11,7 +11,8 @@ use rustls_pki_types::CertificateDer;
 pub(super) enum CertAction {
     /// Keep it until it is due, because it is valid or a replacement would be no better.
     Keep,
-    /// Replace it immediately, because only its serial number is revoked.
+    /// Replace it immediately, because only its serial number or key is revoked. A service's new
+    /// certificate has a new key.
     ReplaceNow,
     /// Replace it soon, because it no longer chains to a trusted root CA.
     ReplaceSoon,
@@ -35,7 +36,7 @@ impl<'a> CertChecker<'a> {
     }
 
     /// Decides what to do with `svid`. An expired certificate is renewed anyway, and one whose
-    /// identity or key is revoked would be revoked again, so both are kept.
+    /// identity or node is revoked would be revoked again, so both are kept.
     pub(super) fn action_for(&mut self, svid: &Svid) -> CertAction {
         let issuers = svid.chain.get(1..).unwrap_or_default();
         let is_listed = self.trust.is_named(&svid.id, &svid.key_hash, &svid.serial);
@@ -63,21 +64,21 @@ fn action_after_error(svid: &Svid, error: &TlsError, trust: &TrustStore) -> Cert
                 Revoked::Serial(serial) if *serial == serials_of_node(svid) => (false, true),
                 Revoked::Serial(serial) => (true, *serial == svid.serial),
                 Revoked::Identity(id) => (false, *id == svid.id),
-                Revoked::Key(key) => (false, *key == svid.key_hash),
+                Revoked::Key(key) => (true, *key == svid.key_hash),
             };
-            let by_serial: Vec<bool> = bundle
+            let replaceable: Vec<bool> = bundle
                 .revoked
                 .iter()
                 .map(|denied| denies(&denied.what))
                 .filter(|(_, hit)| *hit)
-                .map(|(serial, _)| serial)
+                .map(|(is_replaceable, _)| is_replaceable)
                 .collect();
             let is_node = matches!(svid.id.subject, Subject::Node { .. });
-            match by_serial.is_empty() {
+            match replaceable.is_empty() {
                 // The issuer is revoked. A registered node still renews with its key.
                 true => CertAction::Keep,
                 false if is_node => CertAction::Unrenewable,
-                false if by_serial.iter().all(|serial| *serial) => CertAction::ReplaceNow,
+                false if !replaceable.contains(&false) => CertAction::ReplaceNow,
                 false => CertAction::Keep,
             }
         }
@@ -124,15 +125,16 @@ mod tests {
     fn certificate_is_replaced_only_if_that_helps() {
         let (ca, other) = (TestCa::new("td.example"), TestCa::new("td.example"));
         let svid = ca.svid(&ca.service_id("web"));
-        let (id, key) = (Revoked::Identity(svid.id.clone()), Revoked::Key(svid.key_hash));
+        let (id, key) = (|| Revoked::Identity(svid.id.clone()), || Revoked::Key(svid.key_hash));
         let serial = || Revoked::Serial(svid.serial.clone());
         let node = Revoked::Serial(serials_of_node(&svid));
-        let cases: [(&str, &TestCa, Vec<Revoked>, CertAction); 7] = [
+        let cases: [(&str, &TestCa, Vec<Revoked>, CertAction); 8] = [
             ("node", &ca, vec![node], CertAction::Keep),
             ("well", &ca, vec![], CertAction::Keep),
             ("serial", &ca, vec![serial()], CertAction::ReplaceNow),
-            ("identity", &ca, vec![id], CertAction::Keep),
-            ("key", &ca, vec![key, serial()], CertAction::Keep),
+            ("identity", &ca, vec![id()], CertAction::Keep),
+            ("key", &ca, vec![key()], CertAction::ReplaceNow),
+            ("key and identity", &ca, vec![key(), id()], CertAction::Keep),
             ("another", &ca, vec![Revoked::Serial("0a".to_owned())], CertAction::Keep),
             ("another CA", &other, vec![], CertAction::ReplaceSoon),
         ];

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mesh_tests::eventually;
@@ -16,7 +17,7 @@ const WITHIN: Duration = Duration::from_secs(2);
 const POLICY: &str = "[[allow.cache]]\nfrom = [\"web\", \"batch\"]\n";
 
 #[test]
-fn revocation_by_serial_identity_and_node_ends_open_connections() {
+fn revocation_by_serial_key_identity_and_node_ends_open_connections() {
     let _turn = acquire_slot();
     let Some(world) = World::start() else { return };
     world.mesh.apply("mesh.toml", POLICY);
@@ -30,6 +31,11 @@ fn revocation_by_serial_identity_and_node_ends_open_connections() {
     let now = serial_of(&world, "web");
     assert_ne!(now, before);
     assert_eq!(now[..16], before[..16], "both serials belong to the same node");
+    // A revoked key is replaced too.
+    let key = key_of(&world, "web");
+    revoke_and_wait_for_close(&world, "key", &["--public-key", &key], web);
+    let web = open(&world, WEB_CACHE);
+    assert_ne!(key_of(&world, "web"), key);
     // Revoke an identity, which covers all of its certificates, however new.
     let id = identity(&world, "web");
     revoke_and_wait_for_close(&world, "identity", &[&id], web);
@@ -108,6 +114,17 @@ fn serial_of(world: &World, service: &str) -> String {
     let last = issued.last().expect("a certificate was issued");
     let (_, rest) = last.split_once("serial=").expect("its serial is logged");
     rest.trim_matches('"').chars().take_while(char::is_ascii_hexdigit).collect()
+}
+
+/// The hash of the key of `service`, as docs/how-to/revoke-certificates.md computes it.
+fn key_of(world: &World, service: &str) -> String {
+    let out = tempfile::tempdir().unwrap();
+    let export = ["agent", "certificate", service, "--out", out.path().to_str().unwrap()];
+    world.mesh.agent("front").local_cli(None, &export).good();
+    let script = "openssl x509 -in identity.pem -pubkey -noout | openssl pkey -pubin -outform der \
+                  | sha256sum";
+    let hashed = Command::new("sh").args(["-c", script]).current_dir(&out).output().unwrap();
+    String::from_utf8(hashed.stdout).unwrap()[..64].to_owned()
 }
 
 fn identity(world: &World, service: &str) -> String {
