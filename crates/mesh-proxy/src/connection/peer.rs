@@ -62,6 +62,8 @@ pub(crate) struct VerifiedPeer {
     /// The certificate of the service that it calls, if both are on this host. Elsewhere the
     /// caller's agent watches that certificate.
     callee: Option<Box<PeerIdentity>>,
+    /// The generation of this host's identities in which it was verified, if it is on this host.
+    generation: Option<u64>,
     /// The latest certificates that it has proven since, oldest first.
     renewals: ArcSwapOption<Vec<PeerIdentity>>,
     /// The routes that the peer recently used to applications that see its address.
@@ -81,9 +83,11 @@ impl VerifiedPeer {
     }
 
     /// Creates a caller on this host. An external service has no certificate for `callee`.
-    pub(crate) fn local(identity: PeerIdentity, callee: Option<PeerIdentity>) -> Peer {
+    pub(crate) fn local(
+        (identity, callee): (PeerIdentity, Option<PeerIdentity>), generation: u64,
+    ) -> Peer {
         let caller = Self::create((identity, None), PeerTransport::Host, None);
-        Arc::new(Self { callee: callee.map(Box::new), ..caller })
+        Arc::new(Self { callee: callee.map(Box::new), generation: Some(generation), ..caller })
     }
 
     /// Creates the other end of a connection of `host`, unless it belongs to neither this mesh nor a
@@ -116,6 +120,7 @@ impl VerifiedPeer {
             address,
             dialed,
             callee: None,
+            generation: None,
             renewals,
             source_routes: ArcSwapOption::empty(),
             decision: Mutex::default(),
@@ -168,6 +173,12 @@ impl VerifiedPeer {
         is_revoked(&self.identity)
             || self.callee.as_deref().is_some_and(is_revoked)
             || self.renewals.load().as_ref().is_some_and(|all| all.iter().any(is_revoked))
+    }
+
+    /// Returns whether this is a call within the host from or to `id` that began by `generation`.
+    pub(crate) fn has_local_end(&self, id: &SpiffeId, generation: u64) -> bool {
+        self.generation.is_some_and(|began| began <= generation)
+            && (self.identity.id == *id || self.callee.as_ref().is_some_and(|it| it.id == *id))
     }
 
     /// Returns the caller's SPIFFE ID, as rules and applications see it.

@@ -383,6 +383,18 @@ impl ConnectionTracker {
             .count()
     }
 
+    /// Closes the calls within the host that were open while an end had a `revoked` certificate, as
+    /// a link ends with any certificate that was proven on it.
+    pub(crate) fn close_revoked_local(&self, revoked: &[(SpiffeId, u64)]) {
+        for entry in self.lock().values() {
+            if let AuthzCheck::Tcp { peer, .. } | AuthzCheck::Http { peer, .. } = &entry.check
+                && revoked.iter().any(|(id, last)| peer.has_local_end(id, *last))
+            {
+                self.close(entry, Cut::Revoked);
+            }
+        }
+    }
+
     /// Closes every link, which ends its streams with the reason `cut`.
     pub(crate) fn close_links(&self, cut: Cut) {
         let open = self.lock();

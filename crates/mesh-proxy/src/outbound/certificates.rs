@@ -7,12 +7,13 @@ use std::sync::Arc;
 use mesh_core::name::ServiceName;
 use mesh_core::snapshot::ProxySnapshot;
 use mesh_net::clock;
-use mesh_net::tls::{PeerIdentity, Svid, SvidSource};
+use mesh_net::tls::{Svid, SvidSource};
 
 use super::CallerIdentity;
 use crate::connection::peer::{Peer, VerifiedPeer, short_name};
 use crate::connection::verdicts::Verdict;
 use crate::error::RequestError;
+use crate::state::identities::identity_of;
 use crate::worker::Worker;
 
 impl Worker {
@@ -48,18 +49,11 @@ impl Worker {
         let caller = self.check_caller_certificate(source)?;
         let callee = self.shared.identities.service(service);
         let callee = callee.map(|callee| self.check_own_certificate(&callee)).transpose()?;
-        let identity = |svid: &Svid| PeerIdentity {
-            id: svid.id.clone(),
-            key: svid.key_hash,
-            serial: svid.serial.clone(),
-            not_after: svid.not_after,
-            expired: false,
-            beside: Vec::new(),
-        };
+        let ends = (identity_of(&caller), callee.as_deref().map(identity_of));
         Ok(Verdict {
             expires_at: caller.not_after.min(callee.as_ref().unwrap_or(&caller).not_after),
             has_callee_certificate: callee.is_some(),
-            peer: VerifiedPeer::local(identity(&caller), callee.as_deref().map(identity)),
+            peer: VerifiedPeer::local(ends, self.shared.identities.generation()),
         })
     }
 

@@ -82,8 +82,12 @@ fn recheck_all_workers(workers: &[Arc<Worker>]) {
     let trust = workers[0].shared.identities.trust();
     config.apply_peers(&trust);
     workers[0].shared.limiter.reconcile(snapshot);
+    let revoked = workers[0].shared.identities.revoked();
     let mut closed = 0;
     for worker in workers {
+        if !revoked.is_empty() {
+            worker.connections.close_revoked_local(&revoked);
+        }
         worker.balancer.reconcile(snapshot);
         worker.links.reconcile(&addresses);
         worker.connections.follow_renames(&worker.shared.config.app_listeners());

@@ -1,6 +1,6 @@
 //! The certificates and trust bundle that the proxy uses. The agent renews them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
@@ -8,9 +8,13 @@ use arc_swap::ArcSwap;
 use mesh_core::identity::SpiffeId;
 use mesh_core::name::ServiceName;
 use mesh_core::time::UnixMillis;
-use mesh_net::tls::{Svid, SvidSource, TrustStore};
+use mesh_net::clock;
+use mesh_net::tls::{PeerIdentity, Svid, SvidSource, TrustStore};
 use mesh_sys::sync::Unpoisoned;
 use serde::{Deserialize, Serialize};
+
+/// The most replaced certificates that are remembered. A service normally has one.
+const REPLACED_MAX: usize = 10_000;
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +35,9 @@ pub struct Identities {
     /// The cells of services whose identity was removed. Connections may still hold them, and
     /// resume if the service gets an identity again.
     removed: Mutex<BTreeMap<ServiceName, Weak<SvidSource>>>,
+    /// The replaced certificates of services that have not expired, oldest first, each with the
+    /// last generation in which it was current.
+    replaced: Mutex<VecDeque<(PeerIdentity, u64)>>,
     trust: Arc<TrustStore>,
     /// Counts the changes of `services`.
     changes: AtomicU64,
@@ -39,8 +46,8 @@ pub struct Identities {
 impl Identities {
     /// Creates the identities of a node that has no services yet.
     pub fn new(node: Arc<SvidSource>, trust: Arc<TrustStore>) -> Self {
-        let (services, removed, changes) = Default::default();
-        Self { node, services, removed, trust, changes }
+        let (services, removed, replaced, changes) = Default::default();
+        Self { node, services, removed, replaced, trust, changes }
     }
 
     /// Returns a number that has grown after every change of a certificate or of the trust store.
@@ -85,12 +92,12 @@ impl Identities {
     /// Sets or renews the identity of `service`.
     pub fn put(&self, service: &ServiceName, svid: Svid) {
         match self.service(service) {
-            Some(source) => source.swap(svid),
+            Some(source) => self.replace(&source, svid),
             None => {
                 let mut removed = self.removed.lock().unpoisoned();
                 let source = match removed.remove(service).and_then(|source| source.upgrade()) {
                     Some(source) => {
-                        source.swap(svid);
+                        self.replace(&source, svid);
                         source
                     }
                     None => SvidSource::new(svid),
@@ -104,6 +111,29 @@ impl Identities {
                 self.changes.fetch_add(1, Ordering::Release);
             }
         }
+    }
+
+    fn replace(&self, source: &SvidSource, svid: Svid) {
+        let (mut replaced, now) = (self.replaced.lock().unpoisoned(), clock::now());
+        replaced.retain(|(old, _)| now < old.not_after);
+        if replaced.len() >= REPLACED_MAX {
+            replaced.pop_front();
+        }
+        replaced.push_back((identity_of(&source.current()), self.generation()));
+        source.swap(svid);
+    }
+
+    /// Returns the identity in each revoked certificate of a service, with the last generation in
+    /// which that certificate was current.
+    pub(crate) fn revoked(&self) -> Vec<(SpiffeId, u64)> {
+        let replaced = self.replaced.lock().unpoisoned();
+        let current = Vec::from_iter(self.services.load().values().map(|it| it.current()));
+        let current = current.iter().map(|it| (&it.id, &it.key_hash, &it.serial, u64::MAX));
+        let all = replaced.iter().map(|(it, last)| (&it.id, &it.key, &it.serial, *last));
+        all.chain(current)
+            .filter(|(id, key, serial, _)| self.trust.is_named(id, key, serial))
+            .map(|(id, _, _, last)| (id.clone(), last))
+            .collect()
     }
 
     /// Sets the initial identities of all services at once.
@@ -130,5 +160,17 @@ impl Identities {
     /// Returns the services that have an identity.
     pub fn services(&self) -> Vec<ServiceName> {
         self.services.load().keys().cloned().collect()
+    }
+}
+
+/// Returns what a handshake would learn from one of this host's certificates, without its issuers.
+pub(crate) fn identity_of(svid: &Svid) -> PeerIdentity {
+    PeerIdentity {
+        id: svid.id.clone(),
+        key: svid.key_hash,
+        serial: svid.serial.clone(),
+        not_after: svid.not_after,
+        expired: false,
+        beside: Vec::new(),
     }
 }

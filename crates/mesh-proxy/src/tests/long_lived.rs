@@ -83,6 +83,31 @@ async fn revocation_closes_connections_within_one_host_too() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoking_a_renewed_certificate_closes_older_connections_within_one_host() {
+    for (name, is_replaced) in [("web", false), ("web", true), ("db", false), ("db", true)] {
+        let world = World::new().await;
+        move_db_to_n1(&world);
+        let mut older = connect_to_db(&world).await;
+        let (identities, id) = (&world.n1.identities, world.ca.service_id(name));
+        let renewed = world.ca.svid(&id);
+        let key = renewed.key_hash;
+        identities.put(&service(name), renewed);
+        let mut newer = None;
+        if is_replaced {
+            identities.put(&service(name), world.ca.svid(&id));
+            newer = Some(connect_to_db(&world).await);
+        }
+        revoke(&world, &world.n1, Revoked::Key(key));
+        assert!(closes(&mut older).await, "{name}, replaced: {is_replaced}");
+        if let Some(newer) = &mut newer {
+            newer.write_all(b"still").await.unwrap();
+            timeout(Duration::from_secs(10), newer.read_exact(&mut [0; 5])).await.unwrap().unwrap();
+        }
+        world.stop().await;
+    }
+}
+
 async fn is_served(client: &mut Client) -> bool {
     client.get("/").await.is_some_and(|(head, _)| head.starts_with("HTTP/1.1 200"))
 }
