@@ -22,6 +22,7 @@ use mesh_net::{clock, msgpack};
 use super::HandlerResponse;
 use super::error::{Failure, FailureKind};
 use super::request::ApiRequest;
+use crate::ca::authority::is_issuer;
 
 pub(super) const REASON_BYTES_MAX: usize = 256;
 /// The total size of one node's instances: 4 KiB each at the maximum instance count.
@@ -260,6 +261,13 @@ pub(super) async fn revoke(request: &ApiRequest) -> Result<HandlerResponse, Fail
     let RevokeRequest { what, reason } = request.json()?;
     check_text("reason", &reason, REASON_BYTES_MAX)?;
     let what = normalize_serial(what)?;
+    if let (Revoked::Key(key), Some(mesh)) = (&what, &request.server.node.state().mesh)
+        && is_issuer(&mesh.ca, key)
+    {
+        let text = "that is a key of the active CA, so all calls between hosts would fail: if it \
+                    has leaked, run `mesh ca rotate --compromised`";
+        return Err(Failure::field("what", text));
+    }
     let revocation = Revocation { what, at: clock::now(), reason };
     write(request, CommandKind::Revoke1(revocation)).await
 }

@@ -216,6 +216,12 @@ pub(super) fn key_hash(cert: &CertDer, name: &KeyName) -> Result<KeyHash, CaErro
     Ok(hash::key_hash(cert.public_key().raw))
 }
 
+/// Returns whether `key` is that of an intermediate of `ca`.
+pub(crate) fn is_issuer(ca: &CertAuthority, key: &KeyHash) -> bool {
+    let certs = ca.intermediates.values().map(|it| X509Certificate::from_der(&it.cert.0));
+    certs.flatten().any(|(_, cert)| hash::key_hash(cert.public_key().raw) == *key)
+}
+
 /// Returns the parameters common to the root and the intermediates. The caller sets the validity.
 ///
 /// The subject contains the serial, so that no two CA certificates share a subject. Verifiers try

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::api::{
     CaStatus, CaStepAction, CaStepRequest, ImportRequest, IssueRequest, RenewRequest,
-    RotateRequest, RotationInfo,
+    RevokeRequest, RotateRequest, RotationInfo,
 };
 use mesh_core::identity::{CaRole, SpiffeId};
 use mesh_core::rotation::Scope;
@@ -243,4 +243,16 @@ async fn compromise_during_rotation_replaces_both_cas() {
         assert!(old.beside.into_iter().any(is_denied), "{middle}");
         world.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_key_of_an_active_issuer_cannot_be_revoked() {
+    let world = TestServer::new().await;
+    let node = world.enrol("web-7", &["web"]).await;
+    let issuer = peer_identity(Some(&node.svid.current().chain)).unwrap().unwrap().beside[0];
+    let request = RevokeRequest { what: Revoked::Key(issuer), reason: String::new() };
+    let refused = world.admin.revoke(&request).await.unwrap_err();
+    assert!(refused.to_string().contains("mesh ca rotate --compromised"), "{refused}");
+    assert_eq!(world.server.node.state().bundle().unwrap().revoked, []);
+    world.stop().await;
 }
