@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::registry::{Host, Instance};
 use crate::status::StatusRegistry;
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A unit is looked up when it starts, and all are after this many checks, for `set-property`.
 const CHECKS_PER_ROUND: u64 = 30;
@@ -27,18 +27,19 @@ const REPORTED_MAX: usize = 8;
 const KIND: &str = "firewall_conflict";
 
 /// Returns the `units`, or those that match a pattern, that may not use loopback, each with its
-/// properties. There are none if systemd cannot be asked.
-pub async fn units_without_loopback(units: &BTreeSet<&str>) -> BTreeMap<String, String> {
+/// properties, or `None` if systemd cannot be asked.
+pub async fn units_without_loopback(units: &BTreeSet<&str>) -> Option<BTreeMap<String, String>> {
     let show =
         ["show", "--property=Id,Slice,User,Listen,IPAddressAllow,IPAddressDeny", "--", "*.slice"];
-    let shown = systemctl(show.into_iter().chain(units.iter().copied().take(QUERIED_MAX))).await;
+    let arguments = show.into_iter().chain(units.iter().copied().take(QUERIED_MAX));
+    let shown = systemctl(arguments, QUERY_TIMEOUT).await;
     let unit = |block: &str| {
         let (name, slice) = (values(block, "Id=").next()?, values(block, "Slice=").next()?);
         let filter = filter_of(&shown, &format!("/{slice}/{name}").parse().ok()?)?;
         let is_denied = !name.ends_with(".slice") && filter.denies(Ipv4Addr::LOCALHOST.into());
         is_denied.then(|| (name.to_owned(), block.to_owned()))
     };
-    shown.split("\n\n").filter_map(unit).collect()
+    (!shown.is_empty()).then(|| shown.split("\n\n").filter_map(unit).collect())
 }
 
 fn values<'a>(properties: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
@@ -61,10 +62,12 @@ pub(crate) async fn report(
         let mut units = BTreeSet::from_iter(new.chain(found.keys()).map(String::as_str));
         // systemd does not record when a socket starts.
         units.extend((!units.is_empty()).then_some("*.socket"));
-        found = match is_needed && !units.is_empty() {
+        let answer = match is_needed && !units.is_empty() {
             true => units_without_loopback(&units).await,
-            false => BTreeMap::new(),
+            false => Some(BTreeMap::new()),
         };
+        let Some(answer) = answer else { continue };
+        found = answer;
         // The others use no network at all, as many of systemd's own.
         found.retain(|_, shown| values(shown, "IPAddressAllow=").any(|nets| !nets.is_empty()));
         seen = running;
@@ -116,9 +119,11 @@ fn condition(host: &Host, unit: &str, properties: &str) -> Condition {
     }
 }
 
-pub(crate) async fn systemctl(arguments: impl IntoIterator<Item = &str>) -> String {
+pub(crate) async fn systemctl(
+    arguments: impl IntoIterator<Item = &str>, limit: Duration,
+) -> String {
     let output = Command::new("systemctl").args(arguments).kill_on_drop(true).output();
-    let output = timeout(QUERY_TIMEOUT, output).await.ok().and_then(Result::ok);
+    let output = timeout(limit, output).await.ok().and_then(Result::ok);
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 

@@ -1,6 +1,7 @@
 //! Asks systemd and the kernel for what a proposal must know about a host, and no connection shows.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mesh_core::adoption::{AdoptionReport, Owner};
 use mesh_core::unit::UnitPath;
@@ -9,6 +10,8 @@ use tokio::task::spawn_blocking;
 use super::jobs::unobserved_units;
 use crate::host_addresses::is_secondary;
 use crate::sandboxes::{filter_of, systemctl};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fills in the sandboxes, early units and secondary addresses of `report`, and adds to its unseen
 /// jobs. If systemd cannot be asked, the switch finds a sandbox by its failing calls.
@@ -21,8 +24,11 @@ pub(super) async fn add_to(report: &mut AdoptionReport) {
     let names = BTreeSet::from_iter(units.iter().flat_map(|unit| unit.as_str().split('/').skip(1)));
     let show = ["show", "--property=Id,IPAddressAllow,IPAddressDeny,DefaultDependencies", "--"];
     let (properties, before_agent) = tokio::join!(
-        systemctl(show.into_iter().chain(names)),
-        systemctl(["list-dependencies", "--after", "--plain", "--full", "mesh-agent"]),
+        systemctl(show.into_iter().chain(names), QUERY_TIMEOUT),
+        systemctl(
+            ["list-dependencies", "--after", "--plain", "--full", "mesh-agent"],
+            QUERY_TIMEOUT
+        ),
     );
     for unit in units {
         report.sandboxes.extend(filter_of(&properties, &unit).map(|filter| (unit.clone(), filter)));

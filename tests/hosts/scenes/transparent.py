@@ -180,7 +180,7 @@ def sandboxed_units(lab: Fleet) -> None:
         eventually(remedy, 60, lambda: remedy in lab.sh(CALLEE, "mesh status 2>&1 || true"))
 
     probe = "systemd-run -qG --unit=probe -p " + sandbox.replace(" ", " -p ")
-    lab.sh(CALLER, f"{probe} {call}")
+    lab.sh(CALLER, f"{probe} sleep infinity")
     expect_remedy("probe.service")
     lab.sh(CALLER, f"systemctl stop probe; {probe} -p IPAddressAllow=localhost -P {call}")
 

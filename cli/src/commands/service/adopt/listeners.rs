@@ -29,7 +29,8 @@ impl<'a> UnitListeners<'a> {
         let mut activating = Vec::new();
         let sockets = triggers.split_whitespace().filter(|name| name.ends_with(".socket"));
         let units = sockets.clone().chain([unit]).collect();
-        if let Some(name) = mesh_agent::units_without_loopback(&units).await.keys().next() {
+        let blocked = mesh_agent::units_without_loopback(&units).await.unwrap_or_default();
+        if let Some(name) = blocked.keys().next() {
             return Err(CliError::Refused(format!(
                 "IPAddressDeny= of {name} blocks loopback, which calls through the mesh use\n  \
                  hint: add IPAddressAllow=localhost to {name}"
