@@ -373,7 +373,8 @@ impl Worker {
             Traffic::MemberPort if !is_member() => return denied("member_ports"),
             Traffic::Tcp | Traffic::MemberPort => None,
         };
-        if peer.is_revoked(&self.shared.identities.trust()) {
+        let identities = &self.shared.identities;
+        if !peer.is_verified_in(identities.generation()) && peer.is_revoked(&identities.trust()) {
             return denied("revoked");
         }
         let headers = policy_view.filter(|_| rules.looks_at_headers()).map(InboundRequest::headers);

@@ -35,8 +35,8 @@ KINDS = {
 # In the order of KINDS. Lower a number when a change has lowered the count.
 LIMITS = {
     "mesh": (23, 20, 12, 11),
-    "gateway": (18, 15, 13, 4),
-    "gateway with HTTP/2": (27, 20, 12, 4),
+    "gateway": (18, 15, 11, 4),
+    "gateway with HTTP/2": (27, 20, 10, 4),
 }
 REQUESTS, SAMPLES = 10, 4
 PATH, BODY = "/api/v2/orders/7?page=2", b"x" * 1024

@@ -175,6 +175,11 @@ impl VerifiedPeer {
             || self.renewals.load().as_ref().is_some_and(|all| all.iter().any(is_revoked))
     }
 
+    /// Returns whether it is on this host, and its certificates were checked in `generation`.
+    pub(crate) fn is_verified_in(&self, generation: u64) -> bool {
+        self.generation == Some(generation)
+    }
+
     /// Returns whether this is a call within the host from or to `id` that began by `generation`.
     pub(crate) fn has_local_end(&self, id: &SpiffeId, generation: u64) -> bool {
         self.generation.is_some_and(|began| began <= generation)

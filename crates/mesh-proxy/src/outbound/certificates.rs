@@ -33,7 +33,7 @@ impl Worker {
         &self, source: &CallerIdentity, service: &ServiceName, snapshot: &ProxySnapshot,
     ) -> Result<Peer, RequestError> {
         let generation = self.shared.identities.generation();
-        let decide = || self.new_verdict(source, service);
+        let decide = || self.new_verdict(source, service, generation);
         let (peer, has_callee_certificate) =
             self.local_verdicts.get((&source.svid, service), (generation, clock::now()), decide)?;
         match has_callee_certificate || snapshot.outside(service).is_some() {
@@ -44,7 +44,7 @@ impl Worker {
 
     #[cold]
     fn new_verdict(
-        &self, source: &CallerIdentity, service: &ServiceName,
+        &self, source: &CallerIdentity, service: &ServiceName, generation: u64,
     ) -> Result<Verdict, RequestError> {
         let caller = self.check_caller_certificate(source)?;
         let callee = self.shared.identities.service(service);
@@ -53,7 +53,7 @@ impl Worker {
         Ok(Verdict {
             expires_at: caller.not_after.min(callee.as_ref().unwrap_or(&caller).not_after),
             has_callee_certificate: callee.is_some(),
-            peer: VerifiedPeer::local(ends, self.shared.identities.generation()),
+            peer: VerifiedPeer::local(ends, generation),
         })
     }
 
