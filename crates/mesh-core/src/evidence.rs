@@ -9,6 +9,7 @@ mod compare;
 mod monitor;
 mod outcome;
 mod pace;
+mod readings;
 mod sample;
 mod symptom;
 mod track;
@@ -18,6 +19,7 @@ pub(crate) use compare::{
 };
 pub use monitor::{InstanceSamples, Monitor};
 pub use outcome::{AttemptOutcome, OutcomeCount};
+pub use readings::{HostReadings, InstanceReadings, LinkReadings, Pressure};
 pub use sample::{ExchangeReport, InstanceSample, RouteSample, Sample};
 pub use symptom::Symptoms;
 pub(crate) use symptom::{Change, Symptom, format_share, format_time};

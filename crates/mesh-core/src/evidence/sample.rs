@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AttemptOutcome, OutcomeCount};
+use super::{AttemptOutcome, HostReadings, OutcomeCount};
 use crate::flow::Latency;
 use crate::name::{InstanceId, NodeName, ServiceName};
 
@@ -152,6 +152,12 @@ pub struct ExchangeReport {
     pub routes: Vec<RouteSample>,
     /// The same exchanges by instance.
     pub instances: Vec<InstanceSample>,
+    /// What the agent has read of its host. Of the parts of a large report, only the first has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub readings: Option<HostReadings>,
+    /// The reporting node. The server that receives the report sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeName>,
 }
 
 impl ExchangeReport {
@@ -201,5 +207,6 @@ impl ExchangeReport {
         self.routes.len().max(self.instances.len()) <= Self::ENTRIES_MAX
             && self.routes.iter().all(is_sound)
             && self.instances.iter().all(|entry| entry.sample.is_sound())
+            && self.readings.as_ref().is_none_or(HostReadings::is_sound)
     }
 }
