@@ -45,7 +45,7 @@ async function status(page: Page, method: string, path: string, data?: object, m
 test('an empty mesh says what to do next', async ({ page }) => {
   await signIn(page, await dashboard.link());
   for (const [view, text] of Object.entries({
-    '': /No problems found.*No traffic.*No services yet/,
+    '': /No problems found.*No requests.*No services yet/,
     topology: 'mesh service add',
     hosts: 'mesh join',
     policy: 'No policy yet',

@@ -100,7 +100,7 @@ test('worked example: some requests are slow', async ({ page }) => {
 
   await link(page, 'Hosts').click();
   await link(page.getByRole('table', { name: 'Hosts' }), 'web-7').click();
-  await expect(row(card(page, 'Upstream endpoints'), 'orders-2')).toContainText('Healthy');
+  await expect(row(card(page, 'Upstream endpoints'), 'orders-2')).toContainText('Passing');
   await link(row(page, 'orders-2'), 'db-2').click();
   const slow = row(card(page, 'Instances'), 'orders-2');
   await button(slow, 'Start maintenance').click();
@@ -109,7 +109,7 @@ test('worked example: some requests are slow', async ({ page }) => {
   await expect(slow).toContainText(/Maintenance.*slow/);
   await button(slow, 'End maintenance').click();
   await confirm(page, 'End maintenance');
-  await expect(slow).toContainText('Healthy');
+  await expect(slow).toContainText(/Passing|Cause/);
 });
 
 test('hostile text appears as text', async ({ page }) => {

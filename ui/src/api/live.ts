@@ -5,7 +5,7 @@ import { now, setServerTime } from '../lib/clock';
 import { Store } from '../lib/store';
 import { problemTone } from '../lib/health';
 import { get } from './client';
-import { jsonLines, request } from './http';
+import { jsonLines, request, toApiError } from './http';
 import type { Schema } from './types';
 
 type Line = Schema['LiveLine'];
@@ -21,11 +21,14 @@ const EVENTS_MAX = 50;
 export type Connection =
   { status: 'connecting' } | { status: 'live'; server: string } | { status: 'lost'; since: number };
 
+/** With `isPartial`, the list has every problem, but not the services that they affect. */
+type Incidents = Schema['IncidentList'] & { isPartial?: boolean };
+
 export const live = {
   connection: new Store<Connection>({ status: 'connecting' }),
   state: new Store<LineOf<'state'> | null>(null),
   policyVersion: new Store<number | null>(null),
-  incidents: new Store<Schema['IncidentList'] | null>(null),
+  incidents: new Store<Incidents | null>(null),
   traffic: new Store<LineOf<'traffic'> | null>(null),
   /** The newest events, oldest first. */
   events: new Store<Schema['Event'][] | null>(null),
@@ -111,13 +114,20 @@ function receive(line: Line, hasEvents: boolean): void {
 
 let latestProblems: LineOf<'problems'> | undefined;
 
-/** Fetches what a line of problems lacks. If that fails, as with an older server, the line must do. */
+/** Fetches what a line of problems lacks. If that fails, the line must do until the next one. */
 async function loadIncidents(line: LineOf<'problems'>): Promise<void> {
   latestProblems = line;
-  const list = line.problems.length ? await get('/v1/incidents', {}).catch(() => null) : null;
+  let isPartial = false;
+  const onError = (error: unknown) => {
+    // An older server knows no more than the line says.
+    isPartial = toApiError(error).code !== 'no_route';
+    return null;
+  };
+  const list = line.problems.length ? await get('/v1/incidents', {}).catch(onError) : null;
   const incidents = line.problems.map((problem): Schema['Incident'] => {
     const severity = problemTone(problem.kind) === 'bad' ? 'outage' : 'warning';
     return { problem, severity, is_observed: false, instance: null, context: [], affected: [] };
   });
-  if (latestProblems === line) live.incidents.set(list ?? { incidents, omitted: line.omitted });
+  if (latestProblems !== line) return;
+  live.incidents.set(list ?? { incidents, omitted: line.omitted, isPartial });
 }

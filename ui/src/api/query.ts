@@ -30,6 +30,20 @@ export interface Query<T> {
   error?: ApiError;
 }
 
+export function isSettled({ data, error }: Query<unknown>): boolean {
+  return data !== undefined || error !== undefined;
+}
+
+/** Returns whether a query's data is current, still to come, or missing or stale after an error. */
+export function loadState({ data, error }: Query<unknown>): 'known' | 'loading' | 'unknown' {
+  return error ? 'unknown' : data === undefined ? 'loading' : 'known';
+}
+
+/** Returns why the last load failed, unless the server is merely too old to have the route. */
+export function failure({ error }: Query<unknown>): ApiError | undefined {
+  return error?.code === 'no_route' ? undefined : error;
+}
+
 /** Loads a route of the API. With `parameters` null, it loads nothing. */
 export function useApi<P extends Path<'get'>>(
   path: P,

@@ -40,28 +40,32 @@ export function Search() {
   );
 }
 
-function useTargets(): Target[] {
-  const services = useApi('/v1/services', {}, 'never').data ?? [];
-  const nodes = useApi('/v1/nodes', {}, 'never').data ?? [];
-  const objects = useApi('/v1/policy', {}, 'never').data?.objects ?? [];
+function useTargets(): { targets: Target[]; isComplete: boolean } {
+  const services = useApi('/v1/services', {}, 'never').data;
+  const nodes = useApi('/v1/nodes', {}, 'never').data;
+  const objects = useApi('/v1/policy', {}, 'never').data?.objects;
   const target = (name: string, kind: string, icon: IconName, url: string) => {
     return { name, kind, icon, url };
   };
-  return [
+  const targets = [
     ...PAGES.map(({ title, icon, path }) => target(title, 'Page', icon, href([path]))),
-    ...services.map(({ service }) => target(service, 'Service', 'service', links.service(service))),
-    ...nodes.map(({ name }) => target(name, 'Host', 'host', links.host(name))),
-    ...objects.map(({ id, origin }) =>
+    ...(services ?? []).map(({ service }) =>
+      target(service, 'Service', 'service', links.service(service)),
+    ),
+    ...(nodes ?? []).map(({ name }) => target(name, 'Host', 'host', links.host(name))),
+    ...(objects ?? []).map(({ id, origin }) =>
       target(id, 'Policy', 'file', links.file(origin.file, origin.line)),
     ),
   ];
+  return { targets, isComplete: Boolean(services && nodes && objects) };
 }
 
 function SearchDialog({ onClose }: { onClose: () => void }) {
   const [text, setText] = useState('');
   const [selected, setSelected] = useState(0);
   const position = ({ name }: Target) => name.toLowerCase().indexOf(text.trim().toLowerCase());
-  const results = useTargets()
+  const { targets, isComplete } = useTargets();
+  const results = targets
     .filter((target) => position(target) >= 0)
     .sort((a, b) => position(a) - position(b))
     .slice(0, RESULTS_MAX);
@@ -111,7 +115,11 @@ function SearchDialog({ onClose }: { onClose: () => void }) {
           </li>
         ))}
       </ul>
-      {!results.length && <p class="muted padded">Nothing has that name.</p>}
+      {!results.length && (
+        <p class="muted padded">
+          {isComplete ? 'Nothing has that name.' : 'No match, but not all names have been loaded.'}
+        </p>
+      )}
     </Dialog>
   );
 }

@@ -1,6 +1,6 @@
 import type { ComponentChildren } from 'preact';
 import type { ApiError } from '../api/http';
-import type { Query } from '../api/query';
+import { type Query, failure } from '../api/query';
 import { Empty, Notice, Prose } from './Notice';
 import { Ago } from './Time';
 
@@ -22,6 +22,17 @@ export function Loaded<T>({ query, children }: Props<T>) {
       )}
       {children(data)}
     </>
+  );
+}
+
+/** Says that a part of a page is missing, for a query whose data only adds to another's. */
+export function LoadFailure({ query, of }: { query: Query<unknown>; of: string }) {
+  const error = failure(query);
+  if (!error) return null;
+  return (
+    <p class="stale">
+      Could not {query.data === undefined ? 'load' : 'update'} {of}. {error.message}
+    </p>
   );
 }
 

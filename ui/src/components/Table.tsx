@@ -4,6 +4,8 @@ import { count } from '../lib/format';
 
 export interface Column<T> {
   title: string;
+  /** A remark on the values, such as the time that they cover. The caption shows it. */
+  note?: string;
   cell: (row: T) => ComponentChildren;
   /** Makes the column sortable by this value. */
   sort?: (row: T) => string | number;
@@ -33,6 +35,7 @@ export function Table<T>({ label, rows, rowKey, empty, pageSize = 50, ...props }
   if (!rows.length) return <>{empty}</>;
 
   const columns = props.columns.filter((column) => column !== false);
+  const notes = new Set(columns.flatMap((column) => column.note ?? []));
   const sort = columns.find((column) => column.title === order?.title)?.sort;
   const sign = order?.descending ? -1 : 1;
   const sorted = sort ? rows.toSorted((a, b) => sign * compare(sort(a), sort(b))) : rows;
@@ -59,6 +62,7 @@ export function Table<T>({ label, rows, rowKey, empty, pageSize = 50, ...props }
     <>
       <div class="table" role="group" aria-label={label} tabIndex={0}>
         <table aria-label={label}>
+          {notes.size > 0 && <caption>{[...notes].join(' ')}</caption>}
           <thead>
             <tr>{columns.map(header)}</tr>
           </thead>

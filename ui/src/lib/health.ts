@@ -22,9 +22,23 @@ export interface HealthInputs {
   gateways: GatewayHosts;
   /** The services that have made calls lately. */
   callers: ReadonlySet<string>;
-  /** Missing until the server has responded. */
-  incidents?: Schema['Incident'][];
+  diagnosis: Diagnosis;
 }
+
+type Incident = Schema['Incident'];
+
+export interface Diagnosis {
+  incidents: Incident[];
+  /** Only if it is `known` may something without an incident be reported as fine. */
+  state: 'loading' | 'unknown' | 'known';
+  /** Why incidents may be missing, as a sentence. */
+  doubt?: string;
+}
+
+export const UNOBSERVED = {
+  loading: { tone: 'neutral', label: 'Checking' },
+  unknown: { tone: 'neutral', label: 'Unknown' },
+} satisfies Record<string, Health>;
 
 const WARNING_LABELS: Record<string, string> = {
   slow_responses: 'Slow',
@@ -33,40 +47,56 @@ const WARNING_LABELS: Record<string, string> = {
 };
 
 export function serviceHealth(name: string, inputs: HealthInputs): Health {
-  const { summary, imported, gateways, callers, incidents } = inputs;
-  const own = incidents?.find(
-    ({ problem, severity, is_observed }) =>
-      problem.service === name && (is_observed || severity === 'outage'),
-  );
+  const { summary, imported, gateways, callers, diagnosis } = inputs;
+  const own = worst(diagnosis.incidents.filter(({ problem }) => problem.service === name));
   const isCause = own?.is_observed;
   if (imported?.problem) return { tone: 'bad', label: 'Unusable', isCause };
   const service = imported ? { instances: imported.endpoints, healthy: imported.usable } : summary;
-  const isAffected = incidents?.some(({ affected }) =>
-    affected.some((one) => one.name === name && !one.is_site),
-  );
+  const isAffected = diagnosis.incidents.some((incident) => affects(incident, name));
   if (service?.instances && !service.healthy) return { tone: 'bad', label: 'Down', isCause };
   if (own?.severity === 'outage') return { tone: 'bad', label: 'Failing', isCause };
   if (own) return { tone: 'warn', label: WARNING_LABELS[own.problem.kind] ?? 'Degraded', isCause };
   if (isAffected) return { tone: 'warn', label: 'Affected' };
-  if (!incidents) return { tone: 'neutral', label: 'Checking' };
+  if (service && service.healthy < service.instances) return { tone: 'warn', label: 'Degraded' };
+  if (diagnosis.state !== 'known') return UNOBSERVED[diagnosis.state];
   if (!service?.instances) {
     if (summary && gateways.get(name)) return { tone: 'good', label: 'Running' };
     return { tone: 'neutral', label: callers.has(name) ? 'Caller only' : 'No endpoints' };
   }
-  if (service.healthy < service.instances) return { tone: 'warn', label: 'Degraded' };
   return { tone: 'good', label: 'Healthy' };
 }
 
-export function hostHealth(
-  node: Schema['Node'],
-  agent?: Schema['AgentStatus'],
-  group?: string,
-): Health {
+export function affects({ affected }: Incident, service: string): boolean {
+  return affected.some(({ name, is_site }) => name === service && !is_site);
+}
+
+/** Returns an outage before a warning, and otherwise the first. */
+function worst(incidents: Incident[]): Incident | undefined {
+  return incidents.find(({ severity }) => severity === 'outage') ?? incidents[0];
+}
+
+export interface HostInputs {
+  agent?: Schema['AgentStatus'];
+  /** Whether the list of agents has been loaded. */
+  agents: Diagnosis['state'];
+  group?: string;
+  diagnosis: Diagnosis;
+}
+
+export function hostHealth(node: Schema['Node'], inputs: HostInputs): Health {
+  const { agent, agents, group, diagnosis } = inputs;
+  const own = worst(
+    diagnosis.incidents.filter(({ problem }) => problem.node === node.name && !problem.service),
+  );
   if (group && isAbsent(node, agent)) return { tone: 'neutral', label: 'Vanished' };
   if (node.liveness === 'gone') return { tone: 'bad', label: 'Gone' };
   if (node.liveness === 'suspect') return { tone: 'warn', label: 'Suspect' };
-  if (agent?.connected === false) return { tone: 'warn', label: 'Disconnected' };
+  if (agents === 'known' && !agent?.connected) return { tone: 'warn', label: 'Disconnected' };
+  if (own?.severity === 'outage') return { tone: 'bad', label: 'Failing' };
   if (node.drained != null) return { tone: 'warn', label: 'Drained' };
+  if (own) return { tone: 'warn', label: 'Degraded' };
+  if (agents !== 'known') return UNOBSERVED[agents];
+  if (diagnosis.state !== 'known') return UNOBSERVED[diagnosis.state];
   return { tone: 'good', label: 'Alive' };
 }
 
@@ -76,7 +106,8 @@ export function isAbsent(node: Schema['Node'], agent?: Schema['AgentStatus']): b
 }
 
 export const ENDPOINT_HEALTH: Record<Schema['EndpointState'], Health> = {
-  healthy: { tone: 'good', label: 'Healthy' },
+  // An instance can pass its checks while its requests fail, so it is not called healthy.
+  healthy: { tone: 'good', label: 'Passing' },
   suspect: { tone: 'warn', label: 'Suspect' },
   critical: { tone: 'bad', label: 'Critical' },
   draining: { tone: 'warn', label: 'Draining' },
@@ -91,9 +122,14 @@ export function endpointHealth({
   return port === 0 ? { tone: 'neutral', label: 'Scaled to zero' } : ENDPOINT_HEALTH[state];
 }
 
-/** Returns whether an agent lacks configuration that concerns it. Revisions are `EPOCH.INDEX`. */
+/** Returns whether an agent lacks configuration that concerns it. */
 export function isBehind(agent: Schema['AgentStatus']): boolean {
-  return agent.report.applied.localeCompare(agent.wanted, 'en', { numeric: true }) < 0;
+  return isBefore(agent.report.applied, agent.wanted);
+}
+
+/** Compares two revisions, which are `EPOCH.INDEX`. */
+export function isBefore(revision: string, other: string): boolean {
+  return revision.localeCompare(other, 'en', { numeric: true }) < 0;
 }
 
 export const PEER_PROBLEMS = ['peer_stale', 'standby_broken', 'failed_over', 'peer_policy'];

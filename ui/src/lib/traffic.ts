@@ -1,12 +1,19 @@
 // Derives rates and a status from traffic counters.
 
 import type { Schema } from '../api/types';
+import { duration } from './format';
 
-export type Stats = Schema['TrafficStats'];
+export type Stats = Schema['TrafficStats'] & {
+  /** The TCP connections that are open now, if that is known. */
+  open?: number;
+};
 export type Tone = 'good' | 'warn' | 'bad' | 'neutral';
 
 /** The share of failed or rejected requests from which traffic is highlighted. */
 const NOTABLE_SHARE = 0.01;
+
+/** Agents report traffic every ten seconds, so a server that has just started knows of none. */
+const WARM_UP_MS = 20_000;
 
 export const NO_TRAFFIC: Stats = {
   calls: 0,
@@ -20,7 +27,24 @@ export const NO_TRAFFIC: Stats = {
 
 /** Converts a count to a rate over the part of the window for which the server has data. */
 export function perSecond(calls: number, window: Schema['Window']): number {
-  return (calls * 1000) / Math.max(1000, window.to - Math.max(window.from, window.known_since));
+  return (calls * 1000) / coveredMs(window);
+}
+
+/** Returns the length of the part of the window for which the server has data. */
+export function coveredMs(window: Schema['Window']): number {
+  return Math.max(1000, window.to - Math.max(window.from, window.known_since));
+}
+
+export function isWarmingUp(window: Schema['Window']): boolean {
+  return window.to - window.known_since < WARM_UP_MS;
+}
+
+/** Describes a window without `what`, such as traffic, and claims nothing about unobserved time. */
+export function describeSilence(window: Schema['Window'], what: string): string {
+  if (isWarmingUp(window)) return 'Waiting for traffic reports';
+  if (window.gaps.length) return 'Nothing was reported, but some reports were lost';
+  if (window.known_since <= window.from) return `No ${what} in this time range`;
+  return `No ${what} in the ${duration(coveredMs(window))} on record`;
 }
 
 export function failedShare(stats: Stats): number | null {
@@ -48,6 +72,7 @@ export function sumStats(all: Stats[]): Stats {
   const sum = { ...NO_TRAFFIC };
   for (const stats of all) {
     for (const key of ['calls', 'failed', 'denied', 'limited'] as const) sum[key] += stats[key];
+    if (stats.open) sum.open = (sum.open ?? 0) + stats.open;
   }
   return sum;
 }

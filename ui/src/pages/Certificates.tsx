@@ -2,7 +2,7 @@ import { useApi } from '../api/query';
 import type { Schema } from '../api/types';
 import { Card, Facts } from '../components/Card';
 import { Filter, useFilter } from '../components/controls';
-import { Loaded } from '../components/Loaded';
+import { LoadFailure, Loaded } from '../components/Loaded';
 import { Empty, Notice, Prose } from '../components/Notice';
 import { Page } from '../components/Page';
 import { Table } from '../components/Table';
@@ -79,8 +79,9 @@ function Rotation({
 }
 
 function Upstream() {
-  const chain = useApi('/v1/ca/upstream', {}, 'always').data?.find(({ active }) => active);
-  if (!chain) return null;
+  const query = useApi('/v1/ca/upstream', {}, 'always');
+  const chain = query.data?.find(({ active }) => active);
+  if (!chain) return <LoadFailure query={query} of="the upstream CA" />;
   return (
     <Card title="Upstream CA" hint="Exported certificates verify against its root">
       <Facts

@@ -1,24 +1,24 @@
-import type { Schema } from '../api/types';
-import { Empty } from '../components/Notice';
 import { Table } from '../components/Table';
 import { percent } from '../lib/format';
 import { links } from '../lib/links';
+import type { Edge, Topology } from '../lib/topology';
 import { URGENCY, mtlsShare, trafficTone } from '../lib/traffic';
 import { ServiceLink } from './names';
+import { NoTraffic } from './NoTraffic';
 import { trafficColumns } from './trafficColumns';
-
-type Edge = Schema['TopologyEdge'];
 
 interface Props {
   label: string;
   edges: Edge[];
-  window: Schema['Window'];
+  /** The topology that the edges are from. */
+  topology: Topology;
   /** Omits the column of the end that all edges share. */
   omit?: 'src' | 'dst';
 }
 
 /** Traffic between pairs of services, the least healthy first. */
-export function EdgeTable({ label, edges, window, omit }: Props) {
+export function EdgeTable({ label, edges, topology, omit }: Props) {
+  const { window, lacksTurns } = topology;
   const urgency = (edge: Edge) => URGENCY[trafficTone(edge.stats)];
   const end = (title: string, key: 'src' | 'dst') =>
     key !== omit && {
@@ -31,7 +31,9 @@ export function EdgeTable({ label, edges, window, omit }: Props) {
       label={label}
       rows={edges.toSorted((a, b) => urgency(a) - urgency(b))}
       rowKey={(edge) => `${edge.src} ${edge.dst}`}
-      empty={<Empty icon="topology" title="No traffic in this time range" />}
+      empty={
+        <NoTraffic window={window} of={lacksTurns ? 'requests or new connections' : 'traffic'} />
+      }
       columns={[
         end('From', 'src'),
         end('To', 'dst'),

@@ -3,18 +3,21 @@
 import { useApi } from '../api/query';
 import type { Schema } from '../api/types';
 import { Card } from '../components/Card';
+import { LoadFailure } from '../components/Loaded';
 import { type Column, Table } from '../components/Table';
 import type { Range } from '../components/TimeRange';
 import { bytes, count, latency, rate } from '../lib/format';
 import { ServiceLink } from './names';
-import { Share } from './trafficColumns';
+import { Share, period } from './trafficColumns';
 
 type Edge = Schema['EdgeExchanges'];
 
 /** Shows nothing without such traffic, and with a server that is too old to know it. */
 export function ExchangeTables({ service, since }: { service?: string; since: Range }) {
-  const { data } = useApi('/v1/exchanges', { service, since }, 'traffic');
-  if (!data) return null;
+  const query = useApi('/v1/exchanges', { service, since }, 'traffic');
+  const { data } = query;
+  const failure = <LoadFailure query={query} of="whole responses and open TCP connections" />;
+  if (!data) return failure;
   const perSecond = (sum: number) => (sum * 1000) / Math.max(1000, data.duration_ms);
   const perSecondColumn = (title: string, sum: (edge: Edge) => number) =>
     figure(title, sum, (value) => rate(perSecond(value)));
@@ -30,7 +33,7 @@ export function ExchangeTables({ service, since }: { service?: string; since: Ra
     const rows = data.edges.filter((edge) => edge.is_tcp === isTcp);
     return (
       rows.length > 0 && (
-        <Card title={title} hint={hint}>
+        <Card title={title} hint={`${hint}, over ${period(data.duration_ms)}`}>
           <Table
             label={title}
             rows={rows}
@@ -45,6 +48,7 @@ export function ExchangeTables({ service, since }: { service?: string; since: Ra
   };
   return (
     <>
+      {failure}
       {table('Whole responses', 'Measured by callers, to the last byte', false, [
         perSecondColumn('Attempts', (edge) => edge.count),
         share('Errors', 'failed', 'count'),

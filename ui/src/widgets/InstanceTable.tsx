@@ -1,5 +1,6 @@
 import { useState } from 'preact/hooks';
 import { put } from '../api/client';
+import { useDiagnosis } from '../api/health';
 import { useCan } from '../api/session';
 import type { Schema } from '../api/types';
 import { Badge, Status } from '../components/Badge';
@@ -11,7 +12,7 @@ import { Table } from '../components/Table';
 import { toast } from '../components/Toast';
 import { mesh } from '../lib/command';
 import { NONE } from '../lib/format';
-import { ENDPOINT_HEALTH, type Health } from '../lib/health';
+import { type Diagnosis, ENDPOINT_HEALTH, type Health } from '../lib/health';
 import { URGENCY } from '../lib/traffic';
 import { HostLink, ServiceLink } from './names';
 import { LastInstanceWarning } from './LastInstanceWarning';
@@ -23,7 +24,17 @@ type Row = Schema['Instance'] & {
 
 const inMaintenance = (row: Row) => 'maintenance' in row.spec.checks;
 
-function health(row: Row): Health {
+function instanceHealth(row: Row, { incidents }: Diagnosis): Health {
+  const { node, spec } = row;
+  const isCause = ({ problem, instance }: Schema['Incident']) =>
+    instance === spec.id && problem.service === spec.service && (problem.node ?? node) === node;
+  const checked = checkedHealth(row);
+  return checked.tone === 'good' && incidents.some(isCause)
+    ? { tone: 'warn', label: 'Cause' }
+    : checked;
+}
+
+function checkedHealth(row: Row): Health {
   const { endpoint, spec } = row;
   if (endpoint?.state !== 'gone' && inMaintenance(row))
     return { tone: 'warn', label: 'Maintenance' };
@@ -38,6 +49,8 @@ function health(row: Row): Health {
 export function InstanceTable({ rows, of }: { rows: Row[]; of: 'service' | 'host' }) {
   const [target, setTarget] = useState<Row>();
   const isAdmin = useCan('admin');
+  const diagnosis = useDiagnosis();
+  const health = (row: Row) => instanceHealth(row, diagnosis);
   return (
     <>
       <Table

@@ -2,19 +2,23 @@ import type { ComponentChildren } from 'preact';
 import { useGatewayHosts } from '../api/gateways';
 import { useServiceHealth } from '../api/health';
 import { useImports } from '../api/peers';
+import type { Query } from '../api/query';
 import type { Schema } from '../api/types';
 import { Status } from '../components/Badge';
+import { LoadFailure } from '../components/Loaded';
 import { Empty } from '../components/Notice';
 import { Table } from '../components/Table';
 import { NONE, plural } from '../lib/format';
 import { href } from '../lib/router';
+import type { Topology } from '../lib/topology';
 import { NO_TRAFFIC, URGENCY } from '../lib/traffic';
+import { MissingTurns } from './NoTraffic';
 import { ServiceLink } from './names';
 import { trafficColumns } from './trafficColumns';
 
 interface Props {
   services: Schema['ServiceSummary'][];
-  topology?: Schema['TopologyResponse'];
+  topology: Query<Topology>;
   /** Adds the protocol and the access rules. */
   detailed?: boolean;
   pageSize?: number;
@@ -22,7 +26,8 @@ interface Props {
 }
 
 /** Services with their health and inbound traffic, the least healthy first. */
-export function ServiceTable({ services, topology, detailed = false, ...table }: Props) {
+export function ServiceTable({ services, topology: query, detailed = false, ...table }: Props) {
+  const topology = query.data;
   const gateways = useGatewayHosts();
   const imports = useImports();
   const healthOf = useServiceHealth(topology);
@@ -38,45 +43,50 @@ export function ServiceTable({ services, topology, detailed = false, ...table }:
     })
     .sort((a, b) => URGENCY[a.health.tone] - URGENCY[b.health.tone]);
   return (
-    <Table
-      {...table}
-      label="Services"
-      rows={rows}
-      rowKey={(row) => row.service}
-      columns={[
-        {
-          title: 'Service',
-          cell: (row) => <ServiceLink name={row.service} />,
-          sort: (row) => row.service,
-        },
-        {
-          title: 'Status',
-          cell: (row) => <Status {...row.health} />,
-          sort: (row) => URGENCY[row.health.tone],
-        },
-        detailed && { title: 'Protocol', secondary: true, cell: (row) => row.protocol ?? 'tcp' },
-        detailed && {
-          title: 'Rules',
-          secondary: true,
-          numeric: true,
-          cell: (row) => `${row.rules}${row.access === 'audit' ? ' (audit mode)' : ''}`,
-        },
-        {
-          title: 'Instances',
-          numeric: true,
-          secondary: true,
-          cell: ({ service, healthy, instances }) => {
-            const imported = imports.get(service);
-            if (imported) return `${imported.usable} of ${imported.endpoints} in ${imported.peer}`;
-            if (instances) return `${healthy} of ${instances}`;
-            const hosts = gateways.get(service);
-            return hosts ? plural(hosts, 'host') : NONE;
+    <>
+      <LoadFailure query={query} of="the traffic" />
+      <MissingTurns topology={topology} />
+      <Table
+        {...table}
+        label="Services"
+        rows={rows}
+        rowKey={(row) => row.service}
+        columns={[
+          {
+            title: 'Service',
+            cell: (row) => <ServiceLink name={row.service} />,
+            sort: (row) => row.service,
           },
-          sort: (row) => row.instances,
-        },
-        ...trafficColumns(topology?.window),
-      ]}
-    />
+          {
+            title: 'Status',
+            cell: (row) => <Status {...row.health} />,
+            sort: (row) => URGENCY[row.health.tone],
+          },
+          detailed && { title: 'Protocol', secondary: true, cell: (row) => row.protocol ?? 'tcp' },
+          detailed && {
+            title: 'Rules',
+            secondary: true,
+            numeric: true,
+            cell: (row) => `${row.rules}${row.access === 'audit' ? ' (audit mode)' : ''}`,
+          },
+          {
+            title: 'Instances',
+            numeric: true,
+            secondary: true,
+            cell: ({ service, healthy, instances }) => {
+              const imported = imports.get(service);
+              if (imported)
+                return `${imported.usable} of ${imported.endpoints} in ${imported.peer}`;
+              if (instances) return `${healthy} of ${instances}`;
+              const hosts = gateways.get(service);
+              return hosts ? plural(hosts, 'host') : NONE;
+            },
+            sort: (row) => row.instances,
+          },
+          ...trafficColumns(topology?.window),
+        ]}
+      />
+    </>
   );
 }
 

@@ -10,6 +10,7 @@ import { Empty, Notice } from '../components/Notice';
 import { latency, percent, rate, time } from '../lib/format';
 import { links } from '../lib/links';
 import { NO_TRAFFIC, type Stats, failedShare, perSecond, rejectedShare } from '../lib/traffic';
+import { NoTraffic } from './NoTraffic';
 
 type Response = Schema['SeriesResponse'];
 type Series = Schema['Series'];
@@ -117,12 +118,9 @@ function PanelChart({ panel, data, compare }: { panel: Panel; data: Response } &
   const [first] = shown;
   if (!first) {
     const isNew = data.series.some((series) => series.total.calls);
-    return (
-      <Empty
-        icon="tap"
-        title={isNew ? 'Collecting the first points' : 'No traffic in this time range'}
-      />
-    );
+    if (isNew) return <Empty icon="tap" title="Collecting the first points" />;
+    if (data.missing_servers.length) return <Empty icon="tap" title="The data is incomplete" />;
+    return <NoTraffic window={data.window} of="requests or new connections" />;
   }
 
   const line = (series: Series, metric: Metric): Line => ({

@@ -1,6 +1,13 @@
 import { expect, test } from '@playwright/test';
 import type { Schema } from '../../src/api/types.ts';
-import { type HealthInputs, serviceHealth } from '../../src/lib/health.ts';
+import {
+  type Diagnosis,
+  type HealthInputs,
+  hostHealth,
+  serviceHealth,
+} from '../../src/lib/health.ts';
+
+const QUIET: Diagnosis = { incidents: [], state: 'known' };
 
 function label(service: string, instances: number, inputs: Partial<HealthInputs>): string {
   const summary: Schema['ServiceSummary'] = {
@@ -12,7 +19,7 @@ function label(service: string, instances: number, inputs: Partial<HealthInputs>
     rules: 0,
     modified: '1.1',
   };
-  const known = { summary, gateways: new Map(), callers: new Set<string>(), incidents: [] };
+  const known = { summary, gateways: new Map(), callers: new Set<string>(), diagnosis: QUIET };
   return serviceHealth(service, { ...known, ...inputs }).label;
 }
 
@@ -31,8 +38,21 @@ test('the servers decide which service is the cause', () => {
     context: [],
     affected: [{ name: 'orders', is_site: false, effect: '' }],
   };
-  const labels = (incidents?: Schema['Incident'][]) =>
-    ['db', 'orders', 'search'].map((name) => label(name, 1, { incidents }));
-  expect(labels([incident])).toEqual(['Slow', 'Affected', 'Healthy']);
-  expect(labels(undefined)).toEqual(['Checking', 'Checking', 'Checking']);
+  const labels = (state: Diagnosis['state'], ...incidents: Schema['Incident'][]) =>
+    ['db', 'orders', 'search'].map((name) => label(name, 1, { diagnosis: { incidents, state } }));
+  expect(labels('known', incident)).toEqual(['Slow', 'Affected', 'Healthy']);
+  expect(labels('known', { ...incident, is_observed: false })[0]).toBe('Slow');
+  expect(labels('known', incident, { ...incident, severity: 'outage' })[0]).toBe('Failing');
+  expect(labels('loading')).toEqual(['Checking', 'Checking', 'Checking']);
+  expect(labels('unknown', incident)).toEqual(['Slow', 'Affected', 'Unknown']);
+});
+
+test('a host is alive only if its agent is known to be connected', () => {
+  const node = { name: 'a', liveness: 'alive' } as Schema['Node'];
+  const label = (agents: Diagnosis['state'], agent?: Schema['AgentStatus']) =>
+    hostHealth(node, { agent, agents, diagnosis: QUIET }).label;
+  expect(label('known', { connected: true } as Schema['AgentStatus'])).toBe('Alive');
+  expect(label('known')).toBe('Disconnected');
+  expect(label('loading')).toBe('Checking');
+  expect(label('unknown')).toBe('Unknown');
 });

@@ -1,9 +1,10 @@
 import { groupsByHost } from '../../api/groups';
-import { useApi } from '../../api/query';
+import { useDiagnosis } from '../../api/health';
+import { loadState, useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
 import { Badge } from '../../components/Badge';
 import { Card, Facts } from '../../components/Card';
-import { Loaded } from '../../components/Loaded';
+import { LoadFailure, Loaded } from '../../components/Loaded';
 import { Notice, Prose } from '../../components/Notice';
 import { Page } from '../../components/Page';
 import { Ago } from '../../components/Time';
@@ -13,6 +14,7 @@ import { hostHealth, isAbsent, isBehind } from '../../lib/health';
 import { href } from '../../lib/router';
 import { Expiry } from '../../widgets/Expiry';
 import { InstanceTable } from '../../widgets/InstanceTable';
+import { HostIncidents } from '../../widgets/Problems';
 import { DrainButton } from './DrainButton';
 import { ProxyState } from './ProxyState';
 
@@ -20,9 +22,11 @@ type Agent = Schema['AgentStatus'];
 
 export function Host({ name }: { name: string }) {
   const host = useApi('/v1/nodes/{node}', { node: name }, 'state');
-  const agent = useApi('/v1/agents', {}, 'always').data?.find(({ node }) => node === name);
+  const agents = useApi('/v1/agents', {}, 'always');
+  const agent = agents.data?.find(({ node }) => node === name);
   const group = groupsByHost(useApi('/v1/groups', {}, 'state').data).get(name);
-  const health = host.data && hostHealth(host.data.node, agent, group);
+  const inputs = { agent, agents: loadState(agents), group, diagnosis: useDiagnosis() };
+  const health = host.data && hostHealth(host.data.node, inputs);
   return (
     <Page
       title={name}
@@ -37,6 +41,8 @@ export function Host({ name }: { name: string }) {
         </>
       }
     >
+      <HostIncidents name={name} />
+      <LoadFailure query={agents} of="the state of the agents" />
       <Loaded query={host}>
         {({ node, instances }) => (
           <>

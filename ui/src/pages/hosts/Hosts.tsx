@@ -1,8 +1,9 @@
 import { groupsByHost } from '../../api/groups';
-import { useApi } from '../../api/query';
+import { useDiagnosis } from '../../api/health';
+import { loadState, useApi } from '../../api/query';
 import { Status } from '../../components/Badge';
 import { Filter, useFilter } from '../../components/controls';
-import { Loaded } from '../../components/Loaded';
+import { LoadFailure, Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
 import { Page } from '../../components/Page';
 import { Table } from '../../components/Table';
@@ -24,12 +25,14 @@ function HostList() {
   const nodes = useApi('/v1/nodes', {}, 'state');
   const agents = useApi('/v1/agents', {}, 'always');
   const groups = groupsByHost(useApi('/v1/groups', {}, 'state').data);
+  const diagnosis = useDiagnosis();
   const byNode = new Map(agents.data?.map((agent) => [agent.node, agent]));
   const rows = (nodes.data ?? [])
     .map((node) => {
       const agent = byNode.get(node.name);
       const group = groups.get(node.name);
-      return { ...node, agent, group, health: hostHealth(node, agent, group) };
+      const health = hostHealth(node, { agent, agents: loadState(agents), group, diagnosis });
+      return { ...node, agent, group, health };
     })
     .filter((row) => matches(row.name, row.address, row.zone, row.health.label))
     .sort((a, b) => URGENCY[a.health.tone] - URGENCY[b.health.tone]);
@@ -39,6 +42,7 @@ function HostList() {
         <div class="card-header">
           <Filter label="Filter hosts" />
         </div>
+        <LoadFailure query={agents} of="the state of the agents" />
         <Loaded query={nodes}>
           {(all) => (
             <Table

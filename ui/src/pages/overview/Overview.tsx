@@ -1,5 +1,6 @@
 import { live } from '../../api/live';
 import { type Query, useApi } from '../../api/query';
+import { useTopology } from '../../api/topology';
 import type { Schema } from '../../api/types';
 import { Card } from '../../components/Card';
 import { Loaded, Skeleton } from '../../components/Loaded';
@@ -15,10 +16,10 @@ import { ProblemList } from './ProblemList';
 
 export function Overview() {
   const since = useRange();
-  const status = useApi('/v1/status', {}, 'state');
+  const status = useApi('/v1/status', {}, 'always');
   const services = useApi('/v1/services', {}, 'state');
   const series = useApi('/v1/series', { since }, 'always');
-  const topology = useApi('/v1/topology', { since }, 'traffic');
+  const topology = useTopology({ since });
   const events = useStore(live.events);
   return (
     <Page
@@ -27,7 +28,7 @@ export function Overview() {
       command="mesh status"
       actions={<TimeRange value={since} />}
     >
-      <ProblemList services={services} status={status.data} />
+      <ProblemList status={status} />
       <TrafficCharts query={series} />
       <div class="with-aside">
         <Card title="Services" actions={<a href={href(['services'])}>All services</a>}>
@@ -35,7 +36,7 @@ export function Overview() {
             {(data) => (
               <ServiceTable
                 services={data}
-                topology={topology.data}
+                topology={topology}
                 pageSize={12}
                 empty={<NoServices />}
               />

@@ -1,118 +1,82 @@
-import { useState } from 'preact/hooks';
+import { useRef, useState } from 'preact/hooks';
 import { groupsByHost } from '../../api/groups';
+import { useDiagnosis } from '../../api/health';
 import { live } from '../../api/live';
-import { type Query, useApi } from '../../api/query';
+import { type Query, failure, isSettled, useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
 import { Badge } from '../../components/Badge';
 import { Card } from '../../components/Card';
 import { Icon } from '../../components/Icon';
-import { Loaded } from '../../components/Loaded';
-import { Prose } from '../../components/Notice';
-import { Lasting } from '../../components/Time';
+import { Skeleton } from '../../components/Loaded';
 import { now } from '../../lib/clock';
 import { useStore } from '../../lib/store';
-import './overview.css';
-import { type Problem, findProblems } from './problems';
+import { ProblemItems } from '../../widgets/Problems';
+import { type Lags, findProblems, laggingHosts, trackLags } from './problems';
 
 const SHOWN_AT_FIRST = 5;
 
-interface Props {
-  services: Query<Schema['ServiceSummary'][]>;
-  status?: Schema['ServerStatus'];
-}
-
-export function ProblemList({ services, status }: Props) {
+export function ProblemList({ status }: { status: Query<Schema['ServerStatus']> }) {
   const [expanded, setExpanded] = useState(false);
-  const omitted = useStore(live.incidents)?.omitted ?? 0;
-  const query = useProblems({ services, status });
-  const total = (query.data?.length ?? 0) + omitted;
+  const { problems, isLoading, doubt } = useProblems(status);
+  const total = problems.length;
+  const isComplete = !isLoading && !doubt;
+  const badge = <Badge tone={problems[0]?.tone}>{isComplete ? total : `At least ${total}`}</Badge>;
   return (
-    <Card title="Problems" hint={total > 0 && <Badge tone={query.data?.[0]?.tone}>{total}</Badge>}>
-      <Loaded query={query}>
-        {(problems) => (
-          <ul class="list problems">
-            {problems.slice(0, expanded ? undefined : SHOWN_AT_FIRST).map((problem, index) => (
-              <ProblemItem key={problemKey(problems, index)} {...problem} />
-            ))}
-            {!problems.length && (
-              <li class="good">
-                <Icon name="good" />
-                <p>No problems found in traffic, hosts, servers or certificates.</p>
-              </li>
-            )}
-          </ul>
+    <Card title="Problems" hint={total > 0 && badge}>
+      <ul class="list problems">
+        <ProblemItems problems={problems.slice(0, expanded ? undefined : SHOWN_AT_FIRST)} />
+        {doubt && (
+          <li class="muted">
+            <Icon name="neutral" />
+            <p>Problems may be missing from this list. {doubt}</p>
+          </li>
         )}
-      </Loaded>
+        {isComplete && !total && (
+          <li class="good">
+            <Icon name="good" />
+            <p>No problems found in traffic, hosts, servers or certificates.</p>
+          </li>
+        )}
+      </ul>
+      {isLoading && !doubt && !total && <Skeleton />}
       {total > SHOWN_AT_FIRST && (
         <div class="card-footer">
           <button type="button" class="link" onClick={() => setExpanded(!expanded)}>
-            {expanded ? 'Show fewer' : `Show ${total - omitted - SHOWN_AT_FIRST} more`}
+            {expanded ? 'Show fewer' : `Show ${total - SHOWN_AT_FIRST} more`}
           </button>
-          {omitted > 0 && `The server omitted ${omitted} more.`}
         </div>
       )}
     </Card>
   );
 }
 
-/** Identifies a problem while others come and go, so that a focused link keeps its target. */
-function problemKey(problems: Problem[], index: number): string {
-  const url = problems[index]?.url;
-  return `${url} ${problems.slice(0, index).filter((other) => other.url === url).length}`;
-}
-
-function useProblems({ services, status }: Props): Query<Problem[]> {
-  const diagnosed = useStore(live.incidents)?.incidents;
-  const events = useStore(live.events) ?? [];
+/** Returns the problems that are known. There are no others only if every source has answered. */
+function useProblems(status: Query<Schema['ServerStatus']>) {
+  const diagnosed = useStore(live.incidents) ?? undefined;
+  const diagnosis = useDiagnosis();
   const nodes = useApi('/v1/nodes', {}, 'state');
-  const agents = useApi('/v1/agents', {}, 'traffic');
+  const agents = useApi('/v1/agents', {}, 'always');
   const servers = useApi('/v1/servers', {}, 'traffic');
   const ca = useApi('/v1/ca', {}, 'traffic');
   const groups = useApi('/v1/groups', {}, 'state');
-  // An older server has no such route.
-  const knowsGroups = Boolean(groups.data ?? groups.error);
-  const queries = [services, nodes, agents, servers, ca];
-  const failed = queries.find((query) => query.error);
+  const lags = useRef<Lags>(new Map());
+  lags.current = trackLags(lags.current, agents.data ?? [], agents.loadedAt ?? 0);
   const problems = findProblems({
     now: now(),
-    diagnosed: diagnosed ?? [],
-    services: services.data ?? [],
-    nodes: (knowsGroups ? nodes.data : undefined) ?? [],
+    diagnosed,
+    nodes: (agents.data && isSettled(groups) ? nodes.data : undefined) ?? [],
     groups: groupsByHost(groups.data),
     agents: agents.data ?? [],
+    lagging: laggingHosts(lags.current, agents.loadedAt ?? 0),
     servers: servers.data ?? [],
     ca: ca.data,
-    events,
-    status,
+    status: status.data,
   });
-  // "No problems" is true only if every source has answered.
-  const isComplete = diagnosed && knowsGroups && queries.every((query) => query.data);
-  const data = isComplete || problems.length ? problems : undefined;
-  return { data, error: failed?.error, loadedAt: failed?.loadedAt };
-}
-
-function ProblemItem({ tone, title, context, detail, since, url }: Problem) {
-  return (
-    <li>
-      <span class={tone} role="img" aria-label={tone === 'bad' ? 'Critical' : 'Warning'}>
-        <Icon name={tone} />
-      </span>
-      <div>
-        <a href={url}>
-          <Prose text={title} />
-        </a>
-        {context?.map((line) => (
-          <p key={line} class="small">
-            {line}
-          </p>
-        ))}
-        {detail && (
-          <p class="muted small">
-            <Prose text={detail} />
-          </p>
-        )}
-      </div>
-      <span class="muted small nowrap">{since != null && <Lasting at={since} />}</span>
-    </li>
-  );
+  const queries = [status, nodes, agents, servers, ca];
+  const error = queries.map(failure).find(Boolean);
+  return {
+    problems,
+    isLoading: diagnosis.state !== 'known' || ![...queries, groups].every(isSettled),
+    doubt: error ? `A request failed: ${error.message}` : diagnosis.doubt,
+  };
 }

@@ -1,64 +1,80 @@
-// Collects what is wrong: the server's diagnosis of traffic, and the status of hosts, servers and
-// certificates.
+// Lists the problems that `mesh status` counts, one entry for each of its entries. What that command
+// prints as a note, or not at all, is not listed. The rules are those of `cli/src/commands/status`.
+//
+// The command also queries each server directly. A browser cannot, so it uses the leader's view of
+// the other servers, and knows the backups and the certificate of only the server that responds.
 
 import type { Schema } from '../../api/types';
 import { plural } from '../../lib/format';
-import { PEER_PROBLEMS, isAbsent } from '../../lib/health';
+import { isBehind, isBefore } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
 import { URGENCY } from '../../lib/traffic';
+import { type Problem, incidentProblem } from '../../lib/incidents';
 
-export interface Problem {
-  tone: 'bad' | 'warn';
-  title: string;
-  /** What else is known about it, and whom it affects. */
-  context?: string[];
-  isObserved?: boolean;
-  detail?: string;
-  since?: number | null;
-  /** The view in which to investigate it. */
-  url: string;
-}
+type Agent = Schema['AgentStatus'];
 
 export interface Inputs {
   now: number;
-  diagnosed: Schema['Incident'][];
-  services: Schema['ServiceSummary'][];
+  diagnosed?: Schema['IncidentList'];
   nodes: Schema['Node'][];
   /** The group of each host that has one. */
   groups?: Map<string, string>;
-  agents: Schema['AgentStatus'][];
+  agents: Agent[];
+  /** The hosts whose agents have been behind for so long that no change is merely on its way. */
+  lagging: ReadonlySet<string>;
   servers: Schema['ServerInfo'][];
-  events: Schema['Event'][];
   status?: Schema['ServerStatus'];
   ca?: Schema['CaStatus'];
 }
 
-const AFFECTED_SHOWN_MAX = 12;
-
-/** The tab of a service's page on which a kind of problem shows. */
-const TABS: Record<string, string> = {
-  failing_requests: 'requests',
-  elevated_errors: 'requests',
-  slow_responses: '',
-  traffic_surge: '',
-  traffic_stopped: '',
-};
+/** The default lifetime of a certificate. */
+const DAY_MS = 86_400_000;
+/** A certificate's renewal is overdue once less than this share of its lifetime is left. */
+const OVERDUE_SHARE = 1 / 4;
+const SERVER_SILENT_MS = 5000;
+const CLOCK_SKEW_MS_MAX = 30_000;
+const BACKUP_GRACE_MS = 300_000;
+/** How long an agent may take to apply a change. */
+const CATCH_UP_MS = 5000;
 
 /** The warnings of agents that the server already reports as a traffic problem. */
 const DIAGNOSED_WARNING =
-  /^(instance .* was rejected: |cannot reach |its clock is off |two agents )/;
+  /^(instance .* was rejected: |cannot reach \S+ at |its clock is off by |two agents are running )/;
 
 export function findProblems(inputs: Inputs): Problem[] {
+  const { diagnosed, ca, status } = inputs;
+  const omitted = diagnosed?.omitted ? [diagnosed.omitted] : [];
   return [
-    ...inputs.nodes.flatMap((node) => hostProblems(node, inputs)),
-    ...inputs.diagnosed.map(diagnosedProblem),
-    ...inputs.servers.flatMap((server) => serverProblems(server, inputs.now)),
-    ...inputs.services.flatMap((service) => instanceProblems(service, inputs)),
-    ...(inputs.ca?.warnings ?? []).map((text) => warning(text, href(['certificates']))),
-    ...(inputs.status?.warnings ?? []).map((text) => warning(text, href(['cluster']))),
+    ...hostProblems(inputs),
+    ...(diagnosed?.incidents ?? []).map(incidentProblem),
+    ...serverProblems(inputs),
+    ...(ca?.warnings ?? []).map((text) => warning(text, href(['certificates']))),
+    ...(status?.warnings ?? []).map((text) => warning(text, href(['cluster']))),
+    ...omitted.map((count) =>
+      warning(`The server omitted ${plural(count, 'further traffic problem')}`, href(['services'])),
+    ),
   ].sort(
-    (a, b) => Number(!a.isObserved) - Number(!b.isObserved) || URGENCY[a.tone] - URGENCY[b.tone],
+    (a, b) => URGENCY[a.tone] - URGENCY[b.tone] || Number(!a.isObserved) - Number(!b.isObserved),
+  );
+}
+
+/** By host, the revision that its agent lacks, and when that was first seen. */
+export type Lags = ReadonlyMap<string, { wanted: string; since: number }>;
+
+/** Updates `lags` with the agents as they were at `at`. A lag ends when its revision is applied. */
+export function trackLags(lags: Lags, agents: Agent[], at: number): Lags {
+  return new Map(
+    agents.filter(isBehind).map(({ node, report, wanted }) => {
+      const lag = lags.get(node);
+      return [node, lag && isBefore(report.applied, lag.wanted) ? lag : { wanted, since: at }];
+    }),
+  );
+}
+
+export function laggingHosts(lags: Lags, at: number): Set<string> {
+  return new Set(
+    [...lags].filter(([, lag]) => at - lag.since >= CATCH_UP_MS).map(([node]) => node),
   );
 }
 
@@ -66,92 +82,106 @@ function warning(title: string, url: string, more?: Partial<Problem>): Problem {
   return { tone: 'warn', title, url, ...more };
 }
 
-function diagnosedProblem(incident: Schema['Incident']): Problem {
-  const { kind, service, node, message, fix, since } = incident.problem;
-  const tab = TABS[kind] ?? 'instances';
-  const url = service ? links.service(service, tab) : node ? links.host(node) : href(['events']);
-  const isOfSite = kind.startsWith('site_') || message.startsWith('site ');
-  return {
-    tone: incident.severity === 'outage' ? 'bad' : 'warn',
-    context: [...incident.context, ...affectedLine(incident.affected)],
-    isObserved: incident.is_observed,
-    title: message,
-    detail: fix,
-    since,
-    url: isOfSite ? href(['sites']) : PEER_PROBLEMS.includes(kind) ? href(['peers']) : url,
-  };
-}
-
-function affectedLine(all: Schema['Affected'][]): string[] {
-  const names = all.slice(0, AFFECTED_SHOWN_MAX).map(({ name, is_site, effect }) => {
-    return is_site ? `site ${name}` : effect ? `${name} (${effect})` : name;
+function hostProblems(inputs: Inputs): Problem[] {
+  const agents = new Map(inputs.agents.map((agent) => [agent.node, agent]));
+  // A host is expected to be offline while it is drained, or if it belongs to a group.
+  const isExcused = ({ name, liveness, drained }: Schema['Node']) =>
+    !agents.get(name)?.connected &&
+    (drained != null || (inputs.groups?.has(name) && liveness !== 'suspect'));
+  const nodes = inputs.nodes.filter((node) => !isExcused(node));
+  const problems = nodes.flatMap((node) => {
+    const agent = agents.get(node.name);
+    return [...contactProblems(node, agent), ...(agent ? agentProblems(agent, inputs) : [])];
   });
-  const more = all.length > names.length ? `, and ${all.length - names.length} more` : '';
-  return names.length ? [`Affected: ${names.join(', ')}${more}`] : [];
+  const suspects = nodes.filter(({ liveness }) => liveness === 'suspect').length;
+  if (suspects) {
+    const title = `${plural(suspects, 'host')} lost contact along with many others`;
+    const detail = 'They may still be running. If they are gone, run `mesh node accept-loss`.';
+    problems.push(warning(title, href(['hosts']), { detail }));
+  }
+  return problems;
 }
 
-function hostProblems(node: Schema['Node'], { agents, groups, now }: Inputs): Problem[] {
-  const { name, liveness } = node;
+function contactProblems({ name, liveness, last_seen }: Schema['Node'], agent?: Agent): Problem[] {
+  if (agent?.connected) return [];
+  const title = `Host ${name} is ${liveness === 'alive' ? 'disconnected' : liveness}`;
+  const detail = 'Its agent has no connection. `journalctl -u mesh-agent` there shows why.';
+  return [warning(title, links.host(name), { detail, since: agent?.seen ?? last_seen })];
+}
+
+function agentProblems(agent: Agent, { now, ca, lagging }: Inputs): Problem[] {
+  const { node: name, connected, error, report } = agent;
   const url = links.host(name);
-  const agent = agents.find((agent) => agent.node === name);
-  if (groups?.has(name) && isAbsent(node, agent)) return [];
   const problems: Problem[] = [];
-  if (liveness !== 'alive' || agent?.connected === false) {
-    problems.push({
-      tone: liveness === 'gone' ? 'bad' : 'warn',
-      title: `Host ${name} is ${liveness === 'alive' ? 'disconnected' : liveness}`,
-      detail: 'Its agent has no connection. `journalctl -u mesh-agent` there shows why.',
-      since: agent?.seen ?? node.last_seen,
-      url,
-    });
+  if (isBehind(agent) && (lagging.has(name) || error || !connected)) {
+    const detail = `It has revision ${report.applied}, and needs ${agent.wanted}.`;
+    problems.push(warning(`The configuration of host ${name} is behind`, url, { detail }));
   }
-  if (!agent) return problems;
-  const { leaves, exposed, warnings } = agent.report;
-  const expired = Object.values(leaves).filter((end) => end <= now);
-  if (expired.length) {
-    const title = `Host ${name} has ${plural(expired.length, 'expired certificate')}`;
-    problems.push({ tone: 'bad', title, since: Math.min(...expired), url });
+  if (error) {
+    problems.push(warning(`Host ${name} rejected its configuration`, url, { detail: error }));
   }
-  if (agent.error) {
-    problems.push(warning(`Host ${name} rejected its configuration`, url, { detail: agent.error }));
+  const lifetime = ca?.agent_leaf_seconds ? ca.agent_leaf_seconds * 1000 : DAY_MS;
+  for (const [id, end] of Object.entries(report.leaves)) {
+    const certificate = `The certificate of ${id} on ${name}`;
+    if (end <= now) {
+      const tone = connected ? 'bad' : 'warn';
+      problems.push({ tone, title: `${certificate} has expired`, since: end, url });
+    } else if (end - now < lifetime * OVERDUE_SHARE) {
+      problems.push(warning(`${certificate} is overdue for renewal`, url));
+    }
   }
-  for (const { instance, address } of exposed) {
+  for (const instance of new Set(report.exposed.map((port) => port.instance))) {
+    const ports = report.exposed.filter((port) => port.instance === instance);
+    const addresses = ports.map((port) => port.address).join(', ');
     const detail =
       'No rule protects it there. Set `plaintext = "strict"` or `public = true`, or make it ' +
       'listen on 127.0.0.1 if no caller dials its address.';
-    const title = `${instance} on ${name} is reachable at ${address} without its agent`;
+    const title = `${instance} on ${name} is reachable at ${addresses} without its agent`;
     problems.push(warning(title, url, { detail }));
   }
-  for (const detail of warnings.filter((text) => !DIAGNOSED_WARNING.test(text))) {
+  for (const detail of report.warnings.filter((text) => !DIAGNOSED_WARNING.test(text))) {
     problems.push(warning(`Host ${name} reports a problem`, url, { detail }));
   }
   return problems;
 }
 
-function serverProblems({ name, health }: Schema['ServerInfo'], now: number): Problem[] {
-  const url = href(['cluster']);
-  if (health?.same_state === false) {
-    return [{ tone: 'bad', title: `The state of server ${name} differs from the leader’s`, url }];
+function serverProblems({ servers, status, now }: Inputs): Problem[] {
+  const titles = divergence(servers);
+  for (const { name, health } of servers) {
+    if (!health) continue;
+    if (health.silent_ms >= SERVER_SILENT_MS) {
+      titles.push(`Server ${name} does not respond to the leader`);
+    }
+    if (Math.abs(health.clock_off_ms ?? 0) > CLOCK_SKEW_MS_MAX) {
+      titles.push(`The clock of server ${name} is off, so it issues no certificates`);
+    }
   }
-  if (health?.well !== false) return [];
-  return [warning(`Server ${name} is unhealthy`, url, { since: now - health.for_ms })];
+  if (status) titles.push(...respondingServer(status, now));
+  return titles.map((title) => warning(title, href(['cluster'])));
 }
 
-function instanceProblems(summary: Schema['ServiceSummary'], inputs: Inputs): Problem[] {
-  const { service, instances, healthy, out = [] } = summary;
-  const unhealthy = instances - healthy - out.length;
-  if (unhealthy <= 0) return [];
-  const isReported = ({ problem }: Schema['Incident']) =>
-    problem.service === service && problem.kind === 'no_endpoint';
-  if (inputs.diagnosed.some(isReported)) return [];
-  const event = inputs.events.findLast(
-    ({ what, text }) => what === 'instance_critical' && text.includes(` service ${service} is `),
-  );
-  const title = `Service ${service} has ${plural(unhealthy, 'unhealthy instance')} of ${instances}`;
-  return [
-    warning(title, links.service(service, 'instances'), {
-      since: event?.at,
-      detail: event && `${event.subject}: ${event.text}`,
-    }),
-  ];
+/** Servers that a majority outvotes are a problem each. Without a majority, they are one problem. */
+function divergence(servers: Schema['ServerInfo'][]): string[] {
+  const names = servers
+    .filter(({ health }) => health?.same_state === false)
+    .map(({ name }) => name);
+  const voters = servers.filter(({ voter }) => voter);
+  const agreeing = voters.filter(({ health }) => health?.same_state).length;
+  const subjects = agreeing * 2 > voters.length || !names.length ? names : [names.join(', ')];
+  return subjects.map((subject) => `The state of server ${subject} differs from the leader’s`);
+}
+
+function respondingServer(status: Schema['ServerStatus'], now: number): string[] {
+  const { server, leader, backups, certificate_ends } = status;
+  const titles = leader ? [] : ['The servers have no leader, so writes are unavailable'];
+  if (backups?.error) {
+    titles.push(`The last scheduled backup of server ${server} failed: ${backups.error}`);
+  } else if (backups?.last) {
+    const isOverdue = now - backups.last.at > 2 * backups.every_seconds * 1000 + BACKUP_GRACE_MS;
+    if (isOverdue) titles.push(`The scheduled backup of server ${server} is overdue`);
+  }
+  if (certificate_ends != null && certificate_ends - now < DAY_MS * OVERDUE_SHARE) {
+    titles.push(`The certificate of server ${server} is overdue for renewal`);
+  }
+  return titles;
 }

@@ -1,4 +1,3 @@
-import { useApi } from '../../api/query';
 import type { Schema } from '../../api/types';
 import { Status } from '../../components/Badge';
 import { Table } from '../../components/Table';
@@ -13,11 +12,6 @@ const TONES: Partial<Record<Release['state'], Tone>> = {
   rejected: 'bad',
   failed: 'bad',
 };
-
-/** Returns the releases of all services. A mesh below feature level 5 has none. */
-export function useReleases(): Release[] {
-  return useApi('/v1/releases', {}, 'always').data ?? [];
-}
 
 /** The releases of one service, newest first. */
 export function History({ service, releases }: { service: string; releases: Release[] }) {

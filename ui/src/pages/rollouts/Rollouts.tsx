@@ -3,7 +3,7 @@ import type { Schema } from '../../api/types';
 import { Status } from '../../components/Badge';
 import { Card } from '../../components/Card';
 import { Filter, useFilter } from '../../components/controls';
-import { Loaded } from '../../components/Loaded';
+import { LoadFailure, Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
 import { Page } from '../../components/Page';
 import { Ago } from '../../components/Time';
@@ -12,7 +12,7 @@ import { href } from '../../lib/router';
 import type { Tone } from '../../lib/traffic';
 import { Actions } from './Actions';
 import { Comparison } from './Comparison';
-import { History, type Release, useReleases } from './History';
+import { History, type Release } from './History';
 import './rollouts.css';
 
 type Rollout = Schema['RolloutStatus'] & Partial<Schema['RolloutDetail']>;
@@ -26,7 +26,7 @@ const TONES: Record<Rollout['phase'], Tone> = {
 
 export function Rollouts() {
   const query = useApi('/v1/rollouts', {}, 'always');
-  const releases = useReleases();
+  const releases = useApi('/v1/releases', {}, 'always');
   const matches = useFilter();
   const isDone = (rollout: Rollout) => Number(rollout.phase === 'promoted');
   return (
@@ -36,6 +36,8 @@ export function Rollouts() {
       command="mesh rollout status"
       actions={<Filter label="Filter rollouts" />}
     >
+      {/* A mesh below feature level 5 rejects the request, and has no releases. */}
+      {releases.error?.isTemporary && <LoadFailure query={releases} of="the releases" />}
       <Loaded query={query}>
         {({ rollouts, details }: Schema['RolloutList'] & Partial<Schema['RolloutExtras']>) => {
           const shown = rollouts.filter(({ service, phase }) => matches(service, words(phase)));
@@ -46,7 +48,7 @@ export function Rollouts() {
                 <RolloutCard
                   key={rollout.service}
                   rollout={{ ...rollout, ...details?.[rollout.service] }}
-                  releases={releases}
+                  releases={releases.data ?? []}
                 />
               ));
           }

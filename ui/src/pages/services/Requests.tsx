@@ -16,6 +16,7 @@ import {
   summarizeFlows,
 } from '../../widgets/flows';
 import { HostLink, ServiceLink } from '../../widgets/names';
+import { NoTraffic } from '../../widgets/NoTraffic';
 import type { TabProps } from './tab';
 
 export function Requests({ name, since: range }: TabProps) {
@@ -32,7 +33,7 @@ export function Requests({ name, since: range }: TabProps) {
               rows={summarizeFlows(data.flows.filter(({ flow }) => flow.dst === name))}
               rowKey={flowKey}
               pageSize={15}
-              empty={<Empty icon="tap" title="No requests in this time range" />}
+              empty={<NoTraffic window={data.window} of="requests or new connections" />}
               columns={[
                 { title: 'Outcome', cell: (flow) => <FlowOutcome flow={flow} /> },
                 { title: 'From', cell: ({ flow }) => <ServiceLink name={flow.src} /> },

@@ -3,6 +3,7 @@ import { useGatewayHosts } from '../../api/gateways';
 import { useServiceHealth } from '../../api/health';
 import { useImports } from '../../api/peers';
 import { useApi } from '../../api/query';
+import { useTopology } from '../../api/topology';
 import type { Schema } from '../../api/types';
 import { Badge } from '../../components/Badge';
 import { Icon } from '../../components/Icon';
@@ -15,6 +16,7 @@ import { plural } from '../../lib/format';
 import { type GatewayHosts, type Import, endpointHealth } from '../../lib/health';
 import { links } from '../../lib/links';
 import { href } from '../../lib/router';
+import { ServiceIncidents } from '../../widgets/Problems';
 import { Instances } from './Instances';
 import { Requests } from './Requests';
 import { Rules } from './Rules';
@@ -71,7 +73,7 @@ export function Service({ name, tab: path }: { name: string; tab: string }) {
   const since = useRange();
   const by = useGrouping();
   const service = useApi('/v1/services/{service}', { service: name }, 'state');
-  const topology = useApi('/v1/topology', { service: name, since }, 'traffic');
+  const topology = useTopology({ service: name, since });
   const gateways = useGatewayHosts();
   const healthOf = useServiceHealth(topology.data);
   const imported = useImports().get(name);
@@ -105,6 +107,7 @@ export function Service({ name, tab: path }: { name: string; tab: string }) {
       }
       tabs={<Tabs label="Service" tabs={tabs} />}
     >
+      <ServiceIncidents name={name} />
       <Loaded query={service}>
         {(data) => <tab.component name={name} service={data} since={since} topology={topology} />}
       </Loaded>
@@ -128,7 +131,7 @@ function describe(
     label,
     hosts
       ? `gateway on ${plural(hosts, 'host')}`
-      : `${healthy} of ${plural(instances, 'instance')} healthy`,
+      : `${healthy} of ${plural(instances, 'instance')} passing checks`,
     access === 'audit' ? 'audit mode' : 'access rules enforced',
   ].join(' · ');
 }

@@ -1,4 +1,5 @@
 import { useApi } from '../../api/query';
+import { useTopology } from '../../api/topology';
 import { Filter, useFilter } from '../../components/controls';
 import { Loaded } from '../../components/Loaded';
 import { Empty } from '../../components/Notice';
@@ -17,7 +18,7 @@ function ServiceList() {
   const since = useRange();
   const matches = useFilter();
   const services = useApi('/v1/services', {}, 'state');
-  const topology = useApi('/v1/topology', { since }, 'traffic');
+  const topology = useTopology({ since });
   return (
     <Page
       title="Services"
@@ -34,7 +35,7 @@ function ServiceList() {
             <ServiceTable
               detailed
               services={data.filter(({ service }) => matches(service))}
-              topology={topology.data}
+              topology={topology}
               empty={
                 data.length ? <Empty icon="search" title="No service matches" /> : <NoServices />
               }

@@ -3,13 +3,13 @@ import { useApi } from '../../api/query';
 import { Card } from '../../components/Card';
 import { Segments, useChoice } from '../../components/controls';
 import { Loaded } from '../../components/Loaded';
-import { Empty } from '../../components/Notice';
 import { Table } from '../../components/Table';
 import { percent } from '../../lib/format';
 import { sumStats } from '../../lib/traffic';
 import { EdgeTable } from '../../widgets/EdgeTable';
 import { ExchangeTables } from '../../widgets/ExchangeTables';
 import { HostLink } from '../../widgets/names';
+import { NoTraffic } from '../../widgets/NoTraffic';
 import { TrafficCharts } from '../../widgets/TrafficCharts';
 import { trafficColumns } from '../../widgets/trafficColumns';
 import type { TabProps } from './tab';
@@ -32,7 +32,7 @@ export function Traffic(props: TabProps) {
           <EdgeTable
             label={title}
             edges={data.edges.filter((edge) => edge[end] === name)}
-            window={data.window}
+            topology={data}
             omit={end}
           />
         )}
@@ -81,7 +81,7 @@ function Comparison({ name, since, by }: TabProps & { by: 'subset' | 'instance' 
               rows={rows}
               rowKey={(row) => row.key}
               pageSize={10}
-              empty={<Empty icon="tap" title="No traffic in this time range" />}
+              empty={<NoTraffic window={window} of="requests or new connections" />}
               columns={[
                 {
                   title: by === 'subset' ? 'Subset' : 'Instance',

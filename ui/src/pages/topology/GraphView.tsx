@@ -1,7 +1,16 @@
 import type { Schema } from '../../api/types';
-import { latency, percent, plural, rate } from '../../lib/format';
+import { latency, percent, plural } from '../../lib/format';
 import { splitPeer } from '../../lib/links';
-import { failedShare, isNotable, mtlsShare, perSecond, rejectedShare } from '../../lib/traffic';
+import type { Topology } from '../../lib/topology';
+import {
+  failedShare,
+  isNotable,
+  isWarmingUp,
+  mtlsShare,
+  perSecond,
+  rejectedShare,
+} from '../../lib/traffic';
+import { activity } from '../../widgets/trafficColumns';
 import {
   GraphCanvas,
   type LinkAppearance,
@@ -17,29 +26,32 @@ type Metric = keyof typeof METRICS;
 
 interface Props {
   graph: Graph;
-  window: Window;
+  topology: Topology;
   metric: Metric;
   selection: Selection;
 }
 
-export function GraphView({ graph, window, metric, selection }: Props) {
+export function GraphView({ graph, topology, metric, selection }: Props) {
   return (
     <GraphCanvas
       label="Service graph"
       graph={graph}
       selection={selection}
-      describeNode={(node) => describeNode(node, window)}
-      describeLink={(link) => describeLink(link, window, metric)}
+      describeNode={(node) => describeNode(node, topology)}
+      describeLink={(link) => describeLink(link, topology.window, metric)}
     />
   );
 }
 
-function describeNode(node: GraphNode, window: Window): NodeAppearance {
+function describeNode(node: GraphNode, { window, lacksTurns }: Topology): NodeAppearance {
   const { id, members, stats, health, peer } = node;
   const isGroup = members.length > 1;
-  const calls = rate(perSecond(stats.calls, window));
+  const calls = activity(stats, window);
   const isRemoteCaller = Boolean(splitPeer(id));
-  let detail = stats.calls ? `${calls} · ${latency(stats.p99_us)}` : 'No mesh callers';
+  const isObserved = !lacksTurns && !isWarmingUp(window) && !window.gaps.length;
+  let detail = isObserved ? 'No mesh callers' : 'Callers unknown';
+  if (stats.open) detail = calls;
+  if (stats.calls) detail = `${calls} · ${latency(stats.p99_us)}`;
   if (isRemoteCaller) detail = 'Remote caller';
   if (health.tone === 'bad' || health.tone === 'warn')
     detail = `${health.label}${stats.calls ? ` · ${calls}` : ''}`;
@@ -54,7 +66,7 @@ function describeLink(link: GraphLink, window: Window, metric: Metric): LinkAppe
   const { from, to, stats, edges, tone } = link;
   const calls = perSecond(stats.calls, window);
   const values = {
-    rate: rate(calls),
+    rate: activity(stats, window),
     errors: percent(failedShare(stats)),
     latency: latency(stats.p99_us),
     mtls: percent(mtlsShare(edges)),

@@ -9,14 +9,15 @@ import { Status } from '../../components/Badge';
 import { Card, Facts } from '../../components/Card';
 import { IconButton } from '../../components/Icon';
 import { Loaded } from '../../components/Loaded';
-import { Empty } from '../../components/Notice';
 import { type Range, atMostOneHour } from '../../components/TimeRange';
 import { count, latency, rate } from '../../lib/format';
 import { isService, links, splitPeer } from '../../lib/links';
 import { href, navigate, withParams } from '../../lib/router';
+import type { Edge, Topology } from '../../lib/topology';
 import {
   NO_TRAFFIC,
   URGENCY,
+  coveredMs,
   failedShare,
   perSecond,
   rejectedShare,
@@ -32,17 +33,16 @@ import {
   flowKey,
   summarizeFlows,
 } from '../../widgets/flows';
-import { Share } from '../../widgets/trafficColumns';
+import { NoTraffic } from '../../widgets/NoTraffic';
+import { Share, activity, period } from '../../widgets/trafficColumns';
 import type { Selection } from './GraphCanvas';
 import { contains } from './grouping';
-
-type Edge = Schema['TopologyEdge'];
 
 const ITEMS_MAX = 12;
 
 interface Props {
   selection: Selection;
-  topology: Schema['TopologyResponse'];
+  topology: Topology;
   services?: Schema['ServiceSummary'][];
   since: Range;
 }
@@ -80,12 +80,14 @@ export function Inspector({ selection: { node, from, to }, topology, services, s
       >
         <Facts
           facts={{
+            'Measured over': period(coveredMs(window)),
             Rate: rate(perSecond(stats.calls, window)),
             Errors: <Share value={failedShare(stats)} tone="bad" />,
             Rejected: <Share value={rejectedShare(stats)} tone="warn" />,
             p50: latency(stats.p50_us),
             p99: latency(stats.p99_us),
             mTLS: <MtlsShare edges={counted} />,
+            'Open connections': stats.open ? count(stats.open) : undefined,
             Peer: peer && <a href={href(['peers'])}>{peer}</a>,
           }}
         />
@@ -126,7 +128,8 @@ function Flows({ from, to, since }: { from: string; to: string; since: Range }) 
         const flows = summarizeFlows(
           data.flows.filter(({ flow }) => flow.src === from && flow.dst === to),
         );
-        if (!flows.length) return <Empty icon="tap" title="No requests in this time range" />;
+        if (!flows.length)
+          return <NoTraffic window={data.window} of="requests or new connections" />;
         return (
           <ul class="list" aria-label="Requests">
             {flows.slice(0, ITEMS_MAX).map((one) => (
@@ -164,7 +167,7 @@ function Connections({ edges, window }: { edges: Edge[]; window: Schema['Window'
           <a href={withParams({ from: src, to: dst, node: null })}>
             <Status tone={trafficTone(stats)} label={`${src} → ${dst}`} />
           </a>
-          <span class="push muted">{rate(perSecond(stats.calls, window))}</span>
+          <span class="push muted">{activity(stats, window)}</span>
         </li>
       ))}
       {edges.length > ITEMS_MAX && (

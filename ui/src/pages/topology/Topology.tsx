@@ -2,6 +2,7 @@ import { useMemo } from 'preact/hooks';
 import { useServiceHealth } from '../../api/health';
 import { useImports } from '../../api/peers';
 import { useApi } from '../../api/query';
+import { useTopology } from '../../api/topology';
 import type { Schema } from '../../api/types';
 import { Status } from '../../components/Badge';
 import { Segments, useChoice } from '../../components/controls';
@@ -13,10 +14,14 @@ import { mesh } from '../../lib/command';
 import { plural } from '../../lib/format';
 import { isService } from '../../lib/links';
 import { useParam, useRoute } from '../../lib/router';
+import type { Topology as TopologyData } from '../../lib/topology';
+import { coveredMs } from '../../lib/traffic';
 import { EdgeTable } from '../../widgets/EdgeTable';
 import { ExchangeTables } from '../../widgets/ExchangeTables';
 import { ServiceSuggestions } from '../../widgets/names';
+import { MissingTurns } from '../../widgets/NoTraffic';
 import { NoServices } from '../../widgets/ServiceTable';
+import { period } from '../../widgets/trafficColumns';
 import { FocusForm } from './FocusForm';
 import type { Selection } from './GraphCanvas';
 import { GraphView, METRICS } from './GraphView';
@@ -39,7 +44,7 @@ function MeshTraffic() {
   const metric = useChoice('label', METRICS, 'rate');
   const selection = { node: useParam('node'), from: useParam('from'), to: useParam('to') };
   const services = useApi('/v1/services', {}, 'state');
-  const topology = useApi('/v1/topology', { since }, 'traffic');
+  const topology = useTopology({ since });
   const isInspecting = topology.data && (selection.node || (selection.from && selection.to));
   return (
     <Page
@@ -67,7 +72,7 @@ function MeshTraffic() {
                 <EdgeTable
                   label="Connections"
                   edges={edgesInFocus(data.edges, focus)}
-                  window={data.window}
+                  topology={data}
                 />
               ) : (
                 <Loaded query={services}>
@@ -97,7 +102,7 @@ function MeshTraffic() {
 
 interface DrawingProps {
   services: Schema['ServiceSummary'][];
-  topology: Schema['TopologyResponse'];
+  topology: TopologyData;
   focus: string;
   metric: keyof typeof METRICS;
   selection: Selection;
@@ -115,15 +120,15 @@ function Drawing({ services, topology, focus, ...view }: DrawingProps) {
   }
   return (
     <>
-      <GraphView key={focus} graph={graph} window={topology.window} {...view} />
+      <MissingTurns topology={topology} />
+      <GraphView key={focus} graph={graph} topology={topology} {...view} />
       <div class="card-footer">
         <Status tone="bad" label="At least 1% errors" />
         <Status tone="warn" label="Denied, rate limited or plaintext" />
         <span class="push">
           {graph.nodes.some((node) => node.members.length > 1) && 'Select a group to open it. '}
-          {graph.omitted > 0
-            ? `${plural(graph.omitted, 'more connection')} in the table.`
-            : 'Services show their inbound rate and p99 latency.'}
+          {graph.omitted > 0 && `${plural(graph.omitted, 'more connection')} in the table. `}
+          Inbound rates and p99 latencies cover the last {period(coveredMs(topology.window))}.
         </span>
       </div>
     </>

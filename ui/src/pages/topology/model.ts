@@ -4,6 +4,7 @@ import type { HealthOf } from '../../api/health';
 import type { Schema } from '../../api/types';
 import type { Health, Import } from '../../lib/health';
 import { splitPeer } from '../../lib/links';
+import type { Edge, Topology } from '../../lib/topology';
 import {
   NO_TRAFFIC,
   type Stats,
@@ -15,7 +16,6 @@ import {
 } from '../../lib/traffic';
 import { type Group, contains, group } from './grouping';
 
-type Edge = Schema['TopologyEdge'];
 type EdgeEnds = Pick<Edge, 'src' | 'dst'>;
 
 /** Limits that keep the picture readable and its layout fast. */
@@ -55,15 +55,17 @@ export interface Graph<N = GraphNode, L = GraphLink> {
   omitted: number;
 }
 
-/** Returns the edges that have traffic and touch the service or group `focus`, if there is one. */
+/** Returns the edges in use that touch the service or group `focus`, if there is one. */
 export function edgesInFocus(edges: Edge[], focus: string): Edge[] {
   const touches = ({ src, dst }: Edge) => !focus || contains(focus, src) || contains(focus, dst);
-  return edges.filter((edge) => edge.stats.calls > 0 && touches(edge));
+  return edges.filter(
+    (edge) => (edge.stats.calls > 0 || Boolean(edge.stats.open)) && touches(edge),
+  );
 }
 
 export function buildGraph(
   services: Schema['ServiceSummary'][],
-  topology: Schema['TopologyResponse'],
+  topology: Topology,
   focus: string,
   healthOf: HealthOf,
   imports: ReadonlyMap<string, Import>,
