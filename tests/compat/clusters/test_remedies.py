@@ -88,6 +88,7 @@ NOT_RUN = {
     "needs systemd and a container engine": "start_container_helper start_engine list_containers",
     "needs Kubernetes": "chain_plugin watch_pods",
     "needs a server that streams to an agent but fails its requests": "run_doctor",
+    "its command is that of check_port": "check_external",
     "appears only after an hour": "see_rollout",
     "appears only while reports are in transit, and its command is `mesh status`": "await_cause",
 }

@@ -180,7 +180,8 @@ pub(super) fn judge(
             total.failed(),
             total.calls,
         );
-        let problem = ProblemKind::FailingRequests.problem(message, fix(code, caller, dst, tally));
+        let remedy = fix(state, code, caller, &service, tally);
+        let problem = ProblemKind::FailingRequests.problem(message, remedy);
         for (caller, tally) in &callers {
             // The failures began at the end of their first slot at the latest.
             let age: u64 = first_failures.get(&(*caller, dst)).copied().unwrap_or_default();
@@ -300,8 +301,10 @@ fn is_locked_out(state: &MeshState, key: &FlowKey) -> bool {
 }
 
 /// Suggests the next step for the requests in `tally`, from `caller` to `service`, which fail with `code`.
-fn fix(code: &str, caller: &str, service: &str, tally: &Tally<'_>) -> Remedy {
-    let route = tally.route();
+fn fix(
+    state: &MeshState, code: &str, caller: &str, dst: &ServiceName, tally: &Tally<'_>,
+) -> Remedy {
+    let (service, route) = (dst.as_str(), tally.route());
     let request = Request::new(caller, route.as_deref());
     let example = if tally.is_tcp() { Some(String::new()) } else { request.example() };
     match (code, request.caller, example) {
@@ -313,7 +316,7 @@ fn fix(code: &str, caller: &str, service: &str, tally: &Tally<'_>) -> Remedy {
         ("caller_unknown" | "caller_no_service" | "port_of_other", ..) => {
             remedy::identify_client(service)
         }
-        ("connect", ..) => remedy::check_port(service, request.tap(service, "")),
+        ("connect", ..) => fix_connect(state, dst, request.tap(service, "")),
         ("protocol", ..) => remedy::match_protocol(service),
         ("no_endpoint" | "not_hosted", ..) => remedy::see_service(service),
         ("timeout" | CALLER_GONE, ..) => remedy::see_slow(service),
@@ -322,5 +325,34 @@ fn fix(code: &str, caller: &str, service: &str, tally: &Tally<'_>) -> Remedy {
         ("secret_unavailable", Some(caller), _) => remedy::list_secrets(caller),
         (APPLICATION, ..) => remedy::read_log(service, "", request.tap(service, "")),
         _ => remedy::see_error(request.tap(service, "")),
+    }
+}
+
+/// Suggests the next step for failed connections to `service`. An external service has no declared
+/// port, and a failed DNS lookup or TLS handshake with it has the same error code.
+pub(super) fn fix_connect(state: &MeshState, service: &ServiceName, tap: String) -> Remedy {
+    if state.policy.services.get(service).is_some_and(|policy| policy.external.is_some()) {
+        remedy::check_external(service, tap)
+    } else {
+        remedy::check_port(service, tap)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{World, name};
+
+    #[test]
+    fn failed_connections_to_an_external_service_suggest_its_certificate() {
+        let mut world = World::new();
+        world.policy("psp.toml", "[external.psp]\nhosts = [\"psp.example:443\"]\n");
+        let next_step = |service| {
+            fix(&world.state, "connect", "web", &name(service), &Tally::default()).to_string()
+        };
+        let (external, internal) = (next_step("psp"), next_step("orders"));
+        assert!(external.contains("TLS certificate"), "{external}");
+        assert!(!external.contains("declared port"), "{external}");
+        assert!(internal.contains("declared port"), "{internal}");
     }
 }
