@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The maximum number of lines of code in `mesh-sys`, the only crate that may use `unsafe`.
-const LINES_MAX: usize = 712;
+const LINES_MAX: usize = 717;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()

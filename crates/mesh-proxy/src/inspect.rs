@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mesh_core::api::{Condition, EndpointStatus, NameStatus, ProxyView, RetryBudgetStatus};
-use mesh_core::evidence::ExchangeReport;
+use mesh_core::evidence::{ExchangeReport, LinkReadings};
 use mesh_core::flow::{EndpointCounts1, Flows, Traffic};
 use mesh_core::limits::SLOW_CALLS_MAX;
 use mesh_core::name::ServiceName;
@@ -219,6 +219,12 @@ impl Viewer {
         let reports = exchanges::report(&Vec::from_iter(taken), &self.0[0].load());
         self.0[0].recorder.metrics.exchanges.add(&reports);
         reports
+    }
+
+    /// Returns what the outbound links have sent since the last call, for as many nodes as fit into
+    /// a report, those with the most loss first. Each link is read every five seconds.
+    pub fn take_link_readings(&self) -> Vec<LinkReadings> {
+        self.0[0].links.pool.segments.take()
     }
 
     /// Returns what rollouts compare of the exchanges since the last call, if there were any.

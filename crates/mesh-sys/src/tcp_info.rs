@@ -59,6 +59,16 @@ pub fn round_trip(socket: impl AsFd) -> io::Result<Option<Duration>> {
     Ok((min_rtt != u32::MAX).then(|| Duration::from_micros(min_rtt.into())))
 }
 
+/// Returns the segments sent, those of them that were retransmitted, and the smoothed round trip
+/// in microseconds. The counts wrap around.
+///
+/// # Errors
+/// Fails if `socket` is not a TCP socket.
+pub fn segments(socket: impl AsFd) -> io::Result<[u32; 3]> {
+    let (info, _) = get(socket, TCP_INFO)?;
+    Ok([136, 100, 68].map(|at| u32::from_ne_bytes(field(&info, at))))
+}
+
 /// Returns a field from the beginning of `struct tcp_info`, as of Linux 4.6.
 fn field<const N: usize>(info: &[u8; 152], at: usize) -> [u8; N] {
     std::array::from_fn(|byte| info[at + byte])
@@ -152,6 +162,8 @@ mod tests {
             assert!(Instant::now() < deadline, "{:?} of {sent}", send_progress(&client));
             std::thread::sleep(Duration::from_millis(5));
         }
+        let [sent, retransmitted, rtt_us] = segments(&client).unwrap();
+        assert!(sent > 2 && retransmitted < sent && rtt_us > 0, "{sent} {retransmitted} {rtt_us}");
         assert!(limit_retransmission_interval(&client, Duration::ZERO).is_err());
     }
 }

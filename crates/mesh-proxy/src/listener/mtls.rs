@@ -155,7 +155,8 @@ async fn serve_link(
     }
     let end = peer.identity.not_after.min(credentials.local.not_after);
     let (server, driver) = pool::start_link(tls, mesh_link::server);
-    let session = LinkSession { driver, credentials, src: peer.name.clone(), dst: service.clone() };
+    let (src, dst) = (peer.name.clone(), service.clone());
+    let session = LinkSession { driver, credentials, src, dst, sampler: None };
     worker.spawn(Arc::clone(&worker).serve_streams(server.clone(), peer, service));
     let draining = worker.links.drain_when_due(&server, end);
     worker.links.run_session(Box::new(session), &registration.close, draining).await;

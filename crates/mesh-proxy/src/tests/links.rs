@@ -82,6 +82,29 @@ async fn echoes(stream: &mut TcpStream) -> bool {
     matches!(timeout(Duration::from_secs(5), echoing).await, Ok(Ok(4))) && echo == *b"ping"
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_link_reports_its_segments_by_node() {
+    let world = World::new().await;
+    wait_for_prewarm(&world).await;
+    let viewer = world.n1.handle.viewer();
+    let mut stream = connect_to_db(&world).await;
+    let _handshakes = viewer.take_link_readings();
+    for _ in 0..100 {
+        assert!(echoes(&mut stream).await);
+    }
+    let segments = std::cell::Cell::new(0);
+    until("the links are read", || {
+        for link in viewer.take_link_readings() {
+            assert!(link.node.as_str() == "n2" && link.rtt_us > 0, "{link:?}");
+            segments.set(segments.get() + link.segments);
+        }
+        segments.get() >= 50
+    })
+    .await;
+    assert_eq!(world.n2.handle.viewer().take_link_readings(), [], "inbound links are not read");
+    world.stop().await;
+}
+
 /// Gives every service of both agents a new certificate.
 fn renew(world: &World, life: i64) {
     for (agent, names) in

@@ -14,6 +14,7 @@ mod metrics;
 pub(crate) mod prewarm;
 mod reachability;
 mod renewal;
+mod segments;
 mod session;
 mod single_flight;
 mod slots;

@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use super::lifetime::{LinkLifetime, LinkStage};
 use super::metrics::{OpenReason, RetireReason};
 use super::reachability::ConnectStage;
+use super::segments::SegmentSampler;
 use super::slots::{LinkPool, LinkSlot, PooledLink};
 use super::{
     LinkCredentials, LinkKey, LinkSession, LocalCertificate, WorkerLinks, configure_link_socket,
@@ -58,6 +59,7 @@ impl WorkerLinks {
         };
         let dst = snapshot.service_at(&key.destination).unwrap_or(service).clone();
         let host = snapshot.host.clone();
+        let sampler = SegmentSampler::new(&pool.segments, &snapshot, key);
         drop(snapshot);
         let sni = identity::server_name(&expected.trust_domain, dc, service);
         let local = LocalCertificate::of(svid);
@@ -94,7 +96,7 @@ impl WorkerLinks {
         };
         let src = short_name(&key.source);
         let (session, links) =
-            (Box::new(LinkSession { driver, credentials, src, dst }), Arc::clone(self));
+            (Box::new(LinkSession { driver, credentials, src, dst, sampler }), Arc::clone(self));
         self.runtime.spawn(async move {
             let supervising = supervisor.supervise(&lifetime);
             let cut = links.run_session(session, &registered.close, supervising).await;

@@ -1,6 +1,8 @@
 //! Runs one side of an established link until it ends, and reports what that cut.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use tokio::time::timeout;
 
 use super::WorkerLinks;
 use super::renewal::LinkCredentials;
+use super::segments::SegmentSampler;
 use crate::connection::close_signal::CloseSignal;
 use crate::connection::cut::Cut;
 use crate::state::model::ServiceConfig;
@@ -35,6 +38,8 @@ pub(crate) struct LinkSession {
     pub(crate) credentials: LinkCredentials,
     pub(crate) src: String,
     pub(crate) dst: ServiceName,
+    /// Only an outbound link has one.
+    pub(crate) sampler: Option<SegmentSampler>,
 }
 
 impl WorkerLinks {
@@ -44,7 +49,7 @@ impl WorkerLinks {
         &self, mut session: Box<LinkSession>, close: &CloseSignal,
         supervisor: impl Future<Output = Infallible>,
     ) -> Option<Cut> {
-        let LinkSession { driver, credentials, src, dst } = &mut *session;
+        let LinkSession { driver, credentials, src, dst, sampler } = &mut *session;
         self.survive_outages(driver, dst.clone());
         let (control, trust) = (driver.control(), self.identities.trust());
         let reader = match credentials.role {
@@ -52,12 +57,21 @@ impl WorkerLinks {
             Role::Server => (shares::Role::Callee, dst.as_str()),
         };
         close.set_link(reader, control.clone());
+        let driving = poll_fn(|context| {
+            if let Some(sampler) = sampler {
+                sampler.sample_if_due(driver.transport().get_ref(), context);
+            }
+            Pin::new(&mut *driver).poll(context)
+        });
         let ended = tokio::select! {
-            ended = &mut *driver => Ok(ended),
+            ended = driving => Ok(ended),
             () = close.closed() => Err(close.cut()),
             cut = credentials.maintain(&control, &trust) => Err(cut),
             never = supervisor => match never {},
         };
+        if let Some(sampler) = sampler {
+            sampler.sample(driver.transport().get_ref());
+        }
         let is_cut_here = ended.is_err();
         let cut = match ended {
             Ok(Ok(())) => return None,

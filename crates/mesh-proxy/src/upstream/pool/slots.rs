@@ -18,6 +18,7 @@ use super::LinkKey;
 use super::choose::{LinkChoice, SaturationReason, choose};
 use super::metrics::{LinkMetrics, RetireReason};
 use super::reachability::Suspects;
+use super::segments::SegmentCounts;
 use crate::upstream::pool::choose::LINKS_PER_KEY_MAX;
 
 /// Eviction closes the link limit divided by this value at once, so that the links do not all have
@@ -62,6 +63,7 @@ pub(crate) struct LinkPool {
     stopped: AtomicBool,
     pub(super) metrics: LinkMetrics,
     pub(super) suspects: Suspects,
+    pub(crate) segments: Arc<SegmentCounts>,
 }
 
 type SlotTable = Mutex<HashMap<LinkKey, Arc<LinkSlot>>>;
@@ -148,6 +150,7 @@ impl LinkPool {
             declared: Mutex::default(),
             origin: Instant::now(),
             changed: Notify::new(),
+            segments: Arc::default(),
             stopped: AtomicBool::new(false),
             metrics,
             suspects: Suspects::default(),
