@@ -19,6 +19,7 @@ pub mod containers;
 mod host_addresses;
 mod leave_signal;
 mod pools;
+mod readings;
 mod reconcile;
 mod sandboxes;
 mod usage;

@@ -170,6 +170,7 @@ struct TaskChannels {
     registered: watch::Sender<u64>,
     leaving: LeaveSignal,
     drains: DrainTracker,
+    reader: Arc<crate::readings::HostReader>,
 }
 
 impl AgentParts {
@@ -317,6 +318,7 @@ impl TaskChannels {
             registered: watch::Sender::new(0),
             leaving: LeaveSignal::default(),
             drains: DrainTracker::default(),
+            reader: Arc::default(),
         }
     }
 }

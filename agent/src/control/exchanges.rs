@@ -1,4 +1,4 @@
-//! Reports what this host's callers observe of whole exchanges.
+//! Reports what this host's callers observe of whole exchanges, and the readings of the host.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use mesh_proxy::Viewer;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use super::ApiClients;
+use crate::readings::HostReader;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(ExchangeReport::EVERY_MS);
 /// The pause after a server of an earlier release has responded.
@@ -17,13 +18,19 @@ const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 
 /// Takes the counts regularly, which also feeds the metrics. A report is sent once, and never late,
 /// because the servers take it to describe the present.
-pub(crate) async fn report(clients: Arc<ApiClients>, viewer: Viewer) {
+pub(crate) async fn report(clients: Arc<ApiClients>, viewer: Viewer, reader: Arc<HostReader>) {
     let mut ticks = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut paused_until = Instant::now();
     loop {
         let now = ticks.tick().await;
-        let reports = viewer.take_exchanges();
+        let mut reports = viewer.take_exchanges();
+        if let Some(mut readings) = reader.take().await {
+            readings.links = viewer.take_link_readings();
+            reader.metrics.add_links(&readings.links);
+            reports.resize_with(reports.len().max(1), ExchangeReport::default);
+            reports[0].readings = Some(readings);
+        }
         let sending = async {
             for report in &reports {
                 clients.current().route::<route::ReportExchanges>().send(report).await?;

@@ -106,6 +106,7 @@ impl RunningAgent {
         let host = loader.scan_host();
         let store = HealthStore::new(&parts.config.data_dir);
         let channels = TaskChannels::new(health::restore(&host, &store), host);
+        channels.reader.metrics.register(&mut registry);
         let aux_listeners = AuxListeners::open(&parts, listeners)?;
         // Apply the host's own config before the first connection is accepted.
         let mut publisher = parts.local(&channels);

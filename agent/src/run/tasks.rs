@@ -222,7 +222,8 @@ impl AgentParts {
             query_context: Arc::new(query_context),
         };
         let mut group = TaskGroup::default();
-        let exchanges = crate::control::exchanges::report(self.clients.clone(), viewer.clone());
+        let (clients, reader) = (self.clients.clone(), channels.reader.clone());
+        let exchanges = crate::control::exchanges::report(clients, viewer.clone(), reader);
         group.spawn_until_stopped("exchanges", exchanges);
         let outcomes = crate::control::outcomes::report(self.clients.clone(), viewer.clone());
         group.spawn_until_stopped("outcomes", outcomes);
@@ -285,6 +286,8 @@ impl AgentParts {
         let report = channels.health.clone();
         let mut group = self.spawn_file_watcher(channels, files);
         let cgroup_root = self.callers.cgroup_root().map(Path::to_owned);
+        let readings = channels.reader.clone().run(host.clone(), cgroup_root.clone());
+        group.spawn_until_stopped("readings", readings);
         let inputs = CheckerInputs {
             host: host.clone(),
             updates: files.health_updates_rx.clone(),
