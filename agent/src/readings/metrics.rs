@@ -23,14 +23,21 @@ pub(crate) struct ReadingMetrics {
 
 impl ReadingMetrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
-        let by_service = [
-            ("mesh_agent_instance_oom_kills", "Processes killed for memory", &self.oom_kills),
-            ("mesh_agent_instance_restarts", "Restarts of instances", &self.restarts),
-            ("mesh_agent_instance_new_programs", "Starts of a new program", &self.new_programs),
-        ];
-        for (name, help, family) in by_service {
-            registry.register(name, help, family.clone());
-        }
+        registry.register(
+            "mesh_agent_instance_oom_kills",
+            "Processes of local instances that were killed for memory",
+            self.oom_kills.clone(),
+        );
+        registry.register(
+            "mesh_agent_instance_restarts",
+            "Restarts of the units of local instances",
+            self.restarts.clone(),
+        );
+        registry.register(
+            "mesh_agent_instance_new_programs",
+            "Restarts after which a unit ran a new program",
+            self.new_programs.clone(),
+        );
         registry.register(
             "mesh_agent_instance_cpu_throttled_ratio",
             "Share of the recent scheduler periods in which an instance used up its CPU quota",
