@@ -4029,6 +4029,10 @@ export interface components {
         ExchangeReport: {
             /** @description The same exchanges by instance. */
             instances: components["schemas"]["InstanceSample"][];
+            /** @description The reporting node. The server that receives the report sets it. */
+            node?: components["schemas"]["Name"] | null;
+            /** @description What the agent has read of its host. Of the parts of a large report, only the first has it. */
+            readings?: components["schemas"]["HostReadings"] | null;
             /** @description By caller, service and route. */
             routes: components["schemas"]["RouteSample"][];
         };
@@ -4575,6 +4579,40 @@ export interface components {
              */
             paused?: components["schemas"]["Name"][];
         };
+        /** @description The readings of one host. */
+        HostReadings: {
+            /**
+             * @description The instances whose cgroup is known, unless all their readings are 0.
+             * @default []
+             */
+            instances?: components["schemas"]["InstanceReadings"][];
+            /**
+             * @description The links on which the agent has sent data.
+             * @default []
+             */
+            links?: components["schemas"]["LinkReadings"][];
+            /**
+             * Format: uint32
+             * @description The processes that the kernel killed for memory, in any cgroup.
+             * @default 0
+             */
+            oom_kills?: number;
+            /**
+             * @description The pressure on the whole host.
+             * @default {
+             *       "cpu": 0,
+             *       "io": 0,
+             *       "memory": 0
+             *     }
+             */
+            pressure?: components["schemas"]["Pressure"];
+            /**
+             * Format: uint8
+             * @description The share of the CPU time, in percent, that the hypervisor withheld.
+             * @default 0
+             */
+            steal?: number;
+        };
         /** @description The TCP sockets of a host, from which service dependencies can be inferred. */
         HostSockets: {
             /** @description Established connections, with the ephemeral port omitted. */
@@ -4701,6 +4739,45 @@ export interface components {
             endpoint: components["schemas"]["Endpoint"];
             /** @description The instance as registered. */
             instance: components["schemas"]["Instance"];
+        };
+        /** @description The readings of the cgroup of one instance. */
+        InstanceReadings: {
+            /** @description The instance. */
+            instance: components["schemas"]["Name"];
+            /**
+             * @description The program, if it differs from the one that ran before the last of those starts.
+             * @default null
+             */
+            new_program?: string | null;
+            /**
+             * Format: uint32
+             * @description Its processes that the kernel killed for memory.
+             * @default 0
+             */
+            oom_kills?: number;
+            /**
+             * @description The pressure on the cgroup.
+             * @default {
+             *       "cpu": 0,
+             *       "io": 0,
+             *       "memory": 0
+             *     }
+             */
+            pressure?: components["schemas"]["Pressure"];
+            /**
+             * Format: uint32
+             * @description How often it was started again, for any reason.
+             * @default 0
+             */
+            restarts?: number;
+            /** @description The instance's service. */
+            service: components["schemas"]["Name"];
+            /**
+             * Format: uint8
+             * @description The share of the scheduler's periods, in percent, in which the cgroup used up its CPU quota.
+             * @default 0
+             */
+            throttled?: number;
         };
         /** @description The attempts of all callers on one instance. */
         InstanceSample: {
@@ -5181,6 +5258,29 @@ export interface components {
              * @enum {string}
              */
             mesh: "share" | "open" | "closed";
+        };
+        /** @description The readings of the links to one other host. */
+        LinkReadings: {
+            /** @description The other host. */
+            node: components["schemas"]["Name"];
+            /**
+             * Format: uint32
+             * @description Those that were sent again.
+             * @default 0
+             */
+            retransmitted?: number;
+            /**
+             * Format: uint32
+             * @description The highest smoothed round-trip time of the links, in microseconds.
+             * @default 0
+             */
+            rtt_us?: number;
+            /**
+             * Format: uint32
+             * @description The TCP segments that were sent, including those that were sent again.
+             * @default 0
+             */
+            segments?: number;
         };
         /** @description An error or a warning about policy. */
         LintDiagnostic: {
@@ -5966,6 +6066,27 @@ export interface components {
             action: components["schemas"]["RolloutAction"];
             /** @description The service. */
             service: components["schemas"]["Name"];
+        };
+        /** @description The shares of the time, in percent, in which some task waited for a resource. */
+        Pressure: {
+            /**
+             * Format: uint8
+             * @description For a CPU.
+             * @default 0
+             */
+            cpu?: number;
+            /**
+             * Format: uint8
+             * @description For I/O.
+             * @default 0
+             */
+            io?: number;
+            /**
+             * Format: uint8
+             * @description For memory.
+             * @default 0
+             */
+            memory?: number;
         };
         /** @description The response to `GET /v1/problems`. */
         ProblemsResponse: {
