@@ -15,6 +15,7 @@ from scenes.making import (
 )
 from scenes.newcomer import newcomer
 from scenes.orchestrators import kubernetes, nomad
+from scenes.readings import host_readings
 from scenes.released import rebooted, released, released_rules, upgraded
 from scenes.running import hang, looked_at, operate, reload, restart, rolling, upgrade
 from scenes.single_host import single_host
@@ -27,7 +28,7 @@ from scenes.workload_identity import workload_identity
 
 CONTAINERS = [podman, kubernetes, nomad, container_features, container_failures, bridge_recipe, workload_identity]
 SCENES = [
-    packages, repackaged, typed, newcomer, single_host, first_and_last, docker, *CONTAINERS, playbooks, bootstrap, adopted, not_adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
+    packages, repackaged, typed, newcomer, single_host, host_readings, first_and_last, docker, *CONTAINERS, playbooks, bootstrap, adopted, not_adopted, calls, port_80, told_apart, proposed, intercepted, healed, real_addresses, locked_out, again, no_other_mesh,
     upgrade, restart, hang, reload, rolling, looked_at, operate,
     rules_at_boot, without_servers, back_in, cut_off, one_way, frozen, unplugged, full_disk, wrong_clock, long_off,
     pools, host_group,
@@ -39,7 +40,7 @@ LONG = [repackaged, typed, playbooks, *CONTAINERS, *SCENES[SCENES.index(again) :
 RELEASED = [released, adopted, calls, released_rules, upgrade, upgraded, healed, real_addresses, reload, rolling, rebooted, rules_at_boot]
 ADOPTION = [running_fleet, fleet_joined, first_server_down, fleet_adopted, caller_rebooted, fleet_removed]
 # Scenes on hosts of their own, which go on beside the others.
-BESIDE = [typed, newcomer, single_host, first_and_last, docker, *CONTAINERS]
+BESIDE = [typed, newcomer, single_host, host_readings, first_and_last, docker, *CONTAINERS]
 PACKAGES = [packages, repackaged, deb_packages, next_packages, rpm_packages]
 # Scenes that do not use the five hosts, which therefore need no repair after a failure.
 WITHOUT_FLEET = [*PACKAGES, playbooks, *BESIDE, two_hosts_adopted, boot_observed, pools, host_group, lintian]
