@@ -1,11 +1,13 @@
 //! The server's Prometheus metrics. Label values only come from the server's own names, never from
-//! the wire.
+//! the wire. The only free text is the bounded description of an incident.
 
+mod incidents;
 mod sites;
 mod usage;
 
 use std::sync::atomic::AtomicU64;
 
+use incidents::IncidentMetrics;
 use mesh_core::api::Incident;
 use mesh_core::api_routes::ApiRoute;
 use mesh_core::catalog::Liveness;
@@ -68,6 +70,7 @@ pub(crate) struct Metrics {
     nodes: Family<LivenessLabels, Gauge>,
     traffic_problems: Family<ProblemLabels, Gauge>,
     incidents: Family<Vec<(&'static str, String)>, Gauge>,
+    causes: IncidentMetrics,
     pub(crate) sites: SiteMetrics,
     pub(crate) usage: UsageMetrics,
 }
@@ -133,6 +136,7 @@ impl Metrics {
             nodes: Family::default(),
             traffic_problems: Family::default(),
             incidents: Family::default(),
+            causes: IncidentMetrics::default(),
             sites: SiteMetrics::default(),
             usage: UsageMetrics::default(),
         };
@@ -168,9 +172,11 @@ impl Metrics {
             nodes,
             traffic_problems,
             incidents,
+            causes,
             sites,
             usage,
         } = metrics.clone();
+        causes.register(registry);
         sites.register(registry);
         usage.register(registry);
         registry.register("meshd_api_requests", "API requests by route and status", requests);
@@ -359,6 +365,7 @@ impl Metrics {
     /// Sets the number of `incidents` of each kind, and the causes of the first observed ones.
     pub(crate) fn set_traffic_problems(&self, incidents: &[Incident]) {
         const CAUSES_MAX: usize = 100;
+        self.causes.update(incidents);
         self.incidents.clear();
         for Incident { problem, .. } in
             incidents.iter().filter(|it| it.is_observed).take(CAUSES_MAX)

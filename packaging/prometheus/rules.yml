@@ -58,6 +58,42 @@ groups:
 
   - name: mesh-services
     rules:
+      # One alert for each cause. It has the shortest delay, so that it fires before the alerts that
+      # it inhibits in alertmanager.yml. Only the leader reports outages, so the second half of the
+      # expression keeps them while the leader changes.
+      - alert: MeshOutage
+        expr: >-
+          max by (cause, scope) (meshd_outages) > 0
+          or max by (cause, scope) (max_over_time(meshd_outages[2m])) > 0
+          and on () (changes(meshd_raft_term[2m]) > 0 or absent(meshd_raft_leader == 1))
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $series := printf "meshd_incident_headlines{cause=%q,scope=%q}"
+            $labels.cause $labels.scope -}}
+            {{ with printf "%s or last_over_time(%s[2m])" $series $series | query -}}
+            {{ first . | label "headline" }}
+            {{- else }}{{ $labels.cause }} is the cause of an outage{{ end }}
+          description: >-
+            {{ with printf "meshd_incident_headlines{cause=%q,scope=%q}"
+            $labels.cause $labels.scope | query }}Next: {{ first . | label "fix" }}. {{ end -}}
+            For the affected services and the last change, run: mesh status
+          runbook_url: docs/how-to/troubleshooting.md#meshoutage
+      # Alertmanager inhibits by equal labels, so each victim needs an alert. This one fires only for
+      # an outage that has paged, and lasts until the victim's five-minute ratios have recovered.
+      - alert: MeshOutageVictim
+        expr: >-
+          label_replace(label_replace(
+          max by (cause, scope, service, host) (max_over_time(meshd_outage_victims[6m])) > 0
+          and on (cause, scope)
+          max_over_time(ALERTS{alertname="MeshOutage",alertstate="firing"}[6m]),
+          "dst", "$1", "service", "(.+)"), "node", "$1", "host", "(.+)")
+        labels: {severity: none}
+        annotations:
+          summary: "{{ $labels.service }}{{ $labels.host }} is part of the outage of {{ $labels.cause }}"
+          description: "This alert only inhibits others. Route it to a receiver that sends nothing"
+          runbook_url: docs/how-to/troubleshooting.md#meshoutagevictim
       # The error budget is 0.1% of a month's requests. Change 0.001 to match your SLO.
       - alert: MeshErrorBudgetBurnsFast
         expr: mesh:errors:ratio5m > 14.4 * 0.001 and mesh:errors:ratio1h > 14.4 * 0.001
@@ -97,7 +133,12 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.cause }} {{ $labels.host }} is the cause of an incident: {{ $labels.kind }}"
+          summary: >-
+            {{ $cause := or $labels.cause $labels.host $labels.kind -}}
+            {{ $scope := or (and $labels.cause "service") (and $labels.host "host") "mesh" -}}
+            {{ with printf "meshd_incident_headlines{cause=%q,scope=%q}" $cause $scope | query -}}
+            {{ first . | label "headline" }}
+            {{- else }}{{ $cause }} is the cause of an incident: {{ $labels.kind }}{{ end }}
           description: "For the figures, the affected services and the next step, run: mesh status"
           runbook_url: docs/how-to/troubleshooting.md#meshincident
       # The delay allows for a new site's first ACME order.

@@ -208,9 +208,9 @@ pub(super) fn metrics_page(request: &ApiRequest, accept: &str) -> Result<Metrics
     let state = node.cluster_state();
     let expected = state.nodes.values().filter(|node| !state.has_vanished(node));
     server.metrics.nodes(expected.map(|node| node.liveness));
-    problems::update_metric(request);
     let registry = server.registry.lock().unpoisoned();
     // The lock keeps a concurrent scrape from seeing these gauges while they are rebuilt.
+    problems::update_metric(request);
     let state = node.cluster_state();
     server.metrics.sites.update(&state);
     server.metrics.usage.update(&state, mesh_net::clock::now());

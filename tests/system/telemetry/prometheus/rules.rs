@@ -37,6 +37,9 @@ const HEALTHY: &[(&str, &str)] = &[
     ("process_max_fds{node='web-7'}", "1000x120"),
     ("mesh_over_share_total{node='web-7',service='web',role='caller'}", "0x120"),
     ("meshd_incidents{kind='slow_responses',cause='db',host='db-1'}", "0x120"),
+    ("meshd_outages{cause='db',scope='service'}", "0x120"),
+    // An outage that has not paged inhibits nothing.
+    ("meshd_outage_victims{cause='db',scope='service',service='web'}", "1x120"),
     ("meshd_traffic_problems{kind='member_lost'}", "0x120"),
     ("mesh_agent_exposed_ports{node='web-7'}", "0x120"),
     ("mesh_agent_host_file_problems{node='web-7'}", "0x120"),
@@ -88,6 +91,7 @@ const FAULTS: &[(&str, &str, &[&str])] = &[
     ("flags='shed'", "0+6x120", &["MeshAgentSaturated"]),
     ("over_share", "0+6x120", &["MeshServiceOverShare"]),
     ("meshd_incidents", "1x120", &["MeshIncident"]),
+    ("meshd_outages", "1x120", &["MeshOutage", "MeshOutageVictim"]),
     ("member_lost", "1x120", &["MeshMemberLost"]),
     ("exposed", "2x120", &["MeshPortExposed"]),
     ("file_problems", "1x120", &["MeshHostFileWrong"]),
@@ -198,6 +202,19 @@ fn alerts_fire_after_their_delay_and_not_before() {
     fs::write(dir.path().join("test.yml"), text).unwrap();
     let mut command = Command::new("promtool");
     command.args(["test", "rules", "test.yml"]).current_dir(dir.path());
+    output(command, Duration::from_secs(300)).good();
+}
+
+/// The cases are in `outages.yml`: the text of the page, a change of leader, and the recovery.
+#[test]
+fn outage_alert_has_the_headline_and_outlasts_a_leader() {
+    let _turn = acquire_slot();
+    if !has(&[Needs::Program("promtool")]) {
+        return;
+    }
+    let cases = "system/telemetry/prometheus/outages.yml";
+    let mut command = Command::new("promtool");
+    command.args(["test", "rules", cases]).current_dir(env!("CARGO_MANIFEST_DIR"));
     output(command, Duration::from_secs(300)).good();
 }
 
