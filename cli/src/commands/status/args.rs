@@ -41,4 +41,12 @@ pub(crate) struct OutageArgs {
     /// Exit with 1 only if traffic fails, and not for warnings
     #[arg(long, env = "MESH_STATUS_OUTAGES", value_parser = FalseyValueParser::new(), conflicts_with = "adoption")]
     pub(crate) outages: bool,
+    /// List the healthy agents too, even if there are more than 20 agents
+    #[arg(
+        long,
+        env = "MESH_STATUS_ALL_AGENTS",
+        value_parser = FalseyValueParser::new(),
+        conflicts_with = "adoption"
+    )]
+    pub(crate) all_agents: bool,
 }

@@ -7,6 +7,7 @@ use mesh_core::api::{AgentStatus, Incident, IncidentList, ServerStatus, Severity
 use mesh_core::catalog::{Instance, Liveness, Node};
 use mesh_core::diagnosis::AgentWarning;
 use mesh_core::limits::LEAF_LATE_PART;
+use mesh_core::name::NodeName;
 use mesh_core::stream::ExposedPort;
 use mesh_core::time::UnixMillis;
 use serde::{Serialize, Serializer};
@@ -76,7 +77,8 @@ impl Serialize for Problem {
     }
 }
 
-/// Returns all problems in display order.
+/// Returns all problems in display order: outages before warnings, and in each group first those
+/// that callers have observed.
 pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let StatusInputs { status, servers, agents, nodes, instances, services: _, ca, traffic } =
         inputs;
@@ -90,7 +92,8 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
     let gone: BTreeSet<_> = gone.map(|node| &node.name).collect();
     let lifetime = ca.as_ref().and_then(|ca| ca.agent_leaf_seconds);
     let lifetime = lifetime.map_or(DAY_MILLIS, |seconds| seconds.saturating_mul(1000));
-    for agent in agents {
+    let resting = drained_and_offline(nodes, agents);
+    for agent in agents.iter().filter(|agent| !resting.contains(&agent.node)) {
         problems.extend(disconnected(agent, gone.contains(&agent.node), now));
         problems.extend(agent_problems(agent, lifetime / LEAF_LATE_PART, now));
         let by_instance = agent.report.exposed.chunk_by(|a, b| a.instance == b.instance);
@@ -105,7 +108,8 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
             problems.push(Problem::new(format!("{}: {}", agent.node, sanitize(text)), fix));
         }
     }
-    for node in nodes.iter().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {
+    let nodes = nodes.iter().filter(|node| !resting.contains(&node.name));
+    for node in nodes.clone().filter(|node| !agents.iter().any(|agent| agent.node == node.name)) {
         let text = format!("{}: its agent has not connected to these servers", node.name);
         problems.push(Problem::new(text, "`systemctl enable --now mesh-agent` there"));
     }
@@ -130,7 +134,18 @@ pub(super) fn all(inputs: &StatusInputs, now: UnixMillis) -> Vec<Problem> {
         ),
         Some(Ok(_)) | None => {}
     }
+    problems.sort_by_key(|problem| !problem.is_outage);
     problems
+}
+
+/// Returns the nodes that are down as planned. They get no requests, so they are only notes.
+pub(super) fn drained_and_offline<'a>(
+    nodes: &'a [Node], agents: &[AgentStatus],
+) -> BTreeSet<&'a NodeName> {
+    let is_connected =
+        |node: &Node| agents.iter().any(|agent| agent.connected && agent.node == node.name);
+    let resting = nodes.iter().filter(|node| node.drained.is_some() && !is_connected(node));
+    resting.map(|node| &node.name).collect()
 }
 
 /// Returns a problem that the server found. Its line includes the fix.
@@ -228,8 +243,8 @@ fn exposed(agent: &AgentStatus, ports: &[ExposedPort], instances: &[Instance]) -
 
 /// Reports suspect nodes. Nodes that become unreachable together are not marked as gone
 /// immediately, because the fault may be on the servers' side.
-fn suspects(nodes: &[Node]) -> Option<Problem> {
-    let suspect = nodes.iter().filter(|node| node.liveness == Liveness::Suspect).count();
+fn suspects<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<Problem> {
+    let suspect = nodes.filter(|node| node.liveness == Liveness::Suspect).count();
     (suspect > 0).then(|| {
         let suspect = count(suspect, "node");
         Problem::new(

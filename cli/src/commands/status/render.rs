@@ -1,5 +1,7 @@
 //! Evaluates and formats the mesh's health for `mesh status`.
 
+use std::collections::BTreeSet;
+
 use mesh_core::api::{
     AgentStatus, CaStatus, Incident, IncidentList, RotationInfo, ServerInfo, ServerStatus,
     ServiceSummary, TrafficProblem,
@@ -17,6 +19,11 @@ use crate::commands::service::render::out_of_service;
 use crate::error::count;
 use crate::output::{green, red, sanitize, table};
 use crate::util::time::relative;
+
+/// With more agents than this, the healthy ones are only counted.
+const AGENTS_LISTED_MAX: usize = 20;
+/// With more lines of problems than this, the first may have scrolled off a terminal.
+const SCREEN_LINES: usize = 20;
 
 /// The result of `mesh status`.
 #[derive(Debug, Serialize)]
@@ -41,6 +48,9 @@ pub(crate) struct MeshHealth {
     pub(crate) agents: Vec<AgentStatus>,
     /// The CA's status, if the server reports it.
     pub(crate) ca: Option<CaStatus>,
+    /// Whether the server could judge the traffic. Otherwise a note says why not.
+    #[serde(skip)]
+    pub(crate) is_complete: bool,
 }
 
 /// A server and the result of querying its status directly.
@@ -98,7 +108,8 @@ pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHeal
     let mut notes = notes(&status);
     notes.extend(ca.as_ref().and_then(|ca| ca.rotation.as_ref()).map(rotation));
     notes.extend(servers::notes(&status, &servers));
-    notes.extend(nodes.iter().filter_map(drained));
+    let offline = problems::drained_and_offline(&nodes, &agents);
+    notes.extend(nodes.iter().filter_map(|node| drained(node, offline.contains(&node.name))));
     notes.extend(services.iter().flat_map(out_of_service));
     let outages = problems.iter().filter(|problem| problem.is_outage).cloned().collect();
     MeshHealth {
@@ -112,14 +123,21 @@ pub(super) fn evaluate_health(inputs: StatusInputs, now: UnixMillis) -> MeshHeal
         servers,
         agents,
         ca,
+        is_complete: true,
     }
 }
 
-fn drained(node: &Node) -> Option<String> {
+fn drained(node: &Node, is_offline: bool) -> Option<String> {
     let reason = node.drained.as_ref()?;
     let because =
         if reason.is_empty() { String::new() } else { format!(" ({})", sanitize(reason)) };
-    Some(format!("{} receives no new requests{because}: `mesh node undrain {0}`", node.name))
+    let name = &node.name;
+    Some(match is_offline {
+        true => format!(
+            "{name} is drained{because} and offline: when it is back, `mesh node undrain {name}`"
+        ),
+        false => format!("{name} receives no new requests{because}: `mesh node undrain {name}`"),
+    })
 }
 
 /// Summarizes the progress of a CA rotation in one line.
@@ -167,26 +185,70 @@ fn earliest_expiry(agent: &AgentStatus) -> Option<UnixMillis> {
     agent.report.leaves.values().min().copied()
 }
 
-/// Formats `health`.
-pub(super) fn status(health: &MeshHealth, now: UnixMillis) -> String {
-    let mut parts = vec![head(&health.status), servers(&health.servers)];
+/// Formats `health`. The problems come last, next to the prompt, and scripts read them from the
+/// first line that starts with a mark.
+pub(super) fn status(health: &MeshHealth, all_agents: bool, now: UnixMillis) -> String {
+    let header = format!("{}\nhealth    {}", head(&health.status), verdict(health));
+    let mut parts = vec![header, servers(&health.servers)];
     if health.agents.is_empty() {
         parts.push("no agents yet: `mesh token create --node NAME --service SERVICE`".to_owned());
+    } else if all_agents || health.agents.len() <= AGENTS_LISTED_MAX {
+        parts.push(agents(health.agents.iter(), now));
     } else {
-        parts.push(agents(&health.agents, now));
+        parts.push(folded_agents(health, now));
     }
     let mut footer: Vec<String> = health.notes.iter().map(|note| format!("- {note}")).collect();
     footer.extend(health.problems.iter().map(|problem| {
         let severity = if problem.is_outage { "outage: " } else { "" };
         format!("{} {severity}{}", red("×"), problem.lines().join("\n    "))
     }));
-    footer.push(match health.problems.len() {
-        0 => format!("{} no problems found", green("✓")),
-        many if health.outages.is_empty() => count(many, "problem"),
-        many => format!("{} ({})", count(many, "problem"), count(health.outages.len(), "outage")),
-    });
+    footer.push(last_line(health));
     parts.push(footer.join("\n"));
     parts.join("\n\n")
+}
+
+fn verdict(health: &MeshHealth) -> String {
+    match health.problems.is_empty() {
+        true if health.is_complete => "ok".to_owned(),
+        true => "unknown: see the notes at the end".to_owned(),
+        false => format!("{}, listed at the end", totals(health)),
+    }
+}
+
+/// Counts the problems, and repeats the worst one after a list that does not fit on a screen.
+fn last_line(health: &MeshHealth) -> String {
+    let lines: usize = health.problems.iter().map(|problem| problem.lines().len()).sum();
+    match health.problems.first() {
+        None if health.is_complete => format!("{} no problems found", green("✓")),
+        None => format!("{} servers and agents are healthy; traffic was not checked", green("✓")),
+        Some(worst) if lines > SCREEN_LINES => format!("{}; the first: {worst}", totals(health)),
+        Some(_) => totals(health),
+    }
+}
+
+fn totals(health: &MeshHealth) -> String {
+    let problems = count(health.problems.len(), "problem");
+    match health.outages.len() {
+        0 => problems,
+        outages => format!("{problems} ({})", count(outages, "outage")),
+    }
+}
+
+/// Lists the agents that need a look, and counts the others.
+fn folded_agents(health: &MeshHealth, now: UnixMillis) -> String {
+    // A problem of a host starts with its name, and an incident may have it as its node.
+    let subjects = health.problems.iter().filter_map(|problem| problem.found.split(':').next());
+    let causes = health.traffic.iter().filter_map(|problem| Some(problem.node.as_ref()?.as_str()));
+    let named: BTreeSet<&str> = subjects.chain(causes).collect();
+    let (healthy, others): (Vec<_>, Vec<_>) = health.agents.iter().partition(|agent| {
+        agent.connected && behind(agent).is_none() && !named.contains(agent.node.as_str())
+    });
+    let table = (!others.is_empty()).then(|| agents(others.into_iter(), now));
+    let folded = (!healthy.is_empty()).then(|| {
+        let healthy = count(healthy.len(), "healthy agent");
+        format!("{healthy} not shown: `mesh status --all-agents` lists all")
+    });
+    Vec::from_iter(table.into_iter().chain(folded)).join("\n")
 }
 
 fn servers(servers: &[QueriedServer]) -> String {
@@ -225,8 +287,8 @@ fn number(number: u64, noun: &str) -> String {
     count(usize::try_from(number).unwrap_or(usize::MAX), noun)
 }
 
-fn agents(agents: &[AgentStatus], now: UnixMillis) -> String {
-    let rows = agents.iter().map(|agent| {
+fn agents<'a>(agents: impl Iterator<Item = &'a AgentStatus>, now: UnixMillis) -> String {
+    let rows = agents.map(|agent| {
         let exposed: Vec<String> =
             agent.report.exposed.iter().map(|port| port.address.to_string()).collect();
         vec![
@@ -266,7 +328,7 @@ mod tests {
     }
 
     fn golden(health: &MeshHealth) -> String {
-        status(health, NOW)
+        status(health, false, NOW)
             .replace("\u{1b}[31m", "")
             .replace("\u{1b}[32m", "")
             .replace("\u{1b}[0m", "")
@@ -279,6 +341,7 @@ mod tests {
 policy    v4, access enforce, revision 1.42
 leader    ctl-1, term 3 (asked ctl-2)
 catalog   2 nodes, 3 services, 1 instance
+health    4 problems, listed at the end
 
 SERVER  STATE  ROLE    REVISION  API            VERSION
 ctl-1   live   leader  1.42      10.0.0.1:7300  0.1.0
@@ -341,6 +404,52 @@ web-7  live   synced       expires in 11h  4s ago  -              0.1.0
         let health = evaluate_health(inputs, NOW);
         assert!(health.ok, "{:?}", health.problems);
         assert!(golden(&health).ends_with("\n\n✓ no problems found"));
+    }
+
+    #[test]
+    fn unchecked_traffic_is_not_called_healthy() {
+        let inputs = StatusInputs { agents: vec![], nodes: vec![], ..samples::status_inputs() };
+        let text = golden(&MeshHealth { is_complete: false, ..evaluate_health(inputs, NOW) });
+        assert!(text.contains("\nhealth    unknown") && !text.contains("no problems"), "{text}");
+    }
+
+    #[test]
+    fn large_mesh_folds_healthy_agents_and_ends_with_its_worst_problem() {
+        let mut inputs = StatusInputs { nodes: vec![], ..samples::status_inputs() };
+        let healthy = inputs.agents.remove(1);
+        let numbered = |number| AgentStatus {
+            node: format!("h{number}").parse().unwrap(),
+            connected: number >= 30,
+            ..healthy.clone()
+        };
+        inputs.agents = (0..500).map(numbered).collect();
+        inputs.agents[499].report.leaves.values_mut().for_each(|leaf| *leaf = NOW);
+        let health = evaluate_health(inputs, NOW);
+        let text = golden(&health);
+        assert!(text.contains("\nhealth    31 problems (1 outage), listed at the end\n"), "{text}");
+        assert!(text.contains("\nh499 ") && !text.contains("\nh498 "), "{text}");
+        assert!(text.contains("\n469 healthy agents not shown"), "{text}");
+        let problems = Vec::from_iter(text.lines().filter(|line| line.starts_with('×')));
+        assert_eq!(problems.len(), 31);
+        assert!(problems[0].starts_with("× outage: h499: the certificate"), "{text}");
+        let last = text.lines().last().unwrap();
+        assert!(last.starts_with("31 problems (1 outage); the first: h499: "), "{last}");
+        assert!(status(&health, true, NOW).contains("\nh498 "));
+    }
+
+    #[test]
+    fn drained_host_that_is_offline_is_a_note() {
+        for liveness in [Liveness::Alive, Liveness::Suspect, Liveness::Gone] {
+            for is_agent_known in [true, false] {
+                let mut inputs = samples::status_inputs();
+                inputs.nodes[0].drained = Some("patching".to_owned());
+                inputs.nodes[0].liveness = liveness;
+                inputs.agents.retain(|agent| agent.connected || is_agent_known);
+                let health = evaluate_health(inputs, NOW);
+                assert!(health.ok, "{:?}", health.problems);
+                assert!(health.notes[0].starts_with("db-1 is drained (patching) and offline"));
+            }
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use mesh_agent::status::Status;
 use mesh_core::api::{AgentStatus, ServerInfo, ServerStatus};
 use mesh_core::api::{IncidentList, NodeCondition, Severity};
 use mesh_core::api_routes::route;
-use mesh_core::catalog::Instance;
+use mesh_core::catalog::{Instance, Node};
 use mesh_net::client::{Client, ClientError, ReadOptions};
 use mesh_net::clock::now;
 
@@ -50,8 +50,10 @@ async fn status(context: &Context, socket: &Path) -> Result<(), CliError> {
             return Err(error);
         }
     };
-    context.output.show(&health, || render::status(&health, now()))?;
-    let only_outages = context.added_args::<OutageArgs>()?.is_some_and(|args| args.outages);
+    let args = context.added_args::<OutageArgs>()?;
+    let all_agents = args.as_ref().is_some_and(|args| args.all_agents);
+    context.output.show(&health, || render::status(&health, all_agents, now()))?;
+    let only_outages = args.is_some_and(|args| args.outages);
     if health.ok || (only_outages && health.outages.is_empty()) {
         Ok(())
     } else {
@@ -168,7 +170,10 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
         Err(error) if error.has_code("no_route") => None,
         result => Some(result.map_err(|error| error.to_string())),
     };
-    let is_diagnosed = traffic.is_some();
+    let missing_evidence = match traffic {
+        Some(_) => missing_reports(&client, &nodes).await,
+        None => Some("this server is too old to tell whether traffic works".to_owned()),
+    };
     let mut inputs =
         StatusInputs { status, servers, agents, nodes, instances, services, ca, traffic };
     // Older releases have no host groups.
@@ -176,9 +181,8 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let group_notes = super::groups::excuse_absent_hosts(&mut inputs, &groups, now());
     let mut health = render::evaluate_health(inputs, now());
     health.notes.extend(group_notes);
-    if !is_diagnosed {
-        health.notes.push("this server is too old to tell whether traffic works".to_owned());
-    }
+    health.notes.extend(missing_evidence.clone());
+    health.is_complete = missing_evidence.is_none();
     // Older releases lack this route. The sites' problems are among the traffic problems.
     let sites = client.sites().await.unwrap_or_default();
     health.notes.extend(sites.iter().flat_map(|site| &site.warnings).map(|text| sanitize(text)));
@@ -186,6 +190,23 @@ pub(crate) async fn health(context: &Context) -> Result<MeshHealth, CliError> {
     let conditions = client.route::<route::Conditions>().send(&()).await;
     health.notes.extend(notices(&conditions.map(|response| response.value).unwrap_or_default()));
     Ok(health)
+}
+
+/// Returns a note if the server has restarted so recently that failing calls would not show yet.
+async fn missing_reports(client: &Client, nodes: &[Node]) -> Option<String> {
+    /// The period of reports in which failing calls become a problem.
+    const NEEDED_MS: u64 = 20_000;
+    /// A mesh whose nodes are all younger is new, and has lost no reports.
+    const NEW_MS: u64 = 60_000;
+    nodes.iter().find(|node| now().since(node.enrolled_at) > NEW_MS)?;
+    // Only the period is needed, and the filter keeps the response small.
+    let query = [("since", format!("{}s", NEEDED_MS / 1000)), ("service", "mesh".to_owned())];
+    let reports = client.route::<route::Exchanges>().query(query).send(&()).await.ok()?.value;
+    (reports.duration_ms < NEEDED_MS).then(|| {
+        "this server has just started, and has too few reports to tell whether traffic works: \
+         run `mesh status` again in 30 seconds"
+            .to_owned()
+    })
 }
 
 /// Returns the server's incidents, or else the problems of an older one.

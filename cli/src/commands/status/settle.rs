@@ -47,7 +47,7 @@ fn is_any_in_transit(agents: &[AgentStatus], nodes: &[Node]) -> bool {
             agent.error.is_none() && agent.report.applied < agent.wanted
         }
         // It is moving to another server, or a new leader has not heard of it yet.
-        Some(_) | None => node.liveness == Liveness::Alive,
+        Some(_) | None => node.liveness == Liveness::Alive && node.drained.is_none(),
     })
 }
 
