@@ -18,6 +18,7 @@ mod peers;
 mod pools;
 mod replay;
 mod requests;
+mod revocations;
 mod rollouts;
 mod secrets;
 mod sites;
@@ -307,6 +308,7 @@ pub fn diagnose(
     let flows = requests::judge(state, &traffic.slots, UnixMillis(0), is_visible);
     let failing = flows.unexplained_by(&unavailable);
     problems.extend(unavailable.into_iter().chain(failing));
+    revocations::add_problems(state, &called, &mut problems);
     problems.sort_by_key(|one| ProblemKind::ALL.iter().position(|kind| kind.as_str() == one.kind));
     problems
 }

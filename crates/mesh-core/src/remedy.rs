@@ -76,6 +76,12 @@ remedies! {
     start_agent(node) "run `systemctl restart mesh-agent` on {node}; if it was running, `journalctl -u mesh-agent -n 50` there shows what stopped it";
     synchronize_clock(node) "check `timedatectl` on {node}, and run chrony or systemd-timesyncd";
     rejoin_clone() "on the clone, stop the agent, delete its data directory, and join it with a token for a new node";
+    remove_revoked(node)
+        "a revocation cannot be undone: run `mesh node remove {node}`, and if the host is safe, \
+         delete its agent's data and join it with a new token";
+    rename_revoked(service, hosts)
+        "a revocation cannot be undone: remove the instances of {service} on {hosts}, or register \
+         them under another name and update the callers and rules";
     upgrade_agent(node) "upgrade the agent on {node}";
     repair_disk(node) "free space or repair the disk on {node} before its agent stops";
     free_disk(path) "free space there; `du -xh -d 2 {path}` shows what uses it";

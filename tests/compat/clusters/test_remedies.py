@@ -71,6 +71,7 @@ RUN_BY = {
         "test_data_that_an_outside_address_loses_is_reported": "except_address",
         "test_port_that_stays_closed_after_its_service_is_reported": "apply_rules",
     },
+    "compat/clusters/test_revocations.py": {"test_revoked_service_and_node": "remove_revoked"},
     "compat/gateway/test_workload_identity.py": {
         "test_status_follows_keys_that_are_published_by_hand": "publish_jwt_keys"
     },

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use super::{AgentWarning, ProblemKind, list};
+use super::{AgentWarning, ProblemKind, list, revocations};
 use crate::api::{AgentStatus, TrafficProblem};
 use crate::catalog::{Liveness, Node};
 use crate::name::{InstanceId, NodeName, ServiceName};
@@ -33,9 +33,19 @@ pub(super) fn problems(state: &MeshState, agents: &[AgentStatus]) -> Vec<Traffic
     }
     for (peer, errors) in &reports {
         let is_lost = agents.iter().any(|agent| agent.node == *peer && !agent.connected);
-        problems.extend(state.nodes.get(peer).map(|node| unreachable_host(node, errors, is_lost)));
+        let node = state.nodes.get(peer).filter(|node| !is_expected(state, node, is_lost));
+        problems.extend(node.map(|node| unreachable_host(node, errors, is_lost)));
     }
     problems
+}
+
+/// Returns whether a revocation or a planned stop explains why probes of `node` fail.
+fn is_expected(state: &MeshState, node: &Node, is_lost: bool) -> bool {
+    revocations::of_whole_node(state, &node.name).is_some()
+        || match is_lost {
+            true => node.drained.is_some(),
+            false => revocations::has_revoked_service(state, &node.name),
+        }
 }
 
 /// Returns whether a report about `address` is still relevant. A node that is down is reported as

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::headline::Request;
-use super::{ProblemKind, list};
+use super::{ProblemKind, list, revocations};
 use crate::access::is_caller;
 use crate::api::TrafficProblem;
 use crate::compile;
@@ -202,11 +202,18 @@ pub(super) fn judge(
                 ..Symptom::new(caller, &service, change, UnixMillis(now.0.saturating_sub(lasted)))
             });
         }
-        found
-            .problems
-            .insert(service.clone(), TrafficProblem { service: Some(service), ..problem });
+        let problem = TrafficProblem { service: Some(service.clone()), ..problem };
+        found.problems.insert(service, revoked_caller(state, &callers).unwrap_or(problem));
     }
     found
+}
+
+/// Returns the revocation of the only one of `callers`. The service that it calls is not at fault.
+fn revoked_caller(
+    state: &MeshState, callers: &BTreeMap<&str, Tally<'_>>,
+) -> Option<TrafficProblem> {
+    let caller = callers.keys().next().filter(|_| callers.len() == 1)?;
+    revocations::service_problem(state, &caller.parse().ok()?, || true)
 }
 
 fn outcome_of(code: &str) -> AttemptOutcome {

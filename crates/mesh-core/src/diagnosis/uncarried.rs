@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::ProblemKind;
+use super::{ProblemKind, revocations};
 use crate::api::{NodeCondition, TrafficProblem};
 use crate::intercept::SSH_PORT;
 use crate::name::{NodeName, ServiceName};
@@ -86,6 +86,14 @@ pub fn check_carried(
     state: &ClusterState, conditions: &[NodeCondition], service: &ServiceName,
     response: &mut WhyResponse,
 ) {
+    if let Some(cause) = revocations::of_call(state, response) {
+        response.allowed = false;
+        match response.backends.iter().any(|it| it.weight > 0 && !it.decision.allowed) {
+            true => response.notes.push(cause),
+            false => response.notes.insert(0, format!("{NOT_CARRIED_PREFIX}{cause}")),
+        }
+        return;
+    }
     let caller = &response.caller;
     let is_calling = |node: &NodeName| {
         caller.as_node() == Some(node)
