@@ -200,7 +200,7 @@ async fn missing_reports(client: &Client, nodes: &[Node]) -> Option<String> {
     const NEW_MS: u64 = 60_000;
     nodes.iter().find(|node| now().since(node.enrolled_at) > NEW_MS)?;
     // Only the period is needed, and the filter keeps the response small.
-    let query = [("since", format!("{}s", NEEDED_MS / 1000)), ("service", "mesh".to_owned())];
+    let query = [("since", format!("{}s", NEEDED_MS / 1000)), ("service", "none".to_owned())];
     let reports = client.route::<route::Exchanges>().query(query).send(&()).await.ok()?.value;
     (reports.duration_ms < NEEDED_MS).then(|| {
         "this server has just started, and has too few reports to tell whether traffic works: \
